@@ -9,8 +9,8 @@ use crate::error::Error;
 use crate::journal::{Location, object_of};
 use crate::rows::{Row, Rows};
 use crate::schema::{
-    BlockRow, ChunkRow, GroupRow, Hint, Key, MemberRow, OWNED_PACKS, RecordingRow, chunks_of, decode, encode,
-    locations, relocated,
+    BlockRow, ChunkRow, GroupRow, Hint, Key, MemberRow, NO_GROUP, OWNED_PACKS, PLACING, RecordingRow,
+    chunks_of, decode, encode, locations, relocated,
 };
 use heddle_proto::{Hash, RecordingId, SnapshotPlace};
 use serde::Serialize;
@@ -115,6 +115,19 @@ impl Catalog {
                 visit(key, value)?;
             }
             next = then;
+        }
+        Ok(())
+    }
+
+    /// Gives the rows of some kinds to `visit`, of all groups. Rows of other kinds stay on disk.
+    pub fn visit_kinds(
+        &self,
+        kinds: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let last = last_in(&*self.rows, &self.read(), &[], &Key::span_of_group(NO_GROUP - 1).1)?;
+        for group in 0..=last.map_or(0, |(key, _)| Key::group_of(&key)) {
+            kinds.iter().try_for_each(|kind| self.visit(Key::span_of(group, *kind, &[]), &mut visit))?;
         }
         Ok(())
     }
@@ -264,7 +277,7 @@ impl Catalog {
     /// Counts the live bytes of all rows anew.
     pub fn count_live(&self) -> Result<(), Error> {
         let mut live: BTreeMap<u64, u64> = BTreeMap::new();
-        self.visit((vec![], vec![0xff; 8]), |key, value| {
+        self.visit_kinds(&PLACING, |key, value| {
             for at in locations(key, value)? {
                 *live.entry(at.segment).or_default() += u64::from(at.bytes);
             }

@@ -96,10 +96,8 @@ impl Known {
             return Ok(());
         }
         let mut rows = vec![];
-        catalog.visit((vec![], vec![0xff; 8]), |key, value| {
-            if Key::is_recording(key) {
-                rows.push((Key::group_of(key), Key::id_of(key), decode::<RecordingRow>(key, value)?));
-            }
+        catalog.visit_kinds(b"r", |key, value| {
+            rows.push((Key::group_of(key), Key::id_of(key), decode::<RecordingRow>(key, value)?));
             Ok(())
         })?;
         // In the order in which they lie on the disk.

@@ -416,9 +416,12 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
+/// The kinds of rows that say where bytes lie. Most rows are hints, which don't.
+pub const PLACING: [u8; 7] = *b"bcgmrwy";
+
 /// Where a row says that bytes lie.
 pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
-    Ok(match key.get(2) {
+    Ok(match key.get(2).filter(|kind| PLACING.contains(kind)) {
         Some(b'r') => {
             let row = decode::<RecordingRow>(key, value)?;
             if row.state == RecordingState::Deleted { vec![] } else { vec![row.manifest] }
