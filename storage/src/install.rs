@@ -261,25 +261,48 @@ pub fn checkpoint_frames(
     row: &GroupRow,
     rows: impl Iterator<Item = Row>,
 ) -> Vec<Frame> {
-    let mut frames = vec![];
-    let mut part: Vec<Row> = vec![];
-    let mut bytes = 0;
-    let frame =
-        |kind, data: Vec<u8>| Frame { kind, group, term: row.term, index: row.applied, data: data.into() };
-    for (key, value) in rows {
-        bytes += key.len() + value.len();
-        part.push((key, value));
-        if bytes >= ROWS_BYTES {
-            frames.push(frame(FrameKind::Rows, encode_rows(&part)));
-            part.clear();
-            bytes = 0;
-        }
-    }
-    if !part.is_empty() {
-        frames.push(frame(FrameKind::Rows, encode_rows(&part)));
-    }
-    let end = CheckpointEnd { number, frames: frames.len() as u32, group: row.clone() };
-    let end = postcard::to_stdvec(&end).expect("plain data encodes to memory");
-    frames.push(frame(FrameKind::Checkpoint, end));
+    let mut dump = Dump::new(group, row);
+    let mut frames: Vec<Frame> = rows.filter_map(|row| dump.add(row)).collect();
+    frames.extend(dump.end(number));
     frames
+}
+
+/// Makes the frames of a group's checkpoint, one at a time.
+pub(crate) struct Dump<'a> {
+    group: u32,
+    row: &'a GroupRow,
+    part: Vec<Row>,
+    bytes: usize,
+    frames: u32,
+}
+
+impl Dump<'_> {
+    pub(crate) fn new(group: u32, row: &GroupRow) -> Dump<'_> {
+        Dump { group, row, part: vec![], bytes: 0, frames: 0 }
+    }
+
+    /// Takes the next row; a frame, once that is full.
+    pub(crate) fn add(&mut self, row: Row) -> Option<Frame> {
+        self.bytes += row.0.len() + row.1.len();
+        self.part.push(row);
+        (self.bytes >= ROWS_BYTES).then(|| self.close())
+    }
+
+    /// The last rows, and the checkpoint's end.
+    pub(crate) fn end(mut self, number: u64) -> impl Iterator<Item = Frame> {
+        let last = (!self.part.is_empty()).then(|| self.close());
+        let end = CheckpointEnd { number, frames: self.frames, group: self.row.clone() };
+        let end = postcard::to_stdvec(&end).expect("plain data encodes to memory");
+        last.into_iter().chain([self.frame(FrameKind::Checkpoint, end)])
+    }
+
+    fn close(&mut self) -> Frame {
+        (self.bytes, self.frames) = (0, self.frames + 1);
+        let rows = encode_rows(&std::mem::take(&mut self.part));
+        self.frame(FrameKind::Rows, rows)
+    }
+
+    fn frame(&self, kind: FrameKind, data: Vec<u8>) -> Frame {
+        Frame { kind, group: self.group, term: self.row.term, index: self.row.applied, data: data.into() }
+    }
 }

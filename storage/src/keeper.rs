@@ -4,7 +4,7 @@
 
 use crate::catalog::{Catalog, Changes};
 use crate::error::Error;
-use crate::install::{bulk_frame, checkpoint_frames};
+use crate::install::{Dump, bulk_frame};
 use crate::journal::{Frame, FrameKind, Location, Segments};
 use crate::rows::{Row, Rows};
 use crate::schema::{GroupRow, Key, VERSION, encode, locations};
@@ -147,19 +147,18 @@ fn write_checkpoint(
     sink: &mut dyn Sink,
     kept: &mut Kept,
 ) -> Result<(), Error> {
+    let mut write = |frames: Vec<Frame>| {
+        kept.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
+        sink.write(frames).map(drop)
+    };
     for (group, row) in &checkpoint.groups {
-        let mut copy = vec![];
+        let (mut dump, mut frames) = (Dump::new(*group, row), vec![]);
         visit(rows, Key::span_of_group(*group), |key, value| {
-            copy.push((key, value));
-            Ok(())
+            frames.extend(dump.add((key, value)));
+            if frames.len() < DUMP_FRAMES { Ok(()) } else { write(std::mem::take(&mut frames)) }
         })?;
-        let mut frames = checkpoint_frames(*group, checkpoint.number, row, copy.into_iter());
-        while !frames.is_empty() {
-            let rest = frames.split_off(frames.len().min(DUMP_FRAMES));
-            kept.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
-            sink.write(frames)?;
-            frames = rest;
-        }
+        frames.extend(dump.end(checkpoint.number));
+        write(frames)?;
     }
     // The catalog names the checkpoint that it follows: an older copy of it is not used again.
     name_checkpoint(rows, checkpoint.number)?;
