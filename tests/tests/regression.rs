@@ -243,6 +243,10 @@ async fn the_oldest_results_go_when_there_are_too_many() {
     assert_eq!(kept().await, [3, 1, 1], "the newest two stay");
     tokio::time::sleep(Duration::from_millis(5)).await;
     coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
+    assert_eq!(kept().await, [0, 0, 1], "a recording keeps its proof");
+    let id = heddle_proto::RecordingId::from_slice(&processes.row("a").await.unwrap().recording).unwrap();
+    processes.client.store.delete(id).await.unwrap();
+    coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
     assert_eq!(kept().await, [0, 0, 0]);
     processes.cluster.stop().await;
 }

@@ -6,6 +6,7 @@ use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::report::Judged;
 use heddle_proto::v1;
+use std::collections::HashSet;
 use tonic::Status;
 
 /// Notes are rows whose keys begin so.
@@ -58,20 +59,39 @@ impl Coordinator {
         Ok(v1::NotesReply { notes: rows.into_iter().map(note).collect(), more })
     }
 
-    /// Deletes what is known of recordings that nobody has judged for `days`.
+    /// Deletes what is known of recordings that are gone, and that nobody has judged for `days`. Audits of an archive
+    /// come round more seldom.
     pub(super) async fn sweep_judged(&self, days: u32) -> Result<(), Status> {
         let oldest = now_unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
+        let mut stored: Option<HashSet<Vec<u8>>> = None;
         for prefix in ["judged/", "proved/"] {
             let mut after = String::new();
             loop {
                 let (rows, more) =
                     self.store.meta_page(&format!("{KEY}{prefix}"), &after).await.map_err(away)?;
                 after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
-                let old = rows.into_iter().filter(|row| {
-                    serde_json::from_slice::<Judged>(&row.value)
-                        .is_ok_and(|judged| judged.at_unix_ms < oldest)
+                let judged =
+                    |row: v1::MetaRow| Some((serde_json::from_slice::<Judged>(&row.value).ok()?, row.key));
+                let mut old: Vec<_> = rows
+                    .into_iter()
+                    .filter_map(judged)
+                    .filter(|(judged, _)| judged.at_unix_ms < oldest)
+                    .collect();
+                if !old.is_empty() && stored.is_none() {
+                    stored = Some(
+                        self.store
+                            .list()
+                            .await
+                            .map_err(away)?
+                            .iter()
+                            .map(|row| row.recording.to_vec())
+                            .collect(),
+                    );
+                }
+                old.retain(|(judged, _)| {
+                    stored.as_ref().is_some_and(|all| !all.contains(&judged.recording.0[..]))
                 });
-                self.commits.written(self.commits.delete(old.map(|row| row.key))).await?;
+                self.commits.written(self.commits.delete(old.into_iter().map(|(_, key)| key))).await?;
                 if !more || after.is_empty() {
                     break;
                 }
