@@ -6,8 +6,8 @@
 //! names. Elsewhere its poll is cut to naps: the time that passed need not pass again.
 
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, close, getenv, lseek64, mmap64, open64,
-    syscall, thread, usleep,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, getenv, lseek64, mmap64,
+    open64, syscall, thread, usleep,
 };
 use std::ffi::{c_int, c_long, c_void};
 use std::ptr::null_mut;
@@ -42,6 +42,8 @@ static HOLD_NEXT: AtomicU64 = AtomicU64::new(0);
 /// The offset at which the sleeping main loop is woken; the futex it sleeps on.
 static WAKE_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 static SLEEPER: AtomicU32 = AtomicU32::new(0);
+/// The descriptors, a bit for each, by which the vCPU thread has called others during this sleep.
+static CALLED: AtomicU64 = AtomicU64::new(0);
 /// Where the log stood when a hold ended in vain: the guest computes, or is stopped and
 /// somebody asks something.
 static STILL_AT: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -102,6 +104,7 @@ fn hold(is_strict: bool) {
         if next >= count || at <= range(next).0 || (is_strict && !range(next).2) {
             return;
         }
+        CALLED.store(0, Ordering::SeqCst);
         SLEEPER.store(1, Ordering::SeqCst);
         WAKE_AT.store(range(next).1, Ordering::SeqCst);
         if AT.load(Ordering::SeqCst) <= range(next).1 {
@@ -175,4 +178,17 @@ pub unsafe extern "C" fn poll(fds: *mut c_void, count: std::ffi::c_ulong, time: 
         }
     }
     next!(c"poll", fn(*mut c_void, std::ffi::c_ulong, c_int) -> c_int, fds, count, time)
+}
+
+/// The vCPU thread calls the other threads three times for each event, by adding 1 to an eventfd. While the main loop
+/// sleeps, the first call is enough: the descriptor stays readable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn write(fd: c_int, from: *const c_void, bytes: usize) -> isize {
+    let may_be_call = bytes == 8 && (0..64).contains(&fd) && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;
+    // SAFETY: the caller has eight bytes there.
+    let is_call = may_be_call && thread() == VCPU && unsafe { from.cast::<u64>().read_unaligned() } == 1;
+    if is_call && CALLED.fetch_or(1 << fd, Ordering::SeqCst) & 1 << fd != 0 {
+        return 8;
+    }
+    next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, from, bytes)
 }

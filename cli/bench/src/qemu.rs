@@ -173,7 +173,7 @@ fn recording(bench: &mut Bench, computing: &str) -> Result<()> {
 fn parallel(bench: &mut Bench, computing: &str, idle: &str) -> Result<()> {
     let recorded = bench.plain("record", computing, false)?;
     let serial = bench.plain("replay", computing, false)?;
-    bench.record("in-spans", computing, &[])?;
+    let (ours, ..) = bench.record("in-spans", computing, &[])?;
     let index = bench.index("in-spans", 7)?;
     bench.rows.row("index, wall", index.wall, "QEMU rr=replay, serial", serial.wall, "s", "for information");
     let whole = bench.replay("in-spans", 1)?;
@@ -187,6 +187,7 @@ fn parallel(bench: &mut Bench, computing: &str, idle: &str) -> Result<()> {
     );
     let peer = "QEMU rr=record to a local file";
     bench.rows.row("computing guest, whole", whole.wall, peer, recorded.wall, "s", "<= 1.00");
+    bench.rows.row("computing guest, whole", whole.wall, "its own recording", ours.wall, "s", "<= 1.00");
     let spans = bench.replay("in-spans", 8)?;
     bench.rows.row(
         "computing guest, spans",
