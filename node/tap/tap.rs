@@ -190,6 +190,7 @@ macro_rules! next {
 }
 
 mod heap;
+mod lines;
 mod sleep;
 #[cfg(target_arch = "x86_64")]
 mod ticks;

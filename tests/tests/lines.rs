@@ -110,6 +110,8 @@ fn a_log_of_plain_qemu_comes_in_and_goes_out_as_it_was() {
     let line = format!("{line} -no-reboot -serial file:printed -icount shift=5,rr=record,rrfile=old.log");
     guests.run(&format!("import --qemu-log old.log --name old --label from=elsewhere -- {line}")).expect(0);
     guests.run("replay old --timeout 60").expect(0);
+    guests.run("index old --snapshots 2 --timeout 60").expect(0);
+    guests.run("hunt old --timeout 60").expect(0);
     let by = guests.run("export old --qemu-log new.log").expect(0).out;
     let bytes = |name: &str| std::fs::read(guests.path(name)).unwrap();
     assert!(bytes("old.log") == bytes("new.log"), "the log is another one");
@@ -217,4 +219,21 @@ fn a_kernel_that_does_not_fill_its_last_page_replays() {
     multiboot(guests.dir.path(), source);
     // Offered without being named, too.
     guests.check("padded", "--until ready", "qemu-system-i386 -nographic -nic none -kernel k.elf");
+}
+
+/// Prints 200,000 bytes, each once the port is free, and ends.
+const FLOOD: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $200000,%ecx\n1: mov $0x3fd,%dx\n\
+                     in %dx,%al\ntest $0x20,%al\njz 1b\nmov $0x3f8,%dx\nout %al,%dx\nloop 1b\n\
+                     mov $0xfe,%al\nout %al,$0x64\n2: hlt\njmp 2b\n";
+
+#[test]
+fn a_guest_whose_console_nobody_reads_replays() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), FLOOD);
+    let _deaf = std::os::unix::net::UnixListener::bind(guests.path("console")).unwrap();
+    guests.check(
+        "flood",
+        "",
+        &format!("{X86} -m 16 -no-reboot -nic none -kernel k.elf -serial unix:console"),
+    );
 }
