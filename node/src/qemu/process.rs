@@ -152,6 +152,8 @@ impl Process {
             // QEMU hands some of its heap to guests: a multiboot kernel's last page is padded with whatever was there.
             // With this, glibc gives it zeros.
             .env("MALLOC_PERTURB_", "255")
+            // Also from its threads' caches: devices save FIFOs that nothing was ever put into.
+            .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
             // The first drive is the one that QEMU saves VM states to. Nothing in a scratch
             // directory outlives the run, so nothing there is flushed.
             .arg("-drive")

@@ -109,8 +109,12 @@ pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[Path
     let open = |path: &Path| File::open(path).with_context(|| format!("open {}", path.display()));
     let file = open(vm_state)?;
     let container = Qcow2::open(&file)?;
-    let bytes = container.vm_state(&container.snapshot(name)?)?;
-    let state = VmState::parse(&bytes)?;
+    let mut bytes = container.vm_state(&container.snapshot(name)?)?;
+    let mut state = VmState::parse(&bytes)?;
+    if let Some((place, executed)) = state.uncounted() {
+        bytes[place].copy_from_slice(&executed.to_be_bytes());
+        state = VmState::parse(&bytes)?;
+    }
     let mut blocks = vec![];
     let mut ram = vec![];
     for (index, block) in state.ram.iter().enumerate() {

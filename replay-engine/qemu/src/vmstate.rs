@@ -17,10 +17,12 @@
 //! is put together again from them and the rest.
 
 mod assemble;
+mod description;
 mod dispatches;
 mod live;
 
 pub use assemble::{WithoutRam, assemble};
+use description::{Description, description, page_size};
 use heddle_proto::Hash;
 use live::Table;
 use serde_json::Value;
@@ -29,8 +31,6 @@ use std::ops::Range;
 
 /// A page of guest RAM.
 pub const PAGE: usize = 4096;
-/// The target's pages, as QEMU has them: 1 KiB on old ARMs, 8 KiB on Alpha and OpenRISC.
-const TARGET_PAGES: std::ops::RangeInclusive<usize> = 1 << 10..=1 << 16;
 const MAGIC: &[u8; 8] = b"QEVM\0\0\0\x03";
 const RAM: &str = "ram";
 /// Bounds what a description may make of a state.
@@ -443,6 +443,14 @@ impl<'a> VmState<'a> {
         self.number("replay.0#current_icount")
     }
 
+    /// Where the state has [`VmState::icount`], and what that should be, if the guest has run further. A recorder counts
+    /// instructions only when it logs an event, and a board without a real-time clock logs none as it is saved.
+    pub fn uncounted(&self) -> Option<(Range<usize>, u64)> {
+        let executed = self.number("timer.0#icount/qemu_icount")?;
+        let place = self.fields.get("replay.0#current_icount").filter(|place| place.len() == 8)?;
+        (executed > self.icount()? && self.unread_kind()?.is_none()).then(|| (place.clone(), executed))
+    }
+
     /// Instructions of which a replay had read and that were not executed yet. `None`: it
     /// had read the kind of another event, and can't go on from the log alone.
     pub fn instructions_ahead(&self) -> Option<u64> {
@@ -535,59 +543,6 @@ pub fn digest<'b>(
     ram.into_iter().for_each(|(name, bytes, root)| leaf(name, bytes, root));
     leaves.iter().for_each(|(name, hash)| leaf(name, u64::MAX, *hash));
     Hash(*hasher.finalize().as_bytes())
-}
-
-type Devices = BTreeMap<(String, u32), Value>;
-
-/// What a state says of itself at its end.
-struct Description {
-    at: usize,
-    devices: Devices,
-    page_size: usize,
-    configuration: Value,
-}
-
-/// Bytes of the target's pages, by a description.
-fn page_size(json: &Value) -> Option<usize> {
-    let size = json["page_size"].as_u64().map_or(PAGE, |size| size as usize);
-    (size.is_power_of_two() && TARGET_PAGES.contains(&size)).then_some(size)
-}
-
-fn description(bytes: &[u8]) -> Result<Description, VmStateError> {
-    let malformed = |at, what: &str| VmStateError::Malformed { at, what: what.into() };
-    // It is the last thing, padded at most to the container's cluster.
-    let from = bytes.len().saturating_sub(16 << 20);
-    let starts = [&b"{\"configuration\""[..], b"{\"page_size\"", b"{\"devices\""];
-    for start in starts {
-        let Some(at) = bytes[from..].windows(start.len()).rposition(|window| window == start) else {
-            continue;
-        };
-        let at = from + at;
-        let Some(length) = at.checked_sub(4).and_then(|from| bytes.get(from..at)) else { continue };
-        let length = u32::from_be_bytes(length.try_into().expect("4 bytes")) as usize;
-        if bytes.get(at.wrapping_sub(5)) != Some(&0x06) || length > bytes.len() - at {
-            continue;
-        }
-        let mut json: Value = serde_json::from_slice(&bytes[at..at + length])
-            .map_err(|error| malformed(at, &format!("the description does not parse: {error}")))?;
-        let page_size =
-            page_size(&json).ok_or_else(|| malformed(at, "its pages have a size that none has"))?;
-        let devices = json["devices"].as_array().ok_or_else(|| malformed(at, "it describes no devices"))?;
-        let devices = devices
-            .iter()
-            .map(|device| {
-                let name = device["name"].as_str().unwrap_or_default().to_string();
-                ((name, device["instance_id"].as_u64().unwrap_or(0) as u32), device.clone())
-            })
-            .collect();
-        return Ok(Description {
-            at: at - 5,
-            devices,
-            page_size,
-            configuration: json["configuration"].take(),
-        });
-    }
-    Err(malformed(bytes.len(), "there is no description at its end"))
 }
 
 #[cfg(test)]
