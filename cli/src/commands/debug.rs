@@ -8,6 +8,7 @@ use crate::output;
 use anyhow::{Context, Result};
 use heddle_node::blocks::BlockCache;
 use heddle_node::bounds::bounds_from;
+use heddle_node::qemu::builds::QemuBuild;
 use heddle_node::qemu::span::QemuSpan;
 use heddle_node::qemu::stepped::{Reached, Stepped};
 use serde_json::json;
@@ -32,25 +33,25 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
     let build = build.ok_or_else(|| coded(INCOMPATIBLE, format!("{name} is not on this machine")))?;
     // The nearest snapshot before it; a step backwards from there goes to it.
     let before = recording.row.snapshots.iter().filter(|s| s.icount < at);
-    let bounds = bounds_from(before.max_by_key(|snapshot| snapshot.icount));
-    let blocks = BlockCache::new(cluster.store.clone());
-    let span = QemuSpan::fetch(&cluster.store, &blocks, recording.id(), bounds).await?;
+    let nearest = before.max_by_key(|snapshot| snapshot.icount).cloned();
+    let (store, id, runtime) = (cluster.store.clone(), recording.id(), tokio::runtime::Handle::current());
+    let blocks = BlockCache::new(store.clone());
     let (ready, told) = tokio::sync::oneshot::channel();
     let (leave_sender, leave) = std::sync::mpsc::channel::<()>();
     let session = tokio::task::spawn_blocking(move || -> Result<()> {
-        let mut stepped = Stepped::start(&span, &build, false)?;
-        // A place to go back to: reverse steps need a snapshot behind them.
-        let said = stepped.human("savevm heddle-begin")?;
-        if !said.is_empty() {
-            return Err(coded(UNEXPECTED, format!("no place to go back to can be saved here: {said}")));
-        }
-        match stepped.advance(at)? {
-            Reached::There => {}
-            Reached::Stuck(stuck) => {
-                return Err(coded(UNEXPECTED, format!("the replay is stuck at icount {stuck}")));
+        let from = |snapshot| {
+            reach(&runtime.block_on(QemuSpan::fetch(&store, &blocks, id, bounds_from(snapshot)))?, &build, at)
+        };
+        let mut stepped = match from(nearest.as_ref()) {
+            // QEMU's snapshots lack the state of some devices.
+            Err(error) if nearest.is_some() => {
+                output::say(format_args!(
+                    "heddle: behind the nearest snapshot, {error:#}; replaying from the beginning"
+                ));
+                from(None)?
             }
-            Reached::Ended(said) => return Err(coded(UNEXPECTED, format!("QEMU ended: {said}"))),
-        }
+            stepped => stepped?,
+        };
         let socket = stepped.started().scratch.path().join("gdb");
         let said = stepped.human(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
         let pc = heddle_node::qemu::stepped::pc_of(&stepped.registers()?);
@@ -92,4 +93,23 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
         done = &mut session => done.context("the session's thread")??,
     }
     Ok(OK)
+}
+
+/// Replays a span up to an icount.
+fn reach(span: &QemuSpan, build: &QemuBuild, at: u64) -> Result<Stepped> {
+    let mut stepped = Stepped::start(span, build, false)?;
+    stepped.ensure_savable()?;
+    // A place to go back to: reverse steps need a snapshot behind them.
+    let said = stepped.human("savevm heddle-begin")?;
+    if !said.is_empty() {
+        return Err(coded(UNEXPECTED, format!("no place to go back to can be saved here: {said}")));
+    }
+    match stepped.advance(at)? {
+        Reached::There => {}
+        Reached::Stuck(stuck) => {
+            return Err(coded(UNEXPECTED, format!("the replay is stuck at icount {stuck}")));
+        }
+        Reached::Ended(said) => return Err(coded(UNEXPECTED, format!("QEMU ended: {said}"))),
+    }
+    Ok(stepped)
 }

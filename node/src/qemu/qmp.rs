@@ -171,6 +171,13 @@ impl Qmp {
 
     /// Why QEMU can't save this machine's state; nothing, if it can.
     pub fn blocked_reasons(&mut self) -> Result<Vec<String>> {
+        const LARGE_PAGES: [&str; 6] = ["alpha", "cris", "loongarch64", "or1k", "sparc64", "tricore"];
+        let target = self.command("query-target", json!({}))?;
+        if LARGE_PAGES.iter().any(|arch| target["arch"] == *arch)
+            && self.command("query-version", json!({}))?["qemu"]["major"] == 7
+        {
+            return Ok(vec!["QEMU 7 crashes when it saves pages of more than 4 KiB".into()]);
+        }
         let answer = self.command("query-migrate", json!({}))?;
         let reasons = answer["blocked-reasons"].as_array().into_iter().flatten();
         Ok(reasons.filter_map(|reason| Some(reason.as_str()?.to_string())).collect())

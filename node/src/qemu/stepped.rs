@@ -109,6 +109,9 @@ impl Stepped {
     /// The state, taken apart. `None` while async events are queued, with which QEMU
     /// saves nothing.
     pub fn capture(&mut self) -> Result<Option<Captured>> {
+        if self.saved == 0 {
+            self.ensure_savable()?;
+        }
         // A name of its own each time: deleting a state would wait for the guest's requests.
         self.saved += 1;
         let name = format!("heddle-{}", self.saved);
@@ -119,6 +122,13 @@ impl Stepped {
         let captured = capture(&mut Tracker::default(), &name, &vm_state, overlays)?;
         discard(&name, &vm_state)?;
         Ok(Some(captured))
+    }
+
+    /// Fails with the reason if QEMU can't save this machine.
+    pub fn ensure_savable(&mut self) -> Result<()> {
+        let blocked = self.qmp.blocked_reasons()?;
+        anyhow::ensure!(blocked.is_empty(), "QEMU can't save this machine's state: {}", blocked.join("; "));
+        Ok(())
     }
 
     /// Runs a command of QEMU's monitor.
@@ -143,10 +153,10 @@ fn is_hex_byte(word: &str) -> bool {
 
 /// The program counter out of a register dump.
 pub fn pc_of(registers: &str) -> u64 {
-    ["RIP=", "EIP=", "PC=", "pc "]
+    ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC "]
         .iter()
         .find_map(|mark| {
-            let rest = registers.split(mark).nth(1)?.trim_start();
+            let rest = registers.split(mark).nth(1)?.trim_start().trim_start_matches("0x");
             let digits: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
             u64::from_str_radix(&digits, 16).ok()
         })
@@ -249,6 +259,14 @@ mod tests {
         assert_eq!(found.len(), 2, "{found:?}");
         assert!(found[0].contains("RBX 0000000000000002 / 0000000000000003"), "{found:?}");
         assert_eq!(pc_of(a), 0x100020);
+        for other in [
+            "R14=00000000 R15=000010a0",
+            "NIP 000010a0   LR 0",
+            "PSW=mask 0705 addr 10a0 cc 00 R15=7",
+            "pc=0x10a0 HI=0x0",
+        ] {
+            assert_eq!(pc_of(other), 0x10a0, "{other}");
+        }
         assert!(differing(a, a).is_empty());
     }
 }
