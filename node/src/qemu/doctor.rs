@@ -8,17 +8,16 @@ use crate::qemu::process::{Launch, Process};
 use crate::qemu::pump::Pump;
 use crate::qemu::replay::replay;
 use crate::qemu::scratch::{Contents, Scratch};
+use crate::qemu::self_test::SelfTest;
 use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::QemuSpan;
-use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::manifest::MANIFEST_VERSION;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{EmulatorSpec, Event, Hash, Manifest, Position, RecordingId};
 use heddle_qemu::command::{Manner, Target, plan};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
-use heddle_replay_engine::guest;
 use heddle_store::StoreClient;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -88,59 +87,17 @@ pub fn ensure_able(build: &str, check: &str) -> Result<(), Unable> {
     }
 }
 
-/// The self-test guest of an architecture, and the command line that runs it.
-///
-/// With it: icounts behind which its state is saved, in its middle and near its end. It
-/// sleeps between its rounds, so that there is time for both.
-fn guest_of(arch: &str) -> Option<(&'static [u8], &'static [&'static str], [u64; 2])> {
-    match arch {
-        "x86_64" | "i386" => Some((
-            guest::TICK_ELF,
-            &["-M", "pc", "-m", "16", "-nographic", "-nic", "none", "-kernel", "guest"],
-            [7_000_000, 10_000_000],
-        )),
-        "riscv64" => Some((
-            guest::TICK_RISCV_ELF,
-            &["-M", "virt", "-m", "16", "-nographic", "-nic", "none", "-bios", "none", "-kernel", "guest"],
-            [2_000_000, 5_000_000],
-        )),
-        "aarch64" => Some((
-            guest::TICK_ARM64_ELF,
-            &[
-                "-M",
-                "virt",
-                "-cpu",
-                "cortex-a57",
-                "-m",
-                "16",
-                "-nographic",
-                "-nic",
-                "none",
-                "-kernel",
-                "guest",
-            ],
-            [2_000_000, 5_000_000],
-        )),
-        "arm" => Some((
-            guest::TICK_ARM_ELF,
-            &["-M", "virt", "-m", "16", "-nographic", "-nic", "none", "-kernel", "guest"],
-            [2_000_000, 5_000_000],
-        )),
-        _ => None,
-    }
-}
-
 /// Whether there is a self-test guest for this architecture. A build of another one is neither
 /// known to work nor known to fail.
 pub fn has_guest(arch: &str) -> bool {
-    guest_of(arch).is_some()
+    SelfTest::of(arch).is_some()
 }
 
 /// What a short recording of the self-test guest came to, in memory.
 struct Recorded {
     span: QemuSpan,
-    /// From a snapshot in its middle to its end.
-    second: QemuSpan,
+    /// From a snapshot in its middle to its end; or why QEMU saves none.
+    second: Result<QemuSpan, String>,
 }
 
 /// Tests a build; what each step came to, in order. A step that fails ends the test.
@@ -167,15 +124,18 @@ pub fn examine(build: &QemuBuild) -> Vec<Check> {
         Ok(())
     };
     if run("replay", &mut || judged(&recorded.span)) {
-        run("restore", &mut || judged(&recorded.second));
+        run("restore", &mut || {
+            judged(recorded.second.as_ref().map_err(|why| anyhow!("QEMU saves no state: {why}"))?)
+        });
     }
     checks
 }
 
 fn record(build: &QemuBuild) -> Result<Recorded> {
-    let (image, line, places) =
-        guest_of(&build.arch).with_context(|| format!("there is no self-test guest for {}", build.arch))?;
-    let line: Vec<String> = line.iter().map(ToString::to_string).collect();
+    let SelfTest { image, line, places } = SelfTest::of(&build.arch)
+        .with_context(|| format!("there is no self-test guest for {}", build.arch))?;
+    let line: Vec<String> =
+        line.split(' ').chain(["-nographic", "-nic", "none"]).map(ToString::to_string).collect();
     let plan = plan(&line, Target { arch: &build.arch, dialect: build.dialect()?, manner: Manner::Strict })?;
     let spec = QemuSpec {
         version: build.version.clone(),
@@ -183,7 +143,7 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
         machine_type: String::new(),
         arguments: plan.arguments,
         files: vec![heddle_proto::manifest::Image {
-            hash: Hash::of(image),
+            hash: Hash::of(&image),
             bytes: image.len() as u64,
             index: Hash::ZERO,
             name: "guest".into(),
@@ -195,11 +155,12 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };
-    let contents = Contents { files: vec![Bytes::from(image)], ..Contents::default() };
+    let contents = Contents { files: vec![image], ..Contents::default() };
     let scratch = Scratch::of_store(&spec, &contents, None)?;
     let dialect = build.dialect()?;
     let mut process = Process::start(Launch { stdin: Stdio::piped(), ..build.recording(&spec, &scratch)? })?;
     let mut qmp = process.qmp()?;
+    let blocked = qmp.blocked_reasons()?.join("; ");
     let mut pump =
         Pump::new(Decoder::new(dialect, HEADER_BYTES, 0), HEADER_BYTES, Position::default(), build.roles());
     let mut events: Vec<Event> = vec![];
@@ -211,7 +172,7 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
         if pump.position().icount > places[saved.len()] {
             let name = ["middle", "end"][saved.len()];
             process.stop_guest(&mut qmp)?;
-            if qmp.try_save(name)? {
+            if !blocked.is_empty() || qmp.try_save(name)? {
                 saved.push(name);
             }
             if saved.len() < places.len() {
@@ -231,11 +192,6 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
         process.tail()?;
     }
     events.extend(pump.take(&mut process.ring)?);
-    let mut middle = capture(&mut Tracker::default(), "middle", &scratch.vm_state(), &[])?;
-    let end = capture(&mut Tracker::default(), "end", &scratch.vm_state(), &[])?;
-    let _ = qmp.command("quit", serde_json::json!({}));
-    let end_event = pump.event_at(end.root.log_offset);
-    let end = end.finish(end_event);
     let manifest = Manifest {
         version: MANIFEST_VERSION,
         id: RecordingId::default(),
@@ -246,15 +202,28 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
         emulator: EmulatorSpec::Qemu(spec),
         is_tail: false,
     };
+    let part = |start, end, known| {
+        let blocks = BlockCache::with(StoreClient::new(vec![NO_STORE.into()]), known);
+        QemuSpan::of_parts(manifest.clone(), contents.clone(), &events, start, end, blocks)
+    };
+    if !blocked.is_empty() {
+        return Ok(Recorded { span: part(None, None, Default::default())?, second: Err(blocked) });
+    }
+    let mut middle = capture(&mut Tracker::default(), "middle", &scratch.vm_state(), &[])?;
+    let end = capture(&mut Tracker::default(), "end", &scratch.vm_state(), &[])?;
+    let _ = qmp.command("quit", serde_json::json!({}));
+    let end_event = pump.event_at(end.root.log_offset);
+    let end = end.finish(end_event);
     // Everything a restore needs is in the capture: the store is never asked.
     let at_the_end = end.blocks.iter().filter_map(|(hash, block)| Some((*hash, block.plain()?)));
-    let known = middle.blocks.iter().cloned().chain(at_the_end).collect();
-    let blocks = BlockCache::with(StoreClient::new(vec![NO_STORE.into()]), known);
+    let known: Vec<_> = middle.blocks.iter().cloned().chain(at_the_end).collect();
     let end = Hash::from_slice(&end.row.root)?;
-    let part =
-        |start| QemuSpan::of_parts(manifest.clone(), contents.clone(), &events, start, end, blocks.clone());
+    let part = |start| part(start, Some(end), known.clone());
     middle.root.position.event = pump.event_at(middle.root.log_offset);
     let mut span = part(None)?;
     span.skip_saving(middle.root.position);
-    Ok(Recorded { span, second: part(Some(middle.root))? })
+    if !middle.root.leaves.keys().any(|device| device.starts_with("cpu.")) {
+        return Ok(Recorded { span, second: Err("the CPU's registers are missing".into()) });
+    }
+    Ok(Recorded { span, second: Ok(part(Some(middle.root))?) })
 }

@@ -21,6 +21,7 @@ pub mod ring;
 pub mod room;
 pub mod sandbox;
 pub mod scratch;
+pub mod self_test;
 pub mod snapshot;
 pub mod span;
 pub mod stepped;

@@ -160,18 +160,19 @@ impl QemuSpan {
     }
 
     /// A span of a recording that is all in memory: from `start`, or power-on, to the
-    /// snapshot `end`, which `blocks` has.
+    /// snapshot `end`, which `blocks` has, or to the last event.
     pub fn of_parts(
         manifest: Manifest,
         contents: Contents,
         log: &[Event],
         start: Option<Root>,
-        end: Hash,
+        end: Option<Hash>,
         mut blocks: BlockCache,
     ) -> Result<QemuSpan> {
-        let last = read_root(end, &mut blocks)?;
+        let last = end.map(|end| read_root(end, &mut blocks)).transpose()?;
         let from = start.as_ref().map_or_else(Position::default, |root| root.position);
-        let to = last.position;
+        let behind = Position { icount: log.last().map_or(0, |event| event.icount), event: log.len() as u64 };
+        let to = last.as_ref().map_or(behind, |last| last.position);
         let all = to.event as usize..(to.event as usize + saving_reads(log, to.event as usize, to.icount));
         let prologue = prologue(&log[..from.event.min(PROLOGUE_EVENTS) as usize])?;
         Ok(QemuSpan {
@@ -184,8 +185,8 @@ impl QemuSpan {
             start,
             from,
             to,
-            digest: Some(last.digest),
-            end: Some(end),
+            digest: last.map(|last| last.digest),
+            end,
             is_last: true,
             blocks,
         })

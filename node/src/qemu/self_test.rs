@@ -1,0 +1,89 @@
+//! The guests that `doctor` tries a QEMU with, one for each target.
+
+use bytes::Bytes;
+use heddle_replay_engine::guest::{TICK_ARM_ELF, TICK_ARM64_ELF, TICK_ELF, TICK_RISCV_ELF};
+
+/// A guest, whose file is called `guest`.
+pub struct SelfTest {
+    /// That file.
+    pub image: Bytes,
+    /// The board, and how the file is loaded.
+    pub line: &'static str,
+    /// Icounts behind which its state is saved, in its middle and near its end.
+    pub places: [u64; 2],
+}
+
+const MIPS: &str = "24420001 1000fffe 00000000";
+/// These two boards take firmware as an ELF alone: its header and one segment's stand before the last line.
+const ALPHA: &str = "\
+    7f454c46 02010100 00000000 00000000 02002690 01000000 00000000 00fcffff \
+    40000000 00000000 00000000 00000000 00000000 40003800 01000000 00000000 \
+    01000000 05000000 78000000 00000000 00000000 00fcffff 00000000 00fcffff \
+    08000000 00000000 08000000 00000000 04000000 00000000 \
+    01342040 feffffc3";
+const HPPA: &str = "\
+    7f454c46 01020100 00000000 00000000 0002000f 00000001 f0000000 00000034 \
+    00000000 00000000 00340020 00010000 00000000 \
+    00000001 00000054 f0000000 f0000000 0000000c 0000000c 00000005 00000004 \
+    34210002 e81f1fed 08000240";
+const POWER: &str = "38630001 4bfffffc";
+
+/// Targets whose guest counts in a register for ever. Its instructions, as they lie in memory: add one, branch back, and
+/// a no-op where branches are delayed.
+const LOOPS: [(&str, &str, &str); 26] = [
+    ("alpha", ALPHA, "-M clipper -nodefaults -bios guest"),
+    ("avr", "0196 fecf", "-M uno -bios guest"),
+    ("cris", "0112 ffe0 b005", "-M axis-dev88 -kernel guest"),
+    ("hppa", HPPA, "-M hppa -bios guest"),
+    ("loongarch64", "8404c002 ffffff53", "-M virt -m 1G -bios guest"),
+    ("m68k", "5280 60fc", "-M mcf5208evb -kernel guest"),
+    ("microblaze", "30630001 b800fffc", "-M petalogix-s3adsp1800 -kernel guest"),
+    ("microblazeel", "01006330 fcff00b8", "-M petalogix-s3adsp1800 -kernel guest"),
+    // A little-endian Malta swaps its firmware's bytes.
+    ("mips", MIPS, "-M malta -bios guest"),
+    ("mipsel", MIPS, "-M malta -bios guest"),
+    ("mips64", MIPS, "-M malta -bios guest"),
+    ("mips64el", MIPS, "-M malta -bios guest"),
+    ("nios2", "44008010 06fe3f00", "-M 10m50-ghrd -device loader,file=guest,addr=0xc8000000,cpu-num=0"),
+    ("or1k", "9c630001 03ffffff 15000000", "-M or1k-sim -device loader,file=guest,addr=0x100"),
+    ("ppc", POWER, "-M g3beige -device loader,file=guest,addr=0x100000,cpu-num=0"),
+    ("ppc64", POWER, "-M g3beige -device loader,file=guest,addr=0x100000,cpu-num=0"),
+    ("riscv32", "13051500 6ff0dfff", "-M virt -bios guest"),
+    ("rx", "6211 2efe", "-M gdbsim-r5f562n8 -kernel guest"),
+    ("s390x", "a71b0001 a7f4fffe", "-M s390-ccw-virtio -bios guest"),
+    ("sh4", "0171 fdaf 0900", "-M r2d -kernel guest"),
+    ("sh4eb", "7101 affd 0009", "-M r2d -kernel guest"),
+    ("sparc", "82006001 10bfffff 01000000", "-M SS-10 -bios guest"),
+    ("sparc64", "82006001 10bfffff 01000000", "-M sun4u -device loader,file=guest,addr=0x100000,cpu-num=0"),
+    ("tricore", "c211 3cff", "-M KIT_AURIX_TC277_TRB -device loader,file=guest,addr=0x80000000,cpu-num=0"),
+    ("xtensa", "22c201 46feff", "-M lx60 -cpu dc233c -device loader,file=guest,addr=0x1000,cpu-num=0"),
+    (
+        "xtensaeb",
+        "222c01 63fff9",
+        "-M sim -device loader,file=guest,addr=0x1000 -device loader,addr=0xd0001000,cpu-num=0",
+    ),
+];
+
+impl SelfTest {
+    /// The guest of a target. Those that are programs take timer interrupts, and sleep between their rounds.
+    pub fn of(arch: &str) -> Option<SelfTest> {
+        let places = [2_000_000, 5_000_000];
+        let (image, line, places) = match arch {
+            "x86_64" | "i386" => (TICK_ELF.into(), "-M pc -m 16 -kernel guest", [7_000_000, 10_000_000]),
+            "riscv64" => (TICK_RISCV_ELF.into(), "-M virt -m 16 -bios none -kernel guest", places),
+            "aarch64" => (TICK_ARM64_ELF.into(), "-M virt -cpu cortex-a57 -m 16 -kernel guest", places),
+            "arm" => (TICK_ARM_ELF.into(), "-M virt -m 16 -kernel guest", places),
+            _ => {
+                let (_, code, line) = LOOPS.iter().find(|(known, ..)| *known == arch)?;
+                let digits: Vec<u8> =
+                    code.chars().filter_map(|digit| Some(digit.to_digit(16)? as u8)).collect();
+                (
+                    digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect(),
+                    *line,
+                    [2_000_000, 150_000_000],
+                )
+            }
+        };
+        Some(SelfTest { image, line, places })
+    }
+}
