@@ -141,6 +141,9 @@ pub(super) fn print(report: &ReplayReport, name: &str, format: Format) -> Result
                 grouped(report.role_mismatches),
                 report.seconds,
             );
+            if report.divergence.is_none() && report.spans.last().is_some_and(|span| span.digest.is_none()) {
+                text.push_str("\n only events were compared at the end: the recording has no state there");
+            }
             if let Some(divergence) = &report.divergence {
                 text.push_str(&format!(
                     "\n DIVERGED, {}, at {}\n   expected  {}\n   found     {}\n   pc        {:#x}{}\n   last good {}",
