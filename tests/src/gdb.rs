@@ -31,16 +31,21 @@ impl Session {
 
     /// What a gdb prints that is told to do this, one after the other, and does not break down.
     pub async fn gdb(&self, steps: &[&str]) -> String {
+        tokio::task::block_in_place(|| self.gdb_after(&["set architecture riscv:rv64"], steps))
+    }
+
+    /// The same for any target, of which gdb is told this first.
+    pub fn gdb_after(&self, first: &[&str], steps: &[&str]) -> String {
         let target = format!("target remote {}", self.said["socket"].as_str().unwrap());
         let mut gdb = Command::new("gdb-multiarch");
         gdb.args(["-batch", "-nx"]);
         for setting in SETTINGS {
             gdb.args(["-iex", setting]);
         }
-        for step in ["set architecture riscv:rv64", &target].iter().chain(steps).chain(&["detach"]) {
+        for step in first.iter().chain(&[target.as_str()]).chain(steps).chain(&["detach"]) {
             gdb.args(["-ex", step]);
         }
-        let said = tokio::task::spawn_blocking(move || run(&mut gdb, b"")).await.unwrap();
+        let said = run(&mut gdb, b"");
         let text = format!("{}\n{}", said.out, said.err);
         // Its exit code is the last step's: a step before that may fail, and its message is seen.
         let is_sound = said.code == 0 && !text.contains("internal-error");

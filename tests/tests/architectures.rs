@@ -1,8 +1,13 @@
-//! Debian's Linux on the architectures that QEMU emulates: typed at, with a disk, replayed whole and in spans. The table
-//! of `docs/qemu.md` is this one.
+//! Debian's Linux on the architectures that QEMU emulates: typed at, with a disk, replayed whole and in spans, stepped
+//! backwards. The table of `docs/qemu.md` is this one.
 #![allow(clippy::unwrap_used)]
 
+#[path = "architectures/upstream.rs"]
+mod upstream;
+
+use heddle_tests::gdb::{Session, values};
 use heddle_tests::{Embedded, leave_out, root, run};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// What of a recording replays.
@@ -12,59 +17,132 @@ enum Replays {
     InSpans,
     /// From power-on alone: QEMU's snapshots lack some of the machine's state.
     Whole,
+    /// Its events, and no state at its end.
+    Events,
+    /// It does not.
+    No,
 }
 
-use Replays::{InSpans, Whole};
+use Replays::{Events, InSpans, No, Whole};
 
-/// Debian's name, the command line, and whether `./test` tries it without `--full`.
-const ARCHITECTURES: [(&str, &str, Replays, bool); 5] = [
-    ("arm64", "qemu-system-aarch64 -M virt -cpu cortex-a57 -append console=ttyAMA0", InSpans, true),
-    ("armhf", "qemu-system-arm -M virt,highmem=off -append console=ttyAMA0", InSpans, false),
-    ("i386", "qemu-system-i386 -M pc -append console=ttyS0", InSpans, false),
-    ("ppc64el", "qemu-system-ppc64 -M pseries -append console=hvc0", Whole, false),
-    ("mips64el", "qemu-system-mips64el -M malta -cpu 5KEc -append console=ttyS0", Whole, false),
+/// Debian's name, QEMU's target and command line, and what gdb has to be told.
+const ARCHITECTURES: [(&str, &str, &[&str], Replays); 6] = [
+    ("arm64", "aarch64 -M virt -cpu cortex-a57 -append console=ttyAMA0", &[], InSpans),
+    ("armhf", "arm -M virt,highmem=off -append console=ttyAMA0", &[], InSpans),
+    ("i386", "i386 -M pc -append console=ttyS0", &[], InSpans),
+    ("ppc64el", "ppc64 -M pseries -append console=hvc0", &["set endian little"], Whole),
+    (
+        "mips64el",
+        "mips64el -M malta -cpu 5KEc -append console=ttyS0",
+        &["set architecture mips:isa64", "set mips abi n64"],
+        Whole,
+    ),
+    ("s390x", "s390x -M s390-ccw-virtio -append console=ttysclp0", &["set endian big"], Whole),
 ];
 
-fn found(heddle: &Embedded, name: &str, line: &str) -> Replays {
-    let guest = root().join("target/guests").join(name);
-    let made = run(Command::new(root().join("tests/foreign-guests")).arg(name), b"");
-    made.expect(0);
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
-    let mut record = heddle.command();
-    record.current_dir(dir.path()).args(["record", "qemu", "--name", name, "--prompt", "type a line", "--"]);
-    record.args(line.split(' ')).args(["-m", "512", "-nographic", "-no-reboot", "-nic", "none"]);
-    record.args(["-drive", "file=disk.img,format=raw,if=virtio"]);
-    record.arg("-kernel").arg(guest.join("kernel")).arg("-initrd").arg(guest.join("initrd"));
-    let recorded = run(&mut record, b"warp and weft\n").expect(0);
-    for said in ["you typed warp and weft", "guest: block 3", "guest: done"] {
-        assert!(recorded.out.contains(said), "{name}: no {said:?} in {}", recorded.out);
+/// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save.
+fn program_of(arch: &str, board: &str) -> Option<PathBuf> {
+    let dir =
+        if ["s390-ccw-virtio", "pseries", "powernv", "clipper"].iter().any(|newer| board.contains(newer)) {
+            root().join("target/qemu10")
+        } else {
+            "/usr/bin".into()
+        };
+    Some(dir.join(format!("qemu-system-{arch}"))).filter(|program| program.exists())
+}
+
+/// `heddle`, which finds this QEMU first.
+fn command(heddle: &Embedded, qemu: &Path) -> Command {
+    let mut command = heddle.command();
+    command.env("PATH", format!("{}:{}", qemu.parent().unwrap().display(), std::env::var("PATH").unwrap()));
+    command
+}
+
+/// The directory of an architecture's kernel and initramfs.
+fn linux_of(name: &str) -> PathBuf {
+    run(Command::new(root().join("tests/foreign-guests")).arg(name), b"").expect(0);
+    root().join("target/guests").join(name)
+}
+
+/// How the recording `guest` replays.
+fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
+    let heddle = |line: &str| {
+        run(command(embedded, qemu).args(line.split(' ')).args(["--timeout", "400", "-o", "json"]), b"")
+    };
+    let whole = heddle("replay guest");
+    if whole.code != 0 {
+        println!("{} {}", whole.out, whole.err);
+        return No;
     }
-    heddle.heddle(&["replay", name, "--timeout", "200"]).expect(0);
-    heddle.heddle(&["index", name, "--snapshots", "2", "--timeout", "200"]).expect(0);
-    let spans =
-        heddle.heddle(&["replay", name, "--spans", "3", "--timeout", "200", "-o", "json"]).expect(0).json();
+    if whole.json()["spans"][0]["digest"].is_null() {
+        let said = run(command(embedded, qemu).args(["replay", "guest"]), b"").expect(0).out;
+        assert!(said.contains("only events were compared"), "{said}");
+        return Events;
+    }
+    heddle("index guest --snapshots 2").expect(0);
+    let spans = heddle("replay guest --spans 3").expect(0).json();
     let spans = spans["spans"].as_array().unwrap();
     // A span that diverges behind a snapshot and not from power-on begins there.
     let is_cut = spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0);
     if is_cut { InSpans } else { Whole }
 }
 
-#[test]
-fn debian_replays_on_the_architectures_of_the_table() {
-    let heddle = Embedded::default();
-    let is_full = std::env::var_os("HEDDLE_FULL").is_some();
+fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
+    let (arch, line) = line.split_once(' ').unwrap();
+    let (qemu, guest) = (program_of(arch, line)?, linux_of(name));
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
+    let mut record = command(&heddle, &qemu);
+    record.current_dir(dir.path()).args([
+        "record",
+        "qemu",
+        "--name",
+        "guest",
+        "--prompt",
+        "type a line",
+        "--",
+    ]);
+    record.arg(&qemu).args(line.split(' ')).args(["-m", "512", "-nographic", "-no-reboot", "-nic", "none"]);
+    record.args(["-drive", "file=disk.img,format=raw,if=virtio"]);
+    record.arg("-kernel").arg(guest.join("kernel")).arg("-initrd").arg(guest.join("initrd"));
+    let recorded = run(&mut record, b"warp and weft\n").expect(0);
+    for said in ["you typed warp and weft", "guest: block 3", "guest: done"] {
+        assert!(recorded.out.contains(said), "{name}: no {said:?} in {}", recorded.out);
+    }
+    let found = replays(&heddle, &qemu);
+    let described = heddle.heddle(&["describe", "recording", "guest", "-o", "json"]).expect(0).json();
+    // In the kernel: most of a pseries' boot is its firmware's, which is big-endian.
+    let at = described["committed_icount"].as_u64().unwrap() / 100 * if arch == "ppc64" { 95 } else { 70 };
+    let session = Session::start(command(&heddle, &qemu), "guest", at, &[]);
+    let said = session.gdb_after(gdb, &["p/x $pc", "stepi", "p/x $pc", "reverse-stepi", "p/x $pc"]);
+    let pc = session.pc();
+    assert!(
+        matches!(values(&said)[..], [at, next, back] if at == pc && next != pc && back == pc),
+        "{name} at {pc}: {said}"
+    );
+    Some(found)
+}
+
+/// Tries the rows of a table: the quick ones, all with `--full`, or those that `HEDDLE_ROWS` names.
+fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() -> Option<Replays>)>) {
+    let (is_full, named) = (std::env::var_os("HEDDLE_FULL").is_some(), std::env::var("HEDDLE_ROWS").ok());
     let mut others = vec![];
-    for (name, line, expected, _) in ARCHITECTURES.iter().filter(|(.., is_quick)| is_full || *is_quick) {
-        if Command::new(line.split(' ').next().unwrap()).arg("--version").output().is_err() {
-            leave_out(format!("no QEMU for {name} is installed"));
+    for (name, expected, is_quick, found) in rows {
+        if !named.as_ref().map_or(is_full || is_quick, |named| named.split(',').any(|row| row == name)) {
             continue;
         }
-        let found = found(&heddle, name, line);
-        println!("{name}: {found:?}");
-        if found != *expected {
-            others.push(format!("{name}: {found:?}, not {expected:?}"));
+        match found().inspect(|found| println!("{name}: {found:?}")) {
+            None => leave_out(format!("no QEMU for {name} is installed")),
+            Some(found) if found != expected => others.push(format!("{name}: {found:?}, not {expected:?}")),
+            Some(_) => {}
         }
     }
     assert!(others.is_empty(), "{}", others.join("\n"));
+}
+
+#[test]
+fn debian_replays_on_the_architectures_of_the_table() {
+    check(ARCHITECTURES.map(|(name, line, gdb, expected)| {
+        (name, expected, name == "arm64", move || found(name, line, gdb))
+    }));
 }

@@ -1,0 +1,134 @@
+//! QEMU's own record/replay tests (`tests/functional/*/test_replay.py`), each with its command line. Debian's Linux
+//! stands in for a test's image; where Debian 12 has none, the board's firmware does, or `doctor`'s guest.
+
+use super::{Replays, Replays::*, check, linux_of, program_of, replays};
+use heddle_node::qemu::self_test::SelfTest;
+use heddle_tests::Embedded;
+use std::io::Read;
+use std::os::unix::net::UnixListener;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// What QEMU's harness gives every test.
+const HARNESS: &str = "-display none -vga none -chardev socket,id=mon,path=mon,server=on,wait=off \
+    -mon chardev=mon,mode=control -chardev socket,id=console,path=console -serial chardev:console -net none -no-reboot";
+const DISK_AND_CARD: &str = "-drive file=scratch.qcow2,snapshot=on,id=hd0,if=none \
+    -drive driver=blkreplay,id=hd0-rr,if=none,image=hd0 -netdev user,id=vnet,hostfwd=:127.0.0.1:0-:22 \
+    -device virtio-net,netdev=vnet -object filter-replay,id=replay,netdev=vnet";
+/// How long a console may be silent, and how long a guest runs that prints nothing.
+const SILENCE: Duration = Duration::from_secs(120);
+const COUNTING: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+enum Guest {
+    /// Debian's name of the architecture, and the console.
+    Linux(&'static str, &'static str),
+    /// Runs until it has printed this.
+    Firmware(&'static str),
+    /// `doctor`'s, behind these bytes.
+    Counter(&'static [u8]),
+}
+
+use Guest::{Counter, Firmware, Linux};
+
+/// Target and board, shift, the rest of the line, the guest.
+type Case = (&'static str, u8, &'static str, Guest);
+
+const CASES: [(Case, Replays); 23] = [
+    (("x86_64 pc", 5, "-cpu Nehalem DISK -device virtio-blk,drive=hd0-rr", Linux("amd64", "ttyS0")), InSpans),
+    (("x86_64 q35", 5, "-cpu Nehalem DISK -device ide-hd,drive=hd0-rr", Linux("amd64", "ttyS0")), InSpans),
+    (("i386 pc", 5, "", Linux("i386", "ttyS0")), InSpans),
+    (
+        (
+            "aarch64 virt",
+            7,
+            "-cpu cortex-a57 DISK -device virtio-blk-device,drive=hd0-rr",
+            Linux("arm64", "ttyAMA0"),
+        ),
+        InSpans,
+    ),
+    (("arm virt", 1, "", Linux("armhf", "ttyAMA0")), InSpans),
+    (("arm cubieboard", 1, "-m 1G -dtb linux/sun4i-a10-cubieboard.dtb", Linux("armhf", "ttyS0")), InSpans),
+    (("arm vexpress-a9", 7, "-dtb linux/vexpress-v2p-ca9.dtb", Linux("armhf", "ttyAMA0")), Whole),
+    (("alpha clipper", 9, "-nodefaults", Firmware(">>>")), InSpans),
+    (("m68k q800", 7, "-bios guest", Counter(&[0, 0, 16, 0, 0, 0, 0, 8])), InSpans),
+    (("m68k mcf5208evb", 7, "-kernel guest", Counter(&[])), InSpans),
+    (("microblaze petalogix-s3adsp1800", 7, "-kernel guest", Counter(&[])), InSpans),
+    (("mips malta", 5, "-bios guest", Counter(&[])), Whole),
+    (("mipsel malta", 5, "", Linux("mipsel", "ttyS0")), Whole),
+    (("mips64el malta", 5, "-cpu 5KEc", Linux("mips64el", "ttyS0")), Whole),
+    (("or1k or1k-sim", 7, "-device loader,file=guest,addr=0x100", Counter(&[])), Events),
+    (("ppc g3beige", 7, "-M graphics=off", Firmware("Welcome to OpenBIOS")), InSpans),
+    (("ppc mac99", 7, "-M graphics=off", Firmware("Welcome to OpenBIOS")), Whole),
+    (
+        ("ppc64 ppce500", 7, "-cpu e5500 -bios /usr/lib/u-boot/qemu-ppce500/uboot.elf", Firmware("autoboot")),
+        Whole,
+    ),
+    (("ppc64 pseries", 7, "", Linux("ppc64el", "hvc0")), Whole),
+    (("ppc64 powernv", 7, "-m 1G", Linux("ppc64el", "hvc0")), Whole),
+    (("s390x s390-ccw-virtio", 9, "", Linux("s390x", "ttysclp0")), Whole),
+    (("sparc SS-10", 7, "", Firmware("Welcome to OpenBIOS")), InSpans),
+    (("xtensa lx60", 7, "-cpu dc233c -device loader,file=guest,addr=0x1000,cpu-num=0", Counter(&[])), Events),
+];
+
+fn found((name, shift, more, guest): Case) -> Option<Replays> {
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let (arch, board) = name.split_once(' ').unwrap();
+    let qemu = program_of(arch, board)?;
+    let mut record = super::command(&heddle, &qemu);
+    record.current_dir(dir.path()).args(["record", "qemu", "--name", "guest", "--"]).arg(&qemu);
+    let last_words = match guest {
+        Linux(debian, console) => {
+            std::os::unix::fs::symlink(linux_of(debian), dir.path().join("linux")).unwrap();
+            record.args(["-m", "512", "-kernel", "linux/kernel", "-initrd", "linux/initrd", "-append"]);
+            record.arg(format!("console={console} cryptomgr.notests"));
+            // As far as QEMU's test goes.
+            Some(if shift == 9 { "Kernel command line" } else { "type a line" })
+        }
+        Firmware(text) => Some(text),
+        Counter(before) => {
+            std::fs::write(dir.path().join("guest"), [before, &SelfTest::of(arch).unwrap().image].concat())
+                .unwrap();
+            None
+        }
+    };
+    let disk = ["create", "-q", "-f", "qcow2", "scratch.qcow2", "16M"];
+    assert!(Command::new("qemu-img").args(disk).current_dir(dir.path()).status().unwrap().success());
+    let more = more.replace("DISK", DISK_AND_CARD);
+    record.args(
+        format!("-machine {board} {HARNESS} -icount shift={shift},rr=record,rrfile=replay.bin {more}")
+            .split_whitespace(),
+    );
+    let listener = UnixListener::bind(dir.path().join("console")).unwrap();
+    let mut recorder = record.stdin(Stdio::null()).spawn().unwrap();
+    let (pid, (tell, told)) = (recorder.id().to_string(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        let (mut console, _) = listener.accept().unwrap();
+        console.set_read_timeout(Some(if last_words.is_some() { SILENCE } else { COUNTING })).unwrap();
+        let (mut printed, mut part) = (String::new(), [0; 4096]);
+        while !last_words.is_some_and(|words| printed.contains(words))
+            && let Ok(bytes @ 1..) = console.read(&mut part)
+        {
+            printed += &String::from_utf8_lossy(&part[..bytes]);
+        }
+        tell.send(printed).unwrap();
+        Command::new("kill").args(["-INT", &pid]).output().unwrap();
+        let _rest = std::io::copy(&mut console, &mut std::io::sink());
+    });
+    recorder.wait().unwrap();
+    let printed = told.recv_timeout(COUNTING).ok();
+    if !printed.as_ref().is_some_and(|printed| printed.contains(last_words.unwrap_or_default())) {
+        println!(
+            "{name} has printed {:?}",
+            printed.as_ref().map(|all| Vec::from_iter(all.lines().rev().take(3)))
+        );
+        return Some(No);
+    }
+    Some(replays(&heddle, &qemu))
+}
+
+#[test]
+fn the_lines_of_qemus_own_tests_replay_as_the_table_says() {
+    let quick = ["m68k mcf5208evb", "or1k or1k-sim"];
+    check(CASES.map(|(case, expected)| (case.0, expected, quick.contains(&case.0), move || found(case))));
+}
