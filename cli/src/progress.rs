@@ -12,6 +12,7 @@ pub struct Progress {
     what: String,
     bar: Option<ProgressBar>,
     total: u64,
+    began: Instant,
     last: Instant,
 }
 
@@ -28,7 +29,20 @@ impl Progress {
             bar.set_prefix(what.to_string());
             bar
         });
-        Progress { what: what.into(), bar, total, last: Instant::now() }
+        Progress { what: what.into(), bar, total, began: Instant::now(), last: Instant::now() }
+    }
+
+    /// So many of the total's bytes are done.
+    pub fn at_byte(&mut self, bytes: u64) {
+        let (done, total) = (bytes as f64 / 1e6, self.total as f64 / 1e6);
+        let rate = done / self.began.elapsed().as_secs_f64().max(0.001);
+        self.at(bytes, &format!("{done:.1} of {total:.1} MB, {rate:.1} MB/s{}", self.left(bytes)));
+    }
+
+    /// How long the rest takes at the speed so far, as the end of a detail.
+    pub fn left(&self, position: u64) -> String {
+        let seconds = self.began.elapsed().as_secs_f64() * self.total.saturating_sub(position) as f64;
+        if position == 0 { String::new() } else { format!(", some {:.0} s left", seconds / position as f64) }
     }
 
     /// It is at `position`, and `detail` says more.

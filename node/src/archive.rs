@@ -7,8 +7,8 @@ use crate::container::blocks_of;
 use crate::qemu::brought;
 use crate::qemu::builds::QemuBuild;
 use anyhow::{Context, Result};
-use heddle_archive::push::{Pushed, push};
-use heddle_archive::verify::{entry_of, verify};
+use heddle_archive::push::push;
+use heddle_archive::verify::verify;
 use heddle_archive::{Archive, settings};
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
@@ -35,56 +35,61 @@ pub struct Means {
 /// The cluster's archive.
 #[boxed]
 pub async fn of_cluster(coordinator: &CoordinatorClient<Channel>) -> Result<Archive> {
-    let request = v1::NotesRequest { prefix: settings::NOTE.into(), ..Default::default() };
-    let notes = coordinator.clone().notes(request).await.context("ask where the archive is")?.into_inner();
-    let note = notes.notes.into_iter().next();
-    let note = note.context("the cluster has no archive: heddle archive set URL")?;
-    Archive::open(&note.value)
+    let note = notes(coordinator, settings::NOTE).await?.into_iter().next();
+    Archive::open(&note.context("the cluster has no archive: heddle archive set URL")?.value)
+}
+
+async fn notes(coordinator: &CoordinatorClient<Channel>, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
+    let request = v1::NotesRequest { prefix: prefix.into(), ..Default::default() };
+    Ok(coordinator.clone().notes(request).await.context("ask where the archive is")?.into_inner().notes)
 }
 
 /// Does one step with a recording.
 #[boxed]
 pub async fn run(means: &Means, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
-    let done = |pushed: Pushed, moved_bytes| Archived {
-        generation: pushed.generation,
-        bytes: pushed.bytes,
-        moved_bytes,
-    };
+    let store = &means.store;
     match step {
         ArchiveStep::Push { keeps_here } => {
             let archive = of_cluster(&means.coordinator).await?;
-            let row = means.store.get(id).await?;
+            let row = store.get(id).await?;
             let manifest = Manifest::decode(&row.manifest)?;
-            let with_emulator = async {
-                match keep_emulator(&means.store, &means.builds, &manifest).await? {
-                    Some(id) => push(&means.store, &archive, id).await.map(drop),
-                    None => Ok(()),
-                }
-            };
-            with_emulator.await.unwrap_or_else(|error| {
-                tracing::warn!(build = manifest.build, "the emulator is not archived: {error:#}");
-            });
-            pack(&means.store, &means.blocks, &row, manifest).await?;
-            let pushed = push(&means.store, &archive, id).await?;
-            if !keeps_here {
-                means.store.shelve(id, false).await?;
-            }
-            Ok(done(pushed, pushed.sent))
+            let lacks_emulator = !push_emulator(means, &archive, &manifest).await?;
+            pack(store, &means.blocks, &row, manifest).await?;
+            Ok(Archived { lacks_emulator, ..push(store, &archive, id, keeps_here).await? })
         }
         ArchiveStep::Pull => {
-            means.store.shelve(id, true).await?;
-            let archived = means.store.get(id).await?.archived.unwrap_or_default();
-            let there = Pushed { generation: archived.generation, bytes: archived.bytes, sent: 0 };
-            Ok(done(there, archived.bytes))
+            store.shelve(id, true).await?;
+            let v1::ArchivedRow { generation, bytes, .. } = store.get(id).await?.archived.unwrap_or_default();
+            Ok(Archived { generation, bytes, moved_bytes: bytes, ..Archived::default() })
         }
         ArchiveStep::Verify => {
-            let archive = of_cluster(&means.coordinator).await?;
-            let archived = means.store.get(id).await?.archived.context("it is not in the archive")?;
-            let entry = entry_of(&archive, id, &archived).await?;
-            let there = Pushed { generation: archived.generation, bytes: archived.bytes, sent: 0 };
-            Ok(done(there, verify(&archive, &entry).await?))
+            // A backup may lie in a directory of another machine.
+            let backups = notes(&means.coordinator, settings::BACKUP_NOTES).await?;
+            let backups: Vec<Archive> =
+                backups.iter().filter_map(|note| Archive::open(&note.value).ok()).collect();
+            verify(store, &of_cluster(&means.coordinator).await?, &backups, id).await
         }
     }
+}
+
+/// Archives the QEMU of a recording. False, if neither the store nor this node has it.
+async fn push_emulator(means: &Means, archive: &Archive, manifest: &Manifest) -> Result<bool> {
+    // The first tasks of a batch all find it missing.
+    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _alone = ONE_AT_A_TIME.lock().await;
+    let id = match keep_emulator(&means.store, &means.builds, manifest).await {
+        Ok(Some(id)) => id,
+        Ok(None) => return Ok(true),
+        Err(error) => {
+            tracing::warn!(build = manifest.build, "the emulator is not archived: {error:#}");
+            return Ok(false);
+        }
+    };
+    // Another node may write the same entry first.
+    if push(&means.store, archive, id, true).await.is_err() {
+        push(&means.store, archive, id, true).await.context("archive its QEMU")?;
+    }
+    Ok(true)
 }
 
 /// Puts blocks into packs that lie by themselves: 0.4.0 stored them so, and the archive has packs alone.

@@ -21,7 +21,7 @@ pub enum ArchiveStep {
 }
 
 /// What came of it for a recording.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Archived {
     /// The number of its entry in the archive.
     pub generation: u64,
@@ -29,4 +29,8 @@ pub struct Archived {
     pub bytes: u64,
     /// Of these, what was sent or read now.
     pub moved_bytes: u64,
+    /// Parts that were damaged there, and are written anew.
+    pub mended: u64,
+    /// The archive does not have the QEMU that replays it.
+    pub lacks_emulator: bool,
 }

@@ -62,6 +62,8 @@ pub fn compress(bytes: &[u8], level: i32) -> Vec<u8> {
 /// Compresses a small block in a third of the time of zstd's quickest level, and puts it behind
 /// what `out` has.
 ///
+/// The bytes that it makes never change: dense objects of archives are read by compressing their blocks again.
+///
 /// Panics if it is longer than [`SMALL_BYTES_MAX`].
 pub fn compress_small(bytes: &[u8], out: &mut Vec<u8>) {
     assert!(bytes.len() <= SMALL_BYTES_MAX, "{} bytes are no small block", bytes.len());
@@ -119,6 +121,26 @@ mod tests {
         let mut out = vec![];
         super::compress_small(bytes, &mut out);
         out
+    }
+
+    /// If this fails, archives of earlier builds can't be read: keep the old compressor for them.
+    #[test]
+    fn small_blocks_are_compressed_as_archives_have_them() {
+        let mut all = vec![];
+        for (number, length) in (1..400).zip([PAGE, 7, PAGE, 300, PAGE, SMALL_BYTES_MAX].into_iter().cycle())
+        {
+            // Words of any length from a vocabulary of any size, some with zeros behind them.
+            let word = |at: usize| {
+                let drawn = usize::from(crate::Hash::of(format!("{number} {at}").as_bytes()).0[0]) % number;
+                let letters = crate::Hash::of(&[drawn as u8]).0.into_iter().take(1 + drawn % 32);
+                letters.chain(std::iter::repeat_n(0, number % 17))
+            };
+            all.extend(compress_small(&Vec::from_iter((0..).flat_map(word).take(length))));
+        }
+        assert_eq!(
+            crate::Hash::of(&all).to_string(),
+            "2707474d4ac75117101751b2dfcd1d99a81e9150875516cede6a48eec3c919b8"
+        );
     }
 
     #[test]

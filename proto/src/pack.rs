@@ -31,6 +31,13 @@ pub struct Place {
     pub crc: u32,
 }
 
+impl Place {
+    /// Whether these are the block's bytes.
+    pub fn holds(&self, block: &[u8]) -> bool {
+        crc32c::crc32c(block) == self.crc
+    }
+}
+
 /// Bytes of the directory of a pack that begins like this; `None`, if none does.
 pub fn directory_bytes(head: &[u8; HEAD]) -> Option<usize> {
     let is_one = head[..4] == MAGIC && head[4..8] == [VERSION, 0, 0, 0];
@@ -100,7 +107,7 @@ impl Pack {
         for (_, place) in &blocks {
             let (from, end) = (place.from as usize, place.from as usize + place.bytes as usize);
             filled += place.bytes as usize;
-            if from < first || crc32c::crc32c(bytes.get(from..end)?) != place.crc {
+            if from < first || !place.holds(bytes.get(from..end)?) {
                 return None;
             }
         }

@@ -124,13 +124,6 @@ fn amount(key: &str, text: &str) -> Option<u64> {
 }
 
 impl Selector {
-    /// The same, of what is older than so many seconds.
-    pub fn and_older_than(&self, seconds: u64) -> Selector {
-        let mut all = self.clone();
-        all.0.push(Term { key: "age".into(), test: Test::Above(seconds) });
-        all
-    }
-
     /// Whether all terms hold; `value` says what a thing has under a key.
     pub fn selects(&self, value: impl Fn(&str) -> Option<String>) -> bool {
         self.0.iter().all(|term| {

@@ -165,7 +165,7 @@ impl StoreService {
     /// A block of a pack, which has this row.
     async fn block_in(&self, name: Hash, row: &BlockRow, place: Place) -> Result<Option<Bytes>, Status> {
         if let Ok(block) = self.reader.read_part(row.at, place.from, place.bytes).await
-            && crc32c::crc32c(&block) == place.crc
+            && place.holds(&block)
         {
             return Ok(Some(block));
         }

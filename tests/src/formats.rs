@@ -44,6 +44,7 @@ pub const FORMATS: &[Format] = &[
     },
     Format { name: "block", check: recording::check_block, seeds: recording::block_seeds, cost: 1 },
     Format { name: "pack", check: recording::check_pack, seeds: recording::pack_seeds, cost: 1 },
+    Format { name: "archive-body", check: archive::check_body, seeds: archive::body_seeds, cost: 1 },
     Format { name: "archive-entry", check: archive::check_entry, seeds: archive::entry_seeds, cost: 1 },
     Format { name: "outbox", check: recording::check_outbox, seeds: recording::outbox_seeds, cost: 4 },
     Format { name: "journal", check: store::check_journal, seeds: store::journal_seeds, cost: 4 },

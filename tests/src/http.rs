@@ -121,7 +121,7 @@ impl Between {
             }
             let mut answer = forward(&behind, &request)?;
             let head = answer.windows(4).position(|end| end == b"\r\n\r\n")? + 4;
-            let is_data = request.method == "GET" && request.target.contains("/data/");
+            let is_data = request.method == "GET" && !request.target.contains('?');
             match fault {
                 // It was done, and nobody hears of it.
                 Some(2) => return None,
@@ -205,6 +205,11 @@ pub fn google() -> SocketAddr {
                     listed.collect::<String>()
                 );
                 answer("200 OK", "Content-Type: application/xml\r\n", body.as_bytes())
+            }
+            "HEAD" if objects.contains_key(key) => {
+                let mut head = answer("200 OK", done, &objects[key]);
+                head.truncate(head.len() - objects[key].len());
+                head
             }
             "GET" => match objects.get(key) {
                 None => answer("404 Not Found", "", b"<Error><Code>NoSuchKey</Code></Error>"),

@@ -37,6 +37,8 @@ async fn goes_there_and_back(objects: ObjectStore) {
     let first = described(&p, "loom").await;
     assert_eq!((&first["is_here"], &first["is_current"]), (&false.into(), &true.into()), "{first}");
     replay().await;
+    let compacted = archive(&p, &objects, &["compact", "-o", "json"]).await.expect(0).json();
+    assert!(compacted["bytes_after"].as_u64() < compacted["bytes_before"].as_u64(), "{compacted}");
     archive(&p, &objects, &["verify", "loom"]).await.expect(0);
 
     // Another revision: the labels alone are new.
@@ -61,7 +63,7 @@ async fn goes_there_and_back(objects: ObjectStore) {
     assert_eq!(left.expect(0).json()[0]["recordings"], 0);
     if objects.environment.is_empty() {
         let bucket = Bucket::open(&objects.url).unwrap();
-        for folder in ["data", "recordings"] {
+        for folder in ["data", "dense", "recordings", "rounds"] {
             assert_eq!(bucket.list(folder).await.unwrap(), [], "{folder} is not empty");
         }
     }
@@ -104,6 +106,7 @@ async fn a_service_with_faults_keeps_recordings_whole() {
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
     between.set(Weather::Rough);
     archive(&p, &objects, &["push", "loom"]).await.expect(0);
+    archive(&p, &objects, &["compact"]).await.expect(0);
     for _ in 0..3 {
         p.heddle(&["replay", "loom", "--spans", "3"]).await.expect(0);
         archive(&p, &objects, &["pull", "loom"]).await.expect(0);
@@ -141,6 +144,7 @@ async fn a_new_cluster_takes_an_archive_over() {
     old.heddle(&["label", "loom", "suite=nightly"]).await.expect(0);
     archive(&old, &objects, &["set", &objects.url]).await.expect(0);
     archive(&old, &objects, &["push", "loom"]).await.expect(0);
+    archive(&old, &objects, &["compact"]).await.expect(0);
 
     let new = Processes::start(1, 3000).await;
     archive(&new, &objects, &["set", &objects.url]).await.expect(2);
@@ -161,9 +165,22 @@ async fn a_new_cluster_takes_an_archive_over() {
         refused.err
     );
     archive(&old, &objects, &["sweep", "--older-than", "0s"]).await.expect(1);
-    // What the old one wrote is named by nobody now, and only what the new one wrote is swept.
+    archive(&old, &objects, &["compact"]).await.expect(1);
+    archive(&old, &objects, &["restore", &objects.url]).await.expect(1);
+    // As each start by `up --restore` does.
+    archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
     archive(&new, &objects, &["sweep", "--older-than", "0s"]).await.expect(0);
+    archive(&new, &objects, &["verify", "loom"]).await.expect(0);
     new.heddle(&["replay", "loom"]).await.expect(0);
+
+    // What is deleted does not come back, and leaves nothing of either cluster's.
+    new.heddle(&["delete", "recording", "loom"]).await.expect(0);
+    archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
+    assert!(new.row("loom").await.is_none());
+    archive(&new, &objects, &["sweep", "--older-than", "0s"]).await.expect(0);
+    for folder in ["data", "dense", "recordings"] {
+        assert_eq!(Bucket::open(&objects.url).unwrap().list(folder).await.unwrap(), [], "{folder}");
+    }
     old.cluster.stop().await;
     new.cluster.stop().await;
 }
@@ -182,6 +199,7 @@ async fn what_recordings_share_is_archived_once() {
     let second: Value = serde_json::from_str(said.lines().next().unwrap()).unwrap();
     let moved = second["moved_bytes"].as_u64().unwrap();
     assert!(moved < second["bytes"].as_u64().unwrap(), "nothing was shared: {second}");
+    archive(&p, &objects, &["compact"]).await.expect(0);
     p.heddle(&["delete", "recording", "first"]).await.expect(0);
     archive(&p, &objects, &["sweep", "--older-than", "0s"]).await.expect(0);
     archive(&p, &objects, &["verify", "second"]).await.expect(0);
@@ -232,6 +250,7 @@ fn a_machine_without_qemu_replays_what_qemu_recorded() {
     let url = format!("file:{}", dir.path().join("archive").display());
     old.heddle(&["archive", "set", &url]).expect(0);
     old.heddle(&["archive", "push", "guest"]).expect(0);
+    old.heddle(&["archive", "compact", "--level", "1"]).expect(0);
     drop(old);
     let mut bare = Command::new("unshare");
     bare.args(["-m", "bash", "-c", BARE_MACHINE, "bash"])

@@ -1,9 +1,9 @@
-//! Recordings are archived, pulled back and deleted while parts of the cluster are killed: each is whole at every moment.
+//! Recordings are archived, compacted, pulled back and deleted while parts of the cluster are killed: each stays whole.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use heddle_archive::Bucket;
-use heddle_archive::format::{Entry, EntryName};
+use heddle_archive::format::EntryName;
 use heddle_proto::{Event, Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::objects::ObjectStore;
@@ -70,16 +70,16 @@ async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Kep
     all
 }
 
-/// What the archive's data folder has, and what its entries name.
+/// What the archive's folders of data have, and what its entries name.
 async fn there_and_named(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
     let (mut named, mut entries) = (BTreeSet::new(), HashSet::new());
     for listed in bucket.list("recordings").await.unwrap() {
-        let entry = Entry::decode(&bucket.get(&listed.name).await.unwrap()).unwrap();
+        let entry = heddle_archive::entries::one(bucket, &listed.name).await.unwrap();
         entries.insert(EntryName::parse(&listed.name).unwrap().recording);
         named.extend(entry.packs.into_iter().map(|part| part.object));
         named.extend(entry.log.into_iter().map(|part| part.object));
     }
-    let there = bucket.list("data").await.unwrap();
+    let there = [bucket.list("data").await.unwrap(), bucket.list("dense").await.unwrap()].concat();
     let there = there.iter().map(|object| object.name.rsplit('/').next().unwrap().into()).collect();
     (there, named, entries.len())
 }
@@ -100,6 +100,12 @@ async fn recordings_are_whole_whatever_is_killed() {
         let mut command = p.command();
         command.args(["archive", step, "-l", &lot]);
         let acting = tokio::task::spawn_blocking(move || run(&mut command, b""));
+        // Beside it, and sparing nothing for being young.
+        let mut command = p.command();
+        command
+            .arg("archive")
+            .args([&["compact"][..], &["sweep", "--older-than", "0s"]][random.gen_range(0..2)]);
+        let tidying = tokio::task::spawn_blocking(move || run(&mut command, b""));
         tokio::time::sleep(Duration::from_millis(random.gen_range(0..900))).await;
         let part = parts[random.gen_range(0..parts.len())];
         println!("round {round}: {step} {lot}, kill -9 {part}");
@@ -117,6 +123,7 @@ async fn recordings_are_whole_whatever_is_killed() {
         p.cluster.start_part(part).unwrap();
         // It may fail: the next one goes on.
         acting.await.unwrap();
+        tidying.await.unwrap();
     }
 
     p.heddle(&["archive", "push", "-l", "lot"]).await.expect(0);

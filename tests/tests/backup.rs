@@ -102,3 +102,68 @@ fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
     one.heddle(&["label", "selvedge", "legal-hold-"]).expect(0);
     one.heddle(&["delete", "recording", "selvedge"]).expect(0);
 }
+
+/// A cluster with an archive in `archive` of the directory, and these recordings.
+fn with_archive(names: &[&str]) -> (Embedded, tempfile::TempDir, String) {
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    for name in names {
+        heddle.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "50M"]).expect(0);
+    }
+    let url = format!("file:{}/archive", dir.path().display());
+    heddle.heddle(&["archive", "set", &url]).expect(0);
+    (heddle, dir, url)
+}
+
+/// Changes a byte of every file below a directory.
+fn rot(dir: &std::path::Path) {
+    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let Ok(mut bytes) = std::fs::read(&path) else {
+            rot(&path);
+            continue;
+        };
+        let middle = bytes.len() / 2;
+        bytes[middle] = bytes[middle].wrapping_add(1);
+        std::fs::write(path, bytes).unwrap();
+    }
+}
+
+#[test]
+fn damage_is_mended_from_the_replicas_or_a_backup_or_named() {
+    let (heddle, dir, url) = with_archive(&["warp"]);
+    let (archive, backup) = (dir.path().join("archive"), dir.path().join("backup"));
+    let mends = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("were mended");
+    heddle.heddle(&["archive", "push", "warp", "--keep-here"]).expect(0);
+    // The replicas let nothing go for a copy that has rotted since.
+    rot(&archive.join("data"));
+    assert!(mends(&["archive", "push", "warp"]));
+    heddle.heddle(&["archive", "compact"]).expect(0);
+    heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
+    for folder in ["dense", "recordings", "data"] {
+        rot(&archive.join(folder));
+        assert!(mends(&["audit", "-l", "name=warp"]), "{folder}");
+        heddle.heddle(&["archive", "sweep", "--older-than", "0s"]).expect(0);
+        assert!(!mends(&["archive", "verify", "warp"]), "{folder}");
+    }
+    let other = Embedded::default();
+    other.heddle(&["restore", &url]).expect(0);
+    other.heddle(&["replay", "warp", "--spans", "2"]).expect(0);
+    std::fs::remove_dir_all(&backup).unwrap();
+    rot(&archive.join("data"));
+    let lost = heddle.heddle(&["archive", "verify", "warp"]).expect(1).out;
+    assert!(lost.contains("warp") && lost.contains("can't be mended"), "{lost}");
+}
+
+#[test]
+fn the_oldest_make_room_as_far_as_the_quota_allows() {
+    let (heddle, _dir, url) = with_archive(&["old", "new"]);
+    let described = |name| heddle.heddle(&["describe", "recording", name, "-o", "json"]).expect(0).json();
+    let room = described("new")["bytes_here"].to_string();
+    let apply = || heddle.heddle(&["archive", "apply", "-l", "name", "--room", &room, "--compact"]);
+    heddle.heddle(&["archive", "set", &url, "--quota", "1K"]).expect(0);
+    assert!(apply().expect(1).err.contains("quota"));
+    assert!(described("old")["archived"].is_null());
+    heddle.heddle(&["archive", "set", &url, "--quota", "1G"]).expect(0);
+    apply().expect(0);
+    assert!(described("old")["bytes_in_archive_alone"].as_u64() > Some(0));
+    assert!(described("new")["archived"].is_null());
+}

@@ -96,7 +96,10 @@ fn a_data_directory_can_be_archived_and_restored() {
     for name in all_are_whole(&heddle) {
         heddle.heddle(&["archive", "push", &name]).expect(0);
     }
+    heddle.heddle(&["archive", "compact"]).expect(0);
     all_are_whole(&heddle);
+    let copy = tempfile::tempdir().unwrap();
+    heddle.heddle(&["backup", copy.path().to_str().unwrap()]).expect(0);
     new.heddle(&["archive", "restore", &url]).expect(0);
     all_are_whole(&new);
 }

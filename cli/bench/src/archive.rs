@@ -3,8 +3,7 @@
 use super::cost::middle;
 use super::{Rows, heddle, start_cluster};
 use anyhow::{Context, Result, bail, ensure};
-use heddle_archive::Bucket;
-use heddle_archive::format::{DATA, RECORDINGS};
+use heddle_archive::{Archive, Bucket, Settings};
 use heddle_cli::args::{BenchArchive, Format};
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::OK;
@@ -40,17 +39,27 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     let mut rows = Rows::default();
     let dir = tempfile::tempdir().context("make a directory")?;
     let url = command.url.clone().unwrap_or_else(|| format!("file:{}", dir.path().join("archive").display()));
-    let cluster = start_cluster(&dir.path().join("cluster"), 1).await?;
+    let mut cluster = start_cluster(&dir.path().join("cluster"), 1).await?;
     let home = dir.path().join("cluster");
-    for number in 0..command.boots {
-        boot(&home, &command, number)?;
-    }
+    let boots =
+        |first| (first..command.boots).step_by(2).try_for_each(|number| boot(&home, &command, number));
+    std::thread::scope(|scope| {
+        let odd = scope.spawn(|| boots(1));
+        boots(0).and(odd.join().expect("a boot does not panic"))
+    })?;
     let client = Cluster::in_dir(&home)?;
     let replay = || -> Result<f64> { Ok(on(&home, &["replay", "boot-0"])?.1) };
+    let hot_first = replay()?;
     let hot = middle((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
 
     on(&home, &["archive", "set", &url])?;
     let (_, pushed) = on(&home, &["archive", "push", "-l", "suite=bench"])?;
+    let sent = bytes_in(&url).await?;
+    let (_, compacted) = on(&home, &["archive", "compact"])?;
+    // A new node has no block in its memory. It is ready once it has done a task.
+    cluster.kill("node-1").await?;
+    cluster.start_part("node-1")?;
+    on(&home, &["archive", "verify", "boot-0"])?;
     let cold = replay()?;
     let warm = middle((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
     let first: Value =
@@ -61,11 +70,28 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     // With the QEMU that the archive has, too.
     let blocks = dir.path().join("blocks");
     let instructions = write_blocks(&client, &blocks).await?;
-    copy(&mut rows, &command, &blocks, (bytes, pushed), dir.path())?;
-    rows.row("replay from the archive, first time", cold, "from the replicas' disks", hot, "s", "<= 1.3");
+    copy(&mut rows, &command, &blocks, (sent, pushed), dir.path())?;
+    rows.row(
+        "replay from the archive, first time",
+        cold,
+        "from the replicas' disks",
+        hot_first,
+        "s",
+        "<= 1.3",
+    );
     rows.row("replay from the archive, again", warm, "from the replicas' disks", hot, "s", "<= 1.02");
     let name = format!("{} boots, stored", command.boots);
+    let began = Instant::now();
     let best = compressed(&blocks)?;
+    rows.row(
+        "compaction, one thread",
+        compacted,
+        "zstd -19 --long, two threads",
+        began.elapsed().as_secs_f64(),
+        "s",
+        "for information",
+    );
+    rows.row(&name, bytes / 1e6, "before the compaction", sent / 1e6, "MB", "for information");
     rows.row(&name, bytes / 1e6, "all blocks, zstd -19 --long", best / 1e6, "MB", "<= 1.3");
     let each = instructions as f64 / bytes;
     rows.row("instructions for each byte", each, "Malrec's archive, 2015", 1147.5, "", "for information");
@@ -76,19 +102,15 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
 
 /// What the archive takes, its entries included.
 async fn bytes_in(url: &str) -> Result<f64> {
-    let bucket = Bucket::open(url)?;
-    let mut bytes = 0;
-    for folder in [DATA, RECORDINGS] {
-        bytes += bucket.list(folder).await?.iter().map(|object| object.bytes).sum::<u64>();
-    }
-    Ok(bytes as f64)
+    Ok(Archive { bucket: Bucket::open(url)?, settings: Settings::default() }.bytes().await? as f64)
 }
 
 fn boot(home: &Path, command: &BenchArchive, number: u32) -> Result<()> {
     let text = |path: &Path| path.to_str().map(String::from).context("the guest's path is no text");
-    let (kernel, initrd) = (text(&command.kernel)?, text(&command.initrd)?);
+    let (kernel, initrd) =
+        (text(&command.kernel[number as usize % command.kernel.len()])?, text(&command.initrd)?);
     // Each boot does something else, as those of a night do.
-    let append = format!("console=ttyS0 noline rounds={}", 2 + number % 5);
+    let append = format!("console=ttyS0 noline rounds={}", 2 + number % 7);
     let name = format!("boot-{number}");
     let record = ["record", "qemu", "--name", &name, "--label", "suite=bench", "--"];
     let guest = ["qemu-system-x86_64", "-M", "pc", "-m", "256", "-nographic", "-no-reboot", "-nic", "none"];

@@ -13,9 +13,12 @@ pub enum Archive {
     Set {
         /// file:/DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
         url: String,
-        /// What each node may send there in a second: 20M; 0 for no limit.
+        /// What each node may send or read there in a second: 20M; 0 for no limit.
         #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
         limit: Option<u64>,
+        /// What the archive may take: 2T; 0 for no limit. Recordings that don't fit stay on the replicas' disks.
+        #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+        quota: Option<u64>,
     },
     /// Put recordings into the archive. What the replicas had of them on their disks goes, once it is there.
     Push {
@@ -32,7 +35,7 @@ pub enum Archive {
         #[command(flatten)]
         of: Archived,
     },
-    /// Read again all that the archive has of recordings, and compare it with its hashes.
+    /// Read again all that the archive has of recordings, and mend what is damaged from the replicas or a backup.
     Verify {
         /// Which.
         #[command(flatten)]
@@ -40,6 +43,15 @@ pub enum Archive {
     },
     /// Keep to rules: archive what is old enough, delete what is older than it is kept.
     Apply(Apply),
+    /// Make the archive smaller: store what is new there against the first run of the same guest.
+    Compact {
+        /// The level of zstd, from 1 to 22.
+        #[arg(long, default_value_t = heddle_archive::compact::LEVEL, value_parser = clap::value_parser!(i32).range(1..=22))]
+        level: i32,
+        /// What it may send or read in a second: 20M. Without it, the archive's own limit holds.
+        #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+        limit: Option<u64>,
+    },
     /// Free what the archive has of recordings that were deleted.
     Sweep {
         /// Only say how much that is.
@@ -49,7 +61,7 @@ pub enum Archive {
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = numbers::time)]
         older_than: Duration,
     },
-    /// Take the archive of another cluster over, with all its recordings. That one can only read there from then on.
+    /// Take the archive of another cluster over, with all its recordings. That one changes nothing there from then on.
     Restore {
         /// Where it is.
         url: String,
@@ -65,8 +77,14 @@ pub struct Apply {
     /// Archive them once they are so old: 7d.
     #[arg(long, value_name = "TIME", value_parser = numbers::time)]
     pub after: Option<Duration>,
+    /// Archive the oldest of them, too, until the others take no more of a replica's disk: 500G.
+    #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+    pub room: Option<u64>,
+    /// Compact the archive afterwards.
+    #[arg(long)]
+    pub compact: bool,
     /// Delete them once they are so old, here and in the archive: 2y. Those with the label legal-hold stay.
-    #[arg(long, value_name = "TIME", value_parser = numbers::time, required_unless_present = "after")]
+    #[arg(long, value_name = "TIME", value_parser = numbers::time, required_unless_present_any = ["after", "room"])]
     pub keep: Option<Duration>,
     /// Again and again, after so long: 1h.
     #[arg(long, value_name = "TIME", value_parser = numbers::time)]

@@ -29,9 +29,9 @@ pub struct BenchMachine {
 /// `heddle bench archive`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchArchive {
-    /// The guest's kernel.
-    #[arg(long, default_value = "target/guests/vmlinuz")]
-    pub kernel: PathBuf,
+    /// The guest's kernels, which boot in turn.
+    #[arg(long, default_value = "target/guests/vmlinuz", num_args = 1..)]
+    pub kernel: Vec<PathBuf>,
     /// Its initramfs, as `tests/linux-guest` makes it.
     #[arg(long, default_value = "target/guests/initrd")]
     pub initrd: PathBuf,

@@ -1,24 +1,26 @@
 //! `heddle archive`: recordings in an object store.
 
-use super::archive_rules;
-use super::batch::{self, Wanted, client::Entry};
+pub mod cost;
+pub mod restore;
+mod rules;
+pub mod steps;
+
 use super::findings;
 use super::get::away;
-use super::recordings::{self, Recording};
-use crate::args::{Archive as Command, Archived, Format, Share};
+use super::recordings::Recording;
+use crate::args::{Archive as Command, Format};
 use crate::cluster::Cluster;
-use crate::exit::{OK, UNEXPECTED, USAGE, coded};
+use crate::exit::{OK, USAGE, coded};
 use crate::output;
 use crate::progress::Progress;
 use anyhow::{Context, Result};
 use heddle_archive::format::{RECORDINGS, revision_of};
 use heddle_archive::settings::NOTE;
 use heddle_archive::sweep::sweep;
-use heddle_archive::{Archive, Bucket, Settings, entries, notes};
-use heddle_node::archive::{of_cluster, restore};
+use heddle_archive::{Archive, Bucket, Settings, notes};
+use heddle_node::archive::of_cluster;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::v1;
-use heddle_proto::wire::JobKind;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -31,17 +33,16 @@ pub(super) const YOUNG: Duration = Duration::from_secs(3600);
 /// Runs one of its commands.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     match command {
-        Command::Set { url, limit } => set(cluster, &url, limit).await,
+        Command::Set { url, limit, quota } => set(cluster, &url, limit, quota).await,
         Command::Push { of, keep_here } => {
-            let code = step(cluster, of, ArchiveStep::Push { keeps_here: keep_here }, format).await?;
-            keep_notes(cluster).await?;
-            Ok(code)
+            steps::run(cluster, of, ArchiveStep::Push { keeps_here: keep_here }, format).await
         }
-        Command::Apply(command) => archive_rules::run(cluster, command, format).await,
-        Command::Pull { of } => step(cluster, of, ArchiveStep::Pull, format).await,
-        Command::Verify { of } => step(cluster, of, ArchiveStep::Verify, format).await,
+        Command::Apply(command) => rules::run(cluster, command, format).await,
+        Command::Pull { of } => steps::run(cluster, of, ArchiveStep::Pull, format).await,
+        Command::Verify { of } => steps::run(cluster, of, ArchiveStep::Verify, format).await,
+        Command::Compact { level, limit } => compact(cluster, level, limit, format).await,
         Command::Sweep { dry_run, older_than } => {
-            let archive = of_cluster(&cluster.coordinator).await?;
+            let archive = open_cluster(cluster).await?;
             let swept = sweep(&cluster.store, &archive, older_than, dry_run).await?;
             let value = json!({ "entries": swept.entries, "objects": swept.objects, "bytes": swept.bytes });
             match format {
@@ -56,13 +57,13 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
             }
             Ok(OK)
         }
-        Command::Restore { url } => take_over(cluster, &url).await,
+        Command::Restore { url } => restore::take_over(cluster, &url).await,
     }
 }
 
 /// A wrong address is found before anything is kept.
 pub(super) fn open(url: &str) -> Result<Bucket> {
-    Bucket::open(url).map_err(|error| coded(USAGE, format!("{error:#}")))
+    Bucket::make(url).map_err(|error| coded(USAGE, format!("{error:#}")))
 }
 
 async fn settings(cluster: &Cluster) -> Result<Option<Settings>> {
@@ -86,13 +87,15 @@ pub(super) async fn write_settings(cluster: &Cluster, note: &str, settings: &Set
     Ok(())
 }
 
-async fn set(cluster: &Cluster, url: &str, limit: Option<u64>) -> Result<u8> {
+async fn set(cluster: &Cluster, url: &str, limit: Option<u64>, quota: Option<u64>) -> Result<u8> {
     let known = settings(cluster).await?;
-    let bytes_per_second = limit.filter(|limit| *limit > 0);
+    let limited = |settings: Settings| Settings {
+        bytes_per_second: limit.or(settings.bytes_per_second).filter(|bytes| *bytes > 0),
+        quota_bytes: quota.or(settings.quota_bytes).filter(|bytes| *bytes > 0),
+        ..settings
+    };
     if let Some(known) = known.as_ref().filter(|known| known.url == url) {
-        if limit.is_some() {
-            keep(cluster, &Settings { bytes_per_second, ..known.clone() }).await?;
-        }
+        keep(cluster, &limited(known.clone())).await?;
         eprintln!("the archive is at {url} already");
         return Ok(OK);
     }
@@ -113,7 +116,7 @@ async fn set(cluster: &Cluster, url: &str, limit: Option<u64>) -> Result<u8> {
         return Err(coded(USAGE, text));
     }
     let archive = Archive::take(url).await?;
-    keep(cluster, &Settings { bytes_per_second, ..archive.settings }).await?;
+    keep(cluster, &limited(archive.settings)).await?;
     eprintln!("the archive is at {url}");
     Ok(OK)
 }
@@ -123,59 +126,34 @@ pub(super) async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
     of_cluster(&cluster.coordinator).await.map_err(|error| coded(USAGE, format!("{error:#}")))
 }
 
-/// Puts recordings into the archive, and leaves no bytes of them here.
-pub(super) async fn push_all(
-    cluster: &Cluster,
-    selected: Vec<Recording>,
-    selected_by: String,
-    share: &Share,
-    format: Format,
-) -> Result<u8> {
-    let step = ArchiveStep::Push { keeps_here: false };
-    let code = step_with(cluster, selected, selected_by, (step, share), format).await?;
-    keep_notes(cluster).await?;
-    Ok(code)
-}
-
-/// Frees what the archive has of recordings that were deleted.
-pub(super) async fn sweep_old(cluster: &Cluster) -> Result<()> {
-    sweep(&cluster.store, &open_cluster(cluster).await?, YOUNG, false).await.map(drop)
-}
-
-/// Has nodes do one step with each recording that is meant.
-async fn step(cluster: &Cluster, of: Archived, step: ArchiveStep, format: Format) -> Result<u8> {
-    open_cluster(cluster).await?;
-    let (mut selected, selected_by) = match &of.many.selector {
-        Some(selector) => (recordings::selected(cluster, selector).await?, selector.to_string()),
-        None => (vec![recordings::find(&cluster.store, &of.recording).await?], of.recording.clone()),
-    };
-    if !matches!(step, ArchiveStep::Push { .. }) && of.many.selector.is_some() {
-        selected.retain(|recording| recording.row.archived.is_some());
+async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Format) -> Result<u8> {
+    let mut archive = open_cluster(cluster).await?;
+    archive.bucket =
+        archive.bucket.held_to(limit.or(archive.settings.bytes_per_second).filter(|bytes| *bytes > 0));
+    let mut progress = None;
+    let done = heddle_archive::compact::compact(&archive, level, |done| {
+        progress
+            .get_or_insert_with(|| Progress::new("compacting", done.bytes_wanted))
+            .at_byte(done.bytes_before);
+    })
+    .await?;
+    drop(progress);
+    for object in &done.damaged {
+        output::say(format_args!(
+            "heddle: object {object} is damaged, and stays as it is: `heddle archive verify` mends its recordings"
+        ));
     }
-    if of.many.dry_run {
-        let done = match step {
-            ArchiveStep::Push { .. } => "archived",
-            ArchiveStep::Pull => "brought back",
-            ArchiveStep::Verify => "verified",
-        };
-        return recordings::would(&selected, done, format);
+    let (before, after, all) = (done.bytes_before, done.bytes_after, archive.bytes().await?);
+    let value = json!({ "objects": done.objects, "bytes_before": before, "bytes_after": after, "archive_bytes": all });
+    let [before, after, all] = [before, after, all].map(output::grouped);
+    match format {
+        Format::Json | Format::Yaml => output::value(format, &value)?,
+        _ => output::line(format!(
+            "compacted {} objects from {before} to {after} bytes; the archive has {all}",
+            done.objects
+        ))?,
     }
-    step_with(cluster, selected, selected_by, (step, &of.many.share), format).await
-}
-
-async fn step_with(
-    cluster: &Cluster,
-    selected: Vec<Recording>,
-    selected_by: String,
-    (step, share): (ArchiveStep, &Share),
-    format: Format,
-) -> Result<u8> {
-    let plan = v1::BatchPlan {
-        guest: serde_json::to_vec(&step)?.into(),
-        ..batch::plan(JobKind::Archive, selected_by, share)
-    };
-    let entries = selected.iter().map(Entry::of_archiver).collect();
-    batch::run(cluster, plan, entries, selected, &Wanted { is_ours: true, ..Wanted::default() }, format).await
+    Ok(OK)
 }
 
 /// Puts the results and findings of all recordings into the archive.
@@ -190,40 +168,6 @@ pub(super) async fn notes_of(cluster: &Cluster, prefixes: &[&str]) -> Result<Vec
         all.extend(of_prefix.into_iter().map(|note| (note.key, note.value.to_vec())));
     }
     Ok(all)
-}
-
-pub(super) async fn tell_notes(cluster: &Cluster, notes: Vec<(String, Vec<u8>)>) -> Result<()> {
-    for (key, value) in notes {
-        let note = v1::NoteRequest { key, value: value.into() };
-        cluster.coordinator.clone().note(note).await.map_err(away)?;
-    }
-    Ok(())
-}
-
-/// Makes an archive this cluster's, and stores what is there.
-pub async fn take_over(cluster: &Cluster, url: &str) -> Result<u8> {
-    if settings(cluster).await?.is_some_and(|known| known.url != url) {
-        return Err(coded(USAGE, "this cluster has another archive: restore into a new one"));
-    }
-    open(url)?;
-    let archive = Archive::take(url).await?;
-    let mut entries: Vec<_> = entries::newest(&archive).await?.into_values().collect();
-    let (total, mut failed) = (entries.len() as u64, 0);
-    keep(cluster, &archive.settings).await?;
-    let mut progress = Progress::new("restoring", total);
-    // Emulators first, and what was recorded first: as it came.
-    entries.sort_by_key(|entry| entry.recording);
-    for (number, entry) in (1..).zip(&entries) {
-        if let Err(error) = restore::restore(&cluster.store, &cluster.coordinator, &archive, entry).await {
-            failed += 1;
-            eprintln!("heddle: {} is not restored: {error:#}", entry.recording.short());
-        }
-        progress.at(number, &format!("{number} of {total}"));
-    }
-    drop(progress);
-    tell_notes(cluster, notes::newest(&archive).await?).await?;
-    eprintln!("restored {} of {total} recordings from {url}", total - failed);
-    Ok(if failed == 0 { OK } else { UNEXPECTED })
 }
 
 /// The cluster's archive, as it is listed.
@@ -244,6 +188,7 @@ pub async fn rows(cluster: &Cluster) -> Result<Vec<Value>> {
         "owner": settings.owner,
         "epoch": settings.epoch,
         "bytes_per_second": settings.bytes_per_second,
+        "quota_bytes": settings.quota_bytes,
     })])
 }
 

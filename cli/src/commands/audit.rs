@@ -1,5 +1,6 @@
-//! `heddle audit`: some of many recordings are replayed, those first that were proved the longest ago.
+//! `heddle audit`: some of many recordings are verified and replayed, those first that were proved the longest ago.
 
+use super::archive::steps;
 use super::batch::client::Entry;
 use super::batch::{self, Wanted, with_events};
 use super::get::{add_judged, recording_row};
@@ -7,7 +8,9 @@ use super::recordings::{self, Recording};
 use super::rounds::rounds;
 use crate::args::{Audit, Format, Sample};
 use crate::cluster::Cluster;
+use crate::exit::{INTERRUPTED, OK};
 use anyhow::Result;
+use heddle_proto::archive::ArchiveStep;
 use heddle_proto::wire::JobKind;
 use serde_json::Value;
 
@@ -39,9 +42,19 @@ async fn once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> 
     if command.dry_run {
         return recordings::would(&sample, "replayed", format);
     }
-    let plan = batch::plan(JobKind::Replay, format!("audit of {}", command.selector), &command.share);
+    // A replay may read from the replicas' disks or memory, and reads no snapshot in its middle.
+    let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
+    let (what, verify) = (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.share));
+    let verified = steps::with_all(cluster, archived, what.clone(), verify, format).await?;
+    if verified == INTERRUPTED {
+        return Ok(verified);
+    }
+    let plan = batch::plan(JobKind::Replay, what, &command.share);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
-    batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format).await
+    let replayed =
+        batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format)
+            .await?;
+    Ok(if replayed == OK { verified } else { replayed })
 }
 
 #[cfg(test)]

@@ -1,21 +1,21 @@
 //! `heddle backup` and `heddle restore`: all that a cluster has, in a directory or bucket of its own.
 
-use super::archive::{NOTES, YOUNG, notes_of, open, read_settings, tell_notes, write_settings};
+use super::archive::{NOTES, YOUNG, notes_of, open, read_settings, restore, write_settings};
 use crate::args::{Backup as Command, Format, Restore};
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
+use crate::exit::{OK, UNEXPECTED, USAGE, coded};
 use crate::output::{self, grouped};
 use crate::progress::Progress;
 use anyhow::{Context, Result};
 use heddle_archive::backup::Backup;
-use heddle_archive::format::{EntryName, OWNERS, RECORDINGS};
-use heddle_archive::settings::NOTE;
-use heddle_archive::{Archive, Settings, entries, notes};
-use heddle_node::archive::{keep_emulator, pack, restore};
+use heddle_archive::format::{OWNERS, RECORDINGS};
+use heddle_archive::settings::{BACKUP_NOTES, NOTE};
+use heddle_archive::{Archive, Settings, notes};
+use heddle_node::archive::{keep_emulator, pack};
 use heddle_node::blocks::BlockCache;
 use heddle_node::qemu::builds::offered;
 use heddle_proto::wire::RecordingState;
-use heddle_proto::{Hash, Manifest, RecordingId, v1};
+use heddle_proto::{Hash, Manifest, v1};
 use heddle_store::StoreError;
 use serde_json::json;
 use std::collections::{BTreeSet, HashSet};
@@ -42,7 +42,7 @@ async fn place(cluster: &Cluster, url: &str) -> Result<Archive> {
             format!("{url} is the cluster's archive: a backup needs a place of its own"),
         ));
     }
-    let note = format!("archive/backup/{}", Hash::of(url.as_bytes()).short());
+    let note = format!("{BACKUP_NOTES}{}", Hash::of(url.as_bytes()).short());
     if let Some(settings) = read_settings(cluster, &note).await? {
         let archive = Archive { bucket: open(url)?, settings };
         // Another disk may be there by now, or somebody has emptied this one.
@@ -80,6 +80,10 @@ async fn rows(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     let archive = place(cluster, &url_of(&command.to)?).await?;
     let mut backup = Backup::open(&archive).await?;
+    // Before the recordings: each result is of one that is listed then, or was deleted.
+    let mut all = notes_of(cluster, &NOTES).await?;
+    let ended = heddle_coordinator::ended::rows(&cluster.store).await?;
+    all.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
     let rows = rows(cluster).await?;
     let blocks = BlockCache::new(cluster.store.clone());
     let (began, total) = (Instant::now(), rows.iter().map(|row| row.bytes_stored.max(1)).sum());
@@ -95,10 +99,10 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
             backup.add(&cluster.store, row).await
         };
         match added.await {
-            Ok(pushed) => {
+            Ok(bytes) => {
                 kept.insert(id);
-                sent += pushed.sent;
-                new += u64::from(pushed.sent > 0);
+                sent += bytes;
+                new += u64::from(bytes > 0);
             }
             // It was deleted meanwhile.
             Err(_) if matches!(cluster.store.get(id).await, Err(StoreError::NotFound(_))) => {}
@@ -106,12 +110,9 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
         }
         at += row.bytes_stored.max(1);
         let rate = sent as f64 / 1e6 / began.elapsed().as_secs_f64().max(0.001);
-        progress.at(at, &format!("{:.1} MB written, {rate:.1} MB/s", sent as f64 / 1e6));
+        progress.at(at, &format!("{:.1} MB written, {rate:.1} MB/s{}", sent as f64 / 1e6, progress.left(at)));
     }
     drop(progress);
-    let mut all = notes_of(cluster, &NOTES).await?;
-    let ended = heddle_coordinator::ended::rows(&cluster.store).await?;
-    all.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
     notes::keep(&archive, &all).await?;
     let swept = backup.sweep(&kept, YOUNG).await?;
     let value = json!({
@@ -134,34 +135,13 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
 /// `heddle restore`.
 pub async fn bring_back(cluster: &Cluster, command: Restore, format: Format) -> Result<u8> {
     let url = url_of(&command.from)?;
-    let settings = Settings { url: url.clone(), owner: String::new(), epoch: 0, bytes_per_second: None };
-    let archive = Archive { bucket: open(&url)?, settings };
-    let mut names: Vec<EntryName> = entries::newest(&archive).await?.into_values().collect();
-    if names.is_empty() {
-        return Err(coded(NOTHING, format!("{url} has no recordings")));
-    }
-    names.sort_by_key(|name| name.recording);
-    let mut progress = Progress::new("restore", names.len() as u64);
-    let mut failed: Vec<RecordingId> = vec![];
-    for (number, name) in (1..).zip(&names) {
-        if let Err(error) = restore::copy(&cluster.store, &cluster.coordinator, &archive, name).await {
-            failed.push(name.recording);
-            output::say(format_args!("heddle: {} is not restored: {error:#}", name.recording.short()));
-        }
-        progress.at(number, &format!("{number} of {}", names.len()));
-    }
-    drop(progress);
-    // What is known here is newer.
-    let known: HashSet<String> = notes_of(cluster, &NOTES).await?.into_iter().map(|(key, _)| key).collect();
-    let mut told = notes::newest(&archive).await?;
-    told.retain(|(key, _)| !known.contains(key));
-    tell_notes(cluster, told).await?;
-    let restored = names.len() - failed.len();
+    let archive = Archive { bucket: restore::source(&url).await?, settings: Settings::default() };
+    let (restored, failed) = restore::store_all(cluster, &archive, false).await?;
     match format {
         Format::Json | Format::Yaml => {
-            output::value(format, &json!({ "recordings": restored, "failed": failed.len() }))?;
+            output::value(format, &json!({ "recordings": restored, "failed": failed }))?;
         }
-        _ => output::line(format!("restored {restored} of {} recordings from {url}", names.len()))?,
+        _ => output::line(format!("restored {restored} of {} recordings from {url}", restored + failed))?,
     }
-    Ok(if failed.is_empty() { OK } else { UNEXPECTED })
+    Ok(if failed == 0 { OK } else { UNEXPECTED })
 }

@@ -41,6 +41,8 @@ pub struct Wanted {
     pub timeout: Option<u64>,
     /// Who gives up ends the batch, too.
     pub is_ours: bool,
+    /// The caller shows how far it is.
+    pub hides_progress: bool,
 }
 
 /// The plan of a batch of this kind.
@@ -75,6 +77,7 @@ pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, fo
         hunts: command.hunts,
         timeout: command.timeout,
         is_ours: true,
+        hides_progress: false,
     };
     let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
     run(cluster, plan, entries, selected, &wanted, format).await
@@ -126,7 +129,7 @@ pub async fn run(
 pub async fn wait(cluster: &Cluster, command: WaitFor, format: Format) -> Result<u8> {
     client::find(&cluster.coordinator, &command.batch).await?;
     let WaitFor { junit, hunts, timeout, .. } = command.clone();
-    let wanted = Wanted { junit, hunts, timeout, is_ours: false };
+    let wanted = Wanted { junit, hunts, timeout, ..Wanted::default() };
     attend(cluster, &command.batch, vec![], &wanted, format).await
 }
 
@@ -149,7 +152,10 @@ pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<
         match cluster.store.get(id).await {
             Ok(row) => {
                 let recording = Recording::of(row)?;
-                entries.push(Entry::new(&recording, Some(&against)));
+                entries.push(match against == heddle_proto::archive::ARCHIVER {
+                    true => Entry::of_archiver(&recording),
+                    false => Entry::new(&recording, Some(&against)),
+                });
                 known.push(recording);
             }
             Err(StoreError::NotFound(_)) => gone += 1,
@@ -224,6 +230,9 @@ async fn see_to_its_end(
             }
         }
         batch = row.unwrap_or(batch);
+        if wanted.hides_progress {
+            continue;
+        }
         let progress = progress.get_or_insert_with(|| Progress::new(verb(&batch), u64::from(batch.jobs)));
         progress.at(done.len() as u64, &how_far(&batch, began.elapsed()));
     };

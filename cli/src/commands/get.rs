@@ -481,6 +481,11 @@ pub async fn describe(cluster: &Cluster, command: Describe, format: Format) -> R
             let recording = recordings::find(&cluster.store, &command.name).await?;
             value["emulator"] = serde_json::to_value(&recording.manifest.emulator)?;
             value["events_by_kind"] = counts(&recording.row.counts);
+            // A store of 0.4.0 does not say it.
+            if let Ok(cost) = archive::cost::Cost::of(&cluster.store, &recording.row, |_| true).await {
+                value["bytes_here"] = cost.here.into();
+                value["bytes_in_archive_alone"] = cost.away.into();
+            }
             let snapshots = recording.row.snapshots.iter();
             value["snapshots"] = snapshots.map(|s| json!({ "icount": s.icount, "event": s.event })).collect();
         }

@@ -2,7 +2,6 @@
 
 mod accept;
 pub mod archive;
-mod archive_rules;
 mod audit;
 mod backup;
 mod batch;
@@ -184,7 +183,7 @@ async fn up(command: Up) -> Result<u8> {
     println!("{}", serde_json::to_string_pretty(&cluster.file())?);
     output::say(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
     if let Some(url) = &command.restore {
-        archive::take_over(&Cluster::in_dir(&command.data)?, url).await?;
+        archive::restore::take_over(&Cluster::in_dir(&command.data)?, url).await?;
     }
     loop {
         tokio::select! {

@@ -17,6 +17,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 
 /// A recording as listed.
+#[derive(Clone)]
 pub struct Recording {
     /// Its row.
     pub row: v1::RecordingRow,

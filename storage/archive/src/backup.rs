@@ -2,11 +2,13 @@
 //! there.
 
 use crate::entries;
-use crate::format::{DATA, Entry, EntryName, PackPart, RECORDINGS, entry_name, object_number, revision_of};
-use crate::push::{Objects, Pushed, entry_of, part_of, push_log, write_packs};
+use crate::fence::Turn;
+use crate::format::{DATA, Entry, EntryName, PackPart, RECORDINGS, revision_of};
 use crate::settings::Archive;
-use crate::sweep::{Swept, delete, objects_of};
-use anyhow::{Context, Result, ensure};
+use crate::source::Source;
+use crate::sweep::Swept;
+use crate::write::{entry_of, part_of};
+use anyhow::{Context, Result};
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::StoreClient;
 use std::collections::{HashMap, HashSet};
@@ -15,6 +17,7 @@ use std::time::Duration;
 /// What a copy has.
 pub struct Backup<'a> {
     archive: &'a Archive,
+    turn: Turn<'a>,
     newest: HashMap<RecordingId, (EntryName, Entry)>,
     packs: HashMap<Hash, PackPart>,
 }
@@ -22,12 +25,12 @@ pub struct Backup<'a> {
 impl Backup<'_> {
     /// Reads what is there.
     pub async fn open(archive: &Archive) -> Result<Backup<'_>> {
-        archive.ensure_ours().await?;
+        let turn = Turn::take(archive).await?;
         let names = entries::newest(archive).await?;
-        let paths = names.values().map(|name| entry_name(name.recording, name.generation, &name.owner));
+        let paths = names.values().map(ToString::to_string);
         let mut read = vec![];
         entries::read(archive, paths.collect(), |_, entry| read.push(entry)).await?;
-        let mut backup = Backup { archive, newest: HashMap::new(), packs: HashMap::new() };
+        let mut backup = Backup { archive, turn, newest: HashMap::new(), packs: HashMap::new() };
         for entry in read {
             let name = names.get(&entry.recording).context("an entry is another recording's")?;
             backup.know(name.clone(), entry);
@@ -46,40 +49,39 @@ impl Backup<'_> {
         entry.is_some_and(|(_, entry)| entry.revision == revision_of(row))
     }
 
-    /// Puts a recording that has ended there, as this row says it is. All its blocks are in packs.
-    pub async fn add(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<Pushed> {
+    /// Puts a recording that has ended there, as this row says it is; the bytes that were sent. All its blocks are in packs.
+    pub async fn add(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<u64> {
         let (id, revision) = (RecordingId::from_slice(&row.recording)?, revision_of(row));
         let before = self.newest.get(&id);
         let generation = before.map_or(0, |(name, _)| name.generation);
-        if let Some((_, entry)) = before.filter(|(_, entry)| entry.revision == revision) {
-            return Ok(Pushed { generation, bytes: entry.bytes(), sent: 0 });
+        if self.has(row) {
+            return Ok(0);
         }
-        let mut objects = Objects::new(self.archive);
-        let (packs, has_blocks) = store.packs(id).await?;
-        ensure!(!has_blocks, "it has blocks outside of packs");
+        let (source, bucket, mut sent) = (Source { store, id, backups: &[] }, &self.archive.bucket, 0);
+        let (packs, _) = store.packs(id).await?;
         let is_there = |pack: &v1::PackPlace| {
             Hash::from_slice(&pack.pack).ok().and_then(|name| self.packs.get(&name)).cloned()
         };
         let mut parts: Vec<PackPart> = packs.iter().filter_map(is_there).collect();
         let missing = packs.into_iter().filter(|pack| is_there(pack).is_none()).collect();
-        for written in write_packs(store, &mut objects, id, missing).await? {
+        for written in source.copy_packs(bucket, missing).await? {
+            sent += u64::from(written.bytes);
             parts.push(part_of(&written)?);
         }
-        let old_log = before.filter(|(_, entry)| entry.last_chunk.0[..] == row.last_chunk[..]);
-        let log = match old_log {
+        let log = match before.filter(|(_, entry)| entry.has_log_of(row)) {
             Some((_, entry)) => entry.log.clone(),
-            None => push_log(store, &mut objects, row).await?,
+            None => {
+                sent += row.bytes_stored;
+                source.copy_log(bucket, row).await?
+            }
         };
-        objects.close().await?;
         let entry = entry_of(row, revision, parts, log)?;
         let owner = self.archive.settings.owner.clone();
         let name = EntryName { recording: id, generation: generation + 1, owner };
-        self.archive.ensure_ours().await?;
-        let path = entry_name(id, name.generation, &name.owner);
-        self.archive.bucket.create(&path, entry.encode()).await?;
-        let pushed = Pushed { generation: name.generation, bytes: entry.bytes(), sent: objects.sent };
+        self.turn.ensure_ours().await?;
+        bucket.create_sealed(&name.to_string(), &entry.encode()).await?;
         self.know(name, entry);
-        Ok(pushed)
+        Ok(sent)
     }
 
     /// Deletes older entries, those of recordings that are not kept, and what nobody names any more and is at least so
@@ -97,19 +99,18 @@ impl Backup<'_> {
                 dead.push(listed.name);
             }
         }
-        delete(self.archive, &dead).await?;
+        self.turn.delete(&dead).await?;
         let entries = self.newest.values().filter(|(name, _)| is_kept(name));
-        let named: HashSet<u64> = entries.flat_map(|(_, entry)| objects_of(entry)).collect();
+        let named: HashSet<u64> = entries.flat_map(|(_, entry)| entry.objects()).collect();
         dead.clear();
         for listed in self.archive.bucket.list(DATA).await?.into_iter().filter(|listed| listed.age >= age) {
-            let number = listed.name.rsplit('/').next().and_then(object_number);
-            if number.is_some_and(|number| !named.contains(&number)) {
+            if listed.number().is_some_and(|number| !named.contains(&number)) {
                 swept.objects += 1;
                 swept.bytes += listed.bytes;
                 dead.push(listed.name);
             }
         }
-        delete(self.archive, &dead).await?;
+        self.turn.delete(&dead).await?;
         Ok(swept)
     }
 }

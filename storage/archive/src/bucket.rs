@@ -1,5 +1,6 @@
 //! An object store, as far as all services do the same: create what is not there, read by range, list, delete.
 
+use crate::format::{object_number, seal, unseal};
 use crate::rate;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -22,6 +23,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A service that refuses for so long is given up.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Bytes that are wrong so many times are wrong in the archive, and not on their way.
+pub(crate) const READS: u32 = 4;
+
 /// A place for objects. Clones share its connections.
 #[derive(Clone, Debug)]
 pub struct Bucket {
@@ -29,7 +33,7 @@ pub struct Bucket {
     prefix: String,
     /// The service compares what it was sent with a checksum that was sent, too.
     checks_uploads: bool,
-    /// Bytes that may be sent in a second.
+    /// Bytes that may be sent or read in a second.
     rate: Option<u64>,
 }
 
@@ -42,6 +46,18 @@ pub struct Listed {
     pub bytes: u64,
     /// How long ago it was made, by this machine's clock.
     pub age: Duration,
+}
+
+impl Listed {
+    /// Its number, if it is an object with data.
+    pub fn number(&self) -> Option<u64> {
+        object_number(self.name.rsplit('/').next()?)
+    }
+}
+
+/// Whether an error says that there is no such object.
+pub(crate) fn is_missing(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Error::NotFound { .. }))
 }
 
 /// Does it again after errors that may pass. The client does so, too, but not once an answer has begun.
@@ -60,6 +76,10 @@ where
     request().await
 }
 
+fn directory(behind_scheme: &str) -> &std::path::Path {
+    std::path::Path::new(behind_scheme.strip_prefix("//").unwrap_or(behind_scheme))
+}
+
 fn retries() -> RetryConfig {
     RetryConfig { retry_timeout: PATIENCE, ..RetryConfig::default() }
 }
@@ -72,9 +92,9 @@ impl Bucket {
         let _chosen = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
         let (scheme, rest) = url.split_once(':').with_context(|| format!("{url:?} is no URL"))?;
         if scheme == "file" {
-            let path = std::path::Path::new(rest.strip_prefix("//").unwrap_or(rest));
+            let path = directory(rest);
             ensure!(path.is_absolute(), "{url}: expected file: and a whole path");
-            std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
+            ensure!(path.is_dir(), "{url}: this machine has no such directory; is its disk mounted?");
             let store = LocalFileSystem::new_with_prefix(path)?.with_fsync(true);
             return Ok(Bucket {
                 store: Arc::new(store),
@@ -111,7 +131,15 @@ impl Bucket {
         Ok(Bucket { store, prefix: prefix.into(), checks_uploads, rate: None })
     }
 
-    /// The same, but nothing is sent faster than so.
+    /// Opens a place, and makes it first if it is a directory.
+    pub fn make(url: &str) -> Result<Bucket> {
+        if let Some(path) = url.strip_prefix("file:").map(directory).filter(|path| path.is_absolute()) {
+            std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
+        }
+        Bucket::open(url)
+    }
+
+    /// The same, but nothing is sent or read faster than so.
     pub fn held_to(self, bytes_per_second: Option<u64>) -> Bucket {
         Bucket { rate: bytes_per_second, ..self }
     }
@@ -123,9 +151,7 @@ impl Bucket {
     /// Creates an object, whose bytes are there as they were sent once this returns. It may be there already, with
     /// the same bytes: whether it was made now.
     pub async fn create(&self, name: &str, bytes: Bytes) -> Result<bool> {
-        if let Some(rate) = self.rate {
-            rate::wait(bytes.len(), rate).await;
-        }
+        let bytes = self.paced(bytes).await;
         let path = self.path(name);
         let options = PutOptions { mode: PutMode::Create, ..Default::default() };
         let put = || async { self.store.put_opts(&path, bytes.clone().into(), options.clone()).await };
@@ -142,24 +168,59 @@ impl Bucket {
             Err(error) => return Err(error).with_context(|| format!("write {name}")),
         };
         if !is_new || !self.checks_uploads {
-            let there = self.get(name).await?;
-            ensure!(there == bytes, "{name} is there with other bytes than were written");
+            self.get_checked(name, |there| (there == bytes).then_some(there)).await?;
         }
         Ok(is_new)
+    }
+
+    /// Creates an object of a text and its hash.
+    pub async fn create_sealed(&self, name: &str, text: &[u8]) -> Result<()> {
+        self.create(name, seal(text)).await.map(drop)
+    }
+
+    /// The text of such an object.
+    pub async fn get_sealed(&self, name: &str) -> Result<Bytes> {
+        self.get_checked(name, |sealed| unseal(&sealed).map(|text| sealed.slice_ref(text))).await
+    }
+
+    async fn get_checked(&self, name: &str, check: impl Fn(Bytes) -> Option<Bytes>) -> Result<Bytes> {
+        for _ in 0..READS {
+            if let Some(bytes) = check(self.get(name).await?) {
+                return Ok(bytes);
+            }
+        }
+        bail!("{name} has other bytes than were written")
+    }
+
+    async fn paced(&self, bytes: Bytes) -> Bytes {
+        if let Some(rate) = self.rate {
+            rate::wait(bytes.len(), rate).await;
+        }
+        bytes
+    }
+
+    /// Whether there is such an object.
+    pub async fn has(&self, name: &str) -> Result<bool> {
+        let path = self.path(name);
+        match again(|| async { self.store.head(&path).await }).await {
+            Ok(_) => Ok(true),
+            Err(Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(error).with_context(|| format!("look for {name}")),
+        }
     }
 
     /// An object, whole.
     pub async fn get(&self, name: &str) -> Result<Bytes> {
         let path = self.path(name);
         let read = again(|| async { self.store.get(&path).await?.bytes().await }).await;
-        read.with_context(|| format!("read {name}"))
+        Ok(self.paced(read.with_context(|| format!("read {name}"))?).await)
     }
 
     /// Bytes of an object: fewer, if it ends before.
     pub async fn get_range(&self, name: &str, from: u64, bytes: u64) -> Result<Bytes> {
         let path = self.path(name);
         let range = again(|| async { self.store.get_range(&path, from..from + bytes).await }).await;
-        range.with_context(|| format!("read {name}"))
+        Ok(self.paced(range.with_context(|| format!("read {name}"))?).await)
     }
 
     /// All objects whose names begin with `folder` and a slash.

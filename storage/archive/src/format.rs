@@ -4,16 +4,20 @@
 //! owners/EPOCH                        {"owner": ...}: who may write and delete; the highest epoch counts
 //! recordings/ID/GENERATION-OWNER      an Entry, as JSON; the highest generation counts
 //! data/OBJECT                         packs and chunks, one behind the other, as the store has them
+//! dense/OBJECT                        the same, compacted: see dense.rs
+//! turns/NUMBER, rounds/NAME           who deletes: see fence.rs
 //! notes/NUMBER-OWNER                  results and accepted findings: a JSON list of key and value; the last one counts
 //! ```
 //! Epochs and generations have eight digits, an object's name is its number in sixteen hexadecimal ones, an owner's is
 //! drawn. A recording is in the archive once its entry is: that is written last, and never again. Nothing that an entry
-//! names is changed or deleted before the entry is gone.
+//! names is lost before the entry is gone. Entries and notes are *sealed*: a second line has the first one's hash.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fmt;
 
 /// The version of entries that this build writes and reads.
 pub const VERSION: u32 = 1;
@@ -23,6 +27,8 @@ pub const OBJECT_BYTES: usize = 16 << 20;
 pub const RECORDINGS: &str = "recordings";
 /// The folder of objects with data.
 pub const DATA: &str = "data";
+/// The folder of objects that were compacted.
+pub const DENSE: &str = "dense";
 /// The folder that says whose the archive is.
 pub const OWNERS: &str = "owners";
 
@@ -71,7 +77,7 @@ pub struct LogPart {
 }
 
 /// A pack.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PackPart {
     /// Its name, the BLAKE3 hash of its bytes.
     pub pack: Hash,
@@ -100,6 +106,16 @@ impl Entry {
         serde_json::to_vec(self).expect("an entry has string keys only").into()
     }
 
+    /// The objects that it names.
+    pub fn objects(&self) -> BTreeSet<u64> {
+        let packs = self.packs.iter().map(|part| &part.object);
+        packs.chain(self.log.iter().map(|part| &part.object)).filter_map(|name| object_number(name)).collect()
+    }
+
+    pub(crate) fn has_log_of(&self, row: &v1::RecordingRow) -> bool {
+        self.last_chunk.0[..] == row.last_chunk[..]
+    }
+
     /// Bytes of all its parts.
     pub fn bytes(&self) -> u64 {
         let packs = self.packs.iter().map(|part| u64::from(part.bytes));
@@ -110,6 +126,22 @@ impl Entry {
 /// An object's name.
 pub fn object_name(number: u64) -> String {
     format!("{number:016x}")
+}
+
+/// An object's name with its folder.
+pub fn object_path(folder: &str, number: u64) -> String {
+    format!("{folder}/{}", object_name(number))
+}
+
+/// A line of text, and its hash in a second one.
+pub(crate) fn seal(text: &[u8]) -> Bytes {
+    [text, format!("\n{}\n", Hash::of(text)).as_bytes()].concat().into()
+}
+
+/// The text again, if it has that hash.
+pub(crate) fn unseal(sealed: &[u8]) -> Option<&[u8]> {
+    let (text, hash) = sealed.split_last_chunk::<66>()?;
+    (format!("\n{}\n", Hash::of(text)).as_bytes() == hash).then_some(text)
 }
 
 /// The number of an object by its name.
@@ -131,6 +163,12 @@ pub struct EntryName {
     pub generation: u64,
     /// Who has written it.
     pub owner: String,
+}
+
+impl fmt::Display for EntryName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&entry_name(self.recording, self.generation, &self.owner))
+    }
 }
 
 impl EntryName {

@@ -24,7 +24,7 @@ pub async fn keep(archive: &Archive, all: &[(String, Vec<u8>)]) -> Result<()> {
     // Also if the clock was set back.
     let number = now.max(last.map_or(0, |last: u128| last + 1));
     let name = format!("{NOTES}/{number:015}-{}", archive.settings.owner);
-    archive.bucket.create(&name, bytes.into()).await?;
+    archive.bucket.create_sealed(&name, &bytes).await?;
     for name in before {
         archive.bucket.delete(&name).await?;
     }
@@ -34,5 +34,5 @@ pub async fn keep(archive: &Archive, all: &[(String, Vec<u8>)]) -> Result<()> {
 /// The newest notes that the archive has.
 pub async fn newest(archive: &Archive) -> Result<Vec<(String, Vec<u8>)>> {
     let Some(name) = names(archive).await?.pop() else { return Ok(vec![]) };
-    serde_json::from_slice(&archive.bucket.get(&name).await?).with_context(|| format!("read {name}"))
+    serde_json::from_slice(&archive.bucket.get_sealed(&name).await?).with_context(|| format!("read {name}"))
 }

@@ -1,4 +1,4 @@
-//! Holds uploads to a rate: others use the line, too.
+//! Holds transfers to a rate: others use the line, too.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,15 +1,19 @@
 //! Which archive a cluster has, and whose it is: only one cluster writes there and deletes.
 
 use crate::bucket::Bucket;
-use crate::format::OWNERS;
+use crate::fence::{claim, newest};
+use crate::format::{DATA, DENSE, OWNERS, RECORDINGS};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 /// The coordinator's note that has the settings.
 pub const NOTE: &str = "archive/settings";
 
+/// The notes that have the settings of its backups begin so.
+pub const BACKUP_NOTES: &str = "archive/backup/";
+
 /// What a cluster keeps of its archive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// Where it is.
     pub url: String,
@@ -20,6 +24,9 @@ pub struct Settings {
     /// What each node may send there, if that is limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
+    /// What the archive may take, if that is limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -36,12 +43,6 @@ pub struct Archive {
     pub settings: Settings,
 }
 
-async fn newest_epoch(bucket: &Bucket) -> Result<u64> {
-    let owners = bucket.list(OWNERS).await?;
-    let epochs = owners.iter().filter_map(|object| object.name.rsplit('/').next()?.parse::<u64>().ok());
-    Ok(epochs.max().unwrap_or(0))
-}
-
 impl Archive {
     /// Opens the archive of a cluster, from the settings as they are stored.
     pub fn open(settings: &[u8]) -> Result<Archive> {
@@ -55,29 +56,40 @@ impl Archive {
         let bucket = Bucket::open(url)?;
         let owner = format!("{:012x}", rand::random::<u64>() >> 16);
         let named = serde_json::to_vec(&Owner { owner: owner.clone() }).context("name the owner")?;
-        loop {
-            let epoch = newest_epoch(&bucket).await? + 1;
-            let name = format!("{OWNERS}/{epoch:08}");
-            match bucket.create(&name, named.clone().into()).await {
-                Ok(_) => {
-                    let settings = Settings { url: url.into(), owner, epoch, bytes_per_second: None };
-                    return Ok(Archive { bucket, settings });
-                }
-                // Another one has taken it at the same time.
-                Err(_) if newest_epoch(&bucket).await? >= epoch => {}
-                Err(error) => return Err(error),
-            }
+        let epoch = claim(&bucket, OWNERS, named.into()).await?;
+        Ok(Archive { bucket, settings: Settings { url: url.into(), owner, epoch, ..Settings::default() } })
+    }
+
+    /// Bytes that its recordings take together. All objects are listed for that.
+    pub async fn bytes(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for folder in [DATA, DENSE, RECORDINGS] {
+            bytes += self.bucket.list(folder).await?.iter().map(|object| object.bytes).sum::<u64>();
         }
+        Ok(bytes)
     }
 
     /// Fails if another cluster has taken the archive over.
     pub async fn ensure_ours(&self) -> Result<()> {
-        let newest = newest_epoch(&self.bucket).await?;
+        let newest = newest(&self.bucket, OWNERS).await?;
+        ensure!(newest > 0, "{} has no archive any more: is it the right bucket or disk?", self.settings.url);
         ensure!(
             newest == self.settings.epoch,
-            "another cluster has taken the archive at {} over: this one only reads there",
+            "another cluster has taken the archive at {} over: this one changes nothing there",
             self.settings.url
         );
         Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// An empty archive in a directory.
+    pub(crate) async fn archive() -> (Archive, tempfile::TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        (Archive::take(&format!("file:{}", dir.path().display())).await.unwrap(), dir)
     }
 }

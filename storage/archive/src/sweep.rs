@@ -1,21 +1,25 @@
 //! Freeing what nobody needs: entries of recordings that were deleted or archived anew, and objects that neither the
 //! store nor an entry names.
 //!
-//! An entry is deleted before the objects that it alone has named. What is young stays: a push may be under way. Entries
-//! that another cluster has written, before this one took the archive over, stay too. Every entry that stays is read:
-//! the store may know a pack by another object than the entry does, if two recordings that share it were pushed at once.
+//! An entry is deleted before the objects that it alone has named. What is young stays: a push may be under way. An entry
+//! of an earlier owner stays until this cluster has restored its recording. Every entry that stays is read: the store
+//! may know a pack by another object than the entry does. A dense object that stays keeps its bases.
 
+use crate::bucket::{Bucket, Listed, READS};
+use crate::dense::{FRONT, Head};
 use crate::entries;
-use crate::format::{DATA, Entry, EntryName, RECORDINGS, object_number};
+use crate::fence::{ROUND_OBJECTS, Turn};
+use crate::format::{DATA, DENSE, EntryName, RECORDINGS, object_number, object_path};
 use crate::settings::Archive;
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use heddle_proto::RecordingId;
 use heddle_store::StoreClient;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
+use tokio::task::JoinSet;
 
-/// Between two looks at whose the archive is, so many objects are deleted.
-const ROUND: usize = 100;
+/// Heads that are read at a time.
+const READERS: usize = 16;
 
 /// What was freed, or would be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,68 +32,100 @@ pub struct Swept {
     pub bytes: u64,
 }
 
-/// The objects that an entry names.
-pub(crate) fn objects_of(entry: &Entry) -> impl Iterator<Item = u64> {
-    let packs = entry.packs.iter().map(|part| &part.object);
-    packs.chain(entry.log.iter().map(|part| &part.object)).filter_map(|object| object_number(object))
-}
-
-/// Deletes objects, as long as the archive is this cluster's.
-pub(crate) async fn delete(archive: &Archive, names: &[String]) -> Result<()> {
-    for round in names.chunks(ROUND) {
-        archive.ensure_ours().await?;
-        for name in round {
-            archive.bucket.delete(name).await?;
-        }
-    }
-    Ok(())
-}
-
 /// Deletes what nobody needs and is at least so old; or only says how much that is.
 pub async fn sweep(store: &StoreClient, archive: &Archive, age: Duration, is_dry: bool) -> Result<Swept> {
     archive.ensure_ours().await?;
+    let turn = if is_dry { None } else { Some(Turn::take(archive).await?) };
     // Before the look at the store: what is archived meanwhile is younger than what is listed here.
-    let entries = archive.bucket.list(RECORDINGS).await?;
-    let objects = archive.bucket.list(DATA).await?;
-    let archived: HashMap<RecordingId, u64> = store
-        .list()
-        .await?
-        .iter()
-        .filter_map(|row| {
-            let generation = row.archived.as_ref().map_or(0, |archived| archived.generation);
-            Some((RecordingId::from_slice(&row.recording).ok()?, generation))
-        })
-        .collect();
-    let (mut swept, mut dead, mut kept) = (Swept::default(), vec![], vec![]);
-    for listed in entries {
-        let Some(entry) = EntryName::parse(&listed.name) else { continue };
-        let current = archived.get(&entry.recording).copied();
-        let is_dead = current.is_none_or(|current| entry.generation < current);
-        if entry.owner == archive.settings.owner && is_dead && listed.age >= age {
-            swept.entries += 1;
-            swept.bytes += listed.bytes;
-            dead.push(listed.name);
-        } else {
-            kept.push(listed.name);
+    let (plain, dense) = (archive.bucket.list(DATA).await?, archive.bucket.list(DENSE).await?);
+    let (dead, kept) = judge_entries(store, archive, age).await?;
+    let is_dense = dense.iter().filter_map(Listed::number).collect();
+    let mut objects: Vec<(u64, Listed)> =
+        plain.into_iter().chain(dense).filter_map(|object| Some((object.number()?, object))).collect();
+    let numbers = |of: &[(u64, Listed)]| Vec::from_iter(of.iter().map(|(number, _)| *number));
+    let mut named: HashSet<u64> = store.named_objects(&numbers(&objects)).await?.into_iter().collect();
+    entries::read(archive, kept, |_, entry| named.extend(entry.objects())).await?;
+    add_bases(&archive.bucket, &is_dense, &mut named).await?;
+    objects.retain(|(number, object)| object.age >= age && !named.contains(number));
+    if let Some(turn) = turn {
+        turn.delete(&Vec::from_iter(dead.iter().map(|entry| entry.name.clone()))).await?;
+        for round in objects.chunks(ROUND_OBJECTS) {
+            // A slow push may have named some of them since.
+            let still_dead = async {
+                let named = store.named_objects(&numbers(round)).await?;
+                let dead = round.iter().filter(|(number, _)| !named.contains(number));
+                Ok(dead.map(|(_, object)| object.name.clone()).collect())
+            };
+            turn.round(still_dead).await?;
         }
     }
-    let mut named = HashSet::new();
-    entries::read(archive, kept, |_, entry| named.extend(objects_of(&entry))).await?;
-    let old = objects.into_iter().filter(|object| object.age >= age);
-    let old: Vec<(u64, String, u64)> = old
-        .filter_map(|object| {
-            Some((object_number(object.name.rsplit('/').next()?)?, object.name, object.bytes))
-        })
-        .collect();
-    let numbers: Vec<u64> = old.iter().map(|(number, ..)| *number).collect();
-    named.extend(store.named_objects(&numbers).await?);
-    for (_, name, bytes) in old.into_iter().filter(|(number, ..)| !named.contains(number)) {
-        swept.objects += 1;
-        swept.bytes += bytes;
-        dead.push(name);
+    let bytes = dead.iter().chain(objects.iter().map(|(_, object)| object)).map(|object| object.bytes).sum();
+    Ok(Swept { entries: dead.len() as u64, objects: objects.len() as u64, bytes })
+}
+
+/// The entries that go, each recording's oldest first, and the names of those that stay.
+async fn judge_entries(
+    store: &StoreClient,
+    archive: &Archive,
+    age: Duration,
+) -> Result<(Vec<Listed>, Vec<String>)> {
+    let mut listed = archive.bucket.list(RECORDINGS).await?;
+    listed.sort_by(|a, b| a.name.cmp(&b.name));
+    let entries: Vec<(EntryName, Listed)> =
+        listed.into_iter().filter_map(|listed| Some((EntryName::parse(&listed.name)?, listed))).collect();
+    // Of a recording that the store has no more, all up to this cluster's last entry goes.
+    let own = entries.iter().filter(|(entry, _)| entry.owner == archive.settings.owner);
+    let mut first_kept: HashMap<RecordingId, u64> =
+        own.map(|(entry, _)| (entry.recording, entry.generation.saturating_add(1))).collect();
+    for row in store.list().await? {
+        let generation = row.archived.map_or(0, |archived| archived.generation);
+        first_kept.insert(RecordingId::from_slice(&row.recording)?, generation);
     }
-    if !is_dry {
-        delete(archive, &dead).await?;
+    let (mut dead, mut kept) = (vec![], vec![]);
+    for (entry, listed) in entries {
+        match first_kept.get(&entry.recording).is_some_and(|first| entry.generation < *first)
+            && listed.age >= age
+        {
+            true => dead.push(listed),
+            false => kept.push(listed.name),
+        }
     }
-    Ok(swept)
+    Ok((dead, kept))
+}
+
+/// Adds the objects that the named ones are stored against, and theirs.
+pub(crate) async fn add_bases(bucket: &Bucket, dense: &HashSet<u64>, named: &mut HashSet<u64>) -> Result<()> {
+    let needed: HashSet<u64> = named.intersection(dense).copied().collect();
+    let (mut waiting, mut running) = (Vec::from_iter(needed.iter().copied()), JoinSet::new());
+    loop {
+        while running.len() < READERS
+            && let Some(object) = waiting.pop()
+        {
+            let bucket = bucket.clone();
+            running.spawn(async move { (object, head_of(&bucket, &object_path(DENSE, object)).await) });
+        }
+        let Some((object, head)) = running.join_next().await.transpose()? else { return Ok(()) };
+        let head = head?;
+        // Once its recordings are mended, a damaged object is the base of dead packs alone.
+        ensure!(
+            head.is_some() || !needed.contains(&object),
+            "{} is damaged, and nothing is freed before `heddle archive verify` has mended its recordings",
+            object_path(DENSE, object)
+        );
+        let bases = head.iter().flat_map(|head| &head.packs).flat_map(|piece| &piece.bases);
+        let bases = bases.filter_map(|(name, _)| object_number(name));
+        waiting.extend(bases.filter(|base| named.insert(*base) && dense.contains(base)));
+    }
+}
+
+/// The head of a dense object and no more of it; none, if it is damaged.
+async fn head_of(bucket: &Bucket, name: &str) -> Result<Option<Head>> {
+    for _ in 0..READS {
+        if let Ok(bytes) = Head::bytes(&bucket.get_range(name, 0, FRONT as u64).await?)
+            && let Ok(head) = Head::decode(&bucket.get_range(name, FRONT as u64, bytes as u64).await?)
+        {
+            return Ok(Some(head));
+        }
+    }
+    Ok(None)
 }

@@ -1,58 +1,78 @@
-//! Reading a recording's parts in the archive again, and comparing them with their names.
+//! Reading a recording's parts in the archive again, comparing them with their names, and mending what is damaged.
 
-use crate::format::{DATA, Entry, entry_name};
+use crate::entries;
+use crate::format::{Entry, OWNERS};
+use crate::objects::Objects;
 use crate::settings::Archive;
-use anyhow::{Context, Result, ensure};
-use heddle_proto::{Chunk, ChunkHeader, Hash, Pack, RecordingId, v1};
-use std::collections::BTreeMap;
+use crate::source::Source;
+use crate::write::{Damage, part_of, write};
+use anyhow::{Context, Result};
+use heddle_proto::RecordingId;
+use heddle_proto::archive::Archived;
+use heddle_store::StoreClient;
 
-/// The entry of a recording that the store says is archived.
-pub async fn entry_of(archive: &Archive, id: RecordingId, archived: &v1::ArchivedRow) -> Result<Entry> {
-    let name = entry_name(id, archived.generation, &archive.settings.owner);
-    Entry::decode(&archive.bucket.get(&name).await?).with_context(|| format!("read {name}"))
+/// Reads all that the archive has of a recording. What is missing or has other bytes is written anew, from the backups
+/// or the replicas; the error names it, if none of them has it.
+pub async fn verify(
+    store: &StoreClient,
+    archive: &Archive,
+    backups: &[Archive],
+    id: RecordingId,
+) -> Result<Archived> {
+    let archived = store.get(id).await?.archived.context("it is not in the archive")?;
+    let (objects, mut damage, mut faults) = (Objects::new(archive.bucket.clone()), Damage::default(), vec![]);
+    let entry = entries::own(archive, id, archived.generation).await;
+    let log = match &entry {
+        Ok(entry) => read_log(&objects, entry).await.err().map(|error| format!("{error:#}")),
+        Err(error) => Some(format!("{error:#}")),
+    };
+    damage.has_log = log.is_some();
+    faults.extend(log);
+    // Replays read where the store says, and restores where the entry does.
+    let mut parts = std::collections::HashSet::new();
+    let (mut packs, _) = store.packs(id).await?;
+    packs.sort_by_key(|pack| (pack.object, pack.from));
+    for pack in packs.iter().filter(|pack| pack.object > 0) {
+        let part = part_of(pack)?;
+        if let Err(error) = objects.pack(&part).await {
+            // A service that is away has lost nothing.
+            archive.bucket.list(OWNERS).await?;
+            damage.objects.insert(pack.object);
+            faults.push(format!("{error:#}"));
+        }
+        parts.insert(part);
+    }
+    let (generation, bytes) = (archived.generation, archived.bytes);
+    let mut done = Archived { generation, bytes, ..Archived::default() };
+    if !faults.is_empty() || entry.is_ok_and(|entry| !entry.packs.iter().all(|part| parts.contains(part))) {
+        let source = Source { store, id, backups: &copies(backups, id).await };
+        (done, _) = write(&source, archive, &damage).await.with_context(|| match faults.first() {
+            Some(fault) => format!("it is damaged in the archive ({fault}), and can't be mended"),
+            None => "write its entry anew".into(),
+        })?;
+        if archived.shelved {
+            // The log is read in its new place from then on.
+            store.shelve(id, false).await?;
+        }
+    }
+    Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
 }
 
-/// Reads all that an entry names; bytes read. Fails with what is missing or has other bytes.
-pub async fn verify(archive: &Archive, entry: &Entry) -> Result<u64> {
-    // Each object once, whatever lies there.
-    let mut objects: BTreeMap<&str, (Vec<(u32, u32, Hash)>, Vec<(usize, u32, u32)>)> = BTreeMap::new();
-    for part in &entry.packs {
-        objects.entry(&part.object).or_default().0.push((part.from, part.bytes, part.pack));
-    }
-    for (number, part) in entry.log.iter().enumerate() {
-        objects.entry(&part.object).or_default().1.push((number, part.from, part.bytes));
-    }
-    let (mut read, mut logs) = (0, BTreeMap::new());
-    for (object, (packs, parts)) in objects {
-        let bytes = archive.bucket.get(&format!("{DATA}/{object}")).await?;
-        read += bytes.len() as u64;
-        let part = |from: u32, length: u32| {
-            let (from, to) = (from as usize, from as usize + length as usize);
-            ensure!(to <= bytes.len(), "object {object} ends before byte {to}");
-            Ok(bytes.slice(from..to))
-        };
-        for (from, length, name) in packs {
-            let pack = part(from, length)?;
-            ensure!(Hash::of(&pack) == name, "pack {name} in object {object} has other bytes");
-            ensure!(Pack::parse(pack).is_some(), "pack {name} in object {object} is none");
-        }
-        for (number, from, length) in parts {
-            logs.insert(number, part(from, length)?);
+async fn read_log(objects: &Objects, entry: &Entry) -> Result<()> {
+    let mut log = objects.log(entry);
+    while log.next().await?.is_some() {}
+    Ok(())
+}
+
+/// The backups that can be read and have the recording.
+async fn copies(backups: &[Archive], id: RecordingId) -> Vec<(Objects, Entry)> {
+    let mut copies = vec![];
+    for backup in backups {
+        if let Ok(generation) = entries::last_generation(backup, id).await
+            && let Ok(entry) = entries::own(backup, id, generation).await
+        {
+            copies.push((Objects::new(backup.bucket.clone()), entry));
         }
     }
-    let mut before: Option<ChunkHeader> = None;
-    for (number, mut log) in logs {
-        for _ in 0..entry.log[number].chunks {
-            let header = ChunkHeader::decode(&log).with_context(|| format!("part {number} of its log"))?;
-            let length = heddle_proto::chunk::HEADER_BYTES + header.payload_bytes as usize;
-            ensure!(length <= log.len(), "part {number} of its log ends in a chunk");
-            let chunk =
-                Chunk::parse(log.split_to(length)).with_context(|| format!("part {number} of its log"))?;
-            chunk.check_follows(before.as_ref(), entry.anchor)?;
-            before = Some(chunk.header);
-        }
-    }
-    let events = before.map_or(0, |last| last.end_event());
-    ensure!(events == entry.events, "its log has {events} of {} events", entry.events);
-    Ok(read)
+    copies
 }

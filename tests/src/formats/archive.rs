@@ -1,7 +1,9 @@
-//! Entries of an archive.
+//! Entries of an archive, and the bodies of its dense objects.
 
+use heddle_archive::dense::{Contents, Split, Use};
 use heddle_archive::format::{Entry, LogPart, PackPart, VERSION, object_name};
-use heddle_proto::{Hash, RecordingId, SnapshotPlace};
+use heddle_proto::slabs::Slabs;
+use heddle_proto::{Block, Hash, Pack, RecordingId, SnapshotPlace};
 
 pub(super) fn check_entry(bytes: &[u8]) -> bool {
     let Ok(entry) = Entry::decode(bytes) else { return false };
@@ -36,4 +38,18 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
         ..empty.clone()
     };
     vec![empty.encode().to_vec(), whole.encode().to_vec()]
+}
+
+fn contents(byte: u8) -> Contents {
+    let blocks = [vec![byte; 4096], vec![7; 100]].map(|plain| (Hash::of(&plain), Block::Plain(plain.into())));
+    Split::first(&Pack::of(blocks.iter(), &mut Slabs::default())).unwrap().contents
+}
+
+pub(super) fn check_body(bytes: &[u8]) -> bool {
+    Contents::decode(bytes, &[&contents(1)]).map(|contents| contents.pack(&[])).is_ok()
+}
+
+pub(super) fn body_seeds() -> Vec<Vec<u8>> {
+    let uses = [&[][..], &[Use { base: 0, first: 0, blocks: 2 }]];
+    uses.iter().map(|uses| contents(2).encode(&[&contents(1)], uses, 1).unwrap()).collect()
 }

@@ -200,7 +200,14 @@ impl Done {
             Ok(What::Indexed(snapshots)) => Some(format!("{name}: {} new snapshots", snapshots.len())),
             Ok(What::Archived(archived)) => {
                 let (moved, all) = (grouped(archived.moved_bytes), grouped(archived.bytes));
-                Some(format!("{name}: {moved} of {all} bytes were moved"))
+                let mut text = format!("{name}: {moved} of {all} bytes were moved");
+                if archived.mended > 0 {
+                    text += &format!("; {} damaged parts were mended", archived.mended);
+                }
+                if archived.lacks_emulator {
+                    text += "; its QEMU is not archived: push it again on a node that has this build";
+                }
+                Some(text)
             }
             Ok(What::Ran(run)) => match &run.failure {
                 Some(why) => Some(format!("{name}: {}{next}", plain(why))),
@@ -226,7 +233,7 @@ impl Done {
             Ok(What::Indexed(snapshots)) => json!({ "snapshots": snapshots, "seconds": self.seconds }),
             Ok(What::Archived(archived)) => json!({
                 "generation": archived.generation, "bytes": archived.bytes, "moved_bytes": archived.moved_bytes,
-                "seconds": self.seconds,
+                "mended": archived.mended, "lacks_emulator": archived.lacks_emulator, "seconds": self.seconds,
             }),
             Ok(What::Ran(run)) => serde_json::to_value(run)?,
             Err(error) => {

@@ -79,18 +79,22 @@ impl StoreClient {
     #[boxed]
     pub async fn set_packs_archived(&self, packs: Vec<v1::PackPlace>) -> Result<(), StoreError> {
         let shards = self.shards().await?;
-        for shard in 1..=shards {
+        let set = |store: StoreClient, shard| {
             let of_shard = packs.iter().filter(|place| {
                 Hash::from_slice(&place.pack)
                     .is_ok_and(|name| crate::placement::block_shard(name, shards) == shard)
             });
             let of_shard: Vec<v1::PackPlace> = of_shard.cloned().collect();
-            for part in of_shard.chunks(PLACES) {
-                let request = v1::SetArchivedRequest { shard, packs: part.to_vec(), ..Default::default() };
-                self.set_archived(Route::Shard(shard), request).await?;
+            async move {
+                for part in of_shard.chunks(PLACES) {
+                    let request =
+                        v1::SetArchivedRequest { shard, packs: part.to_vec(), ..Default::default() };
+                    store.set_archived(Route::Shard(shard), request).await?;
+                }
+                Ok(())
             }
-        }
-        Ok(())
+        };
+        self.in_all_shards(set).await.map(drop)
     }
 
     /// Notes what the archive has of a recording, whose packs are noted.

@@ -62,7 +62,7 @@ impl StoreClient {
         for part in once.chunks(FIND_MAX) {
             let hashes: Vec<u8> = part.iter().flat_map(|at| blocks[*at].0.0).collect();
             let Some(found) = self.find_blocks(owner, hashes.into(), every).await? else { return Ok(None) };
-            let gone = self.refer(owner, shards, &found).await?;
+            let gone = self.refer(owner, shards, &found.packs).await?;
             let is_missing = |place: u32| place == 0 || gone.contains(&place);
             let places = part.iter().zip(found.places);
             missing.extend(places.filter(|(_, place)| is_missing(*place)).map(|(at, _)| *at));
@@ -101,14 +101,9 @@ impl StoreClient {
     }
 
     /// Has a recording refer to the packs that were found; the numbers of those that are gone.
-    async fn refer(
-        &self,
-        owner: RecordingId,
-        shards: u32,
-        found: &v1::FindReply,
-    ) -> Result<HashSet<u32>, StoreError> {
+    async fn refer(&self, owner: RecordingId, shards: u32, names: &[u8]) -> Result<HashSet<u32>, StoreError> {
         let mut by_shard: BTreeMap<u32, Vec<(u32, Hash)>> = BTreeMap::new();
-        for (number, pack) in (1..).zip(found.packs.as_chunks().0.iter().copied().map(Hash)) {
+        for (number, pack) in (1..).zip(names.as_chunks().0.iter().copied().map(Hash)) {
             by_shard.entry(block_shard(pack, shards)).or_default().push((number, pack));
         }
         let mut gone = HashSet::new();
@@ -139,6 +134,14 @@ impl StoreClient {
         let bytes = pack.len() as u64;
         self.send_pack(owner, shards, pack).await?;
         Ok((places.len() as u64, bytes))
+    }
+
+    /// Has a recording refer to those of these packs that the store has; whether each is missing.
+    #[boxed]
+    pub async fn pin_packs(&self, owner: RecordingId, packs: &[Hash]) -> Result<Vec<bool>, StoreError> {
+        let names: Vec<u8> = packs.iter().flat_map(|name| name.0).collect();
+        let gone = self.refer(owner, self.shards().await?, &names).await?;
+        Ok((1..=packs.len() as u32).map(|number| gone.contains(&number)).collect())
     }
 
     /// Stores a pack that another store had.

@@ -1,0 +1,110 @@
+//! Compaction of archives in a directory.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+use crate::bucket::Listed;
+use crate::format::{Entry, PackPart, entry_name};
+use crate::settings::tests::archive;
+use crate::sweep::add_bases;
+use crate::write::entry_of;
+use heddle_proto::slabs::Slabs;
+use heddle_proto::{Block, Hash, Pack, RecordingId, v1};
+
+/// A pack with blocks of all codecs. Those of one guest differ in one byte each, by their run.
+fn pack(guest: u8, run: u8) -> Bytes {
+    let block = |number: usize| {
+        let noise = (0..).flat_map(|at| Hash::of(format!("{guest} {number} {}", at % 90).as_bytes()).0);
+        let mut bytes: Vec<u8> = noise.take([4096, 4096, 5000, 65_536][number % 4]).collect();
+        if number % 4 == 0 {
+            bytes[2000..].fill(0);
+        }
+        bytes[number] = run;
+        (Hash::of(&bytes), Block::from(Bytes::from(bytes)))
+    };
+    Pack::of(Vec::from_iter((0..40).map(block)).iter(), &mut Slabs::default())
+}
+
+/// Archives a recording whose new packs lie in the object of its number; these packs.
+async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) -> Vec<PackPart> {
+    let mut from = 0;
+    let part = |pack: &Bytes| {
+        let bytes = pack.len() as u32;
+        from += bytes;
+        PackPart { pack: Hash::of(pack), object: object_name(number.into()), from: from - bytes, bytes }
+    };
+    let parts: Vec<PackPart> = new.iter().map(part).collect();
+    archive.bucket.create(&object_path(DATA, number.into()), new.concat().into()).await.unwrap();
+    let (id, zero) = (RecordingId([number; 16]), Bytes::from(Hash::ZERO.to_vec()));
+    let row = v1::RecordingRow {
+        recording: id.to_vec().into(),
+        last_chunk: zero.clone(),
+        rewritten_from: zero,
+        ..Default::default()
+    };
+    let entry = entry_of(&row, Hash::ZERO, [shared, &parts].concat(), vec![]).unwrap();
+    let entry = Entry { archived_unix_ms: number.into(), ..entry };
+    archive.bucket.create_sealed(&entry_name(id, 1, "o"), &entry.encode()).await.unwrap();
+    parts
+}
+
+async fn check(archive: &Archive, parts: &[PackPart]) {
+    let objects = Objects::new(archive.bucket.clone());
+    for part in parts {
+        let (pack, object) = (objects.pack(part).await.unwrap(), object_number(&part.object).unwrap());
+        for (from, bytes) in [(0, 16), (16, 40 * 44), (1000, 3000), (pack.len() - 5, 5)] {
+            let read = objects.read(object, u64::from(part.from) + from as u64, bytes as u64).await.unwrap();
+            assert_eq!(read, pack[from..from + bytes]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn later_runs_are_stored_against_the_first_which_they_keep() {
+    let (archive, _dir) = archive().await;
+    let first = add(&archive, 1, &[], &[pack(0, 0), pack(1, 1)]).await;
+    let second = add(&archive, 2, &first[..1], &[pack(1, 2)]).await;
+    // A replica has read there before.
+    let objects = Objects::new(archive.bucket.clone());
+    objects.pack(&first[0]).await.unwrap();
+    assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 2);
+    objects.pack(&second[0]).await.unwrap();
+    let third = add(&archive, 3, &first[..1], &[pack(1, 3)]).await;
+    let later = compact(&archive, LEVEL, |_| {}).await.unwrap();
+    assert!(later.objects == 1 && later.bytes_after * 10 < later.bytes_before, "{later:?}");
+    assert_eq!(archive.bucket.list(DATA).await.unwrap(), []);
+    check(&archive, &[first, second, third].concat()).await;
+    let dense = archive.bucket.list(DENSE).await.unwrap().iter().filter_map(Listed::number).collect();
+    let mut named = HashSet::from([3]);
+    add_bases(&archive.bucket, &dense, &mut named).await.unwrap();
+    assert_eq!(named, HashSet::from([1, 3]));
+}
+
+#[tokio::test]
+async fn a_leftover_is_replaced_and_a_damaged_object_is_left_alone() {
+    let (archive, _dir) = archive().await;
+    let first = add(&archive, 1, &[], &[pack(0, 0)]).await;
+    archive.bucket.create(&object_path(DENSE, 1), "of a compaction that broke off".into()).await.unwrap();
+    check(&archive, &first).await;
+    let mut rotten = pack(2, 0).to_vec();
+    rotten[9000] ^= 1;
+    add(&archive, 2, &[], &[pack(1, 0), rotten.into()]).await;
+    let done = compact(&archive, LEVEL, |_| {}).await.unwrap();
+    assert_eq!((done.objects, done.damaged), (1, vec![object_name(2)]));
+    assert!(archive.bucket.has(&object_path(DATA, 2)).await.unwrap());
+    check(&archive, &first).await;
+}
+
+#[tokio::test]
+async fn a_changed_dense_object_is_an_error() {
+    let (archive, dir) = archive().await;
+    let parts = add(&archive, 1, &[], &[pack(0, 0)]).await;
+    compact(&archive, LEVEL, |_| {}).await.unwrap();
+    let path = dir.path().join(object_path(DENSE, 1));
+    let whole = std::fs::read(&path).unwrap();
+    for at in (0..14).chain([100, 1000, whole.len() / 2, whole.len() - 1]) {
+        let mut changed = whole.clone();
+        changed[at] ^= 4;
+        std::fs::write(&path, changed).unwrap();
+        assert!(Objects::new(archive.bucket.clone()).pack(&parts[0]).await.is_err(), "byte {at}");
+    }
+}

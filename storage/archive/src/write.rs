@@ -1,0 +1,157 @@
+//! Writing a recording into the archive: what that lacks of its packs, its log, and then its entry.
+//!
+//! Each step can be done again. The store is told of packs as they arrive, so that a push which broke off goes on with
+//! them.
+
+use crate::entries;
+use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, entry_name, object_name, revision_of};
+use crate::settings::Archive;
+use crate::source::Source;
+use anyhow::{Context, Result, ensure};
+use heddle_proto::archive::Archived;
+use heddle_proto::wire::RecordingState;
+use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
+use std::collections::HashSet;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The store is told after so many bytes of packs.
+const STEP_BYTES: u64 = 3 * OBJECT_BYTES as u64;
+/// Each step lists all packs, so the steps of a large recording are longer.
+const STEPS_MAX: u64 = 100;
+
+/// What the archive has of a recording, and must be sent all the same.
+#[derive(Default)]
+pub(crate) struct Damage {
+    /// All its packs in these objects.
+    pub objects: HashSet<u64>,
+    pub has_log: bool,
+}
+
+/// Writes what the archive lacks, and a new entry.
+pub(crate) async fn write(
+    source: &Source<'_>,
+    archive: &Archive,
+    damage: &Damage,
+) -> Result<(Archived, Entry)> {
+    let (store, id) = (source.store, source.id);
+    archive.ensure_ours().await?;
+    let row = store.get(id).await?;
+    ensure!(row.state != RecordingState::Recording, "it is being recorded; end the recording first");
+    let ((packs, of_packs), (log, of_log), newest) = tokio::try_join!(
+        write_packs(source, archive, damage),
+        write_log(source, archive, damage, &row),
+        entries::last_generation(archive, id),
+    )?;
+    let generation = newest.max(row.archived.as_ref().map_or(0, |archived| archived.generation)) + 1;
+    let entry = entry_of(&row, revision_of(&row), packs, log)?;
+    // Whoever has taken the archive over by now must not see it change.
+    archive.ensure_ours().await?;
+    archive
+        .bucket
+        .create_sealed(&entry_name(id, generation, &archive.settings.owner), &entry.encode())
+        .await?;
+    let told = v1::SetArchivedRequest {
+        archived: Some(v1::ArchivedRow {
+            generation,
+            revision: entry.revision.to_vec().into(),
+            unix_ms: entry.archived_unix_ms,
+            bytes: entry.bytes(),
+            shelved: false,
+        }),
+        last_chunk: row.last_chunk.clone(),
+        log: entry.log.iter().map(log_place).collect::<Result<_>>()?,
+        ..Default::default()
+    };
+    store.set_recording_archived(id, told).await?;
+    let done =
+        Archived { generation, bytes: entry.bytes(), moved_bytes: of_packs + of_log, ..Archived::default() };
+    Ok((done, entry))
+}
+
+/// Where all packs are, and the bytes that were sent.
+async fn write_packs(
+    source: &Source<'_>,
+    archive: &Archive,
+    damage: &Damage,
+) -> Result<(Vec<PackPart>, u64)> {
+    let (store, id) = (source.store, source.id);
+    let lacks = |pack: &&v1::PackPlace| pack.object == 0 || damage.objects.contains(&pack.object);
+    let mut sent = 0;
+    loop {
+        let (packs, _) = store.packs(id).await?;
+        let all: u64 = packs.iter().map(|pack| u64::from(pack.bytes)).sum();
+        let (until, mut step) = (sent + STEP_BYTES.max(all / STEPS_MAX), vec![]);
+        for pack in packs.iter().filter(lacks) {
+            if sent < until {
+                sent += u64::from(pack.bytes);
+                step.push(pack.clone());
+            }
+        }
+        if step.is_empty() {
+            return Ok((packs.iter().map(part_of).collect::<Result<_>>()?, sent));
+        }
+        let mut written = source.copy_packs(&archive.bucket, step).await?;
+        // Another recording that has some of them may be archived at the same time: the first place counts.
+        let (packs, _) = store.packs(id).await?;
+        let lacking: HashSet<_> = packs.iter().filter(lacks).map(|pack| &pack.pack[..]).collect();
+        written.retain(|pack| lacking.contains(&pack.pack[..]));
+        store.set_packs_archived(written).await?;
+    }
+}
+
+/// Where the log is, and the bytes that were sent.
+async fn write_log(
+    source: &Source<'_>,
+    archive: &Archive,
+    damage: &Damage,
+    row: &v1::RecordingRow,
+) -> Result<(Vec<LogPart>, u64)> {
+    if let Some(archived) = row.archived.as_ref().filter(|_| !damage.has_log)
+        && let Ok(before) = entries::own(archive, source.id, archived.generation).await
+        && before.has_log_of(row)
+    {
+        return Ok((before.log, 0));
+    }
+    let log = source.copy_log(&archive.bucket, row).await?;
+    let sent = log.iter().map(|part| u64::from(part.bytes)).sum();
+    Ok((log, sent))
+}
+
+fn log_place(part: &LogPart) -> Result<v1::LogPlace> {
+    let object = crate::format::object_number(&part.object).context("an object has no number")?;
+    Ok(v1::LogPlace { object, from: part.from, chunks: part.chunks })
+}
+
+pub(crate) fn entry_of(
+    row: &v1::RecordingRow,
+    revision: Hash,
+    packs: Vec<PackPart>,
+    log: Vec<LogPart>,
+) -> Result<Entry> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let snapshots = row.snapshots.iter().map(SnapshotPlace::try_from);
+    Ok(Entry {
+        version: VERSION,
+        recording: RecordingId::from_slice(&row.recording)?,
+        revision,
+        archived_unix_ms: now.as_millis() as u64,
+        state: row.state.clone(),
+        events: row.committed_events,
+        icount: row.committed_icount,
+        last_chunk: Hash::from_slice(&row.last_chunk)?,
+        anchor: Hash::from_slice(&row.rewritten_from)?,
+        manifest: String::from_utf8(row.manifest.to_vec()).context("its manifest is no text")?,
+        snapshots: snapshots.collect::<Result<_, _>>()?,
+        log,
+        packs,
+    })
+}
+
+pub(crate) fn part_of(pack: &v1::PackPlace) -> Result<PackPart> {
+    Ok(PackPart {
+        pack: Hash::from_slice(&pack.pack)?,
+        object: object_name(pack.object),
+        from: pack.from,
+        bytes: pack.bytes,
+    })
+}
