@@ -347,6 +347,10 @@ impl StoreService {
         let mut likely: Vec<(usize, Hash)> = hits.into_iter().map(|(pack, hits)| (hits, pack)).collect();
         likely.sort_unstable_by(|a, b| b.cmp(a));
         for (_, name) in likely.into_iter().take(LOOKED_INTO) {
+            // A new recording neither waits for the archive nor relies on it.
+            if self.pack_row(name)?.is_some_and(|(_, row)| row.at.object().is_some()) {
+                continue;
+            }
             let Some(directory) = self.directory(name).await? else { continue };
             let bytes =
                 |blocks: &[(Hash, Place)]| blocks.iter().map(|(_, place)| u64::from(place.bytes)).sum();

@@ -61,9 +61,9 @@ impl Entry<'_, '_> {
         }
         let mut parts = log.into_iter();
         let (mut object, mut at, mut left) = (0, 0, 0);
-        for (_, page) in self.rows.scan(Key::span_of(self.group, b'c', &id.0))? {
+        for (key, page) in self.rows.scan(Key::span_of(self.group, b'c', &id.0))? {
             let first = chunks_of(&page).next().map_or(0, |chunk| chunk.first_event);
-            let mut there = Vec::with_capacity(page.len());
+            let (mut there, mut read) = (Vec::with_capacity(page.len()), Vec::with_capacity(page.len()));
             for chunk in chunks_of(&page) {
                 while left == 0 {
                     // As many as there are chunks, as was seen above.
@@ -72,10 +72,16 @@ impl Entry<'_, '_> {
                 let place = Location::in_archive(object, at, chunk.at.bytes, chunk.at.crc);
                 ChunkRow { at: place, ..chunk }.encode(&mut there);
                 self.rows.refer(place);
+                // What is read from the archive is read from its newest place: the old one may be damaged.
+                let now = if chunk.at.object().is_some() { place } else { chunk.at };
+                self.rows.release(chunk.at);
+                self.rows.refer(now);
+                ChunkRow { at: now, ..chunk }.encode(&mut read);
                 at = at.saturating_add(chunk.at.bytes);
                 left -= 1;
             }
             self.rows.put_raw(Key::page(self.group, b'g', id, first).0, there);
+            self.rows.put_raw(key, read);
         }
         let key = Key::archived(self.group, id);
         let is_shelved = self.rows.has(&Key::shelved(self.group, id))?;
