@@ -148,6 +148,16 @@ async fn a_new_cluster_takes_an_archive_over() {
 
     let new = Processes::start(1, 3000).await;
     archive(&new, &objects, &["set", &objects.url]).await.expect(2);
+    // A first try finds no log. What it leaves is cut, and must not take the recording's place.
+    let (data, away) = (objects.dir.path().join("archive/data"), objects.dir.path().join("away"));
+    std::fs::rename(&data, &away).unwrap();
+    archive(&new, &objects, &["restore", &objects.url]).await.expect(1);
+    std::fs::rename(&away, &data).unwrap();
+    heddle_tests::until("the rest to be cut", async || {
+        new.row("loom").await.filter(|row| row.state == "cut")
+    })
+    .await;
+    assert!(archive(&new, &objects, &["push", "loom"]).await.expect(1).out.contains("broken off"));
     archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
     let row = new.heddle(&["get", "recordings", "loom", "-o", "json"]).await.expect(0).json();
     assert_eq!((&row["labels"]["suite"], &row["result"]), (&"nightly".into(), &"match".into()), "{row}");

@@ -138,8 +138,16 @@ fn damage_is_mended_from_the_replicas_or_a_backup_or_named() {
     assert!(mends(&["archive", "push", "warp"]));
     heddle.heddle(&["archive", "compact"]).expect(0);
     heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
+    // A backup writes again what it has lost.
+    rot(&backup.join("recordings"));
+    heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
+    std::fs::remove_dir_all(backup.join("data")).unwrap();
+    heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
     for folder in ["dense", "recordings", "data"] {
         rot(&archive.join(folder));
+        if folder == "data" {
+            heddle.heddle(&["archive", "pull", "warp"]).expect(1);
+        }
         assert!(mends(&["audit", "-l", "name=warp"]), "{folder}");
         heddle.heddle(&["archive", "sweep", "--older-than", "0s"]).expect(0);
         assert!(!mends(&["archive", "verify", "warp"]), "{folder}");
@@ -147,6 +155,7 @@ fn damage_is_mended_from_the_replicas_or_a_backup_or_named() {
     let other = Embedded::default();
     other.heddle(&["restore", &url]).expect(0);
     other.heddle(&["replay", "warp", "--spans", "2"]).expect(0);
+    heddle.heddle(&["archive", "push", "warp"]).expect(0);
     std::fs::remove_dir_all(&backup).unwrap();
     rot(&archive.join("data"));
     let lost = heddle.heddle(&["archive", "verify", "warp"]).expect(1).out;
@@ -166,4 +175,15 @@ fn the_oldest_make_room_as_far_as_the_quota_allows() {
     apply().expect(0);
     assert!(described("old")["bytes_in_archive_alone"].as_u64() > Some(0));
     assert!(described("new")["archived"].is_null());
+}
+
+#[test]
+fn shared_packs_leave_the_replicas_only_if_the_archive_has_them_whole() {
+    let (heddle, dir, _) = with_archive(&["warp", "weft"]);
+    heddle.heddle(&["archive", "push", "warp"]).expect(0);
+    for object in std::fs::read_dir(dir.path().join("archive/data")).unwrap().map(Result::unwrap) {
+        std::fs::write(object.path(), vec![0; object.metadata().unwrap().len() as usize]).unwrap();
+    }
+    assert!(heddle.heddle(&["archive", "push", "weft"]).expect(0).out.contains("were mended"));
+    heddle.heddle(&["replay", "weft", "--spans", "2"]).expect(0);
 }

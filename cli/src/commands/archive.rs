@@ -100,10 +100,15 @@ async fn set(cluster: &Cluster, url: &str, limit: Option<u64>, quota: Option<u64
         return Ok(OK);
     }
     if let Some(known) = known {
-        let archived = cluster.store.list().await?.iter().filter(|row| row.archived.is_some()).count();
+        let mut archived = 0;
+        for row in cluster.store.list().await? {
+            // It may share packs with one that was archived.
+            let cost = cost::Cost::of(&cluster.store, &row, |_| true).await?;
+            archived += u64::from(row.archived.is_some() || cost.away > 0 || cost.unsent < cost.here);
+        }
         if archived > 0 {
             let text = format!(
-                "{archived} recordings are in the archive at {}: pull and delete them first",
+                "{archived} recordings have bytes in the archive at {}: delete them first, or use a new cluster",
                 known.url
             );
             return Err(coded(USAGE, text));

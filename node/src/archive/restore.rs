@@ -13,6 +13,7 @@ use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Chunk, ChunkHeader, Hash, v1};
 use heddle_store::{StoreClient, StoreError};
+use std::collections::HashSet;
 
 /// Archives a recording that was copied from this entry again, as this cluster's. It lies in the archive alone then.
 #[boxed]
@@ -28,7 +29,12 @@ pub async fn adopt(store: &StoreClient, archive: &Archive, entry: &Entry) -> Res
             shelved: false,
         })
     };
-    store.set_packs_archived(entry.packs.iter().map(place).collect::<Result<_>>()?).await?;
+    // One that it knows by another entry was read there, and this entry's place was not.
+    let (known, _) = store.packs(entry.recording).await?;
+    let known: HashSet<&[u8]> =
+        known.iter().filter(|pack| pack.object > 0).map(|pack| &pack.pack[..]).collect();
+    let new = entry.packs.iter().filter(|part| !known.contains(&part.pack.0[..]));
+    store.set_packs_archived(new.map(place).collect::<Result<_>>()?).await?;
     push(store, archive, entry.recording, false).await.map(drop)
 }
 
@@ -42,6 +48,9 @@ pub async fn copy(
 ) -> Result<()> {
     let id = entry.recording;
     match store.get(id).await {
+        Ok(row) if entry.exceeds(&row) => {
+            store.delete(id).await.context("delete what an earlier restore has left")?;
+        }
         Ok(row) if row.state != RecordingState::Recording => return Ok(()),
         Ok(_) | Err(StoreError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),

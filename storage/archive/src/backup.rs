@@ -20,19 +20,25 @@ pub struct Backup<'a> {
     turn: Turn<'a>,
     newest: HashMap<RecordingId, (EntryName, Entry)>,
     packs: HashMap<Hash, PackPart>,
+    /// The newest entries that were there, the damaged ones, too.
+    listed: HashMap<RecordingId, EntryName>,
 }
 
 impl Backup<'_> {
-    /// Reads what is there.
+    /// Reads what is there. A recording whose entry is damaged, or whose object is missing, counts as absent.
     pub async fn open(archive: &Archive) -> Result<Backup<'_>> {
         let turn = Turn::take(archive).await?;
         let names = entries::newest(archive).await?;
         let paths = names.values().map(ToString::to_string);
         let mut read = vec![];
-        entries::read(archive, paths.collect(), |_, entry| read.push(entry)).await?;
-        let mut backup = Backup { archive, turn, newest: HashMap::new(), packs: HashMap::new() };
+        entries::read(archive, paths.collect(), |entry| read.push(entry)).await?;
+        let there: HashSet<u64> =
+            archive.bucket.list(DATA).await?.iter().filter_map(|object| object.number()).collect();
+        read.retain(|entry| entry.objects().iter().all(|object| there.contains(object)));
+        let mut backup =
+            Backup { archive, turn, newest: HashMap::new(), packs: HashMap::new(), listed: names };
         for entry in read {
-            let name = names.get(&entry.recording).context("an entry is another recording's")?;
+            let name = backup.listed.get(&entry.recording).context("an entry is another recording's")?;
             backup.know(name.clone(), entry);
         }
         Ok(backup)
@@ -53,7 +59,7 @@ impl Backup<'_> {
     pub async fn add(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<u64> {
         let (id, revision) = (RecordingId::from_slice(&row.recording)?, revision_of(row));
         let before = self.newest.get(&id);
-        let generation = before.map_or(0, |(name, _)| name.generation);
+        let generation = self.listed.get(&id).map_or(0, |name| name.generation);
         if self.has(row) {
             return Ok(0);
         }

@@ -92,7 +92,7 @@ pub async fn compact(
 async fn recordings(archive: &Archive) -> Result<Vec<Recording>> {
     let names = entries::newest(archive).await?.values().map(ToString::to_string).collect();
     let mut all = BTreeMap::new();
-    entries::read(archive, names, |_, entry| {
+    entries::read(archive, names, |entry| {
         let objects: &mut Recording = all.entry((entry.archived_unix_ms, entry.recording)).or_default();
         for part in &entry.packs {
             if let Some(object) = object_number(&part.object) {
@@ -144,10 +144,6 @@ async fn replace(
     level: i32,
 ) -> Result<Option<u64>> {
     let (plain, dense) = (object_path(DATA, object), object_path(DENSE, object));
-    // A compaction that broke off has left it, and its bases may be gone since.
-    if archive.bucket.has(&dense).await? {
-        turn.delete(std::slice::from_ref(&dense)).await?;
-    }
     let bytes = archive.bucket.get(&plain).await?;
     // `own` stays empty if this fails: it must have no pack of an object that is not written.
     let (reference, index) = (reference.clone(), std::mem::take(own));
@@ -156,6 +152,10 @@ async fn replace(
         return Ok(None);
     };
     *own = index;
+    // A compaction that broke off has left it, and its bases may be gone since.
+    if archive.bucket.has(&dense).await? {
+        turn.delete(std::slice::from_ref(&dense)).await?;
+    }
     archive.bucket.create(&dense, bytes.clone()).await?;
     turn.delete(&[plain]).await?;
     Ok(Some(bytes.len() as u64))

@@ -21,25 +21,36 @@ pub(crate) async fn own(archive: &Archive, id: RecordingId, generation: u64) -> 
     one(&archive.bucket, &entry_name(id, generation, &archive.settings.owner)).await
 }
 
-/// The highest generation of a recording; zero, if it has no entry.
-pub(crate) async fn last_generation(archive: &Archive, id: RecordingId) -> Result<u64> {
+/// The name of a recording's newest entry.
+pub(crate) async fn last(archive: &Archive, id: RecordingId) -> Result<Option<EntryName>> {
     let listed = archive.bucket.list(&format!("{RECORDINGS}/{id}")).await?;
-    Ok(listed.iter().filter_map(|object| Some(EntryName::parse(&object.name)?.generation)).max().unwrap_or(0))
+    Ok(listed.iter().filter_map(|object| EntryName::parse(&object.name)).max_by_key(|name| name.generation))
 }
 
-/// Reads entries by their names, in any order.
-pub async fn read(archive: &Archive, names: Vec<String>, mut each: impl FnMut(String, Entry)) -> Result<()> {
+/// Reads entries by their names, in any order. Those that can't be read are left out; the error of the first.
+pub async fn read(
+    archive: &Archive,
+    names: Vec<String>,
+    mut each: impl FnMut(Entry),
+) -> Result<Option<anyhow::Error>> {
+    let mut fault = None;
     let (mut running, mut waiting) = (JoinSet::new(), names.into_iter());
     loop {
         while running.len() < READERS
             && let Some(name) = waiting.next()
         {
             let bucket = archive.bucket.clone();
-            running.spawn(async move { one(&bucket, &name).await.map(|entry| (name, entry)) });
+            running.spawn(async move { one(&bucket, &name).await });
         }
-        let Some(entry) = running.join_next().await else { return Ok(()) };
-        let (name, entry) = entry??;
-        each(name, entry);
+        match running.join_next().await.transpose()? {
+            None => return Ok(fault),
+            Some(Ok(entry)) => each(entry),
+            Some(Err(error)) => {
+                // A service that is away has lost nothing.
+                archive.ensure_ours().await?;
+                fault.get_or_insert(error);
+            }
+        }
     }
 }
 

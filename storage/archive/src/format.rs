@@ -14,6 +14,7 @@
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -110,6 +111,12 @@ impl Entry {
     pub fn objects(&self) -> BTreeSet<u64> {
         let packs = self.packs.iter().map(|part| &part.object);
         packs.chain(self.log.iter().map(|part| &part.object)).filter_map(|name| object_number(name)).collect()
+    }
+
+    /// Whether the store has only a part of this: a restore broke off, and what it had stored was cut.
+    pub fn exceeds(&self, row: &v1::RecordingRow) -> bool {
+        let has_less = row.committed_events < self.events || row.snapshots.len() < self.snapshots.len();
+        row.state == RecordingState::Cut && (has_less || row.state != self.state)
     }
 
     pub(crate) fn has_log_of(&self, row: &v1::RecordingRow) -> bool {

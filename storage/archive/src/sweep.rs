@@ -18,6 +18,8 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
+const BLOCKED: &str =
+    "nothing is freed until `heddle archive verify` has mended it, or you have removed it from the bucket";
 /// Heads that are read at a time.
 const READERS: usize = 16;
 
@@ -44,7 +46,9 @@ pub async fn sweep(store: &StoreClient, archive: &Archive, age: Duration, is_dry
         plain.into_iter().chain(dense).filter_map(|object| Some((object.number()?, object))).collect();
     let numbers = |of: &[(u64, Listed)]| Vec::from_iter(of.iter().map(|(number, _)| *number));
     let mut named: HashSet<u64> = store.named_objects(&numbers(&objects)).await?.into_iter().collect();
-    entries::read(archive, kept, |_, entry| named.extend(entry.objects())).await?;
+    if let Some(fault) = entries::read(archive, kept, |entry| named.extend(entry.objects())).await? {
+        anyhow::bail!("{fault:#}; {BLOCKED}");
+    }
     add_bases(&archive.bucket, &is_dense, &mut named).await?;
     objects.retain(|(number, object)| object.age >= age && !named.contains(number));
     if let Some(turn) = turn {
@@ -109,7 +113,7 @@ pub(crate) async fn add_bases(bucket: &Bucket, dense: &HashSet<u64>, named: &mut
         // Once its recordings are mended, a damaged object is the base of dead packs alone.
         ensure!(
             head.is_some() || !needed.contains(&object),
-            "{} is damaged, and nothing is freed before `heddle archive verify` has mended its recordings",
+            "{} is damaged; {BLOCKED}",
             object_path(DENSE, object)
         );
         let bases = head.iter().flat_map(|head| &head.packs).flat_map(|piece| &piece.bases);

@@ -50,10 +50,6 @@ pub async fn verify(
             Some(fault) => format!("it is damaged in the archive ({fault}), and can't be mended"),
             None => "write its entry anew".into(),
         })?;
-        if archived.shelved {
-            // The log is read in its new place from then on.
-            store.shelve(id, false).await?;
-        }
     }
     Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
 }
@@ -68,8 +64,8 @@ async fn read_log(objects: &Objects, entry: &Entry) -> Result<()> {
 async fn copies(backups: &[Archive], id: RecordingId) -> Vec<(Objects, Entry)> {
     let mut copies = vec![];
     for backup in backups {
-        if let Ok(generation) = entries::last_generation(backup, id).await
-            && let Ok(entry) = entries::own(backup, id, generation).await
+        if let Ok(Some(name)) = entries::last(backup, id).await
+            && let Ok(entry) = entries::one(&backup.bucket, &name.to_string()).await
         {
             copies.push((Objects::new(backup.bucket.clone()), entry));
         }

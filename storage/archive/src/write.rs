@@ -40,8 +40,15 @@ pub(crate) async fn write(
     let ((packs, of_packs), (log, of_log), newest) = tokio::try_join!(
         write_packs(source, archive, damage),
         write_log(source, archive, damage, &row),
-        entries::last_generation(archive, id),
+        entries::last(archive, id),
     )?;
+    if let Some(newest) =
+        newest.as_ref().filter(|_| row.state == RecordingState::Cut && row.archived.is_none())
+    {
+        let is_part = entries::one(&archive.bucket, &newest.to_string()).await?.exceeds(&row);
+        ensure!(!is_part, "its restore has broken off: `heddle archive restore` goes on with it");
+    }
+    let newest = newest.map_or(0, |name| name.generation);
     let generation = newest.max(row.archived.as_ref().map_or(0, |archived| archived.generation)) + 1;
     let entry = entry_of(&row, revision_of(&row), packs, log)?;
     // Whoever has taken the archive over by now must not see it change.

@@ -44,10 +44,12 @@ pub async fn take_over(cluster: &Cluster, url: &str) -> Result<u8> {
 pub async fn store_all(cluster: &Cluster, archive: &Archive, adopts: bool) -> Result<(u64, u64)> {
     // Notes first, since the next push replaces them. What is known here is newer.
     if !adopts || settings(cluster).await?.is_none() {
+        let notes = notes::newest(archive)
+            .await
+            .context("read results and findings; to go on without them, remove notes/ there")?;
         let known: HashSet<String> =
             notes_of(cluster, &NOTES).await?.into_iter().map(|(key, _)| key).collect();
-        for (key, value) in notes::newest(archive).await?.into_iter().filter(|(key, _)| !known.contains(key))
-        {
+        for (key, value) in notes.into_iter().filter(|(key, _)| !known.contains(key)) {
             cluster
                 .coordinator
                 .clone()
