@@ -315,7 +315,8 @@ impl Worker {
         check_roles(&task.roles)?;
         let id = RecordingId::from_slice(&task.recording)?;
         if task.kind == TaskKind::Archive {
-            let _slot = turn.take().await;
+            // It mostly waits for others, so a task that was leased ahead runs beside it.
+            drop(turn.take().await);
             let means = archive::Means {
                 store: self.store.clone(),
                 blocks: self.blocks.clone(),

@@ -54,6 +54,8 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
 
     on(&home, &["archive", "set", &url])?;
     let (_, pushed) = on(&home, &["archive", "push", "-l", "suite=bench"])?;
+    // Pushes that run at the same time may both send what they share.
+    on(&home, &["archive", "sweep", "--older-than", "0s"])?;
     let sent = bytes_in(&url).await?;
     let (_, compacted) = on(&home, &["archive", "compact"])?;
     // A new node has no block in its memory. It is ready once it has done a task.
