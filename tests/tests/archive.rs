@@ -60,7 +60,8 @@ async fn goes_there_and_back(objects: ObjectStore) {
     archive(&p, &objects, &["sweep", "--older-than", "0s"]).await.expect(0);
     let left =
         tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &["get", "archives", "-o", "json"]));
-    assert_eq!(left.expect(0).json()[0]["recordings"], 0);
+    let left = left.expect(0).json();
+    assert_eq!((&left[0]["recordings"], &left[0]["bytes"]), (&0.into(), &0.into()), "{left}");
     if objects.environment.is_empty() {
         let bucket = Bucket::open(&objects.url).unwrap();
         for folder in ["data", "dense", "recordings", "rounds"] {

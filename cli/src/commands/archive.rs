@@ -27,6 +27,9 @@ use std::time::Duration;
 /// What the coordinator keeps for users, and goes with the recordings.
 pub(super) const NOTES: [&str; 4] = ["findings/", "accepted/", "judged/", "proved/"];
 
+/// The note that has the archive's size, for those who have no credentials to list it.
+const BYTES_NOTE: &str = "archive/bytes";
+
 /// What nobody names may be on its way, if it is younger.
 pub(super) const YOUNG: Duration = Duration::from_secs(3600);
 
@@ -44,6 +47,9 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
         Command::Sweep { dry_run, older_than } => {
             let archive = open_cluster(cluster).await?;
             let swept = sweep(&cluster.store, &archive, older_than, dry_run).await?;
+            if !dry_run {
+                measure(cluster, &archive).await?;
+            }
             let value = json!({ "entries": swept.entries, "objects": swept.objects, "bytes": swept.bytes });
             match format {
                 Format::Json | Format::Yaml => output::value(format, &value)?,
@@ -148,7 +154,7 @@ async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Form
             "heddle: object {object} is damaged, and stays as it is: `heddle archive verify` mends its recordings"
         ));
     }
-    let (before, after, all) = (done.bytes_before, done.bytes_after, archive.bytes().await?);
+    let (before, after, all) = (done.bytes_before, done.bytes_after, measure(cluster, &archive).await?);
     let value = json!({ "objects": done.objects, "bytes_before": before, "bytes_after": after, "archive_bytes": all });
     let [before, after, all] = [before, after, all].map(output::grouped);
     match format {
@@ -163,7 +169,17 @@ async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Form
 
 /// Puts the results and findings of all recordings into the archive.
 async fn keep_notes(cluster: &Cluster) -> Result<()> {
-    notes::keep(&of_cluster(&cluster.coordinator).await?, &notes_of(cluster, &NOTES).await?).await
+    let archive = open_cluster(cluster).await?;
+    notes::keep(&archive, &notes_of(cluster, &NOTES).await?).await?;
+    measure(cluster, &archive).await.map(drop)
+}
+
+/// Finds out and notes what the archive takes.
+async fn measure(cluster: &Cluster, archive: &Archive) -> Result<u64> {
+    let bytes = archive.bytes().await?;
+    let note = v1::NoteRequest { key: BYTES_NOTE.into(), value: bytes.to_string().into() };
+    cluster.coordinator.clone().note(note).await.map_err(away)?;
+    Ok(bytes)
 }
 
 pub(super) async fn notes_of(cluster: &Cluster, prefixes: &[&str]) -> Result<Vec<(String, Vec<u8>)>> {
@@ -183,12 +199,13 @@ pub async fn rows(cluster: &Cluster) -> Result<Vec<Value>> {
     let is_behind = |(row, archived): &(&v1::RecordingRow, &v1::ArchivedRow)| {
         archived.revision[..] != revision_of(row).0[..]
     };
+    let measured = findings::notes(&cluster.coordinator, BYTES_NOTE).await?;
     Ok(vec![json!({
         "name": settings.url,
         "recordings": archived().count(),
         "behind": archived().filter(is_behind).count(),
         "shelved": archived().filter(|(_, archived)| archived.shelved).count(),
-        "bytes": archived().map(|(_, archived)| archived.bytes).sum::<u64>(),
+        "bytes": measured.first().and_then(|note| serde_json::from_slice::<u64>(&note.value).ok()),
         "not_archived": rows.iter().filter(|row| row.archived.is_none()).count(),
         "owner": settings.owner,
         "epoch": settings.epoch,

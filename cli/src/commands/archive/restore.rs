@@ -36,6 +36,7 @@ pub async fn take_over(cluster: &Cluster, url: &str) -> Result<u8> {
     // The other cluster may have freed what this one's rows name.
     archive.ensure_ours().await.context("restore into a new cluster")?;
     let (restored, failed) = store_all(cluster, &archive, true).await?;
+    super::measure(cluster, &archive).await?;
     eprintln!("restored {restored} of {} recordings from {url}", restored + failed);
     Ok(if failed == 0 { OK } else { UNEXPECTED })
 }
