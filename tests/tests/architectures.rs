@@ -1,5 +1,5 @@
 //! Debian's Linux on the architectures that QEMU emulates: typed at, with a disk, replayed whole and in spans, stepped
-//! backwards. The table of `docs/qemu.md` is this one.
+//! backwards. The table of `docs/qemu-machines.md` is this one.
 #![allow(clippy::unwrap_used)]
 
 #[path = "architectures/upstream.rs"]

@@ -1,5 +1,5 @@
 //! Which of a PC's devices replay: its firmware boots from each disk and each network card, and a boot sector reads and
-//! writes. The table of `docs/qemu.md` is this one.
+//! writes. The table of `docs/qemu-machines.md` is this one.
 #![allow(clippy::unwrap_used)]
 
 use heddle_tests::{Embedded, boot_sector, run, skip};
