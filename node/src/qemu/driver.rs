@@ -111,10 +111,7 @@ impl Driver {
             is_unsaved: false,
         };
         let status = match self.connect(&mut course, process)? {
-            Ok(mut qmp) => {
-                self.judge(&mut course, &mut qmp)?;
-                self.follow(&mut course, &mut qmp, process, scratch)?
-            }
+            Ok(mut qmp) => self.follow(&mut course, &mut qmp, process, scratch)?,
             Err(ended) => {
                 self.drain(&mut course, process)?;
                 let has_run = course.pump.position().icount > 0 || course.stop_code.is_some();
@@ -128,10 +125,8 @@ impl Driver {
         self.finish(course, process, status)
     }
 
-    /// Finds out whether the machine's state can be saved: without that its recording is good, and has no snapshots.
-    fn judge(&self, course: &mut Course, qmp: &mut Qmp) -> Result<()> {
-        // One whose guest leaves it no time is asked again where its state is saved.
-        let reasons = qmp.blocked_reasons().unwrap_or_default();
+    /// Takes QEMU's reasons why the machine's state can't be saved: with any, its recording is good, and has no snapshots.
+    fn judge(&self, course: &mut Course, reasons: &[String]) -> Result<()> {
         if reasons.is_empty() {
             return Ok(());
         }
@@ -197,6 +192,11 @@ impl Driver {
     ) -> Result<ExitStatus> {
         let stop = self.stop.clone();
         qmp.hurry_while(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
+        match qmp.blocked_reasons() {
+            Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(course, process),
+            // One whose guest leaves it no time is asked again where its state is saved.
+            reasons => self.judge(course, &reasons.unwrap_or_default())?,
+        }
         loop {
             match self.step(course, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
