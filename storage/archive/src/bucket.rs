@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::client::{HttpError, HttpErrorKind};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -14,8 +15,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio_stream::StreamExt;
 
-/// How long a request may take, its bytes included: an object has some 16 MiB.
-const TIMEOUT: &str = "300 seconds";
+/// How long a service may be silent, unless the variable says other seconds.
+const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT_VARIABLE: &str = "HEDDLE_ARCHIVE_TIMEOUT";
+/// A whole request may take so many times as long: an object has some 16 MiB.
+const TIMEOUTS_A_REQUEST: u32 = 15;
+/// An upload of more bytes may take all that time, as a service is silent until it has the last of them.
+const SMALL_BYTES: usize = 1 << 20;
 
 /// How often a request is made, and the first pause between two.
 const TRIES: u32 = 4;
@@ -30,6 +36,8 @@ pub(crate) const READS: u32 = 4;
 #[derive(Clone, Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
+    /// The same, for large uploads.
+    uploader: Arc<dyn ObjectStore>,
     prefix: String,
     /// The service compares what it was sent with a checksum that was sent, too.
     checks_uploads: bool,
@@ -60,6 +68,12 @@ pub(crate) fn is_missing(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(Error::NotFound { .. }))
 }
 
+fn is_timeout(error: &Error) -> bool {
+    anyhow::Chain::new(error).any(|cause| {
+        cause.downcast_ref::<HttpError>().is_some_and(|http| http.kind() == HttpErrorKind::Timeout)
+    })
+}
+
 /// Does it again after errors that may pass. The client does so, too, but not once an answer has begun.
 async fn again<T, R>(mut request: impl FnMut() -> R) -> Result<T, Error>
 where
@@ -68,7 +82,9 @@ where
     let (mut pause, began) = (PAUSE, Instant::now());
     for _ in 1..TRIES {
         match request().await {
-            Err(Error::Generic { .. }) if began.elapsed() < PATIENCE => tokio::time::sleep(pause).await,
+            Err(error @ Error::Generic { .. }) if began.elapsed() < PATIENCE || is_timeout(&error) => {
+                tokio::time::sleep(pause).await
+            }
             done => return done,
         }
         pause *= 2;
@@ -80,8 +96,39 @@ fn directory(behind_scheme: &str) -> &std::path::Path {
     std::path::Path::new(behind_scheme.strip_prefix("//").unwrap_or(behind_scheme))
 }
 
-fn retries() -> RetryConfig {
-    RetryConfig { retry_timeout: PATIENCE, ..RetryConfig::default() }
+fn timeout() -> Result<Duration> {
+    let Ok(text) = std::env::var(TIMEOUT_VARIABLE) else { return Ok(TIMEOUT) };
+    let seconds = text.trim_end_matches('s').parse().ok().filter(|seconds| (1..=3600).contains(seconds));
+    seconds
+        .map(Duration::from_secs)
+        .with_context(|| format!("{TIMEOUT_VARIABLE}={text}: expected 1 to 3600 seconds"))
+}
+
+/// A client that gives a request up after so much silence, or so much time in all.
+fn client(scheme: &str, url: &str, silence: Duration, whole: Duration) -> Result<Arc<dyn ObjectStore>> {
+    // The three builders have the same methods, and no trait.
+    macro_rules! built {
+        ($builder:expr, $key:path) => {
+            Arc::new(
+                $builder
+                    .with_url(url)
+                    .with_config($key(ClientConfigKey::ReadTimeout), format!("{}s", silence.as_secs()))
+                    .with_config($key(ClientConfigKey::Timeout), format!("{}s", whole.as_secs()))
+                    .with_retry(RetryConfig { retry_timeout: PATIENCE, ..RetryConfig::default() })
+                    .build()
+                    .with_context(|| format!("open {url}"))?,
+            )
+        };
+    }
+    Ok(match scheme {
+        "s3" => built!(
+            AmazonS3Builder::from_env().with_checksum_algorithm(Checksum::SHA256),
+            AmazonS3ConfigKey::Client
+        ),
+        "gs" => built!(GoogleCloudStorageBuilder::from_env(), GoogleConfigKey::Client),
+        "az" => built!(MicrosoftAzureBuilder::from_env(), AzureConfigKey::Client),
+        _ => bail!("{url}: an archive is at file:, s3://, gs:// or az://"),
+    })
 }
 
 impl Bucket {
@@ -95,9 +142,10 @@ impl Bucket {
             let path = directory(rest);
             ensure!(path.is_absolute(), "{url}: expected file: and a whole path");
             ensure!(path.is_dir(), "{url}: this machine has no such directory; is its disk mounted?");
-            let store = LocalFileSystem::new_with_prefix(path)?.with_fsync(true);
+            let store = Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true));
             return Ok(Bucket {
-                store: Arc::new(store),
+                uploader: store.clone(),
+                store,
                 prefix: String::new(),
                 checks_uploads: false,
                 rate: None,
@@ -106,29 +154,15 @@ impl Bucket {
         let place = rest.strip_prefix("//").filter(|place| !place.is_empty());
         let place = place.with_context(|| format!("{url}: expected {scheme}://BUCKET/PREFIX"))?;
         let prefix = place.split_once('/').map_or("", |(_, prefix)| prefix).trim_matches('/');
-        let what = || format!("open {url}");
-        let (store, checks_uploads): (Arc<dyn ObjectStore>, bool) = match scheme {
-            "s3" => {
-                let builder =
-                    AmazonS3Builder::from_env().with_url(url).with_checksum_algorithm(Checksum::SHA256);
-                let timeout = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
-                let builder = builder.with_config(timeout, TIMEOUT).with_retry(retries());
-                (Arc::new(builder.build().with_context(what)?), true)
-            }
-            "gs" => {
-                let timeout = GoogleConfigKey::Client(ClientConfigKey::Timeout);
-                let builder =
-                    GoogleCloudStorageBuilder::from_env().with_url(url).with_config(timeout, TIMEOUT);
-                (Arc::new(builder.with_retry(retries()).build().with_context(what)?), false)
-            }
-            "az" => {
-                let timeout = AzureConfigKey::Client(ClientConfigKey::Timeout);
-                let builder = MicrosoftAzureBuilder::from_env().with_url(url).with_config(timeout, TIMEOUT);
-                (Arc::new(builder.with_retry(retries()).build().with_context(what)?), false)
-            }
-            _ => bail!("{url}: an archive is at file:, s3://, gs:// or az://"),
-        };
-        Ok(Bucket { store, prefix: prefix.into(), checks_uploads, rate: None })
+        let silence = timeout()?;
+        let whole = silence * TIMEOUTS_A_REQUEST;
+        Ok(Bucket {
+            store: client(scheme, url, silence, whole)?,
+            uploader: client(scheme, url, whole, whole)?,
+            prefix: prefix.into(),
+            checks_uploads: scheme == "s3",
+            rate: None,
+        })
     }
 
     /// Opens a place, and makes it first if it is a directory.
@@ -154,7 +188,8 @@ impl Bucket {
         let bytes = self.paced(bytes).await;
         let path = self.path(name);
         let options = PutOptions { mode: PutMode::Create, ..Default::default() };
-        let put = || async { self.store.put_opts(&path, bytes.clone().into(), options.clone()).await };
+        let store = if bytes.len() > SMALL_BYTES { &self.uploader } else { &self.store };
+        let put = || async { store.put_opts(&path, bytes.clone().into(), options.clone()).await };
         let done = again(put).await;
         let is_new = match done {
             Ok(_) => true,
