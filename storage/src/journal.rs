@@ -193,19 +193,21 @@ impl Segments {
             return Ok(Some(file));
         }
         drop(files);
-        let mut opened = self.disk.open(&segment_name(number));
-        // Others of this process may have taken the last descriptor: ours are given back, and theirs are, soon.
-        for _ in 0..OPEN_TRIES {
-            if !opened.as_ref().is_err_and(Error::is_out_of_files) {
-                break;
-            }
-            lock(&self.files).close_all();
-            std::thread::sleep(OPEN_AGAIN);
-            opened = self.disk.open(&segment_name(number));
-        }
-        let file = opened?;
+        let file = self.with_descriptors(|| self.disk.open(&segment_name(number)))?;
         lock(&self.files).keep_open(number, file.clone());
         Ok(Some(file))
+    }
+
+    /// Others of this process may have taken the last descriptor: ours are given back, and theirs are, soon.
+    fn with_descriptors<T>(&self, open: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        for _ in 0..OPEN_TRIES {
+            match open() {
+                Err(error) if error.is_out_of_files() => lock(&self.files).close_all(),
+                done => return done,
+            }
+            std::thread::sleep(OPEN_AGAIN);
+        }
+        open()
     }
 
     /// The number of the segment that is written now.
@@ -284,14 +286,14 @@ impl Segments {
                 if self.disk.free_bytes()? < needed {
                     return Err(Error::Full { path: self.disk.path(&name), needed });
                 }
-                self.disk.create(&name, bytes).map_err(|error| match error {
+                self.with_descriptors(|| self.disk.create(&name, bytes)).map_err(|error| match error {
                     error if error.is_no_space() => Error::Full { path: self.disk.path(&name), needed },
                     error => error,
                 })?;
                 made_bytes = bytes;
             }
         }
-        let file = self.disk.open(&name)?;
+        let file = self.with_descriptors(|| self.disk.open(&name))?;
         let path = self.disk.path(&name);
         file.write(&[IoSlice::new(&segment_header(number))], 0).at("write to", &path)?;
         file.sync().at("sync", &path)?;
@@ -482,6 +484,8 @@ impl Journal {
             scan_from: self.segments.scan_from(),
             hard_states: self.hard_states.iter().map(|(group, (t, v, c))| (*group, *t, *v, *c)).collect(),
         };
+        // A file that was written has a second descriptor and a buffer, which readers don't need.
+        lock(&self.segments.files).close(self.number);
         self.number += 1;
         self.capacity = file.len().at("look at", &self.segments.disk.path(&segment_name(self.number)))?;
         lock(&self.segments.files).insert(self.number, self.capacity, Some(file.clone()));
@@ -547,14 +551,14 @@ impl Journal {
 }
 
 /// Whether the next segment can't be made. What is no want of room is said here: to others the disk
-/// is full.
+/// is full. A want of descriptors may pass, and stops the replica only once the segment is needed.
 fn is_refused<T>(made: &Result<T, Error>) -> bool {
     if let Err(error) = made
         && !error.is_no_space()
     {
         tracing::error!(%error, "the next segment can't be made");
     }
-    made.is_err()
+    made.as_ref().is_err_and(|error| !error.is_out_of_files())
 }
 
 fn segment_name(number: u64) -> String {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Files that are kept open for the next read.
-const OPEN_MAX: usize = 24;
+const OPEN_MAX: usize = 16;
 
 /// Which segments there are, and which are open.
 #[derive(Debug, Default)]
@@ -59,9 +59,13 @@ impl Files {
         self.open.clear();
     }
 
+    pub(super) fn close(&mut self, number: u64) {
+        self.open.retain(|(open, _)| *open != number);
+    }
+
     /// Forgets a segment; its length.
     pub(super) fn remove(&mut self, number: u64) -> Option<u64> {
-        self.open.retain(|(open, _)| *open != number);
+        self.close(number);
         self.lengths.remove(&number)
     }
 }

@@ -62,15 +62,19 @@ fn few_segments_are_open_however_many_there_are() {
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let frames: Vec<Frame> = (1..=100).map(|i| entry(i, vec![i as u8; 200 << 10])).collect();
     let places: Vec<Location> = frames.chunks(1).flat_map(|frame| journal.append(frame).unwrap()).collect();
+    let are_few = || {
+        let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let open = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
+        let count = open.filter(|path| path.starts_with(dir.path())).count();
+        assert!(count < 24, "{count} descriptors");
+    };
+    are_few();
     for journal in [journal, reopen(dir.path()).unwrap().1] {
         assert!(journal.segments().numbers().len() >= 100);
         for (frame, at) in frames.iter().zip(&places) {
             assert_eq!(journal.segments().read(*at).unwrap(), frame.data);
         }
-        let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-        let open = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
-        let count = open.filter(|path| path.starts_with(dir.path())).count();
-        assert!(count < 32, "{count} descriptors");
+        are_few();
     }
 }
 
