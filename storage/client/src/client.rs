@@ -4,16 +4,16 @@ mod archive;
 mod blocks;
 mod chunks;
 pub mod cluster;
+mod leaders;
 mod packs;
 
-use crate::wire::{ARCHIVE_PREFIX, LEADER_KEY};
+use crate::wire::ARCHIVE_PREFIX;
 use bytes::Bytes;
 use heddle_link::boxed;
-use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, answers, connect, is_transient};
+use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, is_transient};
 use heddle_proto::v1::log_store_client::LogStoreClient;
 use heddle_proto::{Hash, RecordingId, v1};
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -29,26 +29,12 @@ const RETRY: Duration = Duration::from_millis(50);
 /// How long a request is retried that finds no room: a leader whose disk is full hands over to
 /// another within a second or two.
 pub const FULL_PATIENCE: Duration = Duration::from_secs(3);
-/// Who has not answered for so long is asked whether it is there, and has so long to say it. One that
-/// is stopped or cut off keeps its connections.
-const SILENT: Duration = Duration::from_millis(450);
-/// Who did not say so is no leader for so long, whatever others believe: they elect another meanwhile.
-const SHUNNED: Duration = Duration::from_secs(1);
-/// How long one attempt may take, at most and at least: who has little patience must come to
-/// ask another replica before it is over.
-const ATTEMPT: Duration = Duration::from_secs(5);
-const ATTEMPT_MIN: Duration = Duration::from_millis(500);
-/// Attempts that patience has time for.
-const ATTEMPTS: u32 = 3;
-const _: () = assert!(PATIENCE.as_millis() >= ATTEMPT.as_millis() * ATTEMPTS as u128);
 /// Bytes of blocks, as they are held, put together into one request.
 const BLOCKS_BYTES: usize = 1 << 20;
 /// Requests that carry blocks, at a time.
 const UPLOADS: usize = 4;
 /// The same of a client for the background: fresh memory for each takes longer than to fill it.
 const UPLOADS_APART: usize = 2;
-/// Routes whose leader a client remembers.
-const LEADERS_MAX: usize = 16 << 10;
 
 /// What a caller can do something about.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
@@ -133,6 +119,8 @@ pub struct StoreClient {
     shards: Arc<AtomicU32>,
     /// Replicas that were silent, and when.
     silent: Arc<Mutex<HashMap<usize, Instant>>>,
+    /// The one that is asked where no leader is known.
+    first: Arc<AtomicUsize>,
     /// The one that blocks are read from: any has them.
     near: Arc<AtomicUsize>,
     patience: Duration,
@@ -155,6 +143,7 @@ impl StoreClient {
             leaders: Arc::default(),
             shards: Arc::default(),
             silent: Arc::default(),
+            first: Arc::default(),
             near: Arc::new(AtomicUsize::new(near)),
             patience: PATIENCE,
             uploads: UPLOADS,
@@ -212,129 +201,6 @@ impl StoreClient {
     fn address(&self, index: usize) -> String {
         let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);
         addresses[index % addresses.len()].clone()
-    }
-
-    /// The index of the replica that is taken for the leader, to be given to
-    /// [`StoreClient::redirect`] if it turns out not to be.
-    pub fn tried(&self, route: impl Into<Route>) -> usize {
-        let leaders = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
-        leaders.get(&route.into()).copied().unwrap_or(0)
-    }
-
-    /// Follows what a failed attempt at replica `tried` says of the leader. Who fails
-    /// late does not knock others off the leader they have found meanwhile. Whether the
-    /// leader was named, so that nothing need be waited for.
-    pub fn redirect(&self, route: impl Into<Route>, tried: usize, status: &Status) -> bool {
-        let named = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
-        let mut addresses = self.addresses.write().unwrap_or_else(PoisonError::into_inner);
-        let index = named.map(|named| match addresses.iter().position(|address| address == named) {
-            Some(index) => index,
-            None => {
-                // A replica that was added since.
-                addresses.push(named.to_string());
-                addresses.len() - 1
-            }
-        });
-        let index = index.filter(|named| !self.is_silent(*named));
-        let mut leaders = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
-        if leaders.len() > LEADERS_MAX {
-            leaders.clear();
-        }
-        let leader = leaders.entry(route.into()).or_insert(tried);
-        match index {
-            Some(named) => *leader = named,
-            None if *leader == tried => {
-                let mut others = (1..addresses.len()).map(|step| (tried + step) % addresses.len());
-                *leader =
-                    others.find(|other| !self.is_silent(*other)).unwrap_or((tried + 1) % addresses.len());
-            }
-            None => {}
-        }
-        index.is_some_and(|named| named != tried)
-    }
-
-    /// How long one attempt may take.
-    fn attempt(&self) -> Duration {
-        (self.patience / ATTEMPTS).clamp(ATTEMPT_MIN, ATTEMPT)
-    }
-
-    /// The answer of a replica, if it begins in time. What is not heard of in time is asked of others.
-    async fn in_time<T>(
-        &self,
-        replica: usize,
-        answer: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let late = |_| Status::unavailable("no answer in time");
-        let attempt = self.attempt();
-        let (until, silent) = (Instant::now() + attempt, SILENT.min(attempt / 2));
-        tokio::pin!(answer);
-        if let Ok(answer) = tokio::time::timeout(silent, &mut answer).await {
-            return answer;
-        }
-        let is_there = async {
-            // By a connection of its own: what is sent over the other one may take longer.
-            match connect(&self.address(replica)) {
-                Ok(channel) => answers(channel, silent).await,
-                Err(_) => true,
-            }
-        };
-        tokio::select! {
-            biased;
-            answer = &mut answer => return answer,
-            is_there = is_there => if !is_there {
-                self.silent.lock().unwrap_or_else(PoisonError::into_inner).insert(replica, Instant::now());
-                return Err(Status::unavailable("the replica is silent"));
-            }
-        }
-        tokio::time::timeout_at(until, answer).await.map_err(late)?
-    }
-
-    /// Whether a replica was silent a moment ago.
-    fn is_silent(&self, replica: usize) -> bool {
-        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.get(&replica).is_some_and(|since| since.elapsed() < SHUNNED)
-    }
-
-    /// Calls the leader, again and again while there is none.
-    async fn call<T, F, Fut>(&self, route: impl Into<Route>, request: F) -> Result<T, StoreError>
-    where
-        F: Fn(Client) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
-    {
-        let route = route.into();
-        let until = Instant::now() + self.patience;
-        let mut until_full = None;
-        let mut named_in_a_row = 0;
-        loop {
-            let tried = self.tried(route);
-            let status = match self.in_time(tried, request(self.number(tried)?)).await {
-                Ok(response) => return Ok(response.into_inner()),
-                Err(status) => status,
-            };
-            if status.code() == Code::ResourceExhausted {
-                let now = Instant::now();
-                // From the first one on: what came before may have taken longer.
-                if now < *until_full.get_or_insert(now + self.patience.min(FULL_PATIENCE)) {
-                    tokio::time::sleep(RETRY).await;
-                    continue;
-                }
-            }
-            if !is_transient(&status) && status.code() != Code::DeadlineExceeded {
-                return Err(status.into());
-            }
-            // Also if it is over: the next call is not to begin with who is silent.
-            let is_named = self.redirect(route, tried, &status);
-            if Instant::now() >= until {
-                return Err(status.into());
-            }
-            // Replicas that name each other in turn are not asked without a pause.
-            if is_named && named_in_a_row < 2 {
-                named_in_a_row += 1;
-            } else {
-                named_in_a_row = 0;
-                tokio::time::sleep(RETRY).await;
-            }
-        }
     }
 
     /// How many shards hold recordings and blocks.
@@ -566,36 +432,5 @@ where
         if !more || all.is_empty() {
             return Ok(all);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-    use std::net::TcpListener;
-
-    /// Its connections are made, and nothing is ever said on them.
-    fn silent() -> (TcpListener, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = format!("http://{}", listener.local_addr().unwrap());
-        (listener, address)
-    }
-
-    #[tokio::test]
-    async fn the_impatient_ask_another_replica_next() {
-        let silent = [silent(), silent()];
-        let addresses = silent.iter().map(|(_, address)| address.clone()).collect();
-        let store = StoreClient::new(addresses).with_patience(Duration::ZERO);
-        let id = RecordingId([7; 16]);
-        let began = Instant::now();
-        for tried in [0, 1, 0] {
-            assert_eq!(store.tried(id), tried);
-            assert!(matches!(store.get(id).await, Err(StoreError::Unavailable(_))));
-        }
-        assert!(matches!(store.read(id, 0, 0).await, Err(StoreError::Unavailable(_))));
-        assert_eq!(store.tried(id), 0);
-        assert!(began.elapsed() < ATTEMPT, "{:?}", began.elapsed());
     }
 }
