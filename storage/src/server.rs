@@ -288,6 +288,13 @@ fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
             config.cluster
         )));
     }
+    if found.shards != config.shards {
+        tracing::warn!(
+            "this store keeps its {} shards: --shards {} is for a new one",
+            found.shards,
+            config.shards
+        );
+    }
     if found.version < IDENTITY_VERSION {
         found.version = IDENTITY_VERSION;
         write_synced(&config.dir, &path, &serde_json::to_vec(&found).unwrap_or_default())?;
