@@ -16,6 +16,7 @@ use opentelemetry_sdk::metrics::{PeriodicReader, SdkMeterProvider};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use prometheus::{Registry, TextEncoder};
+use std::io::IsTerminal;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
@@ -54,7 +55,8 @@ fn is_set(names: &[&str]) -> bool {
 pub fn start() -> Telemetry {
     let filter = std::env::var("RUST_LOG").ok().and_then(|text| targets(&text));
     let filter = filter.unwrap_or_else(|| Targets::new().with_default(LevelFilter::WARN));
-    let log = fmt::layer().with_writer(std::io::stderr).with_target(false).with_filter(filter);
+    let log = fmt::layer().with_writer(std::io::stderr).with_target(false);
+    let log = if std::io::stderr().is_terminal() { log } else { log.with_ansi(false) }.with_filter(filter);
     let traces = is_set(&["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"])
         .then(trace_provider)
         .flatten();
