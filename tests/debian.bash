@@ -1,7 +1,7 @@
 # Packages of Debian for any architecture, unpacked and not installed. apt has lists and a cache of its own in $work, so
 # that the system's stay as they are and root is not needed. To be sourced.
 
-packages_of() { # architecture, suite, its keys
+packages_of() { # architecture, suites, their keys
     mkdir -p "$work"/apt/{state/lists/partial,cache/archives/partial,empty} "$work/debs"
     touch "$work/apt/status"
     # What is here replaces what the system's apt.conf says. Without translations and the like.
@@ -16,7 +16,10 @@ Dir::State::status "$work/apt/status";
 Dir::Cache "$work/apt/cache";
 CONF
     export APT_CONFIG="$work/apt/apt.conf"
-    echo "deb [arch=$1 signed-by=$3 target=Packages] http://deb.debian.org/debian $2 main" > "$work/apt/sources.list"
+    local suite
+    for suite in $2; do
+        echo "deb [arch=$1 signed-by=$3 target=Packages] http://deb.debian.org/debian $suite main"
+    done > "$work/apt/sources.list"
     apt-get update -qq --error-on=any > "$work/said" 2>&1
 }
 

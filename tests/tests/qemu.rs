@@ -249,29 +249,41 @@ async fn u_boot_on_riscv64_with_typed_input_and_a_reset() {
     }
 }
 
-/// Debian 13's version, which `./test --full` unpacks beside the installed one: behind a
-/// wrapper that names its firmware.
 #[tokio::test(flavor = "multi_thread")]
 async fn qemu_10_replays_whole_in_spans_and_indexed() {
+    a_newer_qemu_replays(10).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn qemu_11_replays_whole_in_spans_and_indexed() {
+    a_newer_qemu_replays(11).await;
+}
+
+/// `./test --full` unpacks it beside the installed one, behind a wrapper that names its firmware.
+async fn a_newer_qemu_replays(version: u32) {
     if std::env::var_os("HEDDLE_FULL").is_none() {
         return leave_out("HEDDLE_FULL is not set");
     }
-    let program = root().join("target/qemu10").join(X86);
+    let program = root().join(format!("target/qemu{version}")).join(X86);
     let (p, files) = (Processes::offering(2, 10_000, vec![program.clone()]).await, Files::new());
     let mut line = linux(&files, "quiet");
     line[0] = program.display().to_string();
     let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
-    let said = record(&p, "ten", &options, &line, b"hello\n").await.expect(0);
-    let manifest = Manifest::decode(&p.row("ten").await.unwrap().manifest).unwrap();
-    assert!(manifest.qemu().unwrap().version.starts_with("10."), "{}", manifest.build);
-    assert!(p.row("ten").await.unwrap().snapshots.len() >= 4);
-    let whole = p.heddle(&["replay", "ten", "--console", "--qemu", &line[0]]).await.expect(0);
+    let said = record(&p, "newer", &options, &line, b"hello\n").await.expect(0);
+    let manifest = Manifest::decode(&p.row("newer").await.unwrap().manifest).unwrap();
+    assert!(manifest.qemu().unwrap().version.starts_with(&format!("{version}.")), "{}", manifest.build);
+    assert!(p.row("newer").await.unwrap().snapshots.len() >= 4);
+    let whole = p.heddle(&["replay", "newer", "--console", "--qemu", &line[0]]).await.expect(0);
     assert!(whole.out == said.out, "the replay printed something else");
-    let value = replay(&p, "ten", &["--spans", "4"]).await;
+    let value = replay(&p, "newer", &["--spans", "4"]).await;
     assert_eq!((&value["verdict"], &value["role_mismatches"]), (&"match".into(), &0.into()), "{value}");
     assert!(value["spans"].as_array().unwrap().iter().all(|span| span["digest"].is_string()), "{value}");
-    p.heddle(&["index", "ten", "--snapshots", "3"]).await.expect(0);
-    let value = replay(&p, "ten", &["--spans", "8"]).await;
+    // A span whose snapshot fails it begins at power-on.
+    let is_cut = |value: &Value| value["spans"].as_array().unwrap()[1..].iter().all(|span| span["from"] != 0);
+    assert!(is_cut(&value), "{value}");
+    p.heddle(&["index", "newer", "--snapshots", "3"]).await.expect(0);
+    let value = replay(&p, "newer", &["--spans", "8"]).await;
+    assert!(is_cut(&value), "{value}");
     assert_eq!((&value["verdict"], &value["role_mismatches"]), (&"match".into(), &0.into()), "{value}");
 }
 

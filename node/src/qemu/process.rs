@@ -166,7 +166,7 @@ impl Process {
             .args(["-name", "debug-threads=on", "-action", "shutdown=pause"])
             .arg("-chardev")
             .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", qmp_path.display()))
-            .args(["-mon", "chardev=heddle-qmp,mode=control"])
+            .args(["-qmp", "chardev:heddle-qmp"])
             .args(["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"])
             .args(launch.is_stopped.then_some("-S"))
             .args(launch.is_saved.then_some(["-loadvm", VM_STATE]).into_iter().flatten())

@@ -14,6 +14,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::{Hash, Position, SnapshotPlace};
+use heddle_qemu::begin;
+use heddle_qemu::log::Dialect;
 use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
 use heddle_replay_engine::page_hash::{page_hash, page_hashes};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
@@ -277,12 +279,15 @@ pub fn restore(
     overlays: &[PathBuf],
 ) -> Result<()> {
     ensure!(root.disks.len() == spec.disks.len(), "the snapshot has other disks than the recording");
-    let parts = WithoutRam {
+    let mut parts = WithoutRam {
         head: root.head.clone(),
         ram_header: root.ram_header.clone(),
         rest: get_blob(&root.rest, source)?,
         description: get_blob(&root.description, source)?,
     };
+    if Dialect::of_version(&spec.version) >= Some(Dialect::Qemu11) {
+        begin::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
+    }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
     let names: Vec<(String, u64)> = root.ram.iter().map(|(name, bytes, _)| (name.clone(), *bytes)).collect();
     let mut stream = vec![];

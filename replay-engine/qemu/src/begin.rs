@@ -1,4 +1,4 @@
-//! A state that some QEMU has saved, made one in which a recording can begin.
+//! A state that some QEMU has saved, made one in which a recording or a replay can begin.
 //!
 //! ```text
 //! section "timer", version 2: ticks i64 | unused 8 | clock i64 | subsections
@@ -13,6 +13,10 @@ const MAGIC: &[u8] = b"QEVM\0\0\0\x03";
 const TIMER: &[u8] = b"\x05timer\0\0\0\0\0\0\0\x02";
 const ICOUNT: &[u8] = b"\x05\x0ctimer/icount\0\0\0\x01";
 const SHIFT: &[u8] = b"\x05\x12timer/icount/shift";
+/// Its version, the shift, and how far the clock was off.
+const SHIFT_BYTES: usize = 14;
+/// Nanoseconds by which a timer is overdue at most, in a guest that was stopped.
+const OVERDUE: i64 = 50_000_000;
 const REPLAY: &[u8] = b"\x06replay\0\0\0\0";
 /// A device that recordings go without: with it, a replay from a snapshot can deadlock.
 const VAPIC: &[u8] = b"\x0bkvm-tpr-opt\0\0\0\0";
@@ -77,6 +81,27 @@ pub fn of_saved(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, Begin
     Ok(state)
 }
 
+/// Keeps timers from firing while these sections, all of a state but RAM, are loaded. QEMU 11 fires a timer that is set
+/// to a past time at once, and not at its checkpoint; and guests are mostly stopped where one is due. So the clock is
+/// behind until a last section sets it, and the shift, without which it may be far ahead, comes before all timers.
+pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
+    let timer = find(sections, TIMER)?;
+    let (head, own) = (timer.checked_sub(HEAD)?, timer + TIMER.len() + TIMER_BYTES);
+    sections.get(own..)?.starts_with(ICOUNT).then_some(())?;
+    let (bias, inner) = (own + ICOUNT.len(), own + ICOUNT.len() + ICOUNT_BYTES);
+    let footer = [&[END], &sections[head + 1..timer]].concat();
+    let last = [sections.get(head..inner)?, &footer].concat();
+    if let Some(shift) = find(&sections[inner..sections.len().min(inner + 256)], SHIFT) {
+        sections.get_mut(inner..inner + shift + SHIFT.len() + SHIFT_BYTES)?.rotate_left(shift);
+    }
+    let behind = number(sections, bias).ok()?.saturating_sub(OVERDUE);
+    sections[bias..bias + 8].copy_from_slice(&behind.to_be_bytes());
+    // Before the byte that ends the stream.
+    let end = sections.len() - 1;
+    sections.splice(end..end, last);
+    Some(())
+}
+
 /// Whether the section before that of the timers is a replayer's: QEMU registers it first.
 fn has_replay_before(state: &[u8], timer: usize) -> bool {
     find(&state[timer.saturating_sub(256)..timer], REPLAY).is_some()
@@ -127,6 +152,24 @@ mod tests {
         let adapted = |bias, icounts| [icount(bias, icounts), adapted.clone()].concat();
         let saved = state(&[timer(5, &adapted(1, 7)), cpu.clone()]);
         assert_eq!(of_saved(saved, None), Ok(state(&[timer(5, &adapted(1 + (7 << 6), 0)), cpu])));
+    }
+
+    #[test]
+    fn the_clock_is_behind_until_all_timers_are_loaded() {
+        let (timers, shift) =
+            (b"\x05\x13timer/icount/timers...".to_vec(), [SHIFT, &[9; SHIFT_BYTES]].concat());
+        let pit = section(3, b"\x05i8254\0\0\0\0", b"due");
+        let saved =
+            [timer(5, &[icount(100, 7), timers.clone(), shift.clone()].concat()), pit.clone(), vec![0]]
+                .concat();
+        let first = timer(5, &[icount(100 - OVERDUE, 7), shift, timers].concat());
+        let mut held = saved.clone();
+        hold_timers(&mut held).unwrap();
+        assert_eq!(held, [first, pit, timer(5, &icount(100, 7)), vec![0]].concat());
+        for cut in 0..saved.len() {
+            hold_timers(&mut saved[..cut].to_vec());
+            hold_timers(&mut saved[cut..].to_vec());
+        }
     }
 
     #[test]
