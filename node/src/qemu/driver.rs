@@ -197,6 +197,7 @@ impl Driver {
             // One whose guest leaves it no time is asked again where its state is saved.
             reasons => self.judge(course, &reasons.unwrap_or_default())?,
         }
+        qmp.be_patient();
         loop {
             match self.step(course, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
@@ -252,12 +253,14 @@ impl Driver {
         let is_time = course.looked.elapsed() > LOOK;
         let asks = is_time || std::mem::take(&mut course.pump.has_shutdown);
         let has_stopped = asks && {
+            // The log is taken meanwhile, however long its guest keeps QEMU from answering.
+            let status = qmp.poll_status()?;
             course.looked = Instant::now();
-            !matches!(qmp.status()?.as_str(), "running" | "paused" | "suspended")
+            status.is_some_and(|status| !matches!(status.as_str(), "running" | "paused" | "suspended"))
         };
         let wants_final = has_stopped || asked != NO_STOP;
         let is_due = wants_final || course.pump.icount >= course.next_snapshot || self.out.wants_snapshot();
-        if is_due && course.capturing.is_none() && (wants_final || !course.is_paused) {
+        if is_due && course.capturing.is_none() && (wants_final || !(course.is_paused || qmp.is_late())) {
             self.save(course, qmp, process, scratch, wants_final)?;
         }
         course.pump.has_shutdown |= has_stopped && !course.is_ending;

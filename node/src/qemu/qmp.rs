@@ -1,6 +1,6 @@
 //! QEMU's machine protocol, as far as it is needed: commands with one answer each.
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 /// A QEMU that answers nothing for so long is stuck: a replay holds its locks while it waits.
 const ANSWER: Duration = Duration::from_secs(20);
+/// The same while it records: a guest without timers gives the monitor one turn in 2^31 of its nanoseconds.
+const RECORDING: Duration = Duration::from_secs(300);
 /// The same while it saves its state.
 const SAVING: Duration = Duration::from_secs(900);
 /// The same where its user wants it to end: a guest that does nothing but trap never lets the monitor have its turn.
@@ -34,6 +36,8 @@ pub struct Qmp {
     is_hurried: Option<Hurry>,
     /// The last command's.
     number: u64,
+    /// Since when the last command, a [`Qmp::poll_status`], has no answer.
+    polled: Option<Instant>,
     /// Events that came between answers: name and data.
     pub events: Vec<(String, Value)>,
 }
@@ -62,6 +66,7 @@ impl Qmp {
             patience: ANSWER,
             is_hurried: None,
             number: 0,
+            polled: None,
             events: vec![],
         };
         qmp.line()?;
@@ -74,19 +79,38 @@ impl Qmp {
         self.is_hurried = Some(is_hurried);
     }
 
+    /// From now on it has as long to answer as a guest that is recorded may keep it.
+    pub fn be_patient(&mut self) {
+        self.patience = RECORDING;
+    }
+
+    /// The next line, if it comes within the connection's time limit.
+    fn try_line(&mut self) -> Result<Option<Value>> {
+        match std::io::Read::take(&mut self.reader, LINE_BYTES_MAX).read_line(&mut self.partial) {
+            Ok(0) => bail!("QEMU has closed its monitor"),
+            Ok(_) => {}
+            // A line that comes in parts is kept until it is whole.
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                return Ok(None);
+            }
+            Err(error) => return Err(error).context("QEMU's monitor does not answer"),
+        }
+        let line = std::mem::take(&mut self.partial);
+        let mut line: Value = serde_json::from_str(&line).context("QEMU's answer does not parse")?;
+        if let Some(event) = line["event"].as_str() {
+            self.events.push((event.to_string(), line["data"].take()));
+        }
+        Ok(Some(line))
+    }
+
     fn line(&mut self) -> Result<Value> {
         let began = Instant::now();
         let mut hurried = None;
         loop {
-            let read = std::io::Read::take(&mut self.reader, LINE_BYTES_MAX).read_line(&mut self.partial);
-            match read {
-                Ok(0) => bail!("QEMU has closed its monitor"),
-                Ok(_) => break,
-                // A line that comes in parts is kept until it is whole.
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-                Err(error) => return Err(error).context("QEMU's monitor does not answer"),
+            if let Some(line) = self.try_line()? {
+                return Ok(line);
             }
-            if self.patience == ANSWER && self.is_hurried.as_ref().is_some_and(|is_hurried| is_hurried()) {
+            if self.patience != SAVING && self.is_hurried.as_ref().is_some_and(|is_hurried| is_hurried()) {
                 hurried.get_or_insert_with(Instant::now);
             }
             let is_late = began.elapsed() > self.patience;
@@ -94,23 +118,22 @@ impl Qmp {
                 bail!("QEMU's monitor does not answer");
             }
         }
-        let line = std::mem::take(&mut self.partial);
-        serde_json::from_str(&line).context("QEMU's answer does not parse")
+    }
+
+    fn ask(&mut self, name: &str, arguments: Value) -> Result<()> {
+        self.number += 1;
+        self.polled = None;
+        let mut line = json!({ "execute": name, "arguments": arguments, "id": self.number }).to_string();
+        line.push('\n');
+        self.stream.write_all(line.as_bytes()).with_context(|| format!("ask QEMU to {name}"))
     }
 
     /// Runs a command; its answer.
     pub fn command(&mut self, name: &str, arguments: Value) -> Result<Value> {
-        self.number += 1;
-        let mut line = json!({ "execute": name, "arguments": arguments, "id": self.number }).to_string();
-        line.push('\n');
-        self.stream.write_all(line.as_bytes()).with_context(|| format!("ask QEMU to {name}"))?;
+        self.ask(name, arguments)?;
         loop {
             let mut answer = self.line().with_context(|| format!("ask QEMU to {name}"))?;
-            if let Some(event) = answer["event"].as_str() {
-                self.events.push((event.to_string(), answer["data"].take()));
-                continue;
-            }
-            // A second greeting, or an answer that came after its time.
+            // An event, a second greeting, or an answer that came after its time.
             if answer["id"] != self.number {
                 continue;
             }
@@ -142,24 +165,10 @@ impl Qmp {
             if left.is_zero() {
                 return Ok(false);
             }
-            // A line that comes in parts is kept until it is whole.
             self.stream.set_read_timeout(Some(left)).context("set a time limit")?;
-            let read = self.reader.read_line(&mut self.partial);
+            let read = self.try_line();
             self.stream.set_read_timeout(Some(SLICE)).context("set a time limit")?;
-            match read {
-                Ok(0) => bail!("QEMU has closed its monitor"),
-                Ok(_) if self.partial.ends_with('\n') => {
-                    let mut line: Value =
-                        serde_json::from_str(&self.partial).context("QEMU's answer does not parse")?;
-                    self.partial.clear();
-                    if let Some(name) = line["event"].as_str() {
-                        self.events.push((name.to_string(), line["data"].take()));
-                    }
-                }
-                Ok(_) => {}
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-                Err(error) => return Err(error).context("QEMU's monitor does not answer"),
-            }
+            read?;
         }
     }
 
@@ -189,13 +198,34 @@ impl Qmp {
         Ok(answer["status"].as_str().unwrap_or_default().to_string())
     }
 
+    /// The status, if QEMU says it soon. Otherwise the question stays open for the next call.
+    pub fn poll_status(&mut self) -> Result<Option<String>> {
+        if !self.is_late() {
+            self.ask("query-status", json!({}))?;
+            self.polled = Some(Instant::now());
+        }
+        while let Some(line) = self.try_line()? {
+            if line["id"] == self.number {
+                self.polled = None;
+                return Ok(line["return"]["status"].as_str().map(String::from));
+            }
+        }
+        ensure!(self.polled.is_none_or(|at| at.elapsed() < self.patience), "QEMU's monitor does not answer");
+        Ok(None)
+    }
+
+    /// Whether such a question is open.
+    pub fn is_late(&self) -> bool {
+        self.polled.is_some()
+    }
+
     /// Saves the VM state under `name`; false if async events are queued, with which
     /// QEMU refuses.
     pub fn try_save(&mut self, name: &str) -> Result<bool> {
         // Gigabytes are written and flushed before it answers.
-        self.patience = SAVING;
+        let patience = std::mem::replace(&mut self.patience, SAVING);
         let said = self.human(&format!("savevm {name}"));
-        self.patience = ANSWER;
+        self.patience = patience;
         match said?.as_str() {
             "" => Ok(true),
             said if said.contains("Try once more later") => Ok(false),
@@ -215,5 +245,30 @@ impl Qmp {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_monitor_that_is_late_is_asked_once_and_heard_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("qmp");
+        let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        let connecting = std::thread::spawn(move || Qmp::connect(&path, ANSWER, || true).unwrap());
+        let (mut qemu, _) = listener.accept().unwrap();
+        qemu.write_all(b"{}\n{\"id\":1}\n").unwrap();
+        let mut qmp = connecting.join().unwrap();
+        assert_eq!(qmp.poll_status().unwrap(), None);
+        qemu.write_all(b"{\"event\":\"STOP\"}\n{\"id\":2,").unwrap();
+        assert_eq!(qmp.poll_status().unwrap(), None);
+        qemu.write_all(b"\"return\":{\"status\":\"shutdown\"}}\n").unwrap();
+        assert_eq!(qmp.poll_status().unwrap().as_deref(), Some("shutdown"));
+        assert!(qmp.wait_for("STOP", Duration::ZERO).unwrap());
+        qmp.patience = SLICE / 2;
+        assert!(qmp.poll_status().is_err());
     }
 }
