@@ -27,6 +27,10 @@ use std::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
 
 type File = c_void;
 
+// In the place of libgcc_s, which an archived QEMU may not bring.
+#[link(name = "gcc_eh", kind = "static")]
+unsafe extern "C" {}
+
 unsafe extern "C" {
     fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
     fn getenv(name: *const c_char) -> *mut c_char;

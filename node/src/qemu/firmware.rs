@@ -5,7 +5,7 @@
 use crate::qemu::builds::QemuBuild;
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::scratch::Scratch;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
 use rustix::fs::inotify::{CreateFlags, Reader, WatchFlags, add_watch, init};
@@ -62,10 +62,25 @@ pub fn taken(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result
     let dir = scratch.put_firmware(&files)?;
     let watch = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).context("watch the firmware")?;
     add_watch(&watch, &dir, WatchFlags::OPEN).context("watch the firmware")?;
-    let mut process = Process::start(Launch { is_stopped: true, ..build.recording(spec, &scratch)? })?;
-    // Its main loop answers, and runs once the machine is made.
-    process.qmp()?.status()?;
-    drop(process);
+    let make_machine = |program, ring| {
+        let ring = scratch.path().join(ring);
+        let mut process =
+            Process::start(Launch { program, ring, is_stopped: true, ..build.recording(spec, &scratch)? })?;
+        // Its main loop answers, and runs once the machine is made.
+        let Err(error) = process.qmp().and_then(|mut qmp| qmp.status()) else { return Ok(()) };
+        match (process.end_in_silence()?, process.said()) {
+            (None, _) => Err(error),
+            (_, said) if said.contains("for 'smp'") => {
+                bail!("this board has several CPUs, and QEMU records only one: take another")
+            }
+            (Some(status), said) => bail!("QEMU does not make this machine ({status}): {said}"),
+        }
+    };
+    make_machine(&build.program, "ring")?;
+    if build.program != build.binary {
+        // A script may name its own directories before ours. Its program may not run without it.
+        let _ran = make_machine(&build.binary, "second-ring");
+    }
     let mut opened = BTreeSet::new();
     let mut buffer = [MaybeUninit::uninit(); EVENTS_BYTES];
     let mut events = Reader::new(&watch, &mut buffer);
