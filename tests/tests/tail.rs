@@ -41,6 +41,18 @@ fn the_last_part_replays_and_is_all_that_is_left() {
     assert_eq!(said["begins_at"], 0);
 }
 
+#[test]
+fn the_last_part_can_be_measured_in_bytes() {
+    let heddle = Embedded::default();
+    for (size, is_cut) in [("100KB", true), ("1GB", false)] {
+        let record = format!("record builtin --name {size} --keep-last {size} --snapshot-every 10M -o json");
+        let said = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
+        assert_eq!(said["begins_at"] != 0, is_cut, "{said}");
+    }
+    heddle.heddle(&["replay", "100KB"]).expect(0);
+    assert_eq!(count(&heddle), 2);
+}
+
 /// Computes for some seconds, and resets the machine.
 const BUSY: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x200000,%edi\nmov $200,%ebx\n\
                     1: mov $1000000,%ecx\n2: add %ecx,(%edi,%ecx,4)\ndec %ecx\njnz 2b\nmov $0x3f8,%dx\n\

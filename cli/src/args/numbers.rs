@@ -15,9 +15,12 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     scaled(bare, 1024).ok_or_else(|| format!("{text:?} is not a size like 64M, 128MiB or 0.5G"))
 }
 
-/// A count: 20000000, 20_000_000, 400M, 1.5G. Units are of 1000.
+/// A count: 20000000, 20_000_000, 20,000,000, 400M, 1.5G. Units are of 1000.
 pub fn count(text: &str) -> Result<u64, String> {
-    scaled(&text.to_ascii_lowercase(), 1000)
+    // 1,5G is not 15G.
+    let is_grouped = text.split(',').skip(1).all(|group| group.len() == 3 && group.parse::<u16>().is_ok());
+    scaled(&text.to_ascii_lowercase().replace(',', "_"), 1000)
+        .filter(|_| is_grouped)
         .ok_or_else(|| format!("{text:?} is not a count like 20000000 or 400M"))
 }
 
@@ -53,18 +56,22 @@ pub fn time(text: &str) -> Result<Duration, String> {
 }
 
 /// How much of a guest is kept. A small letter is a time, as in 10m; a large one counts instructions, as in 10M.
+/// 10MB is a size.
 pub fn length(text: &str) -> Result<Length, String> {
     let is_time = text.ends_with(['s', 'm', 'h', 'd', 'w']);
     let length = match is_time {
         true => time(text).map(Length::Time),
+        false if text.ends_with(['B', 'b']) => bytes(text).map(Length::Bytes),
         false if text.ends_with(|last: char| last.is_ascii_uppercase()) => {
             count(text).map(Length::Instructions)
         }
         false => Err(String::new()),
     };
-    let is_some = |length: &Length| !matches!(length, Length::Time(Duration::ZERO) | Length::Instructions(0));
+    let is_some = |length: &Length| {
+        !matches!(length, Length::Time(Duration::ZERO) | Length::Instructions(0) | Length::Bytes(0))
+    };
     length.ok().filter(is_some).ok_or_else(|| {
-        format!("{text:?} is neither a time like 90s, 10m or 2h nor a count of instructions like 500M or 20G")
+        format!("{text:?} is no time like 10m, no size like 2GB, and no count of instructions like 20G")
     })
 }
 
@@ -157,6 +164,8 @@ mod tests {
     #[test]
     fn a_length_is_time_or_instructions() {
         assert_eq!(length("10m"), Ok(Length::Time(Duration::from_secs(600))));
+        assert_eq!((count("6,896,889"), count("1,50G").ok()), (Ok(6_896_889), None));
+        assert_eq!(length("2GB"), Ok(Length::Bytes(2 << 30)));
         assert_eq!(length("10M"), Ok(Length::Instructions(10_000_000)));
         assert_eq!(length("2G"), Ok(Length::Instructions(2_000_000_000)));
         assert!(["", "10", "0s", "0M", "1.5h", "m", "10min", "5k"].iter().all(|bad| length(bad).is_err()));

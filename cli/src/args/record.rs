@@ -40,8 +40,8 @@ pub struct RecordCommon {
     /// Let a node of the cluster run the guest, with this terminal as its console. With --repeat all of them do.
     #[arg(long)]
     pub on_cluster: bool,
-    /// Keep only the last part of the guest: so much time (90s, 10m, 2h) or so many instructions (500M, 20G), and at
-    /// most twice that. What came before is deleted while the guest runs.
+    /// Keep only the last part of the guest: so much time (90s, 10m, 2h), so many bytes (500MB, 2GB) or so many
+    /// instructions (500M, 20G), and at most twice that. What came before is deleted while the guest runs.
     #[arg(long, value_name = "LENGTH", value_parser = numbers::length, conflicts_with_all = ["on_cluster", "repeat"])]
     pub keep_last: Option<Length>,
     /// To do it again and again.

@@ -31,15 +31,16 @@ struct Inner {
     builder: ChunkBuilder,
     /// When the chunk is closed, however short it is.
     close_at: Option<Instant>,
-    /// How many were closed.
+    /// How many were closed, and their bytes.
     chunks: u64,
+    bytes: u64,
     outbox: Option<Outbox>,
 }
 
 impl Chunker {
     /// A chunker into `outbox`.
     pub fn new(builder: ChunkBuilder, outbox: Outbox) -> Chunker {
-        let inner = Inner { builder, close_at: None, chunks: 0, outbox: Some(outbox) };
+        let inner = Inner { builder, close_at: None, chunks: 0, bytes: 0, outbox: Some(outbox) };
         Chunker { inner: Arc::new(Mutex::new(inner)), added: Arc::default(), delivered: Arc::default() }
     }
 
@@ -88,6 +89,7 @@ impl Chunker {
         if let Some(chunk) = inner.builder.take()
             && let Some(outbox) = &mut inner.outbox
         {
+            inner.bytes += chunk.bytes.len() as u64;
             outbox.push(chunk);
             inner.chunks += 1;
             self.added.notify_one();
@@ -99,6 +101,11 @@ impl Chunker {
         let inner = self.lock();
         let (events, last) = inner.builder.end();
         (events, inner.chunks, last)
+    }
+
+    /// Bytes of the chunks that were closed.
+    pub fn bytes(&self) -> u64 {
+        self.lock().bytes
     }
 
     /// Runs `f` on the outbox.

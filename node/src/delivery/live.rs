@@ -97,7 +97,7 @@ impl NewSnapshot {
         store.add_snapshot(id, epoch, self.row).await
     }
 
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.blocks.iter().map(|(_, block)| block.held_bytes() as u64).sum()
     }
 }

@@ -28,6 +28,8 @@ pub enum Length {
     Time(Duration),
     /// So many instructions.
     Instructions(u64),
+    /// So many bytes of log and of memory that has changed.
+    Bytes(u64),
 }
 
 /// What the one that opens recordings is asked for.
@@ -53,15 +55,27 @@ struct Track {
     lacks: u64,
     since: Instant,
     icount: u64,
+    /// Of the snapshots behind its beginning.
+    snapshot_bytes: u64,
     /// The store has all of its first snapshot.
     is_whole: Arc<AtomicBool>,
 }
 
 impl Track {
+    fn new(way: Way, lacks: u64, icount: u64, is_whole: Arc<AtomicBool>) -> Track {
+        Track { way, lacks, since: Instant::now(), icount, snapshot_bytes: 0, is_whole }
+    }
+
+    fn add(&mut self, snapshot: NewSnapshot) {
+        self.snapshot_bytes += snapshot.bytes();
+        self.way.snapshots.push(snapshot);
+    }
+
     fn has(&self, length: Length, icount: u64) -> bool {
         match length {
             Length::Time(time) => self.since.elapsed() >= time,
             Length::Instructions(count) => icount.saturating_sub(self.icount) >= count,
+            Length::Bytes(bytes) => self.snapshot_bytes + self.way.chunker.bytes() >= bytes,
         }
     }
 }
@@ -101,7 +115,7 @@ pub struct Out(Arc<Mutex<State>>);
 impl Out {
     /// Into a recording from power-on.
     pub(crate) fn new(way: Way) -> Out {
-        let main = Track { way, lacks: 0, since: Instant::now(), icount: 0, is_whole: Arc::default() };
+        let main = Track::new(way, 0, 0, Arc::default());
         Out(Arc::new(Mutex::new(State { main, tail: None, events: 0, icount: 0 })))
     }
 
@@ -145,11 +159,11 @@ impl Out {
     pub fn snapshot(&self, at: Position, make: &dyn Fn(u64) -> NewSnapshot) {
         let mut state = self.lock();
         let State { main, tail, .. } = &mut *state;
-        main.way.snapshots.push(make(at.event - main.lacks));
+        main.add(make(at.event - main.lacks));
         let Some(tail) = tail else { return };
         match std::mem::replace(&mut tail.next, Next::None) {
-            Next::Begun(next) => {
-                next.way.snapshots.push(make(at.event - next.lacks));
+            Next::Begun(mut next) => {
+                next.add(make(at.event - next.lacks));
                 tail.next = Next::Begun(next);
             }
             Next::Open { way, first, events }
@@ -165,8 +179,7 @@ impl Out {
                 }
                 way.snapshots.push(NewSnapshot { beginning: Some(beginning), ..make(before) });
                 let lacks = at.event - before;
-                tail.next =
-                    Next::Begun(Track { way, lacks, since: Instant::now(), icount: at.icount, is_whole });
+                tail.next = Next::Begun(Track::new(way, lacks, at.icount, is_whole));
             }
             other => tail.next = other,
         }
