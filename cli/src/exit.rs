@@ -1,6 +1,7 @@
 //! Exit codes: what a script can tell apart.
 
 use heddle_node::builtin::record::BadRequest;
+use heddle_node::given::BadFile;
 use heddle_node::worker::needs_another_build;
 use heddle_store::StoreError;
 
@@ -83,7 +84,7 @@ pub fn code_of(error: &anyhow::Error) -> u8 {
         if let Some(status) = cause.downcast_ref::<tonic::Status>() {
             return code_of_status(status);
         }
-        if cause.is::<BadRequest>() {
+        if cause.is::<BadRequest>() || cause.is::<BadFile>() {
             return USAGE;
         }
         if needs_another_build(cause) {

@@ -13,6 +13,7 @@ pub mod console;
 pub mod container;
 pub mod control;
 pub mod delivery;
+pub mod given;
 pub mod guest;
 mod memory;
 mod metrics;

@@ -9,6 +9,7 @@ use crate::exit::{DIVERGED, OK, USAGE, coded};
 use crate::output::{self, grouped, quoted};
 use anyhow::Result;
 use heddle_node::blocks::put_image;
+use heddle_node::given;
 use heddle_proto::report::{Card, EventLine, Hunted, Interval, Repeated};
 use heddle_proto::verdict::{Masked, SideB, on_hart};
 use heddle_proto::wire::{JobKind, JobOutcome};
@@ -68,7 +69,7 @@ async fn side_b(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Res
         let (name, path) = given
             .split_once('=')
             .ok_or_else(|| coded(USAGE, format!("--with {given}: expected NAME=FILE")))?;
-        let bytes = std::fs::read(path).map_err(|error| coded(USAGE, format!("read {path}: {error}")))?;
+        let bytes = given::read(path.as_ref())?;
         let image = put_image(&cluster.store, recording.manifest.id, name, &bytes.into()).await?;
         if let Some(number) = spec.files.iter().position(|file| file.name == name) {
             side.files.push((number, image));

@@ -10,9 +10,9 @@ use crate::process::write_for_user;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_link::private::private_dir;
-use heddle_node::blocks::IMAGE_BYTES_MAX;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
 use heddle_node::console::{Console, Watermarks};
+use heddle_node::given;
 use heddle_proto::Position;
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
 use heddle_replay_engine::guest;
@@ -207,6 +207,7 @@ fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
         }
         _ => {}
     }
+    command.bios.iter().chain(&command.kernel).try_for_each(|path| given::judge_program(path))?;
     Ok(command)
 }
 
@@ -307,13 +308,7 @@ fn read_drive(path: &Path) -> Result<NamedFile> {
 }
 
 fn read_file(path: &Path) -> Result<NamedFile> {
-    let refused = |error: std::io::Error| coded(USAGE, format!("read {}: {error}", path.display()));
-    // Before it is in memory.
-    let bytes = std::fs::metadata(path).map_err(refused)?.len();
-    if bytes > IMAGE_BYTES_MAX {
-        return Err(BadRequest::Large { name: path.display().to_string(), bytes }.into());
-    }
-    let bytes = std::fs::read(path).map_err(refused)?;
+    let bytes = given::read(path)?;
     let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned();
     Ok((name, Bytes::from(bytes)))
 }
@@ -322,6 +317,7 @@ fn read_file(path: &Path) -> Result<NamedFile> {
 mod tests {
     use super::*;
     use crate::exit::code_of;
+    use heddle_node::blocks::IMAGE_BYTES_MAX;
 
     #[test]
     fn a_drive_is_a_raw_image() -> Result<()> {
@@ -344,7 +340,7 @@ mod tests {
         // Of holes alone.
         std::fs::File::create(&path)?.set_len(IMAGE_BYTES_MAX + 1)?;
         let refusal = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
-        let text = format!("{} has 4294967297 bytes; at most 4294967296 can be stored", path.display());
+        let text = format!("read {}: a guest's file may have at most 4 GiB", path.display());
         assert_eq!(refusal, Err((USAGE, text)));
         Ok(())
     }

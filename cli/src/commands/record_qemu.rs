@@ -8,6 +8,7 @@ use crate::exit::{INCOMPATIBLE, USAGE, coded, of_guest};
 use crate::output;
 use anyhow::Result;
 use heddle_node::console::Watermarks;
+use heddle_node::given::BadFile;
 use heddle_node::qemu::record::{QemuRequest, record, store_guest};
 use heddle_qemu::command::{Manner, Refusals};
 use serde_json::json;
@@ -16,7 +17,7 @@ use std::time::Instant;
 
 /// Why a command line can't be recorded, with its exit code.
 pub(super) fn of_plan(error: &anyhow::Error) -> anyhow::Error {
-    let code = if error.downcast_ref::<Refusals>().is_some() { USAGE } else { INCOMPATIBLE };
+    let code = if error.is::<Refusals>() || error.is::<BadFile>() { USAGE } else { INCOMPATIBLE };
     coded(code, format!("{error:#}"))
 }
 
@@ -43,6 +44,11 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     }
     if !is_quiet {
         planned.plan.notes.iter().for_each(|note| eprintln!("heddle: {note}"));
+    }
+    let has = |part: &str| command.command.iter().any(|argument| argument.contains(part));
+    let is_on_terminal = has("stdio") || (has("-nographic") && !has("-serial"));
+    if !is_on_terminal && (command.common.until.is_some() || command.common.prompt.is_some()) {
+        eprintln!("heddle: --until and --prompt see only what is printed here: give QEMU -serial stdio");
     }
     let request = QemuRequest {
         name: command.common.name.clone(),

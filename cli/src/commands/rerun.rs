@@ -11,6 +11,7 @@ use crate::exit::{USAGE, coded};
 use crate::output::plain;
 use anyhow::Result;
 use heddle_node::blocks::put_image;
+use heddle_node::given;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
 use heddle_proto::v1;
@@ -70,7 +71,7 @@ async fn replaced(
                 return Err(coded(USAGE, text));
             }
         }
-        let bytes = std::fs::read(path).map_err(|error| coded(USAGE, format!("read {path}: {error}")))?;
+        let bytes = given::read(path.as_ref())?;
         let is_kernel = |recording: &Recording| {
             recording.manifest.builtin().is_some()
                 && slot_of(&recording.manifest, name).as_deref() == Some("kernel")

@@ -8,6 +8,7 @@ use crate::process::write_for_user;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_node::builtin::record::BadRequest;
+use heddle_node::given;
 use heddle_proto::manifest::{MachineSpec, Sleep};
 use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::bare::{Bare, Pause};
@@ -94,7 +95,7 @@ fn refused(path: &Path, why: &str) -> anyhow::Error {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
-    let bytes = std::fs::read(path).map_err(|error| refused(path, &error.to_string()))?;
+    let bytes = given::read(path)?;
     if !bytes.starts_with(b"\x7fELF") {
         let head: Vec<String> = bytes.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
         let found: String =

@@ -10,6 +10,7 @@ use crate::output::{self, grouped, plain, quoted};
 use crate::process::write_for_user;
 use anyhow::Result;
 use heddle_node::container::Container;
+use heddle_node::given;
 use heddle_node::qemu::log_file::{self, LogImport};
 use heddle_node::qemu::record::plan;
 use heddle_node::transfer;
@@ -81,6 +82,7 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
 async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
     let path = command.qemu_log.unwrap_or_default();
     let refused = |error: std::io::Error| coded(USAGE, format!("read {}: {error}", path.display()));
+    given::finite(&path)?;
     let log = std::fs::read(&path).map_err(refused)?;
     let given = command.command;
     let planned = tokio::task::spawn_blocking(move || plan(&given, true, Manner::Recorded))

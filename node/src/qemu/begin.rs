@@ -1,5 +1,6 @@
 //! The saved state in which a guest begins: taken from where the command line says.
 
+use crate::given;
 use crate::qemu::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::begin::of_saved;
@@ -14,7 +15,7 @@ pub(crate) fn saved(plan: &Plan, manner: Manner) -> Result<Option<Vec<u8>>, Refu
     let (what, state) = match begin {
         Begin::Snapshot(name) => (format!("-loadvm {name}"), of_disks(name, &plan.disks)),
         Begin::File(path) => {
-            let state = std::fs::read(path).with_context(|| format!("read {}", path.display()));
+            let state = given::read(path).map_err(Into::into);
             (format!("-incoming file:{}", path.display()), state)
         }
         Begin::Output(command) => (format!("-incoming exec:{command}"), output_of(command)),

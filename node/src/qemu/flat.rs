@@ -1,12 +1,13 @@
 //! Disks that lie in several files, or in none, or in a snapshot: made one image of, before a recording begins.
 
+use crate::given;
 use crate::qemu::begin::has_snapshot;
 use crate::qemu::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
 use heddle_qemu::command::Disk;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// A directory that is shown as a disk, as QEMU has it.
@@ -17,6 +18,7 @@ fn is_scattered(disk: &Disk) -> Result<bool> {
     if is_directory(&disk.path) {
         return Ok(true);
     }
+    given::finite(&disk.path)?;
     let file = File::open(&disk.path).with_context(|| format!("read {}", disk.path.display()))?;
     let is_raw = disk.format.as_deref() == Some("raw");
     // One that does not open as qcow2 is refused where it is stored.
@@ -25,6 +27,14 @@ fn is_scattered(disk: &Disk) -> Result<bool> {
 
 fn is_directory(path: &Path) -> bool {
     path.to_str().is_some_and(|path| path.starts_with(DIRECTORY))
+}
+
+/// `qemu-img` reads no directory that may be written. What the guest writes stays in the recording.
+fn read_only(path: &Path) -> PathBuf {
+    match is_directory(path) {
+        true => path.to_string_lossy().replacen(":rw:", ":", 1).into(),
+        false => path.into(),
+    }
 }
 
 /// Makes one image of each such disk, in a directory that has to stay as long as they are read. Those that have the
@@ -53,7 +63,7 @@ pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Tem
         convert
             .args(["convert", "-f", format, "-O", "qcow2"])
             .args(at.iter().flat_map(|name| ["-l".into(), format!("snapshot.name={name}")]))
-            .arg(&disk.path)
+            .arg(read_only(&disk.path))
             .arg(&flat)
             .stdin(Stdio::null());
         let name = disk.path.display();

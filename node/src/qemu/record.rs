@@ -5,6 +5,7 @@ use crate::builtin::record::store_empty;
 use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::out::Length;
 use crate::delivery::series::{Kept, Series};
+use crate::given;
 use crate::qemu::begin;
 use crate::qemu::builds::QemuBuild;
 use crate::qemu::doctor::ensure_able;
@@ -112,6 +113,13 @@ pub fn plan(command: &[String], by_rule: bool, manner: Manner) -> Result<Planned
     );
     let target = Target { arch: &build.arch, dialect: build.dialect()?, manner };
     let mut plan = command::plan(arguments, target)?;
+    for (number, path) in plan.files.iter().enumerate() {
+        let mark = format!("{{file:{number}}}");
+        given::judge(path)?;
+        if plan.arguments.windows(2).any(|pair| pair == ["-kernel", &mark] || pair == ["-bios", &mark]) {
+            given::judge_program(path)?;
+        }
+    }
     let state = begin::saved(&plan, manner)?;
     let snapshot = plan.begin.as_ref().and_then(|begin| match begin {
         Begin::Snapshot(name) => Some(name.as_str()),
@@ -229,8 +237,8 @@ fn scratch_of(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
 }
 
 async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
-    let bytes = tokio::fs::read(path).await.with_context(|| format!("read {}", path.display()))?;
-    let bytes = Bytes::from(bytes);
+    let own = path.to_path_buf();
+    let bytes = Bytes::from(tokio::task::spawn_blocking(move || given::read(&own)).await??);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok((put_image(store, id, &name, &bytes).await?, bytes))
 }
