@@ -115,15 +115,18 @@ async fn at_text(cluster: &Cluster, recording: &Recording, text: &str) -> Result
 
 /// At which icount each byte of a replay's console was printed.
 pub async fn printed_at(cluster: &Cluster, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
-    if recording.manifest.builtin().is_some() {
-        return Ok(replayed.console_at.clone());
-    }
+    let Some(spec) = recording.manifest.qemu() else { return Ok(replayed.console_at.clone()) };
+    let lines = spec.arguments.iter().filter(|argument| *argument == "-serial").count();
     let mut log = Log::open(&cluster.store, recording.id()).await?;
     let mut printed = vec![];
     while let Some((_, events)) = log.next().await? {
         for event in events {
             if let Body::Qemu(QemuEvent::CharWrite { written, .. }) = event.body {
                 let room = replayed.console.len().saturating_sub(printed.len());
+                if lines > 1 && written as usize > room {
+                    let why = "several serial lines have printed, and QEMU's log does not say which did when: go by icounts";
+                    return Err(coded(NOTHING, why));
+                }
                 printed.extend(std::iter::repeat_n(event.icount, room.min(written as usize)));
             }
         }

@@ -374,11 +374,16 @@ fn stuck_at(process: &mut Process, qmp: &mut Option<Qmp>) -> u64 {
     said.map_or(0, |said| pc_of(&said))
 }
 
-/// What a run has printed so far.
+/// What a run has printed so far: on the terminal, or else on a first serial line that led elsewhere.
 pub fn console(scratch: &Scratch) -> Result<Vec<u8>> {
     use std::io::Read;
     let mut bytes = vec![];
     let file = File::open(scratch.path().join("console")).context("open the console's file")?;
     file.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("read the console's file")?;
+    if bytes.is_empty()
+        && let Ok(line) = File::open(scratch.path().join("serial0"))
+    {
+        line.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("read the serial line's file")?;
+    }
     Ok(bytes)
 }

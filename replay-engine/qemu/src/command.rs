@@ -289,6 +289,8 @@ struct Planner<'a> {
     icount: Vec<(String, String)>,
     /// The machine is that of a saved state, with nothing added.
     is_saved: bool,
+    /// Indexes of its IDE drives.
+    ide_taken: Vec<u32>,
     /// Devices that QEMU makes before those of `-device`, and behind them: their order decides where they are.
     cards: Vec<String>,
     virtio_disks: Vec<String>,
@@ -306,6 +308,7 @@ impl<'a> Planner<'a> {
             old_users: vec![],
             icount: vec![],
             is_saved,
+            ide_taken: vec![],
             cards: vec![],
             virtio_disks: vec![],
         }
@@ -383,7 +386,10 @@ impl<'a> Planner<'a> {
             "accel" if value == "tcg" || value == "tcg,thread=single" => Ok(()),
             "accel" => self.change(shown(), TCG),
             "m" => {
-                let Some(bytes) = memory(value) else { return refuse(shown(), "its size is not understood") };
+                let value = machine::plain_size(value).unwrap_or_else(|| value.into());
+                let Some(bytes) = memory(&value) else {
+                    return refuse(shown(), "it is no size like 128M or 0.5G");
+                };
                 self.plan.memory_bytes = bytes;
                 self.push(name, value);
                 Ok(())
@@ -546,6 +552,7 @@ impl<'a> Planner<'a> {
                 self.nic("nic", "user")?;
             } else {
                 self.push("nic", "none");
+                self.plan.notes.push("the board has no network; -nic user gives it one".into());
             }
         }
         // Without either QEMU opens a window, or a port for VNC.

@@ -37,7 +37,6 @@ impl Planner<'_> {
                 let why = "-serial stdio, not mon:stdio: QEMU does not record what is typed at both";
                 self.plan.notes.push(why.into());
             }
-            _ if value.starts_with("file:") => self.push("serial", file),
             _ if value.starts_with("mon:") => {
                 return refuse(
                     format!("-serial {value}"),
@@ -65,10 +64,10 @@ impl Planner<'_> {
             self.push("chardev", value);
             return Ok(());
         }
-        if value == "stdio" || value.starts_with("stdio,") {
+        if value.starts_with("stdio,") && pairs(value).iter().any(|(key, set)| key == "mux" && set != "off") {
             return refuse(
                 format!("-chardev {value}"),
-                "the terminal is the guest's console; use -serial stdio",
+                "QEMU does not record what is typed at a line that is shared; use -serial stdio",
             );
         }
         self.plan.live.push(Live::Beside("chardev".into(), with_absolute_paths(value)));

@@ -91,16 +91,33 @@ impl Planner<'_> {
             }
             "ide" => {
                 let device = if is_cdrom { "ide-cd" } else { "ide-hd" };
-                // An index counts a bus's units. AHCI's buses have one.
-                let units = if self.plan.machine.contains("q35") { 1 } else { 2 };
-                let bus = bus.or_else(|| index.map(|index| format!("ide.{}", index / units)));
-                let unit = unit.or_else(|| index.map(|index| (index % units).to_string()));
+                let (bus, unit) = self.ide_place(index, bus, unit);
                 let place = options(&[("bus", bus), ("unit", unit), ("serial", serial)]);
                 self.push("device", format!("{device},drive={id}{place}"));
             }
             _ => {}
         }
         Ok(())
+    }
+
+    /// Bus and unit of an IDE drive. QEMU gives a drive the first free place, and a device that names none the last bus.
+    fn ide_place(
+        &mut self,
+        index: Option<u32>,
+        bus: Option<String>,
+        unit: Option<String>,
+    ) -> (Option<String>, Option<String>) {
+        // An index counts a bus's units. AHCI's buses have one.
+        let units = if self.plan.machine.contains("q35") { 1 } else { 2 };
+        let number = |text: &Option<String>| text.as_deref().map_or(Ok(0), str::parse::<u8>).map(u32::from);
+        let (Ok(of_bus), Ok(of_unit)) = (number(&bus), number(&unit)) else { return (bus, unit) };
+        let mut free = of_bus * units + of_unit;
+        while unit.is_none() && self.ide_taken.contains(&free) {
+            free += 1;
+        }
+        let index = index.unwrap_or(free);
+        self.ide_taken.push(index);
+        (Some(format!("ide.{}", index / units)), Some((index % units).to_string()))
     }
 
     /// One over a drive that was given before: its devices name the upper one. Each drive gets one anyway.

@@ -106,6 +106,16 @@ pub(crate) fn is_one(key: &str, value: &str) -> bool {
     }
 }
 
+/// A size as QEMU takes it, of one like 128MB, 128MiB or 0.5G.
+pub(super) fn plain_size(value: &str) -> Option<String> {
+    let lower = value.to_ascii_lowercase();
+    let bare = lower.strip_suffix("ib").or_else(|| lower.strip_suffix('b')).unwrap_or(&lower);
+    let (number, unit) =
+        bare.strip_suffix('m').zip(Some(1.0)).or_else(|| bare.strip_suffix('g').zip(Some(1024.0)))?;
+    let mib = number.parse::<f64>().ok()? * unit;
+    (memory(value).is_none() && mib.fract() == 0.0).then(|| format!("{mib}M"))
+}
+
 /// QEMU's sizes: MiB without a suffix.
 pub(crate) fn memory(value: &str) -> Option<u64> {
     let given = pairs(value);

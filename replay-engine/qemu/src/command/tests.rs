@@ -62,7 +62,7 @@ fn what_cannot_be_replayed_is_refused_by_name() {
         ("-M pc,dumpdtb=x", "dumpdtb"),
         ("-icount shift=5,rr=replay,rrfile=x", "rr=replay"),
         ("-drive driver=blkreplay,if=none,image=a,id=b", "blkreplay"),
-        ("-chardev stdio,id=c", "stdio"),
+        ("-chardev stdio,id=c,mux=on", "stdio"),
     ] {
         let refused = of(line).unwrap_err();
         assert_eq!(refused.0.len(), 1, "{line}: {refused}");
@@ -184,7 +184,9 @@ fn a_drive_goes_where_the_board_has_it() {
         let words: Vec<String> = line.split_whitespace().map(String::from).collect();
         plan(&words, Target { arch, ..X86 }).unwrap().arguments.join(" ")
     };
-    assert!(on("x86_64", "-drive file=d").contains("ide-hd,drive="));
+    assert!(on("x86_64", "-drive file=d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=0"));
+    assert!(on("x86_64", "-hda c -drive file=d").contains("drive=heddle-disk1,bus=ide.0,unit=1"));
+    assert!(on("x86_64", "-drive file=d,bus=1").contains("drive=heddle-disk0,bus=ide.1,unit=0"));
     assert!(on("aarch64", "-drive file=d -M virt").contains("virtio-blk-pci,drive="));
     assert!(on("x86_64", "-hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=1"));
     assert!(on("x86_64", "-M q35 -hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.1,unit=0"));
