@@ -62,7 +62,9 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
                 return Ok(());
             }
             stepped.forget_marks()?;
-            if stepped.started().process.try_wait()?.is_some() {
+            let process = &mut stepped.started().process;
+            if let Some(status) = process.try_wait()? {
+                anyhow::ensure!(status.success(), "QEMU ended ({status}): {}", process.said());
                 return Ok(());
             }
         }

@@ -160,7 +160,9 @@ impl Scratch {
 
     /// At power-on, or in `state`, of which the disks have a snapshot, too.
     fn begin(&self, spec: &QemuSpec, state: Option<&[u8]>) -> Result<()> {
-        let snapshot = |vm_state| NewSnapshot { name: VM_STATE, icount: 0, clusters: vec![], vm_state };
+        // It has no place in the log: without an icount, QEMU does not go back to it for gdb.
+        let snapshot =
+            |vm_state| NewSnapshot { name: VM_STATE, icount: u64::MAX, clusters: vec![], vm_state };
         write_vm_state(&self.vm_state(), state.map(snapshot))?;
         for (number, disk) in spec.disks.iter().enumerate() {
             let (overlay, base) = (&self.overlays[number], &self.bases[number]);
