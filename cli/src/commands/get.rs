@@ -428,9 +428,14 @@ pub fn recording_row(recording: &Recording) -> Value {
 /// Adds what the recordings' last replays came to, and by what each was last found to match.
 pub async fn add_judged(cluster: &Cluster, rows: &mut [Value]) -> Result<()> {
     for (prefix, is_match) in [("judged/", false), ("proved/", true)] {
-        // Of one recording, its own alone.
-        let own = if let [row] = &*rows { row["id"].as_str().unwrap_or_default() } else { "" };
-        let notes = findings::notes(&cluster.coordinator, &format!("{prefix}{own}")).await?;
+        let ids = match rows.len() <= ONE_BY_ONE {
+            true => rows.iter().filter_map(|row| row["id"].as_str()).collect(),
+            false => vec![""],
+        };
+        let mut notes = vec![];
+        for id in ids {
+            notes.extend(findings::notes(&cluster.coordinator, &format!("{prefix}{id}")).await?);
+        }
         let notes = notes.iter().filter_map(|note| serde_json::from_slice::<Judged>(&note.value).ok());
         let known: HashMap<String, Judged> =
             notes.map(|judged| (judged.recording.to_string(), judged)).collect();
