@@ -3,13 +3,15 @@
 use super::Rows;
 use super::cost::{cpu_of_parts, parts_at_rest};
 use super::peers::Load;
-use super::store::{append, resident, start, start_with};
+use super::store::{append, resident, start};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::BenchStore;
-use heddle_cli::local::{DEFAULT_LEASE_MS, LocalCluster};
-use heddle_proto::{Hash, RecordingId, v1};
+use heddle_cli::cluster::Cluster;
+use heddle_cli::local::{DEFAULT_LEASE_MS, LocalCluster, LocalConfig};
+use heddle_proto::{Hash, Manifest, RecordingId};
 use heddle_store::{StoreClient, StoreError};
 use std::path::Path;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -17,7 +19,8 @@ use tokio::task::JoinSet;
 const FEW: u64 = 100;
 /// Recordings that are made at a time.
 const AT_ONCE: usize = 128;
-/// Questions of each kind, of which the median counts.
+/// What is timed, and how often: the median counts.
+const COMMANDS: [&str; 3] = ["get recordings --limit 20", "describe recording one", "replay one"];
 const QUESTIONS: usize = 25;
 /// CPU time is told in hundredths of a second.
 const IDLE: Duration = Duration::from_secs(20);
@@ -30,33 +33,46 @@ pub async fn run(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()
 
 async fn recordings(rows: &mut Rows, dir: &Path, many: u64) -> Result<()> {
     // With the usual lease the coordinator looks at open recordings every 5 s.
-    let (cluster, store) = start_with(dir, 4, None, DEFAULT_LEASE_MS).await?;
-    fill(&store, 0..FEW).await?;
-    let few = Costs::of(&store).await?;
-    fill(&store, FEW..many).await?;
-    let costs = Costs::of(&store).await?;
+    let config = LocalConfig { lease_ms: DEFAULT_LEASE_MS, ..crate::cluster_config(dir, 1) };
+    let cluster = LocalCluster::start(config).await?;
+    let store = Cluster::in_dir(dir)?.store;
+    command(dir, &["record", "builtin", "--name", "one", "--until", "round 1"]).await?;
+    let one = Manifest::decode(&store.list().await?.first().context("one was recorded")?.manifest)?;
+    fill(&store, &one, 1..FEW).await?;
+    let few = Costs::of(dir).await?;
+    fill(&store, &one, FEW..many).await?;
+    let costs = Costs::of(dir).await?;
     let peer = format!("of {FEW}");
     let name = |what: &str| format!("{what}, {many} recordings");
-    rows.row(&name("one by its name"), costs.by_name, &peer, few.by_name, "ms", "<= 2");
-    rows.row(&name("the newest 20"), costs.newest, &peer, few.newest, "ms", "<= 2");
+    for ((line, ours), theirs) in COMMANDS.iter().zip(costs.commands).zip(few.commands) {
+        rows.row(&name(line), ours, &peer, theirs, "ms", "<= 2");
+    }
     rows.row(&name("CPU of the idle cluster"), costs.idle, &peer, few.idle, "ms a second", "<= 2");
     cluster.stop().await;
     let _ = std::fs::remove_dir_all(dir);
     Ok(())
 }
 
-/// Sealed recordings without events.
-async fn fill(store: &StoreClient, numbers: std::ops::Range<u64>) -> Result<()> {
+/// Milliseconds that `heddle` takes for a command.
+async fn command(cluster: &Path, arguments: &[&str]) -> Result<f64> {
+    let (mut heddle, began) = (tokio::process::Command::new(crate::heddle()), Instant::now());
+    let said = heddle.arg("--cluster").arg(cluster).args(arguments).stdin(Stdio::null()).output().await?;
+    ensure!(said.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&said.stderr));
+    Ok(began.elapsed().as_secs_f64() * 1e3)
+}
+
+/// Sealed recordings without events, with manifests like this one.
+async fn fill(store: &StoreClient, like: &Manifest, numbers: std::ops::Range<u64>) -> Result<()> {
     let mut running = JoinSet::new();
     for number in numbers {
         if running.len() >= AT_ONCE {
             running.join_next().await.context("some run")???;
         }
-        let store = store.clone();
+        let (store, id) = (store.clone(), RecordingId(rand::random()));
+        let manifest =
+            Manifest { id, name: format!("night-{number}"), created_unix_ms: number, ..like.clone() };
         running.spawn(async move {
-            let id = RecordingId(rand::random());
-            let manifest = format!(r#"{{"name":"night-{number}","created_unix_ms":{number}}}"#);
-            let epoch = store.open(id, b"bench", manifest.as_bytes(), false).await?.epoch;
+            let epoch = store.open(id, b"bench", &manifest.encode(), false).await?.epoch;
             store.seal(id, epoch, 0, Hash::ZERO, false).await
         });
     }
@@ -67,32 +83,26 @@ async fn fill(store: &StoreClient, numbers: std::ops::Range<u64>) -> Result<()> 
 }
 
 struct Costs {
-    by_name: f64,
-    newest: f64,
+    commands: Vec<f64>,
     idle: f64,
 }
 
 impl Costs {
-    async fn of(store: &StoreClient) -> Result<Costs> {
-        let ask = async |wanted: &dyn Fn(usize) -> v1::ListRequest, least: usize| {
-            let mut times = vec![];
-            for number in 0..QUESTIONS {
-                let began = Instant::now();
-                let found = store.find(wanted(number)).await?;
-                ensure!(found.len() >= least, "{} recordings were found", found.len());
-                times.push(began.elapsed().as_secs_f64() * 1e3);
-            }
-            anyhow::Ok(super::middle(times))
-        };
+    async fn of(cluster: &Path) -> Result<Costs> {
         // What was written is put in its place meanwhile.
         tokio::time::sleep(Duration::from_secs(3)).await;
-        let by_name =
-            ask(&|n| v1::ListRequest { name: format!("night-{n}"), ..Default::default() }, 1).await?;
-        let newest = ask(&|_| v1::ListRequest { newest: 20, ..Default::default() }, 20).await?;
+        let mut commands = vec![];
+        for line in COMMANDS {
+            let mut times = vec![];
+            for _ in 0..QUESTIONS {
+                times.push(command(cluster, &Vec::from_iter(line.split(' '))).await?);
+            }
+            commands.push(super::middle(times));
+        }
         let (before, began) = (cpu_of_parts(), Instant::now());
         tokio::time::sleep(IDLE).await;
         let idle = (cpu_of_parts() - before) * 1e3 / began.elapsed().as_secs_f64();
-        Ok(Costs { by_name, newest, idle })
+        Ok(Costs { commands, idle })
     }
 }
 

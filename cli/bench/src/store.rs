@@ -44,19 +44,14 @@ pub(crate) async fn start(
     shards: u32,
     tls: Option<&Path>,
 ) -> Result<(LocalCluster, StoreClient)> {
-    start_with(dir, shards, tls, 3_600_000).await
-}
-
-/// The same with another lease.
-pub(crate) async fn start_with(
-    dir: &Path,
-    shards: u32,
-    tls: Option<&Path>,
-    lease_ms: u64,
-) -> Result<(LocalCluster, StoreClient)> {
     let tls = tls.map(Path::to_path_buf);
-    let cluster =
-        LocalCluster::start(LocalConfig { lease_ms, shards, tls, ..crate::cluster_config(dir, 0) }).await?;
+    let cluster = LocalCluster::start(LocalConfig {
+        lease_ms: 3_600_000,
+        shards,
+        tls,
+        ..crate::cluster_config(dir, 0)
+    })
+    .await?;
     let store = Cluster::in_dir(cluster.dir())?.store;
     // Leaders go to their places first; a move in the middle of a load is another load.
     let until = Instant::now() + Duration::from_secs(30);
