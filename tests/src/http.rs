@@ -52,14 +52,14 @@ fn answer(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
 }
 
 /// Answers one request on each connection; nothing at all, where there is no answer.
-fn serve(answers: impl Fn(Request) -> Option<Vec<u8>> + Send + Sync + 'static) -> SocketAddr {
+fn serve(answers: impl Fn(Request, &TcpStream) -> Option<Vec<u8>> + Send + Sync + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, answers) = (listener.local_addr().unwrap(), Arc::new(answers));
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (Ok(mut stream), answers) = (stream, answers.clone()) else { continue };
             std::thread::spawn(move || {
-                let answer = Request::read(&stream).and_then(|request| answers(request));
+                let answer = Request::read(&stream).and_then(|request| answers(request, &stream));
                 let _ = answer.map(|answer| stream.write_all(&answer));
             });
         }
@@ -75,8 +75,19 @@ pub enum Weather {
     Fine,
     /// A third of them ends in a fault that passes.
     Rough,
+    /// The next request for data with this method is done, and its answer stops: before it begins, or in its middle.
+    Hanging(&'static str, Hang),
     /// All are refused, with this status and code.
     Refusing(&'static str, &'static str),
+}
+
+/// Where an answer stops, on a connection that stays open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hang {
+    /// Before its first byte.
+    AtOnce,
+    /// In the middle of its body.
+    Halfway,
 }
 
 /// Stands before a real service on this machine.
@@ -92,11 +103,22 @@ impl Between {
         let weather = Arc::new(Mutex::new((Weather::default(), 0)));
         let (now, behind) = (weather.clone(), behind.to_string());
         let random = Mutex::new(StdRng::seed_from_u64(seed));
-        let address = serve(move |request| {
+        let address = serve(move |request, mut stream| {
             let fault = {
                 let mut now = now.lock().unwrap();
                 match &now.0 {
-                    Weather::Fine => None,
+                    &Weather::Hanging(method, hang)
+                        if request.method == method && request.target.contains("/data/") =>
+                    {
+                        *now = (Weather::Fine, now.1 + 1);
+                        drop(now);
+                        let answer = forward(&behind, &request)?;
+                        let sent = if hang == Hang::Halfway { halfway(&answer)? } else { 0 };
+                        stream.write_all(&answer[..sent]).ok()?;
+                        let _given_up = stream.read(&mut [0]);
+                        return None;
+                    }
+                    Weather::Fine | Weather::Hanging(..) => None,
                     Weather::Refusing(status, code) => {
                         let body = format!("<Error><Code>{code}</Code><Message>refused</Message></Error>");
                         return Some(answer(status, "", body.as_bytes()));
@@ -120,13 +142,13 @@ impl Between {
                 _ => {}
             }
             let mut answer = forward(&behind, &request)?;
-            let head = answer.windows(4).position(|end| end == b"\r\n\r\n")? + 4;
+            let half = halfway(&answer)?;
             let is_data = request.method == "GET" && !request.target.contains('?');
             match fault {
                 // It was done, and nobody hears of it.
                 Some(2) => return None,
-                Some(3) => answer.truncate(head + (answer.len() - head) / 2),
-                Some(4) if is_data && answer.len() > head => *answer.last_mut()? ^= 1,
+                Some(3) => answer.truncate(half),
+                Some(4) if is_data && answer.len() > half => *answer.last_mut()? ^= 1,
                 _ => {}
             }
             Some(answer)
@@ -140,6 +162,12 @@ impl Between {
         now.0 = weather;
         now.1
     }
+}
+
+/// The middle of an answer's body.
+fn halfway(answer: &[u8]) -> Option<usize> {
+    let head = answer.windows(4).position(|end| end == b"\r\n\r\n")? + 4;
+    Some(head.midpoint(answer.len()))
 }
 
 fn forward(behind: &str, request: &Request) -> Option<Vec<u8>> {
@@ -171,7 +199,7 @@ fn plain(text: &str) -> String {
 /// their generation is 0, read by range, listed and deleted.
 pub fn google() -> SocketAddr {
     let objects: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::default();
-    serve(move |request| {
+    serve(move |request, _| {
         let mut objects = objects.lock().unwrap();
         let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
         let done = "x-goog-generation: 1\r\nETag: \"1\"\r\nLast-Modified: Thu, 24 Dec 2026 00:00:00 GMT\r\n";

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_archive::Bucket;
-use heddle_tests::http::Weather;
+use heddle_tests::http::{Hang, Weather};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::{Embedded, Processes, boot_sector, count, leave_out, root, run, skip};
 use serde_json::Value;
@@ -136,6 +136,29 @@ async fn a_service_with_faults_keeps_recordings_whole() {
     p.cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_hangs_is_made_again() {
+    let Some((mut objects, between)) = ObjectStore::s3_behind(0).await else {
+        return skip("SeaweedFS is not installed");
+    };
+    // With 3, an upload hangs for longer than refusals are borne.
+    objects.environment.push(("HEDDLE_ARCHIVE_TIMEOUT".into(), count(1, 3).to_string()));
+    let p = with_recording(&objects, "loom").await;
+    archive(&p, &objects, &["set", &objects.url]).await.expect(0);
+    let steps = [
+        ("PUT", Hang::AtOnce, "archive push loom"),
+        ("GET", Hang::AtOnce, "replay loom"),
+        ("GET", Hang::Halfway, "archive verify loom"),
+    ];
+    for (hangs, (method, hang, line)) in (1..).zip(steps) {
+        between.set(Weather::Hanging(method, hang));
+        let arguments: Vec<&str> = line.split(' ').collect();
+        tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &arguments)).expect(0);
+        assert_eq!(between.set(Weather::Fine), hangs, "{line}");
+    }
+    p.cluster.stop().await;
+}
+
 /// The old cluster may come back, and must not harm what the new one has.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_takes_an_archive_over() {
@@ -218,6 +241,9 @@ async fn what_recordings_share_is_archived_once() {
     p.cluster.stop().await;
 }
 
+/// Debian 13's QEMU and libraries.
+const NEWER: &str = "target/qemu11";
+
 /// What a machine does on which QEMU, its firmware and the libraries that only it needs were never installed.
 const BARE_MACHINE: &str = r#"
 set -e
@@ -225,7 +251,7 @@ mount --make-rprivate /
 for file in /usr/bin/qemu-* /usr/lib/*/libcapstone* /usr/lib/*/libfdt* /usr/lib/*/libslirp*; do
     if [ -e "$file" ]; then mount --bind /dev/null "$file"; fi
 done
-for dir in /usr/share/qemu /usr/share/seabios /usr/lib/*/qemu; do
+for dir in /usr/share/qemu /usr/share/seabios /usr/lib/*/qemu "$NEWER"; do
     if [ -d "$dir" ]; then mount -t tmpfs none "$dir"; fi
 done
 "$1" up --data "$2/cluster" --restore "$3" --emulators emulator > "$2/up.log" 2>&1 &
@@ -242,6 +268,18 @@ fn a_machine_without_qemu_replays_what_qemu_recorded() {
     if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
         return skip("qemu-system-x86_64 is not installed");
     }
+    a_bare_machine_replays("qemu-system-x86_64");
+}
+
+#[test]
+fn a_machine_with_another_releases_libraries_replays_it_too() {
+    match count(0, 1) {
+        0 => leave_out("HEDDLE_FULL is not set"),
+        _ => a_bare_machine_replays(root().join(NEWER).join("qemu-system-x86_64").to_str().unwrap()),
+    }
+}
+
+fn a_bare_machine_replays(qemu: &str) {
     let unshared = run(Command::new("unshare").args(["-m", "mount", "--make-rprivate", "/"]), b"");
     if unshared.code != 0 {
         return leave_out("this machine gives no mount namespace");
@@ -254,17 +292,22 @@ fn a_machine_without_qemu_replays_what_qemu_recorded() {
         guests.display()
     );
     let guest = if count(0, 1) == 1 { linux } else { "-m 64 -drive file=disk.img,format=raw".into() };
-    let line =
-        format!("record qemu --name guest -- qemu-system-x86_64 -nographic -no-reboot -nic none {guest}");
+    let line = format!("record qemu --name guest -- {qemu} -nographic -no-reboot -nic none {guest}");
     let mut record = old.command();
     run(record.current_dir(dir.path()).args(line.split_whitespace()), b"").expect(0);
     let url = format!("file:{}", dir.path().join("archive").display());
     old.heddle(&["archive", "set", &url]).expect(0);
-    old.heddle(&["archive", "push", "guest"]).expect(0);
+    let path = format!(
+        "{}:{}",
+        qemu.rsplit_once('/').map_or("/usr/bin", |(dir, _)| dir),
+        std::env::var("PATH").unwrap()
+    );
+    run(old.command().env("PATH", path).args(["archive", "push", "guest"]), b"").expect(0);
     old.heddle(&["archive", "compact", "--level", "1"]).expect(0);
     drop(old);
     let mut bare = Command::new("unshare");
-    bare.args(["-m", "bash", "-c", BARE_MACHINE, "bash"])
+    bare.env("NEWER", root().join(NEWER))
+        .args(["-m", "bash", "-c", BARE_MACHINE, "bash"])
         .arg(heddle_tests::program())
         .arg(dir.path())
         .arg(&url);

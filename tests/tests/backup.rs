@@ -1,7 +1,9 @@
 //! A cluster is copied to a directory while it is used, and from there into another one.
 #![allow(clippy::unwrap_used)]
 
-use heddle_tests::Embedded;
+use heddle_tests::{Embedded, Processes, count, until};
+use rustix::process::{Pid, Signal, kill_process};
+use std::cell::Cell;
 
 #[test]
 fn a_backup_has_all_and_takes_only_what_is_new() {
@@ -78,8 +80,6 @@ fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
     one.heddle(&["archive", "set", &format!("file:{}", dir.path().display()), "--limit", "1G"]).expect(0);
     let archives = one.heddle(&["get", "archives", "-o", "json"]).expect(0).json();
     assert_eq!(archives[0]["bytes_per_second"], 1 << 30, "{archives}");
-    // They are some seconds old.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
     let would = apply(&["--after", "0s", "--keep", "1d", "--dry-run", "-o", "json"]).expect(0).json();
     assert_eq!((would["archive"].as_array().unwrap().len(), &would["delete"]), (3, &serde_json::json!([])));
     apply(&["--after", "0s", "--keep", "1d"]).expect(0);
@@ -186,4 +186,57 @@ fn shared_packs_leave_the_replicas_only_if_the_archive_has_them_whole() {
     }
     assert!(heddle.heddle(&["archive", "push", "weft"]).expect(0).out.contains("were mended"));
     heddle.heddle(&["replay", "weft", "--spans", "2"]).expect(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audits_come_to_each_recording_in_turn() {
+    let (heddle, _dir, _) = with_archive(&["warp", "weft"]);
+    heddle.heddle(&["archive", "push", "-l", "age<1d"]).expect(0);
+    heddle.heddle(&["audit", "-l", "name=warp"]).expect(0);
+    let stalest = || {
+        heddle.heddle(&["get", "recordings", "--sort", "last-proved", "-o", "json"]).expect(0).json()[0]
+            .take()
+    };
+    assert_eq!(stalest()["name"], "weft");
+    let mut audits =
+        heddle.command().args(["audit", "-l", "age<1d", "--sample", "1", "--every", "1s"]).spawn().unwrap();
+    let weft = until("a round for each", async || {
+        Some(stalest()).filter(|row| row["name"] == "weft" && row["proved_by"].is_string())
+    })
+    .await;
+    assert_eq!(weft["proved_by"], weft["build"]);
+    kill_process(Pid::from_child(&audits), Signal::INT).unwrap();
+    assert_eq!(audits.wait().unwrap().code(), Some(130));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_whole_though_recordings_come_and_go() {
+    let (p, dir) = (Processes::start(0, 10_000).await, tempfile::tempdir().unwrap());
+    let (to, is_done) = (dir.path().to_str().unwrap(), Cell::new(false));
+    let record = async |name: &str| {
+        p.heddle(&["record", "builtin", "--name", name, "--until", "round 1"]).await.expect(0)
+    };
+    record("r0").await;
+    let users = async {
+        for number in (0..).take_while(|_| !is_done.get()) {
+            record(&format!("r{}", number + 1)).await;
+            p.heddle(&["delete", "recording", &format!("r{number}")]).await.expect(0);
+        }
+    };
+    record("stays").await;
+    let backups = async {
+        for _ in 0..count(2, 20) {
+            p.heddle(&["backup", to]).await.expect(0);
+            let from = to.to_string();
+            let restore = move || {
+                let other = Embedded::default();
+                other.heddle(&["restore", &from]).expect(0);
+                other.heddle(&["replay", "-l", "age<1d"]).expect(0);
+            };
+            tokio::task::spawn_blocking(restore).await.unwrap();
+        }
+        is_done.set(true);
+    };
+    tokio::join!(users, backups);
+    p.cluster.stop().await;
 }

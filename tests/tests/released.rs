@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_cli::cluster::ClusterFile;
-use heddle_tests::{Embedded, leave_out, root, surface};
+use heddle_tests::{Embedded, leave_out, root, run, surface};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,26 @@ fn sample(name: &str) -> PathBuf {
     root().join("tests/released/0.4.0").join(name)
 }
 
-/// Imports an exported recording, and replays it in spans.
-fn replays(heddle: &Embedded, file: &Path, name: &str, spans: u32) {
+/// Imports an exported recording and replays it; then again in a cluster that has it from the first one's archive.
+fn is_kept(file: &Path, name: &str, spans: u32) {
+    let (heddle, archive) = (Embedded::default(), tempfile::tempdir().unwrap());
     heddle.heddle(&["import", file.to_str().unwrap()]).expect(0);
-    for spans in BTreeSet::from([1, spans]) {
+    replays(&heddle, name, &[1, spans]);
+    replays(&restored(|| heddle.command(), name, archive.path()), name, &[spans]);
+}
+
+/// A new cluster, which has taken over the archive that `heddle` has put a recording in.
+fn restored(heddle: impl Fn() -> Command, name: &str, archive: &Path) -> Embedded {
+    let (new, url) = (Embedded::default(), format!("file:{}", archive.display()));
+    for step in [&["set", &url][..], &["push", name]] {
+        run(heddle().arg("archive").args(step), b"").expect(0);
+    }
+    new.heddle(&["archive", "restore", &url]).expect(0);
+    new
+}
+
+fn replays(heddle: &Embedded, name: &str, spans: &[u32]) {
+    for spans in BTreeSet::from_iter(spans) {
         let spans = spans.to_string();
         let said = heddle.heddle(&["replay", name, "--spans", &spans, "-o", "json"]).expect(0).json();
         assert_eq!(
@@ -30,9 +46,8 @@ fn replays(heddle: &Embedded, file: &Path, name: &str, spans: u32) {
 
 #[test]
 fn exported_recordings_replay_to_a_match() {
-    let heddle = Embedded::default();
     for (name, file, spans) in [("q1", "loom", 5), ("uboot", "uboot", 7), ("uboot-dtb", "uboot-dtb", 1)] {
-        replays(&heddle, &sample(&format!("{file}.heddle")), name, spans);
+        is_kept(&sample(&format!("{file}.heddle")), name, spans);
     }
 }
 
@@ -107,7 +122,7 @@ fn a_data_directory_can_be_archived_and_restored() {
 #[test]
 fn a_linux_with_all_its_devices_replays_to_a_match() {
     let Some(file) = large("linux.heddle") else { return };
-    replays(&Embedded::default(), &file, "linux", 6);
+    is_kept(&file, "linux", 6);
 }
 
 /// The QEMU that made it comes along, and has firmware beside it that came later.
@@ -122,10 +137,17 @@ fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
     std::fs::create_dir(&links).unwrap();
     std::os::unix::fs::symlink(dir.path().join("qemu"), links.join("qemu-system-x86_64")).unwrap();
     heddle.heddle(&["import", sample("seabios.heddle").to_str().unwrap()]).expect(0);
-    let mut replay = heddle.command();
-    replay.env("PATH", format!("{}:{}", links.display(), std::env::var("PATH").unwrap()));
-    let said = heddle_tests::run(replay.args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
-    assert_eq!(said["verdict"], "match", "{said}");
+    let with_qemu = |heddle: &Embedded| {
+        let mut command = heddle.command();
+        command.env("PATH", format!("{}:{}", links.display(), std::env::var("PATH").unwrap()));
+        command
+    };
+    let replays = |heddle: &Embedded| {
+        let said = run(with_qemu(heddle).args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
+        assert_eq!(said["verdict"], "match", "{said}");
+    };
+    replays(&heddle);
+    replays(&restored(|| with_qemu(&heddle), "seabios", &dir.path().join("archive")));
 }
 
 /// The lines of a released list that a new one lacks.
