@@ -1,7 +1,8 @@
 /*
  * A disk that fails when told to, for LD_PRELOAD: as soon as the file FAULTY_DISK_TRIGGER is
  * there, syncs of files below FAULTY_DISK_DIR whose names end in .seg fail with EIO, and
- * writes too unless the trigger says "sync". Sees libc's functions, no raw system calls.
+ * writes too unless the trigger says "sync". If it says "catalog", one write or sync of the
+ * catalog fails instead, and the trigger goes. Sees libc's functions, no raw system calls.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -14,15 +15,14 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-static const char SUFFIX[] = ".seg";
-
 /* Whether a call on this file is to fail; errno is EIO then, and left alone otherwise. */
 static int fails(int fd, int is_sync)
 {
 	const char *dir = getenv("FAULTY_DISK_DIR"), *trigger = getenv("FAULTY_DISK_TRIGGER");
-	size_t suffix = sizeof SUFFIX - 1;
+	const char *ending;
+	size_t suffix;
 	char link[64], path[PATH_MAX], what[8] = "";
-	int saved = errno, file;
+	int saved = errno, file, is_catalog;
 	ssize_t length;
 
 	if (!dir || !trigger)
@@ -35,15 +35,20 @@ static int fails(int fd, int is_sync)
 	if (read(file, what, sizeof what - 1) < 0)
 		what[0] = 0;
 	close(file);
+	is_catalog = !strcmp(what, "catalog");
+	ending = is_catalog ? "/catalog/db" : ".seg";
+	suffix = strlen(ending);
 	snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
 	length = readlink(link, path, sizeof path);
 	errno = saved;
-	if (length < (ssize_t)suffix || memcmp(path + length - suffix, SUFFIX, suffix))
+	if (length < (ssize_t)suffix || memcmp(path + length - suffix, ending, suffix))
 		return 0;
 	if ((size_t)length <= strlen(dir) || memcmp(path, dir, strlen(dir)) || path[strlen(dir)] != '/')
 		return 0;
 	if (!is_sync && !strncmp(what, "sync", 4))
 		return 0;
+	if (is_catalog)
+		unlink(trigger);
 	errno = EIO;
 	return 1;
 }

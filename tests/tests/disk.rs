@@ -2,12 +2,12 @@
 //! and with the cause the trouble goes.
 #![allow(clippy::unwrap_used)]
 
-use heddle_cli::local::LocalCluster;
+use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Role};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{append_once, count, new_id, root, run, three_replicas, until};
+use heddle_tests::{append_once, count, leave_out, new_id, program, root, run, three_replicas, until};
 use rand::RngCore;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -60,7 +60,16 @@ async fn a_full_store_refuses_and_goes_on_once_there_is_room() {
     let dir = TempDir::new().unwrap();
     let home = home(&dir);
     let devices = [1, 2, 3].map(|replica| small_device(&dir, &home, replica));
-    let mut cluster = LocalCluster::start(three_replicas(&home)).await.unwrap();
+    let mut cluster = LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(&home) }).await.unwrap();
+    let heddle = |line: &str| {
+        let mut command = Command::new(program());
+        command.arg("--cluster").arg(&home).args(line.split(' '));
+        command
+    };
+    let [warp, weft] = [(); 2].map(|()| {
+        let said = run(&mut heddle("record builtin --until round -o json"), b"").expect(0).json();
+        said["id"].as_str().unwrap().to_string()
+    });
     let store = StoreClient::new(cluster.file().replicas);
     let mut recording = Recording::open(&store).await;
     let refused = loop {
@@ -70,14 +79,18 @@ async fn a_full_store_refuses_and_goes_on_once_there_is_room() {
         }
     };
     eprintln!("{} MiB appended, then: {}", recording.bytes() >> 20, refused.message());
+    let mut replay = heddle(&format!("replay {warp} --timeout 120")).spawn().unwrap();
     // It is asked again and again, and what is refused leaves nothing behind.
     for _ in 0..count(20, 500) {
         let _ = recording.append(&store).await;
     }
     recording.check(&store).await;
-    assert_eq!(store.list().await.unwrap().len(), 1);
+    // The cure works, with a job that waits.
+    run(&mut heddle(&format!("delete recording {weft}")), b"").expect(0);
+    assert_eq!(store.list().await.unwrap().len(), 2);
     all_go_on(&mut cluster);
     devices.iter().for_each(Device::release);
+    assert!(replay.wait().unwrap().success());
     until("appends to be taken", async || recording.append(&store).await.ok()).await;
     for _ in 0..20 {
         recording.append(&store).await.unwrap();
@@ -179,6 +192,39 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
         all_go_on(&mut cluster);
     }
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catalog_that_fails_in_use_is_made_anew() {
+    if count(0, 1) == 0 {
+        return leave_out("HEDDLE_FULL is not set");
+    }
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let (home, trigger) = (home(&dir), dir.path().join("fails"));
+    let variables = [
+        ("LD_PRELOAD", &faulty_disk(dir.path())),
+        ("FAULTY_DISK_DIR", &home),
+        ("FAULTY_DISK_TRIGGER", &trigger),
+    ];
+    let [library, below, when] = variables.map(|(key, path)| format!("{key}={}", path.display()));
+    let mut replica = Store::start(&home, 1, &[port], &["env", &library, &below, &when], &[]);
+    let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+    let mut recording = Recording::open(&store).await;
+    // A replica whose catalog fails sooner blames the disk, and ends.
+    tokio::time::sleep(Duration::from_secs(31)).await;
+    std::fs::write(&trigger, "catalog").unwrap();
+    until("the catalog to be made anew", async || {
+        recording.append(&store).await.unwrap();
+        // It has put itself in its own place.
+        std::fs::read(format!("/proc/{}/cmdline", replica.child.id()))
+            .ok()?
+            .starts_with(b"/proc/self/exe")
+            .then_some(())
+    })
+    .await;
+    recording.append(&store).await.unwrap();
+    recording.check(&store).await;
+    assert!(replica.stop().await.success());
 }
 
 /// Where the cluster is, by its real name.

@@ -2,8 +2,10 @@
 //! users.
 #![allow(clippy::unwrap_used)]
 
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_store::StoreClient;
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Embedded, Processes, leave_out, program, run, until};
+use heddle_tests::{Embedded, Processes, leave_out, new_id, program, run, skip, three_replicas, until};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use std::fs::File;
@@ -83,6 +85,75 @@ async fn a_port_is_one_stores_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_port_is_one_coordinators_or_nodes_alone() {
+    let p = Processes::start(0, 10_000).await;
+    let file = p.cluster.file();
+    let taken = file.coordinator.trim_start_matches("http://");
+    for part in [&["coordinator"][..], &["node", "--name", "second", "--coordinator", &file.coordinator]] {
+        let mut second = Command::new(program());
+        second.arg("serve").args(part).args(["--listen", taken, "--replica", &file.replicas[0]]);
+        let said = run(&mut second, b"");
+        assert!(said.code != 0 && said.err.contains("in use"), "{part:?}: {}", said.err);
+    }
+    p.heddle(&["get", "jobs"]).await.expect(0);
+    p.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_without_descriptors_says_so_and_waits() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:64"], &[]);
+    let client = || StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+    client().open(new_id(), b"writer", b"{}", false).await.unwrap();
+    let idle = Vec::from_iter((0..80).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap()));
+    rests(store.child.id()).await;
+    drop(idle);
+    client().open(new_id(), b"writer", b"{}", false).await.unwrap();
+    assert!(store.stop().await.success());
+    let said = store.said();
+    assert!(said.contains("Too many open files") && !said.contains("no room"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_end_though_the_clock_is_set_back() {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&library).exists() {
+        return skip("libfaketime is not installed");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (clock, kernel) = (dir.path().join("clock"), dir.path().join("waits.elf"));
+    std::fs::write(&clock, "+0").unwrap();
+    std::fs::write(&kernel, waiting_guest()).unwrap();
+    let mut config = LocalConfig { nodes: 1, lease_ms: 1500, ..three_replicas(dir.path()) };
+    let variables = [
+        ("LD_PRELOAD", library.as_str()),
+        ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
+        ("FAKETIME_NO_CACHE", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    config
+        .environment
+        .insert("coordinator".into(), variables.map(|(key, to)| (key.into(), to.into())).into());
+    let mut cluster = LocalCluster::start(config).await.unwrap();
+    let heddle = |arguments: &[&str]| {
+        let mut command = Command::new(program());
+        command.arg("--cluster").arg(dir.path()).args(arguments);
+        command
+    };
+    let state = |of| run(&mut heddle(&["get", of, "-o", "json"]), b"").expect(0).json()[0]["state"].clone();
+    let mut recorder =
+        heddle(&["record", "builtin", "--kernel"]).arg(kernel).stdin(Stdio::piped()).spawn().unwrap();
+    let are_alive = || [state("nodes") == "ready", state("recordings") == "recording"];
+    until("node and recorder", async || (are_alive() == [true; 2]).then_some(())).await;
+    recorder.kill().unwrap();
+    recorder.wait().unwrap();
+    cluster.kill("node-1").await.unwrap();
+    std::fs::write(&clock, "-1h").unwrap();
+    until("both to be missed", async || (are_alive() == [false; 2]).then_some(())).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_store_may_open_as_many_files_as_the_system_allows() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     let store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:3000"], &[]);
@@ -145,6 +216,16 @@ fn cpu(pid: u32) -> Duration {
     Duration::from_secs_f64((fields[10] + fields[11]) as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
+async fn rests(pid: u32) {
+    until("a second without work", async || {
+        let (before, began) = (cpu(pid), Instant::now());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let share = (cpu(pid) - before).as_secs_f64() / began.elapsed().as_secs_f64();
+        (share < 0.1).then_some(())
+    })
+    .await;
+}
+
 /// Records a guest that waits; once its recording is one of `open`.
 async fn waits(heddle: &Embedded, dir: &Path, name: &str, open: usize) -> Child {
     let kernel = dir.join("waits.elf");
@@ -184,13 +265,7 @@ async fn a_guest_that_waits_takes_no_cpu() {
     let mut child = waits(&heddle, dir.path(), "waits", 1).await;
     // It has come to its WFI once a whole second took next to nothing. It never does if its threads
     // wake each other.
-    until("a second without work", async || {
-        let (before, began) = (cpu(child.id()), Instant::now());
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let share = (cpu(child.id()) - before).as_secs_f64() / began.elapsed().as_secs_f64();
-        (share < 0.1).then_some(())
-    })
-    .await;
+    rests(child.id()).await;
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert_eq!(heddle.heddle(&["replay", "waits", "-o", "json"]).expect(0).json()["verdict"], "match");
