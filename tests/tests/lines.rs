@@ -2,8 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_replay_engine::guest;
-use heddle_tests::{Embedded, Said, multiboot, run, skip};
+use heddle_tests::gdb::{Session, values};
+use heddle_tests::stores::free_port;
+use heddle_tests::{Embedded, Said, multiboot, run, skip, until};
 use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -154,6 +157,10 @@ fn a_recording_begins_in_a_saved_state() {
         assert_eq!(said.out, "x", "{}", said.err);
         guests.run(&format!("replay {name} --timeout 60")).expect(0);
     }
+    let session = Session::start(guests.heddle.command(), "saved", 2, &[]);
+    let said = session.gdb_after(&[], &["reverse-stepi", "p/x $pc", "stepi", "p/x $pc"]);
+    assert!(matches!(values(&said)[..], [back, again] if back != again && again == session.pc()), "{said}");
+    drop(session);
     // The state goes wherever the recording does, and other runs begin there, too.
     let elsewhere = Guests::new();
     let file = std::fs::File::create(elsewhere.path("saved.heddle")).unwrap();
@@ -205,7 +212,7 @@ fn a_guest_that_only_traps_can_be_ended() {
     command.envs(guests.heddle.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
     let began = Instant::now();
     command.output().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let row = guests.run("get recordings -o json").expect(0).json();
     assert_eq!(row[0]["name"], "trap", "{row}");
 }
@@ -236,4 +243,91 @@ fn a_guest_whose_console_nobody_reads_replays() {
         "",
         &format!("{X86} -m 16 -no-reboot -nic none -kernel k.elf -serial unix:console"),
     );
+}
+
+/// Prints the last but one byte of its disk's first sector, and a byte that it has programmed into its flash.
+const DISK_AND_FLASH: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start:\n\
+    mov $0x1f2,%dx\n.irp byte,1,0,0,0,0xe0,0x20\nmov $\\byte,%al\nout %al,%dx\ninc %dx\n.endr\ndec %dx\n\
+    1: in %dx,%al\ntest $0x80,%al\njnz 1b\nmov $0x1f0,%dx\nmov $256,%ecx\n2: in %dx,%ax\nloop 2b\n\
+    mov $0x3f8,%dx\nout %al,%dx\n.irp byte,0x10,0x46,0xff\nmovb $\\byte,0xfffb0000\n.endr\n\
+    mov 0xfffb0000,%al\nout %al,%dx\n3: hlt\njmp 3b\n";
+
+#[test]
+fn a_directory_is_a_disk_and_flash_is_written_in_the_recording_alone() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), DISK_AND_FLASH);
+    std::fs::create_dir(guests.path("files")).unwrap();
+    let erased = vec![0xff; 64 << 10];
+    std::fs::write(guests.path("variables"), &erased).unwrap();
+    let line = format!(
+        "{X86} -m 16 -nic none -serial stdio -kernel k.elf -drive file=fat:rw:files,format=raw \
+         -drive if=pflash,format=raw,readonly=on,file=/usr/share/seabios/bios-256k.bin \
+         -drive if=pflash,format=raw,file=variables"
+    );
+    assert_eq!(guests.check("flash", "--until F", &line).out.trim(), "UF");
+    assert!(std::fs::read(guests.path("variables")).unwrap() == erased);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_comes_in_by_a_forwarded_port_is_recorded() {
+    let (guests, port) = (Guests::new(), free_port());
+    multiboot(guests.dir.path(), ECHO);
+    let line = format!(
+        "record qemu --name port -- {X86} -m 16 -no-reboot -serial stdio -kernel k.elf \
+         -nic user,model=rtl8139,ipv6=off,hostfwd=tcp:127.0.0.1:{port}-:22"
+    );
+    let mut recorder = guests.heddle.command();
+    recorder.current_dir(guests.dir.path()).args(line.split_whitespace());
+    let mut recorder = recorder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    recorder.stdout.as_mut().unwrap().read_exact(&mut [0; 6]).unwrap();
+    let _caller = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    until("a packet", async || guests.run("events port").out.contains("async net").then_some(())).await;
+    recorder.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+    assert!(recorder.wait().unwrap().success());
+    let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    guests.run("replay port --timeout 60").expect(0);
+}
+
+#[test]
+fn what_cannot_work_is_refused_at_the_start() {
+    let guests = Guests::new();
+    std::fs::write(guests.path("empty"), "").unwrap();
+    for file in ["empty", "/dev/zero", "missing"] {
+        for line in ["record builtin --bios".into(), "run".into(), format!("record qemu -- {X86} -kernel")] {
+            let said = guests.run(&format!("{line} {file}"));
+            assert!(said.code == 2 && said.err.contains(file), "{line} {file}: {}: {}", said.code, said.err);
+        }
+    }
+    let said = guests
+        .run(&format!("record qemu --snapshot-every 1M -- {X86} -kernel tick.elf -device nvme,serial=1"));
+    assert!(said.code == 1 && said.err.contains("can't save"), "{}: {}", said.code, said.err);
+    let said = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
+    assert!(said.err.contains("several CPUs"), "{}", said.err);
+    assert_eq!(guests.run("get recordings -o name").out.trim(), "");
+}
+
+/// Prints an A on the second serial line and a Z on the first, and ends.
+const TWO_LINES: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x2f8,%dx\nmov $0x41,%al\n\
+    out %al,%dx\nmov $0x3f8,%dx\nmov $0x5a,%al\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n1: hlt\njmp 1b\n";
+
+#[test]
+fn a_console_may_be_a_file_or_a_character_device() {
+    let guests = Guests::new();
+    let line = format!("{X86} -no-reboot -nic none -kernel k.elf");
+    multiboot(guests.dir.path(), TWO_LINES);
+    guests.check("file", "", &format!("{line} -m 16MiB -serial file:printed"));
+    assert_eq!(std::fs::read(guests.path("printed")).unwrap(), b"Z");
+    assert_eq!(guests.run("replay file --console").expect(0).out, "Z");
+    guests.run("events file --from text:Z").expect(0);
+    guests.check("two", "", &format!("{line} -m 0.0625G -serial stdio -serial null"));
+    assert!(guests.run("events two --from text:Z").expect(4).err.contains("several serial lines"));
+
+    multiboot(guests.dir.path(), ECHO);
+    let line = format!(
+        "record qemu --name typed --prompt ready -- {line} -m 16 -chardev stdio,id=s -serial chardev:s"
+    );
+    let said =
+        run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"\n").expect(0);
+    assert_eq!(said.out, "ready\n\n");
+    assert_eq!(guests.run("replay typed --console").expect(0).out, said.out);
 }

@@ -27,14 +27,16 @@ enum Guest {
     Firmware(&'static str),
     /// `doctor`'s, behind these bytes.
     Counter(&'static [u8]),
+    /// These bytes.
+    Code(&'static [u8]),
 }
 
-use Guest::{Counter, Firmware, Linux};
+use Guest::{Code, Counter, Firmware, Linux};
 
 /// Target and board, shift, the rest of the line, the guest.
 type Case = (&'static str, u8, &'static str, Guest);
 
-const CASES: [(Case, Replays); 23] = [
+const CASES: [(Case, Replays); 24] = [
     (("x86_64 pc", 5, "-cpu Nehalem DISK -device virtio-blk,drive=hd0-rr", Linux("amd64", "ttyS0")), InSpans),
     (("x86_64 q35", 5, "-cpu Nehalem DISK -device ide-hd,drive=hd0-rr", Linux("amd64", "ttyS0")), InSpans),
     (("i386 pc", 5, "", Linux("i386", "ttyS0")), InSpans),
@@ -56,6 +58,8 @@ const CASES: [(Case, Replays); 23] = [
     (("microblaze petalogix-s3adsp1800", 7, "-kernel guest", Counter(&[])), InSpans),
     (("mips malta", 5, "-bios guest", Counter(&[])), Whole),
     (("mipsel malta", 5, "", Linux("mipsel", "ttyS0")), Whole),
+    // `1: addiu a0, 1; bc 1b`, as one big-endian word: the board swaps its firmware.
+    (("mipsel malta nanoMIPS", 5, "-cpu I7200 -bios guest", Code(&[0x1b, 0xfd, 0x90, 0x89])), Whole),
     (("mips64el malta", 5, "-cpu 5KEc", Linux("mips64el", "ttyS0")), Whole),
     (("or1k or1k-sim", 7, "-device loader,file=guest,addr=0x100", Counter(&[])), Events),
     (("ppc g3beige", 7, "-M graphics=off", Firmware("Welcome to OpenBIOS")), InSpans),
@@ -73,7 +77,7 @@ const CASES: [(Case, Replays); 23] = [
 
 fn found((name, shift, more, guest): Case) -> Option<Replays> {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
-    let (arch, board) = name.split_once(' ').unwrap();
+    let [arch, board, ..] = name.split(' ').collect::<Vec<_>>()[..] else { panic!("{name} has no board") };
     let qemu = program_of(arch, board)?;
     let mut record = super::command(&heddle, &qemu);
     record.current_dir(dir.path()).args(["record", "qemu", "--name", "guest", "--"]).arg(&qemu);
@@ -86,6 +90,10 @@ fn found((name, shift, more, guest): Case) -> Option<Replays> {
             Some(if shift == 9 { "Kernel command line" } else { "type a line" })
         }
         Firmware(text) => Some(text),
+        Code(bytes) => {
+            std::fs::write(dir.path().join("guest"), bytes).unwrap();
+            None
+        }
         Counter(before) => {
             std::fs::write(dir.path().join("guest"), [before, &SelfTest::of(arch).unwrap().image].concat())
                 .unwrap();

@@ -216,3 +216,17 @@ fn the_uart_is_as_programs_for_qemu_have_it() {
     );
     assert_eq!(heddle(&assembler.elf("loopback", BASE, &code), &LIMIT, b"").expect(0).out, "");
 }
+
+/// GNU ld writes such files: `.bss` has no bytes to load, and the physical address of something else.
+#[test]
+fn a_bss_may_claim_the_physical_address_of_the_data() {
+    let Some(assembler) = Assembler::new() else { return };
+    let script = "PHDRS { t PT_LOAD; d PT_LOAD; b PT_LOAD; } SECTIONS { .text 0x80000000 : { *(.text) } :t \
+                  .data 0x80001000 : { *(.data) } :d .bss 0x80002000 : AT(0x80001000) { *(.bss) } :b }";
+    let source = ".globl _start\n_start: lw t0, pass\nli t1, 0x100000\nsw t0, 0(t1)\nj .\n\
+                  .data\npass: .word 0x5555\n.bss\n.zero 8\n";
+    let elf = assembler.link("bss", &["-Wl,--build-id=none", &assembler.script("bss.ld", script)], source);
+    heddle_tests::Embedded::default()
+        .heddle(&["run", elf.to_str().unwrap(), "--max-instructions", "1000"])
+        .expect(0);
+}
