@@ -43,7 +43,7 @@ const DEVICES: [(&str, &str, Replays, bool); 31] = [
     ("virtio-rng-pci", "IDE -object rng-builtin,id=r -device virtio-rng-pci,rng=r", InSpans, false),
     ("virtio-balloon-pci", "IDE -device virtio-balloon-pci", InSpans, false),
     ("virtio-keyboard-pci", "IDE -device virtio-keyboard-pci", InSpans, false),
-    ("AC97", "IDE -audiodev none,id=a -device AC97,audiodev=a", Whole, false),
+    ("AC97", "IDE -audiodev none,id=a -device AC97,audiodev=a", InSpans, false),
     ("intel-hda", "IDE -audiodev none,id=a -device intel-hda -device hda-duplex,audiodev=a", InSpans, false),
     ("sb16", "IDE -audiodev none,id=a -device sb16,audiodev=a", InSpans, false),
     ("std", "IDE -vga std", InSpans, false),
