@@ -7,14 +7,14 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file system refused.
-    #[error("{what} {path}: {source}")]
+    #[error("{what} {path}: {cause}")]
     Io {
         /// What was tried.
         what: &'static str,
         /// On which file.
         path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
+        /// What the system said. It is part of the message, and so not the `source`.
+        cause: std::io::Error,
     },
     /// No room for the next segment. Nothing was written; it can be tried again.
     #[error(
@@ -102,7 +102,7 @@ impl Error {
     pub fn is_out_of_files(&self) -> bool {
         const EMFILE: i32 = rustix::io::Errno::MFILE.raw_os_error();
         const ENFILE: i32 = rustix::io::Errno::NFILE.raw_os_error();
-        matches!(self, Error::Io { source, .. } if matches!(source.raw_os_error(), Some(EMFILE | ENFILE)))
+        matches!(self, Error::Io { cause, .. } if matches!(cause.raw_os_error(), Some(EMFILE | ENFILE)))
     }
 
     /// Whether the file system has no room.
@@ -110,9 +110,7 @@ impl Error {
         let full = [std::io::ErrorKind::StorageFull, std::io::ErrorKind::QuotaExceeded];
         match self {
             Error::Full { .. } => true,
-            Error::Io { source, .. } | Error::Catalog(sled::Error::Io(source)) => {
-                full.contains(&source.kind())
-            }
+            Error::Io { cause, .. } | Error::Catalog(sled::Error::Io(cause)) => full.contains(&cause.kind()),
             _ => false,
         }
     }
@@ -126,6 +124,6 @@ pub trait IoContext<T> {
 
 impl<T> IoContext<T> for std::io::Result<T> {
     fn at(self, what: &'static str, path: &std::path::Path) -> Result<T, Error> {
-        self.map_err(|source| Error::Io { what, path: path.to_path_buf(), source })
+        self.map_err(|cause| Error::Io { what, path: path.to_path_buf(), cause })
     }
 }

@@ -154,8 +154,8 @@ impl Disk for SimDisk {
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
         let mut state = lock(&self.0);
         if state.fails || state.free_bytes < bytes {
-            let source = if state.fails { failed() } else { io::ErrorKind::StorageFull.into() };
-            return Err(Error::Io { what: "create", path: self.path(name), source });
+            let cause = if state.fails { failed() } else { io::ErrorKind::StorageFull.into() };
+            return Err(Error::Io { what: "create", path: self.path(name), cause });
         }
         let zeros = vec![0; bytes as usize];
         let file = File { now: zeros.clone(), durable: zeros, ..File::default() };
@@ -167,7 +167,7 @@ impl Disk for SimDisk {
         let state = lock(&self.0);
         let file = state.files.get(name).cloned();
         let missing =
-            || Error::Io { what: "open", path: self.path(name), source: io::ErrorKind::NotFound.into() };
+            || Error::Io { what: "open", path: self.path(name), cause: io::ErrorKind::NotFound.into() };
         let file = file.ok_or_else(missing)?;
         Ok(Arc::new(SimFile { disk: self.clone(), file, life: state.life }))
     }
