@@ -272,7 +272,12 @@ impl MachineSpec {
         bound((1..=HARTS_MAX).contains(&m.harts), "harts", harts, "from 1 to 8")?;
         let memory = m.memory_bytes;
         let whole = memory % (1 << 21) == 0 && (1 << 21..=4 << 30).contains(&memory);
-        bound(whole, "memory_bytes", memory, "a multiple of 2 MiB, from 2 MiB to 4 GiB")?;
+        bound(
+            whole,
+            "memory_bytes",
+            memory,
+            "a multiple of 2 MiB, from 2 MiB to 4 GiB; a number without a unit counts bytes",
+        )?;
         bound(m.shift <= 10, "shift", u64::from(m.shift), "at most 10")?;
         let used = m.drives.len() + m.devices.len();
         bound(used <= VIRTIO_SLOTS, "drives and devices", used as u64, "at most 8 together")?;
