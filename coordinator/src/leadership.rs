@@ -15,6 +15,8 @@ const KEY: &str = "coordinator";
 const BEAT: Duration = Duration::from_secs(1);
 /// A leader that has not written for so long has ended, or is cut off from the store, and then stands back by itself.
 const SILENCE: Duration = Duration::from_secs(4);
+/// A coordinator that does not lead yet says what it waits for after so long.
+const SAYS_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leader {
@@ -72,7 +74,7 @@ impl Leadership {
 pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) {
     let (mut heard, mut last) = (Instant::now(), None);
     loop {
-        let why = match store.meta_scan(KEY).await {
+        let why = match of_store(store, store.meta_scan(KEY)).await {
             Ok(rows) => {
                 let row = rows.into_iter().find(|row| row.key == KEY);
                 let Some(leader) = row.and_then(|row| serde_json::from_slice::<Leader>(&row.value).ok())
@@ -97,4 +99,14 @@ pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) 
         let _before = ready.send_replace(Err(why));
         tokio::time::sleep(BEAT).await;
     }
+}
+
+/// The store's answer, with a warning if it is late.
+pub(crate) async fn of_store<T>(store: &StoreClient, answer: impl Future<Output = T>) -> T {
+    let mut answer = std::pin::pin!(answer);
+    if let Ok(answer) = tokio::time::timeout(SAYS_AFTER, &mut answer).await {
+        return answer;
+    }
+    tracing::warn!(replicas = ?store.addresses(), "waiting for a majority of the store");
+    answer.await
 }

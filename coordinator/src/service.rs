@@ -33,8 +33,6 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::service::Routes;
 
-/// A coordinator that starts says what it waits for after so long.
-const SILENCE: Duration = Duration::from_secs(2);
 /// Metrics are brought up to date so often.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -109,15 +107,7 @@ impl Coordinator {
     #[boxed]
     pub async fn start(config: CoordinatorConfig) -> Result<Coordinator> {
         let store = StoreClient::new(config.replicas).with_patience(Duration::from_secs(60));
-        let begun = store.clone();
-        let mut taking_over = begun.meta_acquire(&config.name);
-        let epoch = match tokio::time::timeout(SILENCE, &mut taking_over).await {
-            Ok(epoch) => epoch,
-            Err(_) => {
-                tracing::warn!(replicas = ?store.addresses(), "waiting for a majority of the store");
-                taking_over.await
-            }
-        };
+        let epoch = leadership::of_store(&store, store.meta_acquire(&config.name)).await;
         let epoch = epoch.context("take over as coordinator")?;
         let stopping = Arc::new(watch::channel(None).0);
         if let Some(address) = &config.address {

@@ -5,7 +5,7 @@
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_store::StoreClient;
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Embedded, Processes, leave_out, new_id, program, run, skip, three_replicas, until};
+use heddle_tests::{Embedded, Processes, leave_out, new_id, page, program, run, skip, three_replicas, until};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use std::fs::File;
@@ -178,6 +178,39 @@ fn mistakes_on_serve_are_refused_with_the_reason() {
         assert!(said.code == 2 && said.err.contains(expected), "{arguments:?} {last}: {}", said.err);
     }
     assert!(std::fs::read_dir(dir).unwrap().next().is_none(), "nothing is made");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_says_that_it_waits_for_its_store() {
+    for more in [&[][..], &["--standby"]] {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        let (log, store) = (dir.path().join("log"), format!("http://127.0.0.1:{port}"));
+        let listen = format!("127.0.0.1:{}", free_port());
+        let mut command = Command::new(program());
+        command.args(["serve", "coordinator", "--listen", &listen, "--replica", &store]).args(more);
+        let _coordinator = Store { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap() };
+        until("the coordinator to name the store", async || {
+            let said = std::fs::read_to_string(&log).unwrap();
+            said.lines()
+                .any(|line| line.contains("waiting for a majority") && line.contains(&store))
+                .then_some(())
+        })
+        .await;
+        let _store = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
+        let ready = format!("http://{listen}/readyz");
+        until("it to serve", async || (page(&ready, None).await.0 == 200).then_some(())).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_says_that_it_keeps_its_shards() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    for (shards, is_said) in [("2", false), ("5", true), ("2", false)] {
+        let mut store = Store::start(dir.path(), 1, &[port], &[], &["--shards", shards]);
+        StoreClient::new(vec![format!("http://127.0.0.1:{port}")]).list().await.unwrap();
+        store.stop().await;
+        assert_eq!(store.said().contains("keeps its 2 shards"), is_said, "--shards {shards}");
+    }
 }
 
 /// An ELF that waits for an interrupt which comes in a thousand years.
