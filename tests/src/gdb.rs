@@ -37,8 +37,9 @@ impl Session {
     /// The same for any target, of which gdb is told this first.
     pub fn gdb_after(&self, first: &[&str], steps: &[&str]) -> String {
         let target = format!("target remote {}", self.said["socket"].as_str().unwrap());
-        let mut gdb = Command::new("gdb-multiarch");
-        gdb.args(["-batch", "-nx"]);
+        let mut gdb = Command::new("timeout");
+        // A step that QEMU never ends fails its test.
+        gdb.args(["--foreground", "-sKILL", "300", "gdb-multiarch", "-batch", "-nx"]);
         for setting in SETTINGS {
             gdb.args(["-iex", setting]);
         }
@@ -49,7 +50,7 @@ impl Session {
         let text = format!("{}\n{}", said.out, said.err);
         // Its exit code is the last step's: a step before that may fail, and its message is seen.
         let is_sound = said.code == 0 && !text.contains("internal-error");
-        assert!(is_sound, "gdb ended with exit code {} (-1: by a signal):\n{text}", said.code);
+        assert!(is_sound, "gdb ended with exit code {} (137: too late):\n{text}", said.code);
         text
     }
 

@@ -21,13 +21,15 @@ pub mod stores;
 pub mod surface;
 pub mod witness;
 
+use bytes::Bytes;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
 use heddle_link::channel::is_transient;
 use heddle_node::blocks::BlockCache;
 use heddle_node::container::blocks_of;
-use heddle_proto::{Chunk, ChunkBuilder, Event, Manifest, RecordingId, SnapshotPlace, v1};
+use heddle_proto::{Chunk, ChunkBuilder, Event, Hash, Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_store::StoreClient;
+use rand::{RngCore, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -141,6 +143,14 @@ impl Embedded {
     pub fn command(&self) -> Command {
         let mut command = Command::new(program());
         command.env("XDG_DATA_HOME", self.dir.path()).env_remove("HEDDLE_CLUSTER");
+        command
+    }
+
+    /// The same, which finds this QEMU before the installed ones.
+    pub fn finding(&self, qemu: &Path) -> Command {
+        let first = qemu.parent().filter(|dir| dir.is_absolute()).unwrap_or(Path::new("/usr/bin"));
+        let mut command = self.command();
+        command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
         command
     }
 
@@ -279,6 +289,17 @@ pub async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>)
         assert!(Instant::now() < limit, "waited in vain for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Pages of a guest: half of each is zeros.
+pub fn pages(seed: u64, count: usize) -> Vec<(Hash, Bytes)> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let page = |_| {
+        let mut bytes = vec![0; 4096];
+        random.fill_bytes(&mut bytes[..2048]);
+        (Hash::of(&bytes), Bytes::from(bytes))
+    };
+    (0..count).map(page).collect()
 }
 
 /// The chunks of `events`, as a recorder would make them.

@@ -297,12 +297,7 @@ fn a_bare_machine_replays(qemu: &str) {
     run(record.current_dir(dir.path()).args(line.split_whitespace()), b"").expect(0);
     let url = format!("file:{}", dir.path().join("archive").display());
     old.heddle(&["archive", "set", &url]).expect(0);
-    let path = format!(
-        "{}:{}",
-        qemu.rsplit_once('/').map_or("/usr/bin", |(dir, _)| dir),
-        std::env::var("PATH").unwrap()
-    );
-    run(old.command().env("PATH", path).args(["archive", "push", "guest"]), b"").expect(0);
+    run(old.finding(qemu.as_ref()).args(["archive", "push", "guest"]), b"").expect(0);
     old.heddle(&["archive", "compact", "--level", "1"]).expect(0);
     drop(old);
     let mut bare = Command::new("unshare");

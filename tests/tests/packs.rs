@@ -8,19 +8,7 @@ use heddle_store::placement::block_shard;
 use heddle_store::wire::pack;
 use heddle_store::{Route, StoreClient, StoreError};
 use heddle_tests::stores::Stores;
-use heddle_tests::{new_id, until};
-use rand::{RngCore, SeedableRng, rngs::StdRng};
-
-/// Pages of a guest: half of each is zeros.
-fn pages(seed: u64, count: usize) -> Vec<(Hash, Bytes)> {
-    let mut random = StdRng::seed_from_u64(seed);
-    let page = |_| {
-        let mut bytes = vec![0; 4096];
-        random.fill_bytes(&mut bytes[..2048]);
-        (Hash::of(&bytes), Bytes::from(bytes))
-    };
-    (0..count).map(page).collect()
-}
+use heddle_tests::{new_id, pages, until};
 
 /// Bytes of the journal that are still referred to.
 async fn live_bytes(store: &StoreClient) -> u64 {

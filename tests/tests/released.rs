@@ -137,11 +137,7 @@ fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
     std::fs::create_dir(&links).unwrap();
     std::os::unix::fs::symlink(dir.path().join("qemu"), links.join("qemu-system-x86_64")).unwrap();
     heddle.heddle(&["import", sample("seabios.heddle").to_str().unwrap()]).expect(0);
-    let with_qemu = |heddle: &Embedded| {
-        let mut command = heddle.command();
-        command.env("PATH", format!("{}:{}", links.display(), std::env::var("PATH").unwrap()));
-        command
-    };
+    let with_qemu = |heddle: &Embedded| heddle.finding(&links.join("qemu-system-x86_64"));
     let replays = |heddle: &Embedded| {
         let said = run(with_qemu(heddle).args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
         assert_eq!(said["verdict"], "match", "{said}");

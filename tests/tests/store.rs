@@ -8,8 +8,8 @@ use heddle_proto::{Block, Body, Chunk, ChunkBuilder, Event, Hash, QemuEvent, Rol
 use heddle_store::placement::{block_shard, placement};
 use heddle_store::wire::{BLOCK_BYTES_MAX, PIN_MAX, pack};
 use heddle_store::{Route, StoreError};
+use heddle_tests::stores::Stores;
 use heddle_tests::{Processes, append, append_once, chunks, count, new_id, until};
-use std::path::Path;
 use std::time::Duration;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -377,19 +377,6 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
     p.cluster.stop().await;
 }
 
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
 /// More rows than a message holds come in several.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_rows_come_in_several_messages() {
@@ -431,7 +418,7 @@ async fn a_lost_catalog_is_rebuilt_from_the_journal() {
     let catalog = |p: &Processes, replica: u64| p.cluster.dir().join(format!("replica-{replica}/catalog"));
     let old = tempfile::tempdir().unwrap();
     p.cluster.kill("replica-3").await.unwrap();
-    copy_dir(&catalog(&p, 3), old.path());
+    Stores::copy(&catalog(&p, 3), old.path());
     p.cluster.start_part("replica-3").unwrap();
     // It may have led the shard.
     append(&store, opened.epoch, &all[10..]).await.unwrap();
@@ -447,7 +434,7 @@ async fn a_lost_catalog_is_rebuilt_from_the_journal() {
         }
     }
     std::fs::remove_dir_all(catalog(&p, 3)).unwrap();
-    copy_dir(old.path(), &catalog(&p, 3));
+    Stores::copy(old.path(), &catalog(&p, 3));
     for replica in 1..=3 {
         p.cluster.start_part(&format!("replica-{replica}")).unwrap();
     }
