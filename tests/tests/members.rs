@@ -3,6 +3,7 @@
 
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role};
 use heddle_store::StoreClient;
+use heddle_tests::stores::free_port;
 use heddle_tests::{Processes, append, chunks, new_id, until};
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use serde_json::Value;
@@ -81,6 +82,26 @@ async fn a_replica_comes_another_goes_and_the_bytes_are_all_there() {
     // An id that is gone stays gone.
     let back = p.heddle(&["replica", "add", "2=http://127.0.0.1:1"]).await.expect(1);
     assert!(back.err.contains("a new one takes a new id"), "{}", back.err);
+    p.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_votes_that_is_not_reached() {
+    let mut p = Processes::start(0, 3_600_000).await;
+    let add = async |p: &Processes, replica: String| {
+        let said = p.heddle(&["replica", "add", &replica, "--timeout", "4"]).await;
+        said.expect(heddle_cli::exit::TIMEOUT.into()).err
+    };
+    let nowhere = || format!("http://127.0.0.1:{}", free_port());
+    add(&p, format!("4={}", nowhere())).await;
+    for shard in shards(&p).await {
+        assert_eq!(shard["voters"].as_array().unwrap().len(), 3, "{shard}");
+    }
+    // Two are still a majority.
+    p.cluster.kill("replica-3").await.unwrap();
+    fill(&p.client.store, 3).await;
+    let said = add(&p, format!("3={}", nowhere())).await;
+    assert!(said.contains("does not answer at"), "{said}");
     p.cluster.stop().await;
 }
 

@@ -9,7 +9,7 @@ use heddle_store::placement::placement;
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::network::Network;
 use heddle_tests::witness::Watched;
-use heddle_tests::{append_once, count, new_id, program, seed, until};
+use heddle_tests::{append_once, count, new_id, pages, program, seed, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -54,6 +54,7 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
     let addresses = cluster.addresses();
     let store = StoreClient::new(addresses.clone());
     let mut acked: BTreeMap<RecordingId, Vec<Chunk>> = BTreeMap::new();
+    let mut packed = vec![];
     let mut cuts: Vec<usize> = vec![];
     for round in 0..count(8, 60) {
         if cuts.is_empty() {
@@ -71,6 +72,10 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
         cut.apply(&cluster.network);
         if cut.leaves_majority() {
             more_acked(&watched, random.gen_range(5..40)).await;
+            let (owner, pages) = (watched[0].id, pages(round, 100));
+            // By a new client each time: any replica may be the one that it asks first.
+            StoreClient::new(addresses.clone()).put_blocks(owner, pages.clone()).await.unwrap();
+            packed.push((owner, Vec::from_iter(pages.iter().map(|(hash, _)| *hash))));
         } else {
             none_acked(&watched).await;
         }
@@ -89,6 +94,12 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
         }
     }
     check_everywhere(&addresses, &acked).await;
+    for (owner, hashes) in &packed {
+        for address in &addresses {
+            // The client checks each block against its hash.
+            StoreClient::new(vec![address.clone()]).reading(*owner).get_blocks(hashes).await.unwrap();
+        }
+    }
 }
 
 /// Each replica alone has all that was acknowledged, and all have the same.
