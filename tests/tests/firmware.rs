@@ -56,3 +56,19 @@ fn uboot_under_fw_jump_takes_commands_and_replays() {
 fn uboot_under_fw_dynamic_takes_commands_and_replays() {
     boots("fw_dynamic.elf");
 }
+
+#[test]
+fn firmware_is_named_as_in_qemu() {
+    let embedded = Embedded::default();
+    let record = |bios, kernel: &str, until| {
+        embedded
+            .heddle(&["record", "builtin", "--bios", bios, "--kernel", kernel, "--until", until])
+            .expect(0)
+    };
+    let said = record("default", UBOOT, "autoboot");
+    assert!(said.out.contains("OpenSBI") && said.out.contains("U-Boot"), "{}", said.out);
+    // The guest stands in the middle of a line.
+    assert!(said.out.ends_with('\n') || said.err.contains("\nrecorded "), "{:?}", said.err);
+    let said = record("none", &format!("{OPENSBI}/fw_jump.elf"), "Boot HART ID");
+    assert_eq!(said.out.matches("OpenSBI v").count(), 1, "{}", said.out);
+}
