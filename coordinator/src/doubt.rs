@@ -3,7 +3,7 @@
 
 use crate::job::{Job, JobKind, Span, Task, TaskState};
 use heddle_proto::qemu::BUILD_PREFIX;
-use heddle_proto::verdict::{TaskResult, Verdict};
+use heddle_proto::verdict::{Divergence, TaskResult, Verdict};
 use heddle_proto::wire::Phase;
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +50,12 @@ impl Task {
         (self.state, self.is_late, self.copy) = (TaskState::Waiting, false, None);
         self.node.clear();
         true
+    }
+
+    /// How the span diverged behind its snapshot, if it matches from power-on.
+    pub fn snapshot_fault(&self) -> Option<&Divergence> {
+        let matches = matches!(&self.result, Some(TaskResult::Replay(second)) if second.is_match());
+        self.doubted.as_ref().filter(|_| matches)?.verdict.divergence()
     }
 
     /// It diverges from power-on, too, and at the same place: the snapshot is good, and tells more closely where.

@@ -3749,6 +3749,9 @@ pub struct TaskRow {
     pub elapsed_us: u64,
     #[prost(string, tag = "9")]
     pub what: ::prost::alloc::string::String,
+    /// how it diverged behind its snapshot, if it matches from power-on
+    #[prost(string, tag = "10")]
+    pub snapshot_fault: ::prost::alloc::string::String,
 }
 /// former_builds: what older recordings may call the node's builds.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -53,6 +53,16 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     let began = Instant::now();
     let job = run_job(cluster, request, command.timeout, format).await?;
     let report = ReplayReport::of_job(&job, began.elapsed().as_secs_f64())?;
+    let faults =
+        Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
+    if let Some(first) = faults.first() {
+        eprintln!(
+            "heddle: {} of {} spans failed behind their snapshots and were replayed from power-on: QEMU saves some \
+             devices only in part. The first failure: {first}",
+            faults.len(),
+            job.tasks.len(),
+        );
+    }
     print(&report, &command.recording, format)?;
     Ok(if report.verdict == JobOutcome::Match { OK } else { DIVERGED })
 }
