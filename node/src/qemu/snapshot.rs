@@ -284,7 +284,8 @@ pub fn restore(
         ram_header: root.ram_header.clone(),
         rest: get_blob(&root.rest, source)?,
         description: get_blob(&root.description, source)?,
-    };
+    }
+    .for_loading(&spec.version)?;
     if Dialect::of_version(&spec.version) >= Some(Dialect::Qemu11) {
         begin::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
     }

@@ -20,6 +20,7 @@ mod assemble;
 mod description;
 mod dispatches;
 mod live;
+mod loading;
 
 pub use assemble::{WithoutRam, assemble};
 use description::{Description, description, page_size};
@@ -43,7 +44,7 @@ const NAMES_BYTES_MAX: usize = 256 << 20;
 
 /// Fields that honestly differ between a recording's state and its replay's at the same
 /// position, with the reason. Everything else is in the digest.
-pub const LEFT_OUT: [(&str, &str); 11] = [
+pub const LEFT_OUT: [(&str, &str); 12] = [
     ("replay/cached_clock", "last clock value read from the log: a recorder has none"),
     ("replay/data_kind", "the replayer's look-ahead"),
     ("replay/instruction_count", "the replayer's look-ahead"),
@@ -55,6 +56,7 @@ pub const LEFT_OUT: [(&str, &str); 11] = [
     ("globalstate/", "whether the emulator was running or paused when asked"),
     ("slirp/", "the host's side of user networking: a replay drops what it would send"),
     ("ide/bmdma/migration_retry_", "set by loading a state, unused while no request is retried"),
+    ("pl110/invalidate", "set by loading a state: the host's window is to be drawn anew"),
 ];
 
 /// Kinds of the log: its end, and reads of clocks.
@@ -68,7 +70,7 @@ const AWAKE: [u8; 8] = [0; 8];
 /// Which state a digest covers.
 pub const COVERAGE: &str = "ram by page, all fields of all devices and vcpus in the VM state but: \
      replay look-ahead and cached clocks, host time offsets, run state, ide migration_retry, the \
-     host's side of user networking";
+     host's side of user networking and of a pl110 display";
 
 /// Why bytes are not a VM state.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -265,3 +265,35 @@ proptest! {
         prop_assert!(VmState::parse(&bytes).is_err());
     }
 }
+
+/// A state whose devices have these fields, each a number.
+fn of_devices(devices: &[(&str, &[(&str, u64)])]) -> WithoutRam {
+    let (mut rest, mut described) = (vec![], vec![]);
+    for ((name, fields), id) in devices.iter().zip(2..) {
+        rest.extend([4, 0, 0, 0, id]);
+        put_name(&mut rest, name);
+        rest.extend(1u64.to_be_bytes());
+        rest.extend(fields.iter().flat_map(|(_, number)| number.to_be_bytes()));
+        rest.extend([END, 0, 0, 0, id]);
+        let fields =
+            Vec::from_iter(fields.iter().map(|(name, _)| serde_json::json!({ "name": name, "size": 8 })));
+        described.push(serde_json::json!({ "name": name, "instance_id": 0, "fields": fields }));
+    }
+    rest.push(0);
+    let text = serde_json::json!({ "devices": described }).to_string();
+    let description = [&[6][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
+    WithoutRam { rest, description, ..VmState::parse(&state(0, 0)).unwrap().without_ram() }
+}
+
+#[test]
+fn what_loading_changes_is_undone_beforehand() {
+    let server = |msr| of_devices(&[("cpu", &[("env.msr", msr), ("slb/env.slb", 0)])]);
+    assert_eq!(server(0x3000).for_loading("10.0.2"), Ok(server(0x2000)));
+    assert_eq!(server(0x2000).for_loading("10.0.2"), Ok(server(0x3000)));
+    let cpu = ("cpu", &[("env.msr", 0x3000)][..]);
+    let keys = |data| of_devices(&[cpu, ("s390-skeys", &[("data", data)])]);
+    assert_eq!(keys(1).for_loading("10.0.2").unwrap().rest, of_devices(&[cpu]).rest);
+    for (same, version) in [(server(0x3000), "7.2.0"), (server(1 << 60), "10.0.2"), (keys(2), "10.0.2")] {
+        assert_eq!(same.clone().for_loading(version), Ok(same));
+    }
+}
