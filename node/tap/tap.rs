@@ -193,6 +193,7 @@ macro_rules! next {
     }};
 }
 
+mod condition;
 mod heap;
 mod lines;
 mod sleep;
@@ -335,6 +336,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
         return null_mut();
     }
     sleep::map_holds();
+    condition::keep();
     LOG.store(stream, Ordering::Release);
     // Children of QEMU's are none of ours.
     for name in [c"LD_PRELOAD", c"HEDDLE_TAP_LOG", c"HEDDLE_TAP_RING", c"HEDDLE_TAP_HOLDS"] {
