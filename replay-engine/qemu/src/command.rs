@@ -546,6 +546,7 @@ impl<'a> Planner<'a> {
                 self.plan.notes.push("hpet=off: QEMU 10's snapshots with a used HPET don't replay".into());
             }
         }
+        self.leave_default_usb_out();
         let has = |plan: &Plan, option: &str| plan.arguments.iter().any(|argument| argument == option);
         if !self.has_net && !has(&self.plan, "-nodefaults") {
             if self.target.is_x86() {

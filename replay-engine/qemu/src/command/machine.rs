@@ -1,6 +1,6 @@
 //! The machine itself: its type, its memory, and its clocks.
 
-use super::{Planner, Refused, TCG, join, pairs, refuse, take};
+use super::{Live, Manner, Planner, Refused, TCG, join, pairs, refuse, take};
 use crate::options::MACHINE_FILES;
 
 impl Planner<'_> {
@@ -89,6 +89,24 @@ impl Planner<'_> {
         }
         self.push("rtc", value);
         Ok(())
+    }
+
+    /// A pseries with a display gets a keyboard and a mouse on an xHCI, which QEMU does not load as it was saved.
+    pub(super) fn leave_default_usb_out(&mut self) {
+        let (machine, arguments) = (self.plan.machine.as_str(), &self.plan.arguments);
+        let is_pseries =
+            self.target.arch.starts_with("ppc64") && (machine.is_empty() || machine.starts_with("pseries"));
+        let has_none = arguments.iter().any(|argument| argument == "-nodefaults")
+            || arguments.windows(2).any(|pair| pair == ["-vga", "none"]);
+        let is_wanted = arguments.iter().any(|argument| argument.starts_with("-usb"))
+            || arguments.windows(2).any(|pair| pair[0] != "-append" && pair[1].contains("usb"))
+            || self.plan.live.iter().any(|live| matches!(live, Live::Beside(option, _) if option == "vnc"));
+        if is_pseries && !has_none && !is_wanted && !self.is_saved && self.target.manner != Manner::Recorded {
+            self.push("machine", "usb=off");
+            self.plan
+                .notes
+                .push("usb=off: snapshots with a pseries' USB keyboard don't replay; -usb keeps it".into());
+        }
     }
 
     /// The PCs have one; a microvm has not, and not the option either.

@@ -255,3 +255,24 @@ fn a_recorded_command_line_is_filled_in_for_a_run() {
     let line = isolated(line.split_whitespace().map(String::from).collect());
     assert_eq!(line, ["-netdev", "user,id=n,restrict=on", "-device", "e1000,netdev=n"]);
 }
+
+#[test]
+fn a_pseries_has_usb_only_where_it_is_wanted() {
+    let is_off = |line: &str, manner| {
+        let line = Vec::from_iter(line.split(' ').map(String::from));
+        plan(&line, Target { arch: "ppc64", manner, ..X86 }).unwrap().arguments.contains(&"usb=off".into())
+    };
+    assert!(is_off("-nographic", Manner::Adapted) && is_off("-M pseries-7.2 -append nousb", Manner::Adapted));
+    assert!(!is_off("-nographic", Manner::Recorded));
+    for line in [
+        "-usb",
+        "-M pseries,usb=on",
+        "-device usb-tablet",
+        "-vnc :0",
+        "-loadvm booted",
+        "-vga none",
+        "-M mac99",
+    ] {
+        assert!(!is_off(line, Manner::Adapted), "{line}");
+    }
+}
