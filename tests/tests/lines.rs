@@ -3,7 +3,7 @@
 
 use heddle_replay_engine::guest;
 use heddle_tests::gdb::{Session, values};
-use heddle_tests::stores::free_port;
+use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{Embedded, Said, multiboot, run, skip, until};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -330,4 +330,52 @@ fn a_console_may_be_a_file_or_a_character_device() {
         run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"\n").expect(0);
     assert_eq!(said.out, "ready\n\n");
     assert_eq!(guests.run("replay typed --console").expect(0).out, said.out);
+}
+
+/// A guest that counts, and prints a dot at first and a `k` for each byte of the keyboard.
+const KEYS: &str = ".globl _start; .long 0x1badb002, 0, -0x1badb002
+_start: movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
+1: incl %ebx; testw %bx, %bx; jnz 1b; inb $0x64, %al; testb $1, %al; jz 1b
+inb $0x60, %al; movb $'k', %al; outb %al, %dx; jmp 1b\n";
+
+/// A recorder of the recording `guest`, once its guest has printed a byte. It says what it says into the file `said`.
+fn recorder(guests: &Guests, options: &str, line: &str) -> Store {
+    let mut command = guests.heddle.command();
+    command.args(format!("record qemu --name guest {options} -- {line} -m 16 -serial stdio").split(' '));
+    command.current_dir(guests.dir.path()).env("TMPDIR", guests.dir.path());
+    command.stderr(std::fs::File::create(guests.path("said")).unwrap());
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    Store { child }
+}
+
+#[tokio::test]
+async fn keys_from_a_monitor_are_recorded() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), KEYS);
+    let mut recorder =
+        recorder(&guests, "--until kk", &format!("{X86} -kernel k.elf -monitor unix:m,server=on,wait=off"));
+    let mut monitor = UnixStream::connect(guests.path("m")).unwrap();
+    monitor.write_all(b"sendkey a\n").unwrap();
+    assert!(recorder.ended().await.success());
+    assert_eq!(guests.run("replay guest --console --timeout 60").expect(0).out, ".kk");
+}
+
+/// An ARM's main loop does not read the host's clock, and the saving of its state does.
+#[tokio::test]
+async fn a_snapshot_that_fails_spoils_no_log() {
+    let guests = Guests::new();
+    // `mov x1, 0x9000000; mov w0, '.'; strb w0, [x1]; 1: add x0, x0, 1; b 1b`
+    let code = [0xd2a1_2001u32, 0x5280_05c0, 0x3900_0020, 0x9100_0400, 0x17ff_ffff];
+    std::fs::write(guests.path("code"), code.map(u32::to_le_bytes).concat()).unwrap();
+    let mut recorder =
+        recorder(&guests, "--snapshot-every 20M", "qemu-system-aarch64 -M virt -cpu cortex-a57 -bios code");
+    // QEMU goes on saving to the file, and nobody can read it.
+    let dirs = std::fs::read_dir(guests.dir.path()).unwrap().flatten();
+    assert_eq!(dirs.filter(|dir| std::fs::remove_file(dir.path().join("vm-state")).is_ok()).count(), 1);
+    let lost = || std::fs::read_to_string(guests.path("said")).unwrap().matches("a snapshot is lost").count();
+    until("snapshots to be lost", async || (lost() >= 2).then_some(())).await;
+    recorder.stop().await;
+    let said = guests.run("replay guest --timeout 60").expect(0).out;
+    assert!(said.contains("only events were compared"), "{said}");
 }

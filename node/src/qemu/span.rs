@@ -12,10 +12,10 @@ use crate::qemu::snapshot::{Captured, Root, read_root};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
-use heddle_proto::qemu::QemuSpec;
+use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowed;
-use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads};
+use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
 use heddle_replay_engine::page_tree::BlockSource;
@@ -128,6 +128,10 @@ impl QemuSpan {
         ensure!(events.len() >= span_events + count, "the log ends before the span does");
         let reads = events[span_events..span_events + count].to_vec();
         events.truncate(span_events);
+        if spec.roles == RoleSource::Tap {
+            let stray = stray_reads(&events, bounds.from_icount);
+            skipped.extend(stray.into_iter().map(|at| bounds.from_event + at as u64));
+        }
         let start = if bounds.snapshot_root.is_empty() {
             None
         } else {
@@ -350,7 +354,7 @@ pub struct Started {
 /// What a log begins with, from its first events.
 fn prologue(first: &[Event]) -> Result<Vec<u8>> {
     let mut bytes = vec![];
-    log::encode(&mut bytes, &mut 0, first)?;
+    log::encode(&mut bytes, &mut 0, &with_second_reset(first))?;
     bytes.truncate(PROLOGUE_BYTES);
     Ok(bytes)
 }

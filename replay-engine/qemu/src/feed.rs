@@ -8,7 +8,7 @@
 //! would not wait for it. Everything keeps its place in the original, so that a position in what is fed is a position in the recording.
 
 use super::log::{Dialect, EncodeError, HEADER_BYTES, encode_body, encode_instructions};
-use heddle_proto::{Body, Event, QemuEvent, Role};
+use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
 
 /// An event's place in the fed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,12 +61,54 @@ pub struct FeedBounds {
     pub to_icount: u64,
 }
 
+/// A log's first events, for a QEMU that loads a snapshot. It resets the machine once more, and a pseries of QEMU 7
+/// asks the log for random bytes again then. Other boards leave them unread.
+pub fn with_second_reset(first: &[Event]) -> Vec<Event> {
+    let reset = first.iter().position(|event| event.body == Body::Checkpoint(CheckpointKind::Reset));
+    let behind = reset.map_or(first.len(), |at| at + 1);
+    let is_random =
+        |event: &&Event| event.icount == 0 && matches!(event.body, Body::Qemu(QemuEvent::Random { .. }));
+    let count = first[behind..].iter().take_while(is_random).count();
+    [&first[..behind + count], &first[behind..]].concat()
+}
+
 /// How many events at index `at` of a log are reads of the clock by the saving of a state
 /// at `icount`: devices that keep the host's time bring it up to date first. Whoever loads
 /// that state reads as often. A replay that passes by does not, and must not be fed them.
 pub fn saving_reads(events: &[Event], at: usize, icount: u64) -> usize {
     let rest = events.get(at..).unwrap_or_default();
     rest.iter().take_while(|event| event.icount == icount && matches!(event.body, Body::Clock { .. })).count()
+}
+
+/// While the host's clock has a timer, the main loop's reads of it have a checkpoint within so many events.
+const TURN_EVENTS: usize = 64;
+
+/// The places of clock reads by savings that left no snapshot: it failed, or the recorder was killed. The main loop reads
+/// the host's clock only for timers, async events and resets, so a replay would wait for ever at any other read.
+/// The events begin at `from_icount`, and their roles must be the true ones.
+pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
+    use CheckpointKind::{ClockHost, ClockVirtualRt, ClockWarpStart, ResetRequested};
+    let mut stray = vec![];
+    // The icounts of the last event that may have made the main loop read, and of the last reset.
+    let (mut cause, mut reset) = (Some(from_icount), None);
+    for (at, event) in events.iter().enumerate() {
+        match (&event.body, event.role) {
+            (Body::Clock { clock: ClockKind::Host, .. }, Role::Iothread) => {
+                let before = events[..at].iter().rev().take(TURN_EVENTS);
+                let mut near = before.chain(events[at..].iter().take(TURN_EVENTS));
+                if ![cause, reset].contains(&Some(event.icount))
+                    && near.all(|near| near.body != Body::Checkpoint(ClockHost))
+                {
+                    stray.push(at);
+                }
+            }
+            (Body::Clock { .. }, _) => {}
+            (Body::Checkpoint(ResetRequested), _) => reset = Some(event.icount),
+            (Body::Checkpoint(ClockVirtualRt | ClockWarpStart), _) | (_, Role::Vcpu) => cause = None,
+            _ => cause = Some(event.icount),
+        }
+    }
+    stray
 }
 
 /// Shorter runs of the vCPU thread's events are not worth a sleep of the other.
@@ -133,9 +175,10 @@ pub fn feed(
 /// replay's main loop asks at once; it waits while the request itself is not next.
 fn in_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
     let mut order: Vec<usize> = (0..events.len()).collect();
-    let requests = events.iter().enumerate().filter(|(_, event)| {
-        matches!(event.body, Body::Checkpoint(heddle_proto::CheckpointKind::ResetRequested))
-    });
+    let requests = events
+        .iter()
+        .enumerate()
+        .filter(|(_, event)| matches!(event.body, Body::Checkpoint(CheckpointKind::ResetRequested)));
     for (at, request) in requests {
         let slipped_in = events[at + 1..].iter().take_while(|event| {
             event.role == Role::Vcpu
@@ -221,7 +264,6 @@ impl Feed {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use heddle_proto::{CheckpointKind, Role};
 
     fn event(icount: u64, body: Body) -> Event {
         Event { icount, role: Role::Vcpu, body }
@@ -250,9 +292,43 @@ mod tests {
     }
 
     #[test]
+    fn a_read_of_the_hosts_clock_is_stray_where_nothing_causes_it() {
+        use CheckpointKind::*;
+        let main = |body| Event { role: Role::Iothread, ..event(5, body) };
+        let (read, vcpu) =
+            (Body::Clock { clock: ClockKind::Host, value: 1 }, event(5, Body::Checkpoint(ClockWarpAccount)));
+        let checkpoint = |kind| main(Body::Checkpoint(kind));
+        for (before, is_stray) in [
+            (vec![], true),
+            (vec![vcpu.clone()], true),
+            (vec![checkpoint(ClockVirtualRt)], true),
+            (vec![checkpoint(ClockVirtual)], false),
+            (vec![checkpoint(ClockHost), vcpu.clone()], false),
+            (vec![checkpoint(ResetRequested), vcpu], false),
+        ] {
+            let events = [&before[..], &[main(read.clone()), event(5, read.clone())]].concat();
+            assert_eq!(
+                stray_reads(&events, 0),
+                Vec::from_iter(is_stray.then_some(before.len())),
+                "{before:?}"
+            );
+        }
+        assert!(stray_reads(&[main(read)], 5).is_empty(), "loading the snapshot reads it");
+    }
+
+    #[test]
+    fn only_the_random_bytes_of_the_reset_come_twice() {
+        let random =
+            |icount, byte| event(icount, Body::Qemu(QemuEvent::Random { result: 0, data: vec![byte] }));
+        let log =
+            [random(0, 1), event(0, Body::Checkpoint(CheckpointKind::Reset)), random(0, 2), random(9, 3)];
+        assert_eq!(with_second_reset(&log), [0, 1, 2, 2, 3].map(|at| log[at].clone()));
+        assert_eq!(with_second_reset(&log[..1]), log[..1]);
+    }
+
+    #[test]
     fn what_slips_in_before_a_reset_is_fed_before_its_request() {
         use heddle_proto::CheckpointKind::{ClockWarpAccount, ResetRequested};
-        use heddle_proto::ClockKind;
         let event = |role, body| Event { icount: 5, role, body };
         let random = QemuEvent::Random { result: 0, data: vec![1] };
         let events = [
