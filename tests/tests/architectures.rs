@@ -15,6 +15,8 @@ use std::process::Command;
 enum Replays {
     /// Whole, and from snapshots.
     InSpans,
+    /// From some snapshots: it depends on where the guest stood.
+    InPart,
     /// From power-on alone: QEMU's snapshots lack some of the machine's state.
     Whole,
     /// Its events, and no state at its end.
@@ -23,39 +25,34 @@ enum Replays {
     No,
 }
 
-use Replays::{Events, InSpans, No, Whole};
+use Replays::{Events, InPart, InSpans, No, Whole};
 
 /// Debian's name, QEMU's target and command line, and what gdb has to be told.
 const ARCHITECTURES: [(&str, &str, &[&str], Replays); 6] = [
     ("arm64", "aarch64 -M virt -cpu cortex-a57 -append console=ttyAMA0", &[], InSpans),
     ("armhf", "arm -M virt,highmem=off -append console=ttyAMA0", &[], InSpans),
     ("i386", "i386 -M pc -append console=ttyS0", &[], InSpans),
-    ("ppc64el", "ppc64 -M pseries -append console=hvc0", &["set endian little"], Whole),
+    ("ppc64el", "ppc64 -M pseries -append console=hvc0", &["set endian little"], InSpans),
     (
         "mips64el",
         "mips64el -M malta -cpu 5KEc -append console=ttyS0",
         &["set architecture mips:isa64", "set mips abi n64"],
         Whole,
     ),
-    ("s390x", "s390x -M s390-ccw-virtio -append console=ttysclp0", &["set endian big"], Whole),
+    ("s390x", "s390x -M s390-ccw-virtio -append console=ttysclp0", &["set endian big"], InPart),
 ];
 
-/// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save.
+/// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save, and the newest pseries.
 fn program_of(arch: &str, board: &str) -> Option<PathBuf> {
-    let dir =
-        if ["s390-ccw-virtio", "pseries", "powernv", "clipper"].iter().any(|newer| board.contains(newer)) {
-            root().join("target/qemu10")
-        } else {
-            "/usr/bin".into()
-        };
+    let dir = if ["s390-ccw-virtio", "pseries", "powernv", "clipper"]
+        .iter()
+        .any(|newer| board.split(' ').any(|word| word == *newer))
+    {
+        root().join("target/qemu10")
+    } else {
+        "/usr/bin".into()
+    };
     Some(dir.join(format!("qemu-system-{arch}"))).filter(|program| program.exists())
-}
-
-/// `heddle`, which finds this QEMU first.
-fn command(heddle: &Embedded, qemu: &Path) -> Command {
-    let mut command = heddle.command();
-    command.env("PATH", format!("{}:{}", qemu.parent().unwrap().display(), std::env::var("PATH").unwrap()));
-    command
 }
 
 /// The directory of an architecture's kernel and initramfs.
@@ -67,7 +64,7 @@ fn linux_of(name: &str) -> PathBuf {
 /// How the recording `guest` replays.
 fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
     let heddle = |line: &str| {
-        run(command(embedded, qemu).args(line.split(' ')).args(["--timeout", "400", "-o", "json"]), b"")
+        run(embedded.finding(qemu).args(line.split(' ')).args(["--timeout", "400", "-o", "json"]), b"")
     };
     let whole = heddle("replay guest");
     if whole.code != 0 {
@@ -75,16 +72,23 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
         return No;
     }
     if whole.json()["spans"][0]["digest"].is_null() {
-        let said = run(command(embedded, qemu).args(["replay", "guest"]), b"").expect(0).out;
+        let said = run(embedded.finding(qemu).args(["replay", "guest"]), b"").expect(0).out;
         assert!(said.contains("only events were compared"), "{said}");
         return Events;
     }
     heddle("index guest --snapshots 2").expect(0);
-    let spans = heddle("replay guest --spans 3").expect(0).json();
+    let said = heddle("replay guest --spans 3").expect(0);
+    print!("{}", said.err);
+    let spans = said.json();
     let spans = spans["spans"].as_array().unwrap();
     // A span that diverges behind a snapshot and not from power-on begins there.
-    let is_cut = spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0);
-    if is_cut { InSpans } else { Whole }
+    let cut = spans.iter().filter(|span| span["from"] != 0).count();
+    assert_eq!(said.err.contains("were replayed from power-on"), cut + 1 < spans.len());
+    match cut {
+        0 => Whole,
+        _ if cut + 1 < spans.len() => InPart,
+        _ => InSpans,
+    }
 }
 
 fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
@@ -92,7 +96,7 @@ fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
     let (qemu, guest) = (program_of(arch, line)?, linux_of(name));
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
-    let mut record = command(&heddle, &qemu);
+    let mut record = heddle.finding(&qemu);
     record.current_dir(dir.path()).args([
         "record",
         "qemu",
@@ -113,14 +117,19 @@ fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
     let described = heddle.heddle(&["describe", "recording", "guest", "-o", "json"]).expect(0).json();
     // In the kernel: most of a pseries' boot is its firmware's, which is big-endian.
     let at = described["committed_icount"].as_u64().unwrap() / 100 * if arch == "ppc64" { 95 } else { 70 };
-    let session = Session::start(command(&heddle, &qemu), "guest", at, &[]);
+    steps_back(&heddle, &qemu, at, gdb);
+    Some(found)
+}
+
+/// gdb steps on and back, at an icount of the recording `guest`.
+fn steps_back(heddle: &Embedded, qemu: &Path, at: u64, gdb: &[&str]) {
+    let session = Session::start(heddle.finding(qemu), "guest", at, &[]);
     let said = session.gdb_after(gdb, &["p/x $pc", "stepi", "p/x $pc", "reverse-stepi", "p/x $pc"]);
     let pc = session.pc();
     assert!(
         matches!(values(&said)[..], [at, next, back] if at == pc && next != pc && back == pc),
-        "{name} at {pc}: {said}"
+        "{qemu:?} at {pc}: {said}"
     );
-    Some(found)
 }
 
 /// Tries the rows of a table: the quick ones, all with `--full`, or those that `HEDDLE_ROWS` names.
@@ -133,6 +142,8 @@ fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() 
         }
         match found().inspect(|found| println!("{name}: {found:?}")) {
             None => leave_out(format!("no QEMU for {name} is installed")),
+            Some(InSpans) if expected == InPart => {}
+            Some(InPart) if expected == Whole => {}
             Some(found) if found != expected => others.push(format!("{name}: {found:?}, not {expected:?}")),
             Some(_) => {}
         }

@@ -1,11 +1,12 @@
 //! QEMU's own record/replay tests (`tests/functional/*/test_replay.py`), each with its command line. Debian's Linux
 //! stands in for a test's image; where Debian 12 has none, the board's firmware does, or `doctor`'s guest.
 
-use super::{Replays, Replays::*, check, linux_of, program_of, replays};
+use super::{Replays, Replays::*, check, linux_of, program_of, replays, steps_back};
 use heddle_node::qemu::self_test::SelfTest;
-use heddle_tests::Embedded;
+use heddle_tests::{Embedded, run};
 use std::io::Read;
 use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ use Guest::{Code, Counter, Firmware, Linux};
 /// Target and board, shift, the rest of the line, the guest.
 type Case = (&'static str, u8, &'static str, Guest);
 
-const CASES: [(Case, Replays); 24] = [
+const CASES: [(Case, Replays); 27] = [
     (("x86_64 pc", 5, "-cpu Nehalem DISK -device virtio-blk,drive=hd0-rr", Linux("amd64", "ttyS0")), InSpans),
     (("x86_64 q35", 5, "-cpu Nehalem DISK -device ide-hd,drive=hd0-rr", Linux("amd64", "ttyS0")), InSpans),
     (("i386 pc", 5, "", Linux("i386", "ttyS0")), InSpans),
@@ -52,6 +53,15 @@ const CASES: [(Case, Replays); 24] = [
     (("arm virt", 1, "", Linux("armhf", "ttyAMA0")), InSpans),
     (("arm cubieboard", 1, "-m 1G -dtb linux/sun4i-a10-cubieboard.dtb", Linux("armhf", "ttyS0")), InSpans),
     (("arm vexpress-a9", 7, "-dtb linux/vexpress-v2p-ca9.dtb", Linux("armhf", "ttyAMA0")), Whole),
+    (
+        (
+            "arm vexpress-a9 non-secure",
+            7,
+            "-M secure=off -dtb linux/vexpress-v2p-ca9.dtb",
+            Linux("armhf", "ttyAMA0"),
+        ),
+        InSpans,
+    ),
     (("alpha clipper", 9, "-nodefaults", Firmware(">>>")), InSpans),
     (("m68k q800", 7, "-bios guest", Counter(&[0, 0, 16, 0, 0, 0, 0, 8])), InSpans),
     (("m68k mcf5208evb", 7, "-kernel guest", Counter(&[])), InSpans),
@@ -68,18 +78,39 @@ const CASES: [(Case, Replays); 24] = [
         ("ppc64 ppce500", 7, "-cpu e5500 -bios /usr/lib/u-boot/qemu-ppce500/uboot.elf", Firmware("autoboot")),
         Whole,
     ),
-    (("ppc64 pseries", 7, "", Linux("ppc64el", "hvc0")), Whole),
+    (("ppc64 pseries", 7, "", Linux("ppc64el", "hvc0")), InSpans),
+    (("ppc64 pseries-7.2", 7, "", Linux("ppc64el", "hvc0")), InSpans),
     (("ppc64 powernv", 7, "-m 1G", Linux("ppc64el", "hvc0")), Whole),
-    (("s390x s390-ccw-virtio", 9, "", Linux("s390x", "ttysclp0")), Whole),
+    (("s390x s390-ccw-virtio", 9, "", Linux("s390x", "ttysclp0")), InPart),
+    // `ahi 1, 1; 1: la 2, 1(2); jh 1b; j .`: it counts for as long as the condition code stays.
+    (
+        (
+            "s390x s390-ccw-virtio loop",
+            9,
+            "-bios guest",
+            Code(b"\xa7\x1a\0\x01\x41\x20\x20\x01\xa7\x24\xff\xfe\xa7\xf4\0\0"),
+        ),
+        InSpans,
+    ),
     (("sparc SS-10", 7, "", Firmware("Welcome to OpenBIOS")), InSpans),
     (("xtensa lx60", 7, "-cpu dc233c -device loader,file=guest,addr=0x1000,cpu-num=0", Counter(&[])), Events),
 ];
 
-fn found((name, shift, more, guest): Case) -> Option<Replays> {
+/// Those of `test_reverse_debug.py`, and what gdb has to be told.
+const BACKWARDS: [(Case, &[&str]); 5] = [
+    (("x86_64 pc gdb", 7, "STATES -M graphics=off", Firmware("SeaBIOS")), &[]),
+    (("aarch64 virt gdb", 7, "STATES -cpu cortex-a53", Linux("arm64", "ttyAMA0")), &[]),
+    (("ppc64 pseries gdb", 7, "STATES", Firmware("FW Version")), &["set endian big"]),
+    (("ppc64 powernv gdb", 7, "STATES -m 1G", Firmware("OPAL")), &["set endian big"]),
+    (("s390x s390-ccw-virtio gdb", 6, "STATES -no-shutdown", Firmware("LOADPARM")), &["set endian big"]),
+];
+
+/// Records a case; `judge` says what replays of it.
+fn found((name, shift, more, guest): Case, judge: impl Fn(&Embedded, &Path) -> Replays) -> Option<Replays> {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let [arch, board, ..] = name.split(' ').collect::<Vec<_>>()[..] else { panic!("{name} has no board") };
     let qemu = program_of(arch, board)?;
-    let mut record = super::command(&heddle, &qemu);
+    let mut record = heddle.finding(&qemu);
     record.current_dir(dir.path()).args(["record", "qemu", "--name", "guest", "--"]).arg(&qemu);
     let last_words = match guest {
         Linux(debian, console) => {
@@ -102,7 +133,7 @@ fn found((name, shift, more, guest): Case) -> Option<Replays> {
     };
     let disk = ["create", "-q", "-f", "qcow2", "scratch.qcow2", "16M"];
     assert!(Command::new("qemu-img").args(disk).current_dir(dir.path()).status().unwrap().success());
-    let more = more.replace("DISK", DISK_AND_CARD);
+    let more = more.replace("DISK", DISK_AND_CARD).replace("STATES", "-drive file=scratch.qcow2,if=none");
     record.args(
         format!("-machine {board} {HARNESS} -icount shift={shift},rr=record,rrfile=replay.bin {more}")
             .split_whitespace(),
@@ -132,11 +163,28 @@ fn found((name, shift, more, guest): Case) -> Option<Replays> {
         );
         return Some(No);
     }
-    Some(replays(&heddle, &qemu))
+    Some(judge(&heddle, &qemu))
 }
 
 #[test]
 fn the_lines_of_qemus_own_tests_replay_as_the_table_says() {
     let quick = ["m68k mcf5208evb", "or1k or1k-sim"];
-    check(CASES.map(|(case, expected)| (case.0, expected, quick.contains(&case.0), move || found(case))));
+    check(
+        CASES.map(|(case, expected)| {
+            (case.0, expected, quick.contains(&case.0), move || found(case, replays))
+        }),
+    );
+}
+
+#[test]
+fn the_lines_of_qemus_own_tests_are_stepped_backwards() {
+    check(BACKWARDS.map(|(case, gdb)| {
+        let judge = move |heddle: &Embedded, qemu: &Path| {
+            run(heddle.finding(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
+            // QEMU's tests stay in the first instructions, too.
+            steps_back(heddle, qemu, 300, gdb);
+            Whole
+        };
+        (case.0, Whole, false, move || found(case, judge))
+    }));
 }
