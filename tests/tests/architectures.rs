@@ -124,12 +124,13 @@ fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
 /// gdb steps on and back, at an icount of the recording `guest`.
 fn steps_back(heddle: &Embedded, qemu: &Path, at: u64, gdb: &[&str]) {
     let session = Session::start(heddle.finding(qemu), "guest", at, &[]);
-    let said = session.gdb_after(gdb, &["p/x $pc", "stepi", "p/x $pc", "reverse-stepi", "p/x $pc"]);
-    let pc = session.pc();
-    assert!(
-        matches!(values(&said)[..], [at, next, back] if at == pc && next != pc && back == pc),
-        "{qemu:?} at {pc}: {said}"
-    );
+    // gdb steps a MIPS by breakpoints: at a branch or in its delay slot, one step is several instructions.
+    let places = if qemu.to_string_lossy().contains("system-mips") { 6 } else { 1 };
+    let steps = ["p/x $pc", "stepi", "p/x $pc", "reverse-stepi", "p/x $pc", "stepi"];
+    let (said, pc) = (session.gdb_after(gdb, &steps.repeat(places)), session.pc());
+    let values = values(&said);
+    let is_back = values.chunks(3).any(|place| matches!(place, [at, next, back] if next != at && back == at));
+    assert!(values.first() == Some(&pc.as_str()) && is_back, "{qemu:?} at {pc}: {said}");
 }
 
 /// Tries the rows of a table: the quick ones, all with `--full`, or those that `HEDDLE_ROWS` names.
