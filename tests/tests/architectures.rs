@@ -141,7 +141,10 @@ fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() 
         if !named.as_ref().map_or(is_full || is_quick, |named| named.split(',').any(|row| row == name)) {
             continue;
         }
-        match found().inspect(|found| println!("{name}: {found:?}")) {
+        let first = found();
+        // Where some snapshots fail, both of one recording may.
+        let found = if (first, expected) == (Some(Whole), InPart) { found() } else { first };
+        match found.inspect(|found| println!("{name}: {found:?}")) {
             None => leave_out(format!("no QEMU for {name} is installed")),
             Some(InSpans) if expected == InPart => {}
             Some(InPart) if expected == Whole => {}

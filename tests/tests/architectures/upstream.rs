@@ -62,7 +62,7 @@ const CASES: [(Case, Replays); 27] = [
         ),
         InSpans,
     ),
-    (("alpha clipper", 9, "-nodefaults", Firmware(">>>")), InSpans),
+    (("alpha clipper", 9, "-nodefaults", Firmware(">>>")), InPart),
     (("m68k q800", 7, "-bios guest", Counter(&[0, 0, 16, 0, 0, 0, 0, 8])), InSpans),
     (("m68k mcf5208evb", 7, "-kernel guest", Counter(&[])), InSpans),
     (("microblaze petalogix-s3adsp1800", 7, "-kernel guest", Counter(&[])), InSpans),
