@@ -1,10 +1,8 @@
 //! An s390x's condition code. TCG keeps it apart from the PSW, and QEMU saves the PSW alone: behind a snapshot the next
 //! branch could go the other way. So the code is put into the PSW when the guest stops, and taken from there when it goes on.
 
-use super::dlsym;
-use std::ffi::{CStr, c_int, c_void};
-use std::mem::transmute_copy;
-use std::ptr::null_mut;
+use super::exported::{at_stop_and_start, symbol};
+use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,7 +14,6 @@ const WAIT: u64 = 1 << 49;
 type Cpu = *mut c_void;
 /// GLib's `GByteArray`, which begins with the address of its bytes.
 type ByteArray = *mut *const [u8; 8];
-type Handler = extern "C" fn(*mut c_void, bool, c_int);
 
 /// The registers are reached as gdb reaches them: that depends on no layout of QEMU's structs.
 struct Qemu {
@@ -33,23 +30,20 @@ static QEMU: OnceLock<Qemu> = OnceLock::new();
 /// Has the tap told of each stop and start, if this QEMU is an s390x's.
 pub fn keep() -> Option<()> {
     // SAFETY: these are the types that QEMU and GLib declare.
-    let (qemu, add_handler): (_, extern "C" fn(Handler, *mut c_void) -> *mut c_void) = unsafe {
-        let qemu = Qemu {
+    let qemu = unsafe {
+        Qemu {
             cpu: symbol(c"qemu_get_cpu")?,
             read: symbol(c"s390_cpu_gdb_read_register")?,
             write: symbol(c"s390_cpu_gdb_write_register")?,
             new_array: symbol(c"g_byte_array_new")?,
             free_array: symbol(c"g_byte_array_unref")?,
             is_tcg: symbol(c"tcg_allowed")?,
-        };
-        (qemu, symbol(c"qemu_add_vm_change_state_handler")?)
+        }
     };
     QEMU.set(qemu).ok()?;
-    add_handler(changed, null_mut());
-    Some(())
+    at_stop_and_start(changed)
 }
 
-/// The main thread calls this while the vCPU is paused.
 extern "C" fn changed(_: *mut c_void, goes_on: bool, _state: c_int) {
     let Some(qemu) = QEMU.get().filter(|qemu| !(qemu.cpu)(0).is_null()) else { return };
     let (seen, saved) = (qemu.mask(), qemu.without_tcg(Qemu::mask));
@@ -82,14 +76,5 @@ impl Qemu {
         let found = access(self);
         self.is_tcg.store(before, Ordering::Relaxed);
         found
-    }
-}
-
-/// `T` must be the type of the symbol's address.
-unsafe fn symbol<T>(name: &CStr) -> Option<T> {
-    // SAFETY: the name is terminated, and the caller knows the type.
-    unsafe {
-        let found = dlsym(null_mut(), name.as_ptr());
-        (!found.is_null()).then(|| transmute_copy(&found))
     }
 }

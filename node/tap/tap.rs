@@ -9,6 +9,7 @@
 //! 128 taken offset             | 136 marks taken                 by the node
 //! 176 not 0: the monotonic clock is to stand still              by the node
 //! 184 where it does, in nanoseconds                             by the tap
+//! 192 not 0: a paused guest's timers are held                   by the tap
 //! 256 path of the program, 1024 bytes
 //! bytes ring: the log by its offset, modulo the ring           (recording alone)
 //! marks ring: u64 offset << 8 | thread: from here on, that thread
@@ -194,8 +195,10 @@ macro_rules! next {
 }
 
 mod condition;
+mod exported;
 mod heap;
 mod lines;
+mod paused;
 mod sleep;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
@@ -337,6 +340,9 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     }
     sleep::map_holds();
     condition::keep();
+    if let Some(holds) = field(192).filter(|_| is_recording()) {
+        holds.store(paused::hold_timers().is_some().into(), Ordering::Release);
+    }
     LOG.store(stream, Ordering::Release);
     // Children of QEMU's are none of ours.
     for name in [c"LD_PRELOAD", c"HEDDLE_TAP_LOG", c"HEDDLE_TAP_RING", c"HEDDLE_TAP_HOLDS"] {

@@ -379,3 +379,60 @@ async fn a_snapshot_that_fails_spoils_no_log() {
     let said = guests.run("replay guest --timeout 60").expect(0).out;
     assert!(said.contains("only events were compared"), "{said}");
 }
+
+/// A guest that prints a dot, and counts while its PIT ticks a thousand times a second.
+const TICKING: &str = ".globl _start; .long 0x1badb002, 0, -0x1badb002
+_start: movb $0x36, %al; outb %al, $0x43; movb $4, %al; outb %al, $0x40; outb %al, $0x40
+movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
+1: incl %ebx; jmp 1b\n";
+
+/// Most stops come where a timer is due: only there the vCPU thread lets go of the log.
+#[tokio::test]
+async fn no_timer_fires_while_a_snapshot_is_saved() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), TICKING);
+    let mut recorder = recorder(&guests, "--snapshot-every 1M", &format!("{X86} -kernel k.elf"));
+    until("snapshots", async || {
+        // Seldom: QEMU's two threads race only while each has a core.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let described = guests.run("describe recording guest -o json");
+        (described.code == 0 && described.json()["snapshots"].as_array()?.len() >= 80).then_some(())
+    })
+    .await;
+    recorder.stop().await;
+    // A guest that runs accounts for its sleep before it fires timers.
+    let (mut running_at, mut fired) = (None, 0);
+    for event in guests.run("events guest --role vcpu").expect(0).out.lines() {
+        let icount = event.split_whitespace().nth(1);
+        if event.ends_with("ClockWarpAccount") {
+            running_at = icount;
+        } else if event.ends_with("ClockVirtual") {
+            assert_eq!(icount, running_at, "in a pause: {event}");
+            fired += 1;
+        }
+    }
+    assert!(fired > 80, "{fired} timers");
+    guests.run("replay guest --timeout 60").expect(0);
+}
+
+#[test]
+fn a_qemu_whose_timers_cannot_be_held_says_so() {
+    let guests = Guests::new();
+    let mut program = std::fs::read(format!("/usr/bin/{X86}")).unwrap();
+    let name = program.windows(14).position(|name| name == b"timerlist_new\0").unwrap();
+    program[name] = b'T';
+    std::fs::create_dir(guests.path("bin")).unwrap();
+    for beside in ["lib", "share"] {
+        std::os::unix::fs::symlink(format!("/usr/{beside}"), guests.path(beside)).unwrap();
+    }
+    let own = guests.path("bin").join(X86);
+    std::fs::copy(format!("/usr/bin/{X86}"), &own).unwrap();
+    std::fs::write(&own, program).unwrap();
+    let own = own.to_str().unwrap();
+    for (qemu, shift, warns) in [(own, "auto", true), (own, "3", false), (X86, "auto", false)] {
+        let line =
+            format!("record qemu --snapshot-every 1M -- {qemu} -m 16 -kernel tick.elf -icount shift={shift}");
+        let said = guests.run(&line).expect(0).err;
+        assert_eq!(said.contains("give a fixed shift"), warns, "{line}: {said}");
+    }
+}

@@ -29,7 +29,7 @@ pub(crate) fn saved(plan: &Plan, manner: Manner) -> Result<Option<Vec<u8>>, Refu
 }
 
 /// Of `-icount`'s options, if it is a number.
-fn shift_of(icount: &str) -> Option<u32> {
+pub(super) fn shift_of(icount: &str) -> Option<u32> {
     icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }
 

@@ -51,6 +51,7 @@ pub(super) struct Driver {
     pub(super) stop: Arc<AtomicU16>,
     pub(super) snapshot_every: u64,
     pub(super) last_snapshot: bool,
+    pub(super) has_fixed_shift: bool,
     pub(super) roles: RoleSource,
     pub(super) taken: Taken,
 }
@@ -297,6 +298,12 @@ impl Driver {
         }
         if !is_saved {
             return Ok(());
+        }
+        if course.saved == 0 && !is_final && !self.has_fixed_shift && !process.ring.holds_timers()? {
+            tracing::warn!(
+                "this QEMU is built without modules, so with shift=auto a snapshot can spoil the log: give a fixed \
+                 shift, as -icount shift=3, or make the snapshots afterwards with `heddle index`"
+            );
         }
         course.saved += 1;
         course.next_snapshot = self.snapshot_after(course.pump.icount);

@@ -292,6 +292,7 @@ pub async fn record(
         stop: stop.clone(),
         snapshot_every: request.snapshot_every,
         last_snapshot: request.last_snapshot,
+        has_fixed_shift: super::begin::shift_of(&request.planned.plan.icount).is_some(),
         roles: request.planned.build.roles(),
         taken: Taken { icount: watermarks.icount.clone(), ..Taken::default() },
     };

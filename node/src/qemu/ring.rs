@@ -41,6 +41,7 @@ const BY_RULE: u64 = 168;
 /// Whether QEMU's monotonic clock is to stand still, and where it does.
 const CLOCK_STANDS: u64 = 176;
 const CLOCK_LIMIT: u64 = 184;
+const HOLDS_TIMERS: u64 = 192;
 const PROGRAM: u64 = 256;
 
 /// What the tap is to do.
@@ -213,6 +214,11 @@ impl Ring {
     /// Where it stands then, in nanoseconds; `None` until QEMU has looked at it.
     pub fn clock_limit(&self) -> Result<Option<u64>> {
         Ok(Some(self.number(CLOCK_LIMIT)?).filter(|limit| *limit != 0))
+    }
+
+    /// Whether the tap keeps a paused guest's timers from firing.
+    pub fn holds_timers(&self) -> Result<bool> {
+        Ok(self.number(HOLDS_TIMERS)? != 0)
     }
 
     /// In a PID namespace of its own the node can't be asked for: whoever made that ends it with the node.

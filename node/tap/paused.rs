@@ -1,0 +1,49 @@
+//! A paused guest's timers. QEMU turns their clock off at a stop, and the vCPU thread's loop turns it on again. A timer
+//! that is due then fires in the pause. That of `shift=auto` does nothing there, but changes the shift in a replay.
+
+use super::exported::{at_stop_and_start, symbol};
+use super::{VCPU, thread};
+use std::ffi::{c_int, c_void};
+use std::ptr::null_mut;
+use std::sync::{Once, OnceLock};
+
+/// `QEMU_CLOCK_VIRTUAL`.
+const GUEST_CLOCK: c_int = 1;
+/// `RUN_STATE_PAUSED`.
+const PAUSED: c_int = 4;
+
+struct Qemu {
+    new_timer_list: extern "C" fn(c_int, extern "C" fn(*mut c_void, c_int), *mut c_void) -> *mut c_void,
+    is_in_state: extern "C" fn(c_int) -> bool,
+    enable_clock: extern "C" fn(c_int, bool),
+}
+
+static QEMU: OnceLock<Qemu> = OnceLock::new();
+
+/// Keeps the clock off during each pause; `None` if this QEMU does not export what that takes.
+pub fn hold_timers() -> Option<()> {
+    // SAFETY: these are the types that QEMU declares.
+    let qemu = unsafe {
+        Qemu {
+            new_timer_list: symbol(c"timerlist_new")?,
+            is_in_state: symbol(c"runstate_check")?,
+            enable_clock: symbol(c"qemu_clock_enable")?,
+        }
+    };
+    QEMU.set(qemu).ok()?;
+    at_stop_and_start(listen)
+}
+
+/// Each list of timers is notified when its clock is turned on, even an empty one.
+extern "C" fn listen(_: *mut c_void, _goes_on: bool, _state: c_int) {
+    static FIRST: Once = Once::new();
+    if let Some(qemu) = QEMU.get() {
+        FIRST.call_once(|| _ = (qemu.new_timer_list)(GUEST_CLOCK, notified, null_mut()));
+    }
+}
+
+extern "C" fn notified(_: *mut c_void, clock: c_int) {
+    if let Some(qemu) = QEMU.get().filter(|qemu| (qemu.is_in_state)(PAUSED) && thread() == VCPU) {
+        (qemu.enable_clock)(clock, false);
+    }
+}
