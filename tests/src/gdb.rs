@@ -34,16 +34,20 @@ impl Session {
         tokio::task::block_in_place(|| self.gdb_after(&["set architecture riscv:rv64"], steps))
     }
 
-    /// The same for any target, of which gdb is told this first.
+    /// The same for any target. gdb is told this first, and connects as `heddle debug` has said.
     pub fn gdb_after(&self, first: &[&str], steps: &[&str]) -> String {
-        let target = format!("target remote {}", self.said["socket"].as_str().unwrap());
+        let connect =
+            Vec::from_iter(self.said["gdb_commands"].as_array().unwrap().iter().filter_map(Value::as_str));
+        assert!(
+            connect.contains(&format!("target remote {}", self.said["socket"].as_str().unwrap()).as_str())
+        );
         let mut gdb = Command::new("timeout");
         // A step that QEMU never ends fails its test.
         gdb.args(["--foreground", "-sKILL", "300", "gdb-multiarch", "-batch", "-nx"]);
         for setting in SETTINGS {
             gdb.args(["-iex", setting]);
         }
-        for step in first.iter().chain(&[target.as_str()]).chain(steps).chain(&["detach"]) {
+        for step in first.iter().chain(&connect).chain(steps).chain(&["detach"]) {
             gdb.args(["-ex", step]);
         }
         let said = run(&mut gdb, b"");

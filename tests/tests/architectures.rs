@@ -27,20 +27,18 @@ enum Replays {
 
 use Replays::{Events, InPart, InSpans, No, Whole};
 
-/// Debian's name, QEMU's target and command line, and what gdb has to be told.
-const ARCHITECTURES: [(&str, &str, &[&str], Replays); 6] = [
-    ("arm64", "aarch64 -M virt -cpu cortex-a57 -append console=ttyAMA0", &[], InSpans),
-    ("armhf", "arm -M virt,highmem=off -append console=ttyAMA0", &[], InSpans),
-    ("i386", "i386 -M pc -append console=ttyS0", &[], InSpans),
-    ("ppc64el", "ppc64 -M pseries -append console=hvc0", &["set endian little"], InSpans),
-    (
-        "mips64el",
-        "mips64el -M malta -cpu 5KEc -append console=ttyS0",
-        &["set architecture mips:isa64", "set mips abi n64"],
-        Whole,
-    ),
-    ("s390x", "s390x -M s390-ccw-virtio -append console=ttysclp0", &["set endian big"], InPart),
+/// Debian's name, and QEMU's target and command line.
+const ARCHITECTURES: [(&str, &str, Replays); 6] = [
+    ("arm64", "aarch64 -M virt -cpu cortex-a57 -append console=ttyAMA0", InSpans),
+    ("armhf", "arm -M virt,highmem=off -append console=ttyAMA0", InSpans),
+    ("i386", "i386 -M pc -append console=ttyS0", InSpans),
+    ("ppc64el", "ppc64 -M pseries -append console=hvc0", InSpans),
+    ("mips64el", "mips64el -M malta -cpu 5KEc -append console=ttyS0", Whole),
+    ("s390x", "s390x -M s390-ccw-virtio -append console=ttysclp0", InPart),
 ];
+
+/// Enough for a branch, its delay slot and its target.
+const STEPS: usize = 3;
 
 /// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save, and the newest pseries.
 fn program_of(arch: &str, board: &str) -> Option<PathBuf> {
@@ -91,7 +89,7 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
     }
 }
 
-fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
+fn found(name: &str, line: &str) -> Option<Replays> {
     let (arch, line) = line.split_once(' ').unwrap();
     let (qemu, guest) = (program_of(arch, line)?, linux_of(name));
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
@@ -117,20 +115,18 @@ fn found(name: &str, line: &str, gdb: &[&str]) -> Option<Replays> {
     let described = heddle.heddle(&["describe", "recording", "guest", "-o", "json"]).expect(0).json();
     // In the kernel: most of a pseries' boot is its firmware's, which is big-endian.
     let at = described["committed_icount"].as_u64().unwrap() / 100 * if arch == "ppc64" { 95 } else { 70 };
-    steps_back(&heddle, &qemu, at, gdb);
+    steps_back(&heddle, &qemu, at);
     Some(found)
 }
 
-/// gdb steps on and back, at an icount of the recording `guest`.
-fn steps_back(heddle: &Embedded, qemu: &Path, at: u64, gdb: &[&str]) {
+/// gdb steps on, and the same way back, at an icount of the recording `guest`.
+fn steps_back(heddle: &Embedded, qemu: &Path, at: u64) {
     let session = Session::start(heddle.finding(qemu), "guest", at, &[]);
-    // gdb steps a MIPS by breakpoints: at a branch or in its delay slot, one step is several instructions.
-    let places = if qemu.to_string_lossy().contains("system-mips") { 6 } else { 1 };
-    let steps = ["p/x $pc", "stepi", "p/x $pc", "reverse-stepi", "p/x $pc", "stepi"];
-    let (said, pc) = (session.gdb_after(gdb, &steps.repeat(places)), session.pc());
-    let values = values(&said);
-    let is_back = values.chunks(3).any(|place| matches!(place, [at, next, back] if next != at && back == at));
-    assert!(values.first() == Some(&pc.as_str()) && is_back, "{qemu:?} at {pc}: {said}");
+    let (on, back) = (["stepi", "p/x $pc"].repeat(STEPS), ["reverse-stepi", "p/x $pc"].repeat(STEPS));
+    let (said, pc) = (session.gdb_after(&[], &[vec!["p/x $pc"], on, back].concat()), session.pc());
+    let way = values(&said);
+    assert!(way.len() == 2 * STEPS + 1 && way[0] == pc, "{qemu:?} at {pc}: {said}");
+    assert!(way.iter().any(|next| *next != pc) && way.iter().eq(way.iter().rev()), "{qemu:?}: {said}");
 }
 
 /// Tries the rows of a table: the quick ones, all with `--full`, or those that `HEDDLE_ROWS` names.
@@ -157,7 +153,8 @@ fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() 
 
 #[test]
 fn debian_replays_on_the_architectures_of_the_table() {
-    check(ARCHITECTURES.map(|(name, line, gdb, expected)| {
-        (name, expected, name == "arm64", move || found(name, line, gdb))
-    }));
+    check(
+        ARCHITECTURES
+            .map(|(name, line, expected)| (name, expected, name == "arm64", move || found(name, line))),
+    );
 }

@@ -9,8 +9,9 @@ use anyhow::{Context, Result};
 use heddle_node::blocks::BlockCache;
 use heddle_node::bounds::bounds_from;
 use heddle_node::qemu::builds::QemuBuild;
+use heddle_node::qemu::gdb;
 use heddle_node::qemu::span::QemuSpan;
-use heddle_node::qemu::stepped::{Reached, Stepped};
+use heddle_node::qemu::stepped::{Reached, Stepped, pc_of};
 use serde_json::json;
 
 /// Stops a replay at an icount and serves a debugger until it leaves.
@@ -31,6 +32,8 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
     let name = &recording.manifest.build;
     let build = crate::serve::offered(&command.qemu).await.into_iter().find(|build| build.is_called(name));
     let build = build.ok_or_else(|| coded(INCOMPATIBLE, format!("{name} is not on this machine")))?;
+    let program = if build.arch == std::env::consts::ARCH { "gdb" } else { "gdb-multiarch" };
+    let board = recording.manifest.qemu().map(|spec| spec.machine_type.clone()).unwrap_or_default();
     // The nearest snapshot before it; a step backwards from there goes to it.
     let before = recording.row.snapshots.iter().filter(|s| s.icount < at);
     let nearest = before.max_by_key(|snapshot| snapshot.icount).cloned();
@@ -54,9 +57,10 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
         };
         let socket = stepped.started().scratch.path().join("gdb");
         let said = stepped.human(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
-        let pc = heddle_node::qemu::stepped::pc_of(&stepped.registers()?);
+        let registers = stepped.registers()?;
+        let (pc, commands) = (pc_of(&registers), gdb::commands(&build.arch, &board, &registers, &socket));
         let instruction = stepped.instruction().unwrap_or_default();
-        let _ = ready.send((socket, said, pc, instruction));
+        let _ = ready.send((socket, said, stepped.icount, pc, instruction, commands));
         loop {
             if leave.recv_timeout(std::time::Duration::from_millis(50)).is_ok() {
                 return Ok(());
@@ -69,21 +73,21 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
             }
         }
     });
-    let Ok((socket, said, pc, instruction)) = told.await else {
+    let Ok((socket, said, at, pc, instruction, commands)) = told.await else {
         session.await.context("the session's thread")??;
         return Ok(OK);
     };
     let value = json!({
         "recording": command.recording, "icount": at, "pc": pc, "instruction": instruction,
-        "socket": socket.display().to_string(), "said": said,
+        "socket": socket.display().to_string(), "said": said, "gdb_commands": commands,
     });
     match format {
         Format::Json | Format::Yaml => output::value(format, &value)?,
         _ => output::line(format!(
-            "{} stands at icount {}: pc {pc:#x}  {instruction}\n  gdb -ex 'target remote {}'\n  reverse-stepi and reverse-continue work; Ctrl-C here ends the session",
+            "{} stands at icount {}: pc {pc:#x}  {instruction}\n  {program}{}\n  reverse-stepi and reverse-continue work; Ctrl-C here ends the session",
             command.recording,
             output::grouped(at),
-            socket.display()
+            String::from_iter(commands.iter().map(|command| format!(" -ex '{command}'"))),
         ))?,
     }
     let mut session = session;
@@ -97,7 +101,7 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
     Ok(OK)
 }
 
-/// Replays a span up to an icount.
+/// Replays a span up to an icount, or to the last one before it at which gdb can begin.
 fn reach(span: &QemuSpan, build: &QemuBuild, at: u64) -> Result<Stepped> {
     let mut stepped = Stepped::start(span, build, false)?;
     stepped.ensure_savable()?;
@@ -112,6 +116,13 @@ fn reach(span: &QemuSpan, build: &QemuBuild, at: u64) -> Result<Stepped> {
             return Err(coded(UNEXPECTED, format!("the replay is stuck at icount {stuck}")));
         }
         Reached::Ended(said) => return Err(coded(UNEXPECTED, format!("QEMU ended: {said}"))),
+    }
+    if at > span.from.icount && gdb::is_in_delay_slot(&build.arch, &stepped.registers()?) {
+        output::say(format_args!(
+            "heddle: icount {at} is in a delay slot: beginning at its branch, one stepi before"
+        ));
+        drop(stepped);
+        return reach(span, build, at - 1);
     }
     Ok(stepped)
 }

@@ -50,7 +50,7 @@ pub async fn run(
         Format::Json | Format::Yaml => {
             let mut value = json!({
                 "recording": command.recording, "icount": icount, "pc": pc, "instruction": instruction,
-                "socket": address, "said": said,
+                "socket": address, "said": said, "gdb_commands": [format!("target remote {address}")],
             });
             if let Some(hart) = hart {
                 value["hart"] = json!(hart);

@@ -8,6 +8,7 @@ pub mod doctor;
 mod driver;
 pub mod firmware;
 mod flat;
+pub mod gdb;
 pub mod hunt;
 mod installed;
 pub mod log_file;

@@ -96,13 +96,13 @@ const CASES: [(Case, Replays); 27] = [
     (("xtensa lx60", 7, "-cpu dc233c -device loader,file=guest,addr=0x1000,cpu-num=0", Counter(&[])), Events),
 ];
 
-/// Those of `test_reverse_debug.py`, and what gdb has to be told.
-const BACKWARDS: [(Case, &[&str]); 5] = [
-    (("x86_64 pc gdb", 7, "STATES -M graphics=off", Firmware("SeaBIOS")), &[]),
-    (("aarch64 virt gdb", 7, "STATES -cpu cortex-a53", Linux("arm64", "ttyAMA0")), &[]),
-    (("ppc64 pseries gdb", 7, "STATES", Firmware("FW Version")), &["set endian big"]),
-    (("ppc64 powernv gdb", 7, "STATES -m 1G", Firmware("OPAL")), &["set endian big"]),
-    (("s390x s390-ccw-virtio gdb", 6, "STATES -no-shutdown", Firmware("LOADPARM")), &["set endian big"]),
+/// Those of `test_reverse_debug.py`.
+const BACKWARDS: [Case; 5] = [
+    ("x86_64 pc gdb", 7, "STATES -M graphics=off", Firmware("SeaBIOS")),
+    ("aarch64 virt gdb", 7, "STATES -cpu cortex-a53", Linux("arm64", "ttyAMA0")),
+    ("ppc64 pseries gdb", 7, "STATES", Firmware("FW Version")),
+    ("ppc64 powernv gdb", 7, "STATES -m 1G", Firmware("OPAL")),
+    ("s390x s390-ccw-virtio gdb", 6, "STATES -no-shutdown", Firmware("LOADPARM")),
 ];
 
 /// Records a case; `judge` says what replays of it.
@@ -178,13 +178,25 @@ fn the_lines_of_qemus_own_tests_replay_as_the_table_says() {
 
 #[test]
 fn the_lines_of_qemus_own_tests_are_stepped_backwards() {
-    check(BACKWARDS.map(|(case, gdb)| {
-        let judge = move |heddle: &Embedded, qemu: &Path| {
+    check(BACKWARDS.map(|case| {
+        let judge = |heddle: &Embedded, qemu: &Path| {
             run(heddle.finding(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
             // QEMU's tests stay in the first instructions, too.
-            steps_back(heddle, qemu, 300, gdb);
+            steps_back(heddle, qemu, 300);
             Whole
         };
         (case.0, Whole, false, move || found(case, judge))
     }));
+}
+
+#[test]
+fn a_mips_is_stepped_backwards_from_branches_and_their_delay_slots() {
+    // `1: bal 2f; nop; b 1b; nop; .word 0; 2: jr ra; nop`: the board writes its revision into the word.
+    let code = Code(b"\x04\x11\0\x04\0\0\0\0\x10\0\xff\xfd\0\0\0\0\0\0\0\0\x03\xe0\0\x08\0\0\0\0");
+    let case = ("mips malta gdb", 5, "-bios guest", code);
+    let judge = |heddle: &Embedded, qemu: &Path| {
+        (300..306).for_each(|at| steps_back(heddle, qemu, at));
+        Whole
+    };
+    check([(case.0, Whole, false, || found(case, judge))]);
 }
