@@ -167,7 +167,24 @@ async fn a_batch_is_right_whatever_is_killed() {
         heddle(&dir, &["wait", "chaos", "--hunts", &hunts, "--junit", &junit, "-o", "json"]).await
     });
     let parts = ["node-1", "node-2", "replica-1", "replica-2", "replica-3", "coordinator"];
-    let mut killed = 0;
+    // One part of each kind dies as soon as there is a result: a fast machine ends the batch within a few random pauses.
+    let judged = until("a first result", async || {
+        let told = coordinator.batches(v1::BatchesRequest { id: "chaos".into() }).await.unwrap();
+        told.get_ref().batches.first().map(|row| row.matched + row.diverged).filter(|judged| *judged > 0)
+    })
+    .await;
+    let first = ["coordinator", "node-1", "replica-1"];
+    for part in first {
+        processes.cluster.kill(part).await.unwrap();
+    }
+    assert!(
+        (judged as usize) < total && !waiting.is_finished(),
+        "the batch ended before anything was killed"
+    );
+    for part in first {
+        processes.cluster.start_part(part).unwrap();
+    }
+    let mut killed = first.len();
     while !waiting.is_finished() {
         let part = parts.choose(&mut rng).unwrap();
         processes.cluster.kill(part).await.unwrap();
@@ -180,7 +197,6 @@ async fn a_batch_is_right_whatever_is_killed() {
     let mut results = lines(&said);
     let all = results.pop().unwrap();
     println!("{killed} killed: {} recordings, {} diverged", all["recordings"], all["diverged"]);
-    assert!(killed > 2, "nothing was killed");
     assert_eq!(results.len(), recordings.len(), "one result each: {all}");
     let mut ids: Vec<&str> = results.iter().map(|result| result["id"].as_str().unwrap()).collect();
     ids.sort_unstable();
