@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::service::Routes;
 
 /// How long a replica that is asked to stop may take to get ready for it.
@@ -29,6 +30,8 @@ const LEAVES: Duration = Duration::from_secs(10);
 const CLUSTER_ENDS: Duration = Duration::from_secs(2);
 /// A replica that ends so soon after its start is not started again for its catalog.
 const MADE_ANEW: Duration = Duration::from_secs(30);
+/// How long the replica that `--join` names may take to answer.
+const JOINS: Duration = Duration::from_secs(10);
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 1024;
 
@@ -288,8 +291,16 @@ fn check_urls<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<()> {
 /// Learns from a replica what this one must know to join its cluster.
 async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     let mut client = StoreClient::new(vec![url.clone()]).at(&url)?;
-    let reply = client.replicas(v1::ReplicasRequest {}).await;
-    let reply = reply.with_context(|| format!("ask {url} about its cluster"))?.into_inner();
+    let asked = async { anyhow::Ok(timeout(JOINS, client.replicas(v1::ReplicasRequest {})).await??) };
+    let reply = match asked.await.with_context(|| format!("ask {url} about its cluster")) {
+        Ok(reply) => reply.into_inner(),
+        // The replica by which it once came in may have left long since.
+        Err(error) if Replica::is_in(&config.dir) => {
+            tracing::warn!("{error:#}: this replica goes on with the members that it knows");
+            return Ok(config.adopt_cluster()?);
+        }
+        Err(error) => return Err(error),
+    };
     (config.cluster, config.shards, config.joins) = (reply.cluster, reply.shards, true);
     for row in reply.peers.into_iter().chain(reply.me) {
         if row.wish != Wish::Removed {

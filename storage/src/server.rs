@@ -54,6 +54,15 @@ pub struct ReplicaConfig {
     pub archive: Option<Arc<dyn Archive>>,
 }
 
+impl ReplicaConfig {
+    /// Takes the cluster's id and shards from the directory, which has a replica.
+    pub fn adopt_cluster(&mut self) -> Result<(), Error> {
+        let found = read_identity(&self.dir.join(IDENTITY))?;
+        (self.cluster, self.shards) = (found.cluster, found.shards);
+        Ok(())
+    }
+}
+
 /// Says whose a directory is.
 const IDENTITY: &str = "identity.json";
 /// 3 and 4: small blocks are compressed in ways that builds of before don't know.
@@ -269,10 +278,7 @@ fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
         write_synced(&config.dir, &path, &serde_json::to_vec(&mine).unwrap_or_default())?;
         return Ok(mine);
     }
-    let bytes = fs::read(&path).at("read", &path)?;
-    let mut found: Identity = serde_json::from_slice(&bytes).map_err(|error| {
-        bad(format!("{error}; it is of another version, or damaged: replace this replica"))
-    })?;
+    let mut found = read_identity(&path)?;
     if !(IDENTITY_VERSION_MIN..=IDENTITY_VERSION_MAX).contains(&found.version) {
         let what = format!(
             "has version {}; this build reads {IDENTITY_VERSION_MIN} to {IDENTITY_VERSION_MAX}",
@@ -302,11 +308,27 @@ fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
     Ok(found)
 }
 
+fn read_identity(path: &Path) -> Result<Identity, Error> {
+    serde_json::from_slice(&fs::read(path).at("read", path)?).map_err(|error| Error::Identity {
+        path: path.to_path_buf(),
+        what: format!("{error}; it is of another version, or damaged: replace this replica"),
+    })
+}
+
 /// Writes a small file whole or not at all.
 pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    write_synced_with(dir, path, |_| Ok(bytes.to_vec()))
+}
+
+/// The same, with bytes that say something of the new file, which `bytes` gets under its passing name.
+pub(crate) fn write_synced_with(
+    dir: &Path,
+    path: &Path,
+    bytes: impl FnOnce(&Path) -> Result<Vec<u8>, Error>,
+) -> Result<(), Error> {
     let part = path.with_extension("part");
     let mut file = File::create(&part).at("create", &part)?;
-    file.write_all(bytes).at("write to", &part)?;
+    file.write_all(&bytes(&part)?).at("write to", &part)?;
     file.sync_all().at("sync", &part)?;
     fs::rename(&part, path).at("put in place", path)?;
     File::open(dir).and_then(|dir| dir.sync_all()).at("sync", dir)

@@ -77,6 +77,10 @@ async fn a_replica_comes_another_goes_and_the_bytes_are_all_there() {
     // Now the new one counts: with one of the old it is a majority.
     p.cluster.kill("replica-1").await.unwrap();
     all.extend(fill(&store, 1).await);
+    // It starts again without the replica by which it came in.
+    p.cluster.kill("replica-4").await.unwrap();
+    p.cluster.start_part("replica-4").unwrap();
+    check(&url, &all).await;
     p.cluster.start_part("replica-1").unwrap();
     check(&url, &all).await;
     // An id that is gone stays gone.
