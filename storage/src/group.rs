@@ -103,6 +103,8 @@ pub struct Group {
     pub led_since: Option<u64>,
     /// Another is to lead it, and has not said yet that it does.
     pub is_handed_over: bool,
+    /// A leader knows that this replica had entries which it has no more.
+    pub has_forgotten: bool,
     pub(crate) rise: Rise,
     proposals: Vec<(Proposal, Reply)>,
     waiting: BTreeMap<u64, (u64, Vec<Reply>)>,
@@ -162,6 +164,7 @@ impl Group {
             fetch: None,
             led_since: None,
             is_handed_over: false,
+            has_forgotten: false,
             rise: Rise::default(),
             proposals: vec![],
             waiting: BTreeMap::new(),
@@ -232,6 +235,7 @@ impl Group {
         let last = self.node.raft.raft_log.last_index();
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last {
             tracing::error!(last, commit = message.commit, "a heartbeat commits what this replica never had");
+            self.has_forgotten = true;
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.adopted.is_some() {

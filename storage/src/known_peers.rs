@@ -73,12 +73,11 @@ impl KnownPeers {
             return Ok(());
         }
         if met.is_some_and(|met| !follows(life, met)) {
-            let peer = number(peer);
-            tracing::error!(peer, "a replica came back with an older copy of its directory: it is refused");
-            return Err(Status::data_loss(format!(
-                "the directory of replica {peer} is an older copy, which lacks what the replica has \
-                 acknowledged since: {WAY_BACK}"
-            )));
+            tracing::error!(
+                peer = number(peer),
+                "a replica came back with an older copy of its directory: it is refused"
+            );
+            return Err(Status::data_loss(older_copy(peer)));
         }
         let met = Met { number: life.number, name: life.name };
         if life.name == 0 || !life.copied.is_empty() {
@@ -111,6 +110,14 @@ impl KnownPeers {
         let written = write_synced(&self.dir, &self.dir.join(name), &bytes);
         written.map_err(|error| Status::unavailable(error.to_string()))
     }
+}
+
+/// Why a replica is refused that has forgotten something.
+pub(crate) fn older_copy(replica: u64) -> String {
+    format!(
+        "the directory of replica {} is an older copy, which lacks what the replica has acknowledged since: {WAY_BACK}",
+        number(replica)
+    )
 }
 
 /// Forgets the lives of others: a copy knows them as they were.
@@ -173,17 +180,15 @@ mod tests {
 
         /// As people make one.
         fn copy(&self) -> Directory {
-            let to = tempfile::tempdir().unwrap();
-            let from = format!("{}/.", self.0.path().display());
-            assert!(
-                Command::new("cp")
-                    .arg("-a")
-                    .args([&from, to.path().to_str().unwrap()])
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-            Directory(to)
+            let to = Directory(tempfile::tempdir().unwrap());
+            self.copy_over(&to);
+            to
+        }
+
+        /// The directories and files that are there stay where they lie.
+        fn copy_over(&self, to: &Directory) {
+            let from = self.0.path().join(".");
+            assert!(Command::new("cp").arg("-a").arg(from).arg(to.0.path()).status().unwrap().success());
         }
     }
 
@@ -221,6 +226,24 @@ mod tests {
         assert!(open().check(PEER, 7, next.name()).is_ok() && open().check(PEER, 7, moved.name()).is_err());
         assert!(open().check(PEER, 7, 0).is_ok(), "a release without lives");
         assert!(open().check(PEER, 8, 0).is_err(), "another directory");
+    }
+
+    #[test]
+    fn a_copy_that_is_put_back_over_the_directory_is_a_copy() {
+        let go_on: [fn(&Life); 2] = [Life::end, Life::renew];
+        for go_on in go_on {
+            let memory = tempfile::tempdir().unwrap();
+            let peer = KnownPeers::open(memory.path()).unwrap();
+            let dir = Directory::new();
+            dir.begin().renew();
+            let life = dir.begin();
+            assert!(life.takes_part() && meets(&peer, &life));
+            let copy = dir.copy();
+            go_on(&life);
+            copy.copy_over(&dir);
+            let older = dir.begin();
+            assert!(!older.takes_part() && !meets(&peer, &older));
+        }
     }
 
     #[test]

@@ -7,12 +7,15 @@
 //! part only once every other member has let it in. It forgets the lives of others that it has met, since
 //! that is as old: so replicas that were all put back from copies let each other in.
 //!
-//! Not noticed here, but by the peers that are up: a copy of a whole file system, in which everything lies
-//! where it did.
+//! A copy that is put back over the directory leaves the journal where it lay. So the life's file says
+//! where it lies itself, and is replaced every minute.
+//!
+//! Not noticed here: a copy of a whole file system, in which everything lies where it did. A peer that has
+//! met a later life refuses it, and so does a leader that knows of more entries than it has.
 
 use crate::error::{Error, IoContext};
 use crate::known_peers;
-use crate::server::write_synced;
+use crate::server::write_synced_with;
 use heddle_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -20,7 +23,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const FILE: &str = "life.json";
@@ -28,6 +31,8 @@ const FILE: &str = "life.json";
 const NAMED: usize = 256;
 /// A mistake at a replica's first start shows in this time.
 const FIRST_MOMENTS: Duration = Duration::from_secs(30);
+/// The file is replaced so often. A younger copy of it, put back over a killed replica's, is not noticed.
+const RENEWED: Duration = Duration::from_secs(60);
 
 /// How the replica was when its directory was copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +64,8 @@ struct Stored {
     before: Vec<u64>,
     /// Where the journal lies in its file system.
     place: u64,
+    /// Where the file lay that this was written to.
+    file: Option<u64>,
     /// It was ended in order.
     has_ended: bool,
     /// It is a copy that was not let in yet.
@@ -85,6 +92,7 @@ impl Stored {
             name: rand::random::<u64>().max(1),
             before: vec![],
             place,
+            file: None,
             has_ended: false,
             copied: None,
             is_refused: false,
@@ -121,13 +129,15 @@ impl Life {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(error).at("read", &path),
         };
-        if last.as_ref().is_some_and(|last| last.place != place) {
+        let is_moved = match &last {
+            Some(Stored { file: Some(file), .. }) if *file != place_of(&path)? => true,
+            last => last.as_ref().is_some_and(|last| last.place != place),
+        };
+        if is_moved {
             known_peers::forget_lives(dir)?;
         }
         let copied = last.as_ref().and_then(|last| match last.copied {
-            None if last.place != place => {
-                Some(if last.has_ended { Copied::Stopped } else { Copied::Running })
-            }
+            None if is_moved => Some(if last.has_ended { Copied::Stopped } else { Copied::Running }),
             waits => waits,
         });
         let stored = Stored {
@@ -207,6 +217,22 @@ impl Life {
         }
     }
 
+    /// Replaces its file, so that copies of the one before are told from it.
+    pub(crate) fn renew(&self) {
+        if let Err(error) = self.change(|_| {}) {
+            tracing::debug!(%error, "the file of this life stays as it is");
+        }
+    }
+
+    /// Renews a life again and again, until it is dropped or ended.
+    pub(crate) async fn keep_renewed(life: Weak<Life>) {
+        loop {
+            tokio::time::sleep(RENEWED).await;
+            let Some(life) = life.upgrade().filter(|life| !life.now().has_ended) else { return };
+            let _ended = tokio::task::spawn_blocking(move || life.renew()).await;
+        }
+    }
+
     /// Ends it in order: all that was done is in the directory.
     pub(crate) fn end(&self) {
         // One that can't say so is taken for killed.
@@ -222,14 +248,16 @@ impl Life {
     }
 }
 
-/// Where a directory lies in its file system. The next one that is made may get the same inode.
-fn place_of(dir: &Path) -> Result<u64, Error> {
-    let found = fs::metadata(dir).at("look at", dir)?;
+/// Where a file or directory lies in its file system. The next one that is made may get the same inode.
+fn place_of(path: &Path) -> Result<u64, Error> {
+    let found = fs::metadata(path).at("look at", path)?;
     // Not every file system knows it.
     let born = found.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
     Ok(found.ino() ^ born.map_or(0, |born| born.as_nanos() as u64))
 }
 
 fn store(dir: &Path, stored: &Stored) -> Result<(), Error> {
-    write_synced(dir, &dir.join(FILE), &serde_json::to_vec(stored).unwrap_or_default())
+    write_synced_with(dir, &dir.join(FILE), |new| {
+        Ok(serde_json::to_vec(&Stored { file: Some(place_of(new)?), ..stored.clone() }).unwrap_or_default())
+    })
 }

@@ -9,6 +9,7 @@ use crate::group::{Answer, NotDone};
 use crate::install::ServePage;
 use crate::journal::{Frame, Journal, JournalConfig, Location};
 use crate::keeper::{self, Job, Sink};
+use crate::known_peers::older_copy;
 use crate::levels::is_above_0;
 use crate::mend::{Archive, Reader};
 use crate::metrics::METRICS;
@@ -304,6 +305,9 @@ impl CoreLoop {
                 // Whoever has met the fault may have had no way to say so.
                 if let Some(why) = self.core.catalog().rows().given_up() {
                     return Err(Error::Row(why));
+                }
+                if self.core.groups().iter().any(|group| group.has_forgotten) {
+                    return Err(Error::Refused(older_copy(self.outbound.identity().1)));
                 }
                 self.take(Input::Tick)?;
                 ticks += 1;

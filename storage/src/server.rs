@@ -169,6 +169,7 @@ impl Replica {
             labelling: Default::default(),
         };
         tokio::spawn(service.clone().reconcile_all());
+        tokio::spawn(Life::keep_renewed(Arc::downgrade(&life)));
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
         let segments = service.reader.segments.clone();
         tokio::spawn(ready::watch(service.replica.clone(), segments, life.clone(), readiness));

@@ -117,6 +117,35 @@ async fn an_older_copy_of_a_directory_is_refused_and_a_new_member_takes_its_plac
     store(&client, "third", 10).await;
 }
 
+/// A backup that is copied over a directory, and a volume that is rolled back, in which the life's file stays.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_is_refused_also_where_the_directory_stays() {
+    for part in [".", "journal"] {
+        let mut stores = Stores::new(3);
+        let client = stores.client();
+        store(&client, "first", 500).await;
+        // The others lead, and go on knowing what it had.
+        client.set_member(1, "", Wish::Drained).await.unwrap();
+        until("others to lead", async || leaders(&client).await.filter(|all| !all.contains(&1))).await;
+        let (dir, copy) = (stores.dir(1), stores.dir(4));
+        let alone = StoreClient::new(vec![client.addresses()[0].clone()]);
+        stores.stop(1).await;
+        Stores::copy(&dir, &copy);
+        stores.start(1, &[]);
+        let second = store(&client, "second", 700).await;
+        until("it to have more than the copy", async || has(&alone, second, 700).await.then_some(())).await;
+        stores.kill(1);
+        let over = Command::new("cp").arg("-aT").arg(copy.join(part)).arg(dir.join(part)).status();
+        assert!(over.unwrap().success());
+        stores.start(1, &[]);
+        let status = stores.one(1).ended().await;
+        let said = stores.one(1).said();
+        assert!(!status.success() && said.contains("older copy") && said.contains("--replace"), "{said}");
+        assert_eq!(said.contains("this directory is a copy"), part == ".", "{said}");
+        assert!(has(&client, second, 700).await);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_whole_cluster_comes_back_from_copies() {
     let mut stores = Stores::new(3);

@@ -6,6 +6,7 @@ use crate::linear::check;
 use crate::recording_model::RecordingModel;
 use heddle_proto::compress::decompress;
 use heddle_proto::{Hash, RecordingId};
+use heddle_storage::apply::Planted;
 use heddle_storage::core::Core;
 use heddle_storage::journal::Location;
 use heddle_storage::schema::{BlockRow, Key, RecordingRow, RecordingState, Wish, relocated};
@@ -78,6 +79,13 @@ impl Checks {
                         replica.id, group.id, raft.term
                     ));
                 }
+            }
+            // A real replica would end.
+            if group.has_forgotten && world.planted == Planted::None {
+                found.push(format!(
+                    "replica {} takes itself for an older copy, in group {}",
+                    replica.id, group.id
+                ));
             }
             let commit = raft.raft_log.committed;
             let key = (replica.id, replica.life, group.id);

@@ -55,7 +55,7 @@ pub struct World {
     /// What clients were promised.
     pub promised: Promised,
     pub(super) seen: BTreeMap<&'static str, u64>,
-    planted: Planted,
+    pub(super) planted: Planted,
     violation: Option<String>,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
