@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
 use heddle_link::access::Rules;
 use heddle_link::channel::each;
-use heddle_link::serve::{Listener, later, serve, serve_when_ready};
+use heddle_link::serve::{Listener, later, serve_when_ready};
 use heddle_link::{audit, tls};
 use heddle_node::qemu::builds::{self, QemuBuild};
 use heddle_node::worker::{NodeConfig, Worker};
-use heddle_proto::v1::{self, coordinator_server, log_store_server};
+use heddle_proto::v1::{self, coordinator_server, log_store_server, node_server};
 use heddle_proto::wire::Wish;
 use heddle_storage::{End, Replica, ReplicaConfig};
 use heddle_store::{StoreClient, StoreError};
@@ -147,7 +147,12 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 () = asked_to_stop() => return Ok(()),
             };
             tokio::select! {
-                served = serve(listener, coordinator.add_to(Routes::default())) => Ok(served?),
+                served = serve_when_ready(
+                    listener,
+                    coordinator.add_to(Routes::default()),
+                    coordinator_server::SERVICE_NAME,
+                    coordinator.watch_readiness(),
+                ) => Ok(served?),
                 why = coordinator.stopped() => bail!("the coordinator stopped: {why}"),
                 () = asked_to_stop() => Ok(()),
             }
@@ -186,7 +191,12 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 memory_mib: memory,
             })?;
             tokio::select! {
-                served = serve(listener, worker.add_to(Routes::default())) => Ok(served?),
+                served = serve_when_ready(
+                    listener,
+                    worker.add_to(Routes::default()),
+                    node_server::SERVICE_NAME,
+                    worker.is_ready(),
+                ) => Ok(served?),
                 () = worker.run() => bail!("the node's work ended"),
                 () = async {
                     asked_to_stop().await;

@@ -93,12 +93,25 @@ pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) 
             // The leader can't do anything either.
             Err(error) => {
                 heard = Instant::now();
-                format!("it waits for the store: {error}")
+                waits(&error)
             }
         };
         let _before = ready.send_replace(Err(why));
         tokio::time::sleep(BEAT).await;
     }
+}
+
+/// Says in `ready`, for ever, whether the store answers.
+pub(crate) async fn watch_store(store: StoreClient, ready: watch::Sender<Ready>) {
+    let store = store.with_patience(SAYS_AFTER);
+    loop {
+        tokio::time::sleep(BEAT).await;
+        let _before = ready.send_replace(store.meta_scan(KEY).await.map(drop).map_err(|error| waits(&error)));
+    }
+}
+
+fn waits(error: &StoreError) -> String {
+    format!("it waits for the store: {error}")
 }
 
 /// The store's answer, with a warning if it is late.

@@ -185,6 +185,13 @@ impl Coordinator {
         routes.add_service(CoordinatorServer::new(self.clone()))
     }
 
+    /// Whether it can serve, from now on: a majority of the store answers.
+    pub fn watch_readiness(&self) -> watch::Receiver<Ready> {
+        let (ready, is_ready) = watch::channel(Ok(()));
+        tokio::spawn(leadership::watch_store(self.store.clone(), ready));
+        is_ready
+    }
+
     /// Ends when another coordinator has taken over, with the reason.
     #[boxed]
     pub async fn stopped(&self) -> String {

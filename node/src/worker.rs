@@ -16,6 +16,7 @@ use crate::qemu::task::Means;
 use crate::turns::{Turn, Turns};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::channel::{self, Channel};
+use heddle_link::serve::Ready;
 use heddle_link::{boxed, telemetry};
 use heddle_proto::archive::ARCHIVER;
 use heddle_proto::qemu::BROUGHT;
@@ -33,7 +34,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -123,6 +124,7 @@ pub struct Worker {
     is_leaving: Arc<AtomicBool>,
     /// How far replays were that were ended for that.
     given_back: Arc<Mutex<Vec<v1::GivenBack>>>,
+    ready: watch::Sender<Ready>,
 }
 
 impl Worker {
@@ -143,6 +145,7 @@ impl Worker {
             brought: Brought::new(config.emulators.clone()),
             is_leaving: Arc::default(),
             given_back: Arc::default(),
+            ready: watch::channel(Err("the node has just started".into())).0,
             config: Arc::new(config),
         })
     }
@@ -150,6 +153,11 @@ impl Worker {
     /// Adds this node's service to a server's.
     pub fn add_to(&self, routes: Routes) -> Routes {
         routes.add_service(NodeServer::new(self.clone()))
+    }
+
+    /// Whether it can get work: a coordinator has answered its last sign of life.
+    pub fn is_ready(&self) -> watch::Receiver<Ready> {
+        self.ready.subscribe()
     }
 
     /// Works for ever.
@@ -465,7 +473,10 @@ impl Worker {
         loop {
             let request = self.sign_of_life();
             let mut pause = RETRY;
-            if let Ok(reply) = coordinator.heartbeat(request).await {
+            let reply = coordinator.heartbeat(request).await;
+            let why = |status: &Status| format!("it waits for a coordinator: {}", status.message());
+            let _before = self.ready.send_replace(reply.as_ref().map(drop).map_err(why));
+            if let Ok(reply) = reply {
                 let reply = reply.into_inner();
                 for key in reply.cancelled {
                     if let Some(control) = self.running().get(&key) {

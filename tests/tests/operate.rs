@@ -242,18 +242,30 @@ fn check_metrics(text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_without_a_majority_says_why_it_is_not_ready() {
+async fn a_part_that_cannot_serve_says_why_it_is_not_ready() {
     let dir = TempDir::new().unwrap();
-    let mut cluster = LocalCluster::start(three_replicas(dir.path())).await.unwrap();
-    let url = format!("{}/readyz", cluster.file().replicas[0]);
-    until("it to be ready", async || (page(&url, None).await.0 == 200).then_some(())).await;
+    let mut cluster =
+        LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
+    let home = dir.path().to_str().unwrap();
+    let nodes = heddle(&[], &["--cluster", home, "get", "nodes", "-o", "json"]).await.expect(0).json();
+    let (file, node) = (cluster.file(), nodes[0]["address"].as_str().unwrap());
+    let says = async |part: &str, wanted: u16, why: &str| {
+        until(why, async || {
+            let (status, text) = page(&format!("{part}/readyz"), None).await;
+            (status == wanted && text.contains(why)).then_some(())
+        })
+        .await;
+    };
+    for part in [&file.replicas[0], &file.coordinator, node] {
+        says(part, 200, "ready").await;
+    }
     cluster.kill("replica-2").await.unwrap();
     cluster.kill("replica-3").await.unwrap();
-    let why = until("it to say why", async || {
-        let (status, text) = page(&url, None).await;
-        (status == 503).then_some(text)
-    })
-    .await;
-    assert!(why.contains("no leader"), "{why}");
+    says(&file.replicas[0], 503, "no leader").await;
+    says(&file.coordinator, 503, "waits for the store").await;
+    cluster.start_part("replica-2").unwrap();
+    says(&file.coordinator, 200, "ready").await;
+    cluster.kill("coordinator").await.unwrap();
+    says(node, 503, "waits for a coordinator").await;
     cluster.stop().await;
 }
