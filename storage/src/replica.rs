@@ -37,6 +37,8 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// The thread that the others follow.
 const CORE: &str = "raft";
+/// The directory of the rows.
+const CATALOG: &str = "catalog";
 /// With less room than this the rows are kept in memory: sled does not recover from a write that fails.
 const CATALOG_ROOM: u64 = 16 << 20;
 
@@ -138,7 +140,7 @@ impl End {
 /// All rows can be made anew from the journal: a catalog that is damaged is, and one that finds no room is
 /// kept in memory until the next start, so that there are reads and deletions on a full disk.
 pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Result<Opened, Error> {
-    let catalog = dir.join("catalog");
+    let catalog = dir.join(CATALOG);
     let over = |rows: Result<Arc<dyn Rows>, Error>| -> Result<Opened, Error> {
         let disk = Arc::new(Directory::open(&dir.join("journal"))?);
         let rows = rows?;
@@ -158,7 +160,7 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
     let anew = match over(stored()) {
         Err(error) if error.is_of_catalog() && !error.is_no_space() => {
             tracing::warn!(%error, "the catalog is damaged: it is made anew from the journal");
-            fs::remove_dir_all(&catalog).at("remove", &catalog)?;
+            remove_catalog(dir)?;
             over(stored())
         }
         done => done,
@@ -170,6 +172,12 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
         }
         done => done,
     }
+}
+
+/// Has the next start make the rows anew.
+pub(crate) fn remove_catalog(dir: &Path) -> Result<(), Error> {
+    let catalog = dir.join(CATALOG);
+    fs::remove_dir_all(&catalog).at("remove", &catalog)
 }
 
 impl Opened {

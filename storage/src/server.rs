@@ -102,6 +102,7 @@ pub struct Replica {
     known: Arc<KnownPeers>,
     life: Arc<Life>,
     is_ready: watch::Receiver<Ready>,
+    dir: PathBuf,
     _lock: File,
 }
 
@@ -184,6 +185,7 @@ impl Replica {
             known,
             life,
             is_ready,
+            dir,
             _lock: lock,
         })
     }
@@ -244,6 +246,12 @@ impl Replica {
             let _ = thread.join();
         }
         self.life.end();
+        // A start reads only some of the rows, and would not come upon the fault.
+        if matches!(*self.stopped.borrow(), Some(End::Catalog(_)))
+            && let Err(error) = replica::remove_catalog(&self.dir)
+        {
+            tracing::error!(%error, "the damaged catalog stays: remove it, and it is made anew");
+        }
     }
 }
 
