@@ -5,6 +5,8 @@ use heddle_link::serve::Ready;
 use heddle_proto::v1;
 use heddle_store::{StoreClient, StoreError};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -31,6 +33,8 @@ struct Leader {
 pub(crate) struct Leadership {
     store: StoreClient,
     leader: Leader,
+    /// The store has no room for them, so another coordinator may lead, too.
+    is_unheard: Arc<AtomicBool>,
 }
 
 impl Leadership {
@@ -39,9 +43,10 @@ impl Leadership {
         store: &StoreClient,
         epoch: u64,
         address: &str,
+        is_unheard: Arc<AtomicBool>,
     ) -> Result<Leadership, StoreError> {
         let leader = Leader { address: address.into(), epoch, beat: 0 };
-        let mut leadership = Leadership { store: store.with_patience(BEAT), leader };
+        let mut leadership = Leadership { store: store.with_patience(BEAT), leader, is_unheard };
         leadership.beat().await?;
         Ok(leadership)
     }
@@ -50,7 +55,11 @@ impl Leadership {
         self.leader.beat += 1;
         let value = serde_json::to_vec(&self.leader).expect("it has string keys only").into();
         let row = v1::MetaRow { key: KEY.into(), value };
-        self.store.meta_write(self.leader.epoch, vec![row], vec![]).await
+        let written = self.store.meta_write(self.leader.epoch, vec![row], vec![]).await;
+        // Deletions need a coordinator. So each leads, and writes nothing, until there is room.
+        let is_full = matches!(written, Err(StoreError::Full(_)));
+        self.is_unheard.store(is_full, Ordering::Relaxed);
+        if is_full { Ok(()) } else { written }
     }
 
     /// Goes on saying it; ends with the reason why it leads no more.

@@ -27,6 +27,7 @@ use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use parked::Parked;
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
@@ -110,9 +111,11 @@ impl Coordinator {
         let epoch = leadership::of_store(&store, store.meta_acquire(&config.name)).await;
         let epoch = epoch.context("take over as coordinator")?;
         let stopping = Arc::new(watch::channel(None).0);
+        let is_unheard = Arc::<AtomicBool>::default();
         if let Some(address) = &config.address {
             // From before the jobs are read, which may take long.
-            let leadership = Leadership::begin(&store, epoch, address).await.context("lead")?;
+            let leadership =
+                Leadership::begin(&store, epoch, address, is_unheard.clone()).await.context("lead")?;
             let stopping = stopping.clone();
             tokio::spawn(async move { drop(stopping.send_replace(Some(leadership.go_on().await))) });
         }
@@ -134,7 +137,7 @@ impl Coordinator {
         };
         coordinator.take_over().await?;
         tokio::spawn(coordinator.clone().expire_leases());
-        tokio::spawn(coordinator.clone().cut_silent_recorders());
+        tokio::spawn(coordinator.clone().cut_silent_recorders(is_unheard));
         tokio::spawn(coordinator.clone().tell());
         tokio::spawn(coordinator.clone().sweep(config.keeps));
         Ok(coordinator)
@@ -301,11 +304,15 @@ impl Coordinator {
         Ok(Some(mine.map(|manifest| manifest.id).collect()))
     }
 
-    async fn cut_silent_recorders(self) {
+    async fn cut_silent_recorders(self, is_unheard: Arc<AtomicBool>) {
         let token: [u8; 16] = rand::random();
         let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 2).max(100)));
         loop {
             interval.tick().await;
+            // Recorders may show their life to another one that leads.
+            if is_unheard.load(Ordering::Relaxed) {
+                continue;
+            }
             let open = v1::ListRequest { state: RecordingState::Recording.into(), ..Default::default() };
             let Ok(rows) = self.store.find(open).await else { continue };
             let open: Vec<(RecordingId, u64)> = rows

@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Role};
+use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Role, v1};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{append_once, count, leave_out, new_id, program, root, run, three_replicas, until};
+use heddle_tests::{Embedded, append_once, count, new_id, page, program, root, run, three_replicas, until};
 use rand::RngCore;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -98,6 +98,47 @@ async fn a_full_store_refuses_and_goes_on_once_there_is_room() {
     recording.check_everywhere(&store).await;
     all_go_on(&mut cluster);
     cluster.stop().await;
+}
+
+/// Both parts start on a disk without room for the catalog, or for a coordinator's signs of life.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
+    if !may_mount() {
+        return;
+    }
+    let (dir, port, listen) = (TempDir::new().unwrap(), free_port(), format!("127.0.0.1:{}", free_port()));
+    let device = Device::new(dir.path(), "small", ROOM_BYTES);
+    let (address, url) = (format!("http://127.0.0.1:{port}"), format!("http://{listen}"));
+    let start = async || {
+        let replica = Store::start(&device.path().join("replica"), 1, &[port], &[], &[]);
+        let mut command = Command::new(program());
+        command.args(["serve", "coordinator", "--standby", "--listen", &listen, "--replica", &address]);
+        let coordinator = Store { child: command.spawn().unwrap() };
+        until("it to lead", async || (page(&format!("{url}/readyz"), None).await.0 == 200).then_some(()))
+            .await;
+        (replica, coordinator)
+    };
+    let heddle =
+        |line: &str| run(Embedded::default().command().args(["--cluster", &url]).args(line.split(' ')), b"");
+    let (mut replica, coordinator) = start().await;
+    let old = heddle("record builtin --until round -o json").expect(0).json();
+    drop(coordinator);
+    let store = StoreClient::new(vec![address.clone()]);
+    let mut recording = Recording::open(&store).await;
+    while recording.append(&store).await.is_ok() {}
+    let epoch = store.meta_acquire("test").await.unwrap();
+    for bytes in [60 << 10, 1] {
+        let row = v1::MetaRow { key: "ballast".into(), value: vec![7; bytes].into() };
+        while store.meta_write(epoch, vec![row.clone()], vec![]).await.is_ok() {}
+    }
+    assert!(replica.stop().await.success());
+    device.fill(device.free_bytes() - (1 << 20));
+    let (mut replica, _coordinator) = start().await;
+    recording.check(&store).await;
+    heddle(&format!("delete recording {}", old["id"].as_str().unwrap())).expect(0);
+    assert_eq!(store.list().await.unwrap().len(), 1);
+    assert!(replica.stop().await.success());
+    assert!(replica.said().contains("no room for the catalog"));
 }
 
 /// What overwrites a file lies elsewhere on btrfs, but for files that say otherwise.
