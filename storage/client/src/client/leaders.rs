@@ -12,6 +12,8 @@ use tonic::{Code, Status};
 /// Who has not answered for so long is asked whether it is there, and has so long to say it. One that
 /// is stopped or cut off keeps its connections.
 const SILENT: Duration = Duration::from_millis(450);
+// A client asks another replica within a second.
+const _: () = assert!(2 * SILENT.as_millis() <= 1000);
 /// Who did not say so is no leader for so long, whatever others believe: they elect another meanwhile.
 const SHUNNED: Duration = Duration::from_secs(1);
 /// How long one attempt may take, at most and at least: who has little patience must come to
