@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]
 
+pub mod assembler;
 pub mod boot_sector;
 pub mod device;
 pub mod formats;

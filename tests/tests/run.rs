@@ -5,9 +5,9 @@
 mod linked;
 
 use heddle_replay_engine::machine::fdt::rng_seed;
-use heddle_tests::{Embedded, Said, run, skip};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use heddle_tests::assembler::Assembler;
+use heddle_tests::{Embedded, Said, run};
+use std::path::Path;
 use tempfile::TempDir;
 
 /// `tohost` and `fromhost` as RISC-V's own suites have them: on a page of their own.
@@ -33,48 +33,6 @@ const PUT: &str = "
         sd zero, 0(t1)
         ret
 ";
-
-/// Assembles programs, where the assembler is.
-struct Assembler(TempDir);
-
-impl Assembler {
-    fn new() -> Option<Assembler> {
-        if Command::new("riscv64-unknown-elf-gcc").arg("--version").output().is_err() {
-            skip("riscv64-unknown-elf-gcc is not installed");
-            return None;
-        }
-        Some(Assembler(TempDir::new().unwrap()))
-    }
-
-    fn file(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    /// An ELF of `code` from `_start` on, its text at `at`.
-    fn elf(&self, name: &str, at: u64, code: &str) -> PathBuf {
-        let sections = ".text : { *(.text) } .data : { *(.data) } .tohost : { *(.tohost) }";
-        let script = self.script(&format!("{name}.ld"), &format!("SECTIONS {{ . = {at:#x}; {sections} }}"));
-        let source = format!(".text\n.globl _start\n_start:\n{code}\n");
-        self.link(name, &["-Wl,--build-id=none", &script], &source)
-    }
-
-    /// An ELF of all of this source, linked with these options.
-    fn link(&self, name: &str, options: &[&str], source: &str) -> PathBuf {
-        let (file, elf) = (self.file(&format!("{name}.S")), self.file(name));
-        std::fs::write(&file, source).unwrap();
-        let mut gcc = Command::new("riscv64-unknown-elf-gcc");
-        gcc.args(["-march=rv64imac_zicsr", "-mabi=lp64", "-mcmodel=medany", "-nostdlib", "-static"]);
-        run(gcc.args(options).arg("-o").arg(&elf).arg(&file), b"").expect(0);
-        elf
-    }
-
-    /// The option that links by this script.
-    fn script(&self, name: &str, script: &str) -> String {
-        let file = self.file(name);
-        std::fs::write(&file, script).unwrap();
-        format!("-Wl,-T,{}", file.display())
-    }
-}
 
 fn heddle(elf: &Path, more: &[&str], typed: &[u8]) -> Said {
     run(Embedded::default().command().arg("run").arg(elf).args(more), typed)
