@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_tests::Embedded;
+use heddle_tests::assembler::Assembler;
 use serde_json::Value;
 
 /// The icount that a line of `--marks` begins with, and the line.
@@ -50,4 +51,35 @@ fn a_place_is_an_icount_a_time_or_what_was_printed() {
     for (place, code) in refused {
         heddle.heddle(&["state", "first", "--at", place]).expect(code);
     }
+}
+
+/// Sleeps for 10 ms 25 times, runs until its clock of 10 MHz shows 3 s, prints, and runs for 10 ms more.
+const SLEEPER: &str = "
+    li s0, 0x200bff8; li s1, 0x2004000; li t0, 0x80; csrw mie, t0; li s2, 25; li s3, 100000
+1:  ld t0, 0(s0); add t0, t0, s3; sd t0, 0(s1); wfi; addi s2, s2, -1; bnez s2, 1b
+    li t1, 30000000
+2:  ld t0, 0(s0); bltu t0, t1, 2b
+    li t0, 0x10000000; li t2, 88; sb t2, 0(t0); add t1, t1, s3
+3:  ld t0, 0(s0); bltu t0, t1, 3b
+    li t0, 0x100000; li t1, 0x5555; sw t1, 0(t0); j .";
+
+#[test]
+fn a_time_on_qemu_is_the_guests_own() {
+    let Some(assembler) = Assembler::new() else { return };
+    let (heddle, elf) = (Embedded::default(), assembler.elf("sleeper", 0x8000_0000, SLEEPER));
+    let line =
+        "record qemu --name g -- qemu-system-riscv64 -M virt -bios none -nographic -icount shift=10 -kernel";
+    heddle.heddle(&Vec::from_iter(line.split(' ').chain([elf.to_str().unwrap()]))).expect(0);
+    let prints = |from, to| {
+        let events =
+            heddle.heddle(&["events", "g", "--from", from, "--to", to, "-o", "json"]).expect(0).json();
+        events
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|event| event["body"].to_string().contains("written"))
+            .count()
+    };
+    assert_eq!([prints("0", "2999ms"), prints("2999ms", "3001ms"), prints("3001ms", "end")], [0, 1, 0]);
+    heddle.heddle(&["events", "g", "--from", "4s"]).expect(4);
 }

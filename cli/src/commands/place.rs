@@ -11,7 +11,8 @@ use anyhow::{Result, anyhow};
 use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::debugger::Recorded;
 use heddle_node::control::{Control, Replayed};
-use heddle_proto::{Body, ClockKind, QemuEvent};
+use heddle_proto::{Body, QemuEvent, QemuSpec};
+use heddle_qemu::clock::GuestClock;
 use heddle_replay_engine::debugger::Session;
 use std::time::Duration;
 
@@ -39,10 +40,10 @@ async fn named(cluster: &Cluster, recording: &Recording, place: &Place) -> Resul
                 format!("{place} is before the beginning: the recording has {} instructions", grouped(end)),
             )
         }),
-        Place::Clock(clock) if recording.manifest.builtin().is_some() => {
-            at_clock(cluster, recording, *clock).await
-        }
-        Place::Clock(clock) => at_logged_clock(cluster, recording, *clock).await,
+        Place::Clock(clock) => match recording.manifest.qemu() {
+            Some(spec) => at_logged_clock(cluster, recording, spec, *clock).await,
+            None => at_clock(cluster, recording, *clock).await,
+        },
         Place::Text(text) => at_text(cluster, recording, text).await,
     }
 }
@@ -86,16 +87,25 @@ async fn at_clock(cluster: &Cluster, recording: &Recording, clock: Duration) -> 
     found.ok_or_else(|| too_late(clock, end))
 }
 
-/// The same of QEMU, whose log has how long the guest has run wherever a clock was read.
-async fn at_logged_clock(cluster: &Cluster, recording: &Recording, clock: Duration) -> Result<u64> {
+/// The same of QEMU, by its log.
+async fn at_logged_clock(
+    cluster: &Cluster,
+    recording: &Recording,
+    spec: &QemuSpec,
+    clock: Duration,
+) -> Result<u64> {
+    let mut guest = GuestClock::new(&spec.icount);
+    let is_tail =
+        recording.manifest.beginning(&recording.row.snapshots).is_some_and(|first| first.icount > 0);
+    if guest.is_counted() && (is_tail || spec.state.is_some()) {
+        let why = "with a fixed -icount shift the guest's clock is counted from power-on, and this recording begins \
+                   later: go by icounts or by text:";
+        return Err(coded(NOTHING, why));
+    }
     let mut log = Log::open(&cluster.store, recording.id()).await?;
     while let Some((_, events)) = log.next().await? {
-        let shows = |body: &Body| match body {
-            Body::Clock { clock: ClockKind::VirtualRt, value } => *value >= nanoseconds(clock),
-            _ => false,
-        };
-        if let Some(event) = events.iter().find(|event| shows(&event.body)) {
-            return Ok(event.icount);
+        if let Some(icount) = events.iter().find_map(|event| guest.reaches(event, nanoseconds(clock))) {
+            return Ok(icount);
         }
     }
     Err(too_late(clock, recording.row.committed_icount))

@@ -3,6 +3,7 @@
 
 pub mod allowed;
 pub mod begin;
+pub mod clock;
 pub mod command;
 pub mod feed;
 pub mod log;
