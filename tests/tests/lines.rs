@@ -46,6 +46,21 @@ impl Guests {
         command
     }
 
+    /// Plain QEMU saves a guest that is ready: as `booted` into its disk, and into the file `state`.
+    fn save(&self, line: &str) {
+        let saving =
+            format!("{line} -serial file:printed -monitor unix:m,server=on,wait=off -icount shift=5");
+        let mut saving = self.plain(&saving).spawn().unwrap();
+        let limit = Instant::now() + Duration::from_secs(30);
+        while std::fs::read(self.path("printed")).unwrap_or_default() != b"ready\n" {
+            assert!(Instant::now() < limit, "the guest is not ready");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let mut monitor = UnixStream::connect(self.path("m")).unwrap();
+        monitor.write_all(b"savevm booted\nmigrate \"exec:cat >state\"\nquit\n").unwrap();
+        assert!(saving.wait().unwrap().success());
+    }
+
     /// Records, and replays to a match.
     fn check(&self, name: &str, options: &str, line: &str) -> Said {
         let said = self.run(&format!("record qemu --name {name} {options} -- {line}")).expect(0);
@@ -139,17 +154,7 @@ fn a_recording_begins_in_a_saved_state() {
     assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
     let line =
         format!("{X86} -M pc -m 64 -no-reboot -display none -kernel k.elf -drive file=d.qcow2,if=virtio");
-    // QEMU saves into the disk, and sends another state of the same guest elsewhere.
-    let saving = format!("{line} -serial file:printed -monitor unix:m,server=on,wait=off -icount shift=5");
-    let mut saving = guests.plain(&saving).spawn().unwrap();
-    let limit = Instant::now() + Duration::from_secs(30);
-    while std::fs::read(guests.path("printed")).unwrap_or_default() != b"ready\n" {
-        assert!(Instant::now() < limit, "the guest is not ready");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    let mut monitor = UnixStream::connect(guests.path("m")).unwrap();
-    monitor.write_all(b"savevm booted\nmigrate \"exec:cat >state\"\nquit\n").unwrap();
-    assert!(saving.wait().unwrap().success());
+    guests.save(&line);
     for (name, begin) in [("saved", "-loadvm booted"), ("sent", "-incoming file:state")] {
         let line = format!("record qemu --name {name} -- {line} -serial stdio -icount shift=5 {begin}");
         let mut command = guests.heddle.command();
@@ -195,6 +200,67 @@ fn a_guest_of_another_target_replays_from_its_snapshots() {
     assert!(!said.err.contains("lost"), "{}", said.err);
     guests.run("index arm --snapshots 2").expect(0);
     guests.run("replay arm --spans 3 --timeout 60").expect(0);
+}
+
+/// Prints that it is ready, sends back one byte that it gets, and switches the board off.
+fn echo_on_arm() -> Vec<u8> {
+    let mut code = ready_on_arm();
+    code.truncate(code.len() - 8);
+    let words = [
+        0x3940_6001_u32, // 1: ldrb w1, [x0, #0x18]
+        0x3727_ffe1,     // tbnz w1, #4, 1b
+        0x3940_0001,     // ldrb w1, [x0]
+        0x3900_0001,     // strb w1, [x0]
+        0x52b0_8000,     // mov w0, #0x84000000
+        0x321d_0000,     // orr w0, w0, #8
+        0xd400_0002,     // hvc #0
+    ];
+    code.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+    code
+}
+
+/// A saved state has the board's own network card, which the line does not name.
+#[test]
+fn boards_have_their_own_network_cards() {
+    let guests = Guests::new();
+    std::fs::write(guests.path("a.bin"), echo_on_arm()).unwrap();
+    assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
+    let line = "qemu-system-aarch64 -M virt -cpu cortex-a57 -display none -kernel a.bin -drive file=d.qcow2";
+    guests.save(line);
+    let line = format!("record qemu --name saved -- {line} -serial stdio -icount shift=5 -loadvm booted");
+    let said =
+        run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"x").expect(0);
+    assert_eq!(said.out, "x", "{}", said.err);
+    guests.run("replay saved --timeout 60").expect(0);
+    // No PCI here: mov r0, #0x10000000; orr r0, r0, #0x9000; mov r1, #'V'; strb r1, [r0]; 1: wfi; b 1b
+    let words = [0xe3a0_0201_u32, 0xe380_0a09, 0xe3a0_1056, 0xe5c0_1000, 0xe320_f003, 0xeaff_fffd];
+    std::fs::write(guests.path("v.bin"), words.map(u32::to_le_bytes).concat()).unwrap();
+    guests.check(
+        "board",
+        "--until V",
+        "qemu-system-arm -M vexpress-a9 -serial stdio -kernel v.bin -nic user,id=n",
+    );
+}
+
+/// Prints whether the virtio disk in slot 4 is read-only, as 0 or P.
+const READ_ONLY: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x80002010,%eax\nmov $0xcf8,%dx\n\
+    out %eax,%dx\nmov $0xcfc,%dx\nin %dx,%eax\nand $0xfffc,%eax\nmov %eax,%edx\nin %dx,%al\nand $0x20,%al\n\
+    add $0x30,%al\nmov $0x3f8,%dx\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n1: hlt\njmp 1b\n";
+
+#[test]
+fn a_drive_that_is_read_only_is_that_to_the_guest() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), READ_ONLY);
+    std::fs::write(guests.path("d"), vec![0; 1 << 20]).unwrap();
+    let line = format!("{X86} -m 16 -no-reboot -serial stdio -kernel k.elf");
+    for (name, drive, printed) in [
+        ("shut", "file=d,format=raw,if=virtio,readonly=on", "P"),
+        ("open", "file=d,format=raw,if=none,id=a -drive driver=blkreplay,image=a,if=virtio", "0"),
+    ] {
+        assert_eq!(guests.check(name, "", &format!("{line} -drive {drive}")).out, printed);
+        guests.run(&format!("index {name} --snapshots 1")).expect(0);
+        guests.run(&format!("replay {name} --spans 2 --timeout 60")).expect(0);
+    }
 }
 
 /// It writes exceptions to the log as fast as it can, and leaves QEMU no time to answer.

@@ -49,6 +49,8 @@ const NETWORK: Keys = &[
     ("ipv6-host", is_address),
     ("ipv6-dns", is_address),
 ];
+/// A board's own network card.
+const CARD: Keys = &[("netdev", is_word), ("model", is_word), ("macaddr", is_word)];
 const RNG: Keys = &[("id", is_word)];
 const RAM: Keys = &[
     ("id", is_word),
@@ -103,18 +105,30 @@ const REACHING: [&str; 27] = [
 /// [`plan`](super::command::plan) can have written: what reaches a node over the wire is
 /// held to the same rules as what a user types.
 pub fn check(written: &[String]) -> Result<(), Refused> {
-    let (mut networks, mut filtered) = (vec![], vec![]);
+    refusals(written).into_iter().next().map_or(Ok(()), Err)
+}
+
+/// All that [`check`] refuses.
+pub(crate) fn refusals(written: &[String]) -> Vec<Refused> {
+    let (mut networks, mut filtered, mut refused) = (vec![], vec![], vec![]);
+    let mut refuse = |what: String, why: &str| refused.push(Refused { what, why: why.into() });
     let mut arguments = written.iter();
     while let Some(argument) = arguments.next() {
-        let Some(name) = argument.strip_prefix('-') else { return refuse(argument, "it is no option") };
+        let Some(name) = argument.strip_prefix('-') else {
+            refuse(argument.clone(), "it is no option");
+            continue;
+        };
         if FLAGS.contains(&name) {
             continue;
         }
-        let Some(value) = arguments.next() else { return refuse(argument, "its value is missing") };
+        let Some(value) = arguments.next() else {
+            refuse(argument.clone(), "its value is missing");
+            break;
+        };
         if !is_allowed(name, value) {
-            return refuse(
+            refuse(
                 format!("{argument} {value}"),
-                "it is none that a recording can have: its files are all that it reaches",
+                "it is none that a recording can have: its files are all that it reaches, so leave out what is the host's",
             );
         }
         let given = pairs(value);
@@ -127,10 +141,13 @@ pub fn check(written: &[String]) -> Result<(), Refused> {
     }
     networks.sort();
     filtered.sort();
-    if networks == filtered && networks.windows(2).all(|pair| pair[0] != pair[1]) {
-        return Ok(());
+    if networks != filtered || networks.windows(2).any(|pair| pair[0] == pair[1]) {
+        refuse(
+            "-netdev".into(),
+            "each network has one filter-replay, without which it would reach the host's",
+        );
     }
-    refuse("-netdev", "each network has one filter-replay, without which it would reach the host's")
+    refused
 }
 
 /// Whether `-icount`'s options are such as [`plan`](super::command::plan) writes.
@@ -177,6 +194,7 @@ fn is_allowed(name: &str, value: &str) -> bool {
         }
         "chardev" => is_kind("null") && matches!(rest, [(key, id)] if key == "id" && is_word(id)),
         "netdev" => is_kind("user") && has(rest, NETWORK) && rest.iter().any(|(key, _)| key == "id"),
+        "net" => is_kind("nic") && has(rest, CARD) && rest.first().is_some_and(|(key, _)| key == "netdev"),
         "object" if is_kind("rng-builtin") => has(rest, RNG),
         "object" if is_kind("memory-backend-ram") => has(rest, RAM),
         "object" if is_kind("filter-replay") => {
@@ -221,6 +239,7 @@ fn is_drive(given: &[(String, String)]) -> bool {
                 && unit.iter().all(|(_, unit)| is_number(unit))
         }
         [("driver", "blkreplay"), ("if", interface), ("image", image), ("id", id), ref place @ ..] => {
+            let place = place.strip_suffix(&[("readonly", "on")]).unwrap_or(place);
             let is_place = |(key, value): &(&str, &str)| match *key {
                 "index" | "bus" | "unit" => is_number(value),
                 "media" => *value == "cdrom",

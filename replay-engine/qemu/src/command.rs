@@ -10,7 +10,7 @@ mod disks;
 mod machine;
 mod network;
 
-use super::allowed::check;
+use super::allowed::refusals;
 use super::log::Dialect;
 use super::options::{
     DRIVE_LETTERS, FILES, FLAGS, GONE_IN_10, LEFT_OUT, LIVE, PLAIN, REFUSED, instead_of, is_own_firmware,
@@ -183,6 +183,11 @@ fn take(pairs: &mut Vec<(String, String)>, key: &str) -> Option<String> {
     Some(pairs.remove(at).1)
 }
 
+/// Those options that were given, behind others.
+fn options(given: &[(&str, Option<String>)]) -> String {
+    given.iter().filter_map(|(key, value)| Some(format!(",{key}={}", value.as_ref()?))).collect()
+}
+
 pub(super) fn join(pairs: &[(String, String)]) -> String {
     let one = |(key, value): &(String, String)| {
         let value = value.replace(',', ",,");
@@ -238,10 +243,18 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
         };
         refused.extend(done.err());
     }
-    if !refused.is_empty() {
-        return Err(Refusals(refused));
+    refused.extend(planner.join_old_networks().err());
+    match planner.finish() {
+        Ok(plan) => {
+            // What a node would refuse is refused here, before anything is stored.
+            refused.extend(refusals(&plan.arguments));
+            if refused.is_empty() {
+                return Ok(plan);
+            }
+        }
+        Err(last) => refused.push(last),
     }
-    Ok(planner.finish()?)
+    Err(Refusals(refused))
 }
 
 const UNKNOWN: &str = "heddle does not know this option, so it can't say whether it replays";
@@ -312,6 +325,11 @@ impl<'a> Planner<'a> {
             cards: vec![],
             virtio_disks: vec![],
         }
+    }
+
+    /// Whether the machine has to be just that of a log or of a saved state.
+    fn is_given(&self) -> bool {
+        self.is_saved || self.target.manner == Manner::Recorded
     }
 
     fn push(&mut self, name: &str, value: impl Into<String>) {
@@ -499,6 +517,10 @@ impl<'a> Planner<'a> {
         if let Some(why) = refused_device(&name) {
             return refuse(format!("-device {name}"), why);
         }
+        if let Some(id) = take(&mut given, "chardev") {
+            let why = format!("QEMU records what comes in by serial lines alone; use -serial chardev:{id}");
+            return refuse(format!("-device {value}"), why);
+        }
         for key in ["file", "romfile"] {
             match take(&mut given, key) {
                 // An empty one means none, and is not the same as none given.
@@ -518,11 +540,11 @@ impl<'a> Planner<'a> {
                 "-device {name}: a replay stops where the guest uses it, and {instead} replays"
             ));
         }
-        let is_virtio_net = name.starts_with("virtio-net");
-        let has_tx = given.iter().any(|(key, _)| key == "tx") || self.target.manner == Manner::Recorded;
-        if is_virtio_net && self.target.dialect == Dialect::Qemu7 && !has_tx {
+        if name.starts_with("virtio-net")
+            && !given.iter().any(|(key, _)| key == "tx")
+            && self.wants_tx_timer()
+        {
             given.push(("tx".into(), "timer".into()));
-            self.plan.notes.push("virtio-net gets tx=timer: with tx=bh QEMU 7's replay hangs".into());
         }
         self.has_net |= given.iter().any(|(key, _)| key == "netdev");
         self.push("device", join(&given));
@@ -530,7 +552,9 @@ impl<'a> Planner<'a> {
     }
 
     fn finish(mut self) -> Result<Plan, Refused> {
-        self.join_old_networks()?;
+        if self.target.arch.starts_with("mips") && self.target.dialect == Dialect::Qemu7 {
+            self.plan.notes.push(MIPS_TIMER.into());
+        }
         if self.target.is_x86() && self.target.manner != Manner::Recorded {
             self.push("global", "apic-common.vapic=off");
             self.plan.notes.push("vapic=off: with it, QEMU's replay from a snapshot can deadlock".into());
@@ -547,14 +571,10 @@ impl<'a> Planner<'a> {
             }
         }
         self.leave_default_usb_out();
+        self.keep_writable();
         let has = |plan: &Plan, option: &str| plan.arguments.iter().any(|argument| argument == option);
         if !self.has_net && !has(&self.plan, "-nodefaults") {
-            if self.target.is_x86() {
-                self.nic("nic", "user")?;
-            } else {
-                self.push("nic", "none");
-                self.plan.notes.push("the board has no network; -nic user gives it one".into());
-            }
+            self.default_network()?;
         }
         // Without either QEMU opens a window, or a port for VNC.
         if !has(&self.plan, "-nographic") && !has(&self.plan, "-display") {
@@ -574,14 +594,14 @@ impl<'a> Planner<'a> {
         }
         self.plan.arguments.splice(0..0, self.cards);
         self.plan.arguments.extend(self.virtio_disks);
-        // What a node would refuse is refused here, before anything is stored.
-        check(&self.plan.arguments)?;
         Ok(self.plan)
     }
 }
 
 const INCOMING: &str =
     "save the state to a file, with migrate \"exec:cat >FILE\", and begin with -incoming \"exec:cat FILE\"";
+const MIPS_TIMER: &str =
+    "this QEMU can hang for ever in a MIPS' timer when it counts instructions; QEMU 10 does not";
 const TCG: &str = "only TCG counts instructions: the guest runs on that, and slower";
 
 #[cfg(test)]

@@ -1,25 +1,23 @@
 //! Drives: each is an overlay over its image, behind `blkreplay`, on the bus where QEMU would put it.
 
-use super::{Disk, Planner, Refused, pairs, refuse, take};
+use super::{Disk, Planner, Refused, options, pairs, refuse, take};
 use std::path::PathBuf;
 
 /// What is the host's alone, or the overlay's.
-const OF_HOST: [&str; 10] = [
-    "cache",
-    "aio",
-    "discard",
-    "detect-zeroes",
-    "werror",
-    "rerror",
-    "snapshot",
-    "readonly",
-    "read-only",
-    "locking",
-];
+const OF_HOST: [&str; 8] =
+    ["cache", "aio", "discard", "detect-zeroes", "werror", "rerror", "snapshot", "locking"];
+/// The end of a drive that the guest can't write to.
+const READ_ONLY: &str = ",readonly=on";
 
-/// Those that were given, behind others.
-fn options(given: &[(&str, Option<String>)]) -> String {
-    given.iter().filter_map(|(key, value)| Some(format!(",{key}={}", value.as_ref()?))).collect()
+/// How the guest sees a drive.
+struct Attached {
+    interface: String,
+    index: Option<u32>,
+    bus: Option<String>,
+    unit: Option<String>,
+    serial: Option<String>,
+    is_cdrom: bool,
+    is_read_only: bool,
 }
 
 impl Planner<'_> {
@@ -27,30 +25,24 @@ impl Planner<'_> {
         let mut given = pairs(value);
         let what = || format!("-drive {value}");
         if take(&mut given, "driver").is_some_and(|driver| driver == "blkreplay") {
-            return self.blkreplay(&given, what());
+            return self.blkreplay(given, what());
         }
         let Some(path) = take(&mut given, "file") else {
             return refuse(what(), "it names no file");
         };
-        let interface = take(&mut given, "if").unwrap_or_else(|| self.default_interface().into());
-        let format = take(&mut given, "format");
-        let is_read_only = given.iter().any(|(key, value)| {
-            ["readonly", "read-only"].contains(&key.as_str()) && ["", "on"].contains(&value.as_str())
-        });
+        let attached = self.attached(&mut given);
+        let (interface, format) = (attached.interface.as_str(), take(&mut given, "format"));
         if interface == "pflash" && format.as_ref().is_some_and(|format| format != "raw") {
             return refuse(what(), "flash is read as raw");
         }
-        if interface == "pflash" && is_read_only {
+        let unit = attached.unit.clone().or(attached.index.map(|index| index.to_string()));
+        let unit = options(&[("unit", unit)]);
+        if interface == "pflash" && attached.is_read_only {
             let mark = self.file(&path);
-            let unit = options(&[("unit", take(&mut given, "unit"))]);
             self.push("drive", format!("file={mark},if=pflash,format=raw,readonly=on{unit}"));
             return Ok(());
         }
-        let is_cdrom = take(&mut given, "media").as_deref() == Some("cdrom");
-        let (bus, unit) = (take(&mut given, "bus"), take(&mut given, "unit"));
-        let index: Option<u32> = take(&mut given, "index").and_then(|index| index.parse().ok());
         let id = take(&mut given, "id");
-        let serial = take(&mut given, "serial");
         for key in OF_HOST {
             take(&mut given, key);
         }
@@ -65,23 +57,43 @@ impl Planner<'_> {
         self.plan.disks.push(Disk { path: PathBuf::from(path), format });
         if interface == "pflash" {
             // Writes to flash are done at once, and nothing of them is in the log.
-            let unit = options(&[("unit", unit.or(index.map(|index| index.to_string())))]);
             self.push("drive", format!("file={{disk:{number}}},if=pflash,format=qcow2,cache=unsafe{unit}"));
             return Ok(());
         }
         self.push("drive", format!("file={{disk:{number}}},if=none,format=qcow2,cache=unsafe,id={id}-image"));
+        self.push("drive", "");
+        self.attach(self.plan.arguments.len() - 1, &id, attached);
+        Ok(())
+    }
+
+    /// Takes the options of a drive that its guest can see.
+    fn attached(&self, given: &mut Vec<(String, String)>) -> Attached {
+        let read_only = [take(given, "readonly"), take(given, "read-only")];
+        Attached {
+            interface: take(given, "if").unwrap_or_else(|| self.default_interface().into()),
+            index: take(given, "index").and_then(|index| index.parse().ok()),
+            bus: take(given, "bus"),
+            unit: take(given, "unit"),
+            serial: take(given, "serial"),
+            is_cdrom: take(given, "media").as_deref() == Some("cdrom"),
+            is_read_only: read_only.iter().flatten().any(|value| ["", "on"].contains(&value.as_str())),
+        }
+    }
+
+    /// Makes the argument `at` the `blkreplay` of a drive, and gives that its device.
+    fn attach(&mut self, at: usize, id: &str, attached: Attached) {
+        let Attached { interface, index, bus, unit, serial, is_cdrom, is_read_only } = attached;
+        let read_only = if is_read_only && interface != "sd" { READ_ONLY } else { "" };
         let is_placed_by_qemu = !["none", "virtio", "ide"].contains(&interface.as_str());
         if is_placed_by_qemu {
             let index = index.map(|index| index.to_string());
             let place = options(&[("index", index), ("bus", bus), ("unit", unit)]);
             let media = if is_cdrom { ",media=cdrom" } else { "" };
-            self.push(
-                "drive",
-                format!("driver=blkreplay,if={interface},image={id}-image,id={id}{place}{media}"),
-            );
-            return Ok(());
+            self.plan.arguments[at] =
+                format!("driver=blkreplay,if={interface},image={id}-image,id={id}{place}{media}{read_only}");
+            return;
         }
-        self.push("drive", format!("driver=blkreplay,if=none,image={id}-image,id={id}"));
+        self.plan.arguments[at] = format!("driver=blkreplay,if=none,image={id}-image,id={id}{read_only}");
         let serial = serial.map(|serial| serial.replace(',', ",,"));
         match interface.as_str() {
             "virtio" => {
@@ -97,7 +109,19 @@ impl Planner<'_> {
             }
             _ => {}
         }
-        Ok(())
+    }
+
+    /// An IDE disk or an SD card can't be read-only: the guest may write to its overlay.
+    pub(super) fn keep_writable(&mut self) {
+        let devices =
+            self.plan.arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
+        let written = devices.filter(|given| ["ide-hd", "sd-card"].contains(&given[0].0.as_str()));
+        let ids: Vec<String> = written.filter_map(|mut given| take(&mut given, "drive")).collect();
+        for id in ids {
+            let end = format!("-image,id={id}{READ_ONLY}");
+            let drives = self.plan.arguments.iter_mut().filter(|argument| argument.ends_with(&end));
+            drives.for_each(|drive| drive.truncate(drive.len() - READ_ONLY.len()));
+        }
     }
 
     /// Bus and unit of an IDE drive. QEMU gives a drive the first free place, and a device that names none the last bus.
@@ -121,16 +145,16 @@ impl Planner<'_> {
     }
 
     /// One over a drive that was given before: its devices name the upper one. Each drive gets one anyway.
-    fn blkreplay(&mut self, given: &[(String, String)], what: String) -> Result<(), Refused> {
-        let of = |key: &str| given.iter().find(|(found, _)| found == key).map(|(_, value)| value.clone());
-        let (Some(image), Some(id)) = (of("image"), of("id")) else {
-            return refuse(what, "it names no image=ID and id=ID");
-        };
+    fn blkreplay(&mut self, mut given: Vec<(String, String)>, what: String) -> Result<(), Refused> {
+        let Some(image) = take(&mut given, "image") else { return refuse(what, "it names no image=ID") };
+        let id = take(&mut given, "id").unwrap_or_else(|| image.clone());
         let ours = format!("driver=blkreplay,if=none,image={image}-image,id={image}");
-        let Some(at) = self.plan.arguments.iter().position(|argument| *argument == ours) else {
+        let is_ours = |argument: &String| argument.trim_end_matches(READ_ONLY) == ours;
+        let Some(at) = self.plan.arguments.iter().position(is_ours) else {
             return refuse(what, "its image is no drive with if=none that was given before");
         };
-        self.plan.arguments[at] = format!("driver=blkreplay,if=none,image={id}-image,id={id}");
+        let attached = self.attached(&mut given);
+        self.attach(at, &id, attached);
         let below = format!("id={image}-image");
         let below = self.plan.arguments.iter_mut().find(|argument| argument.ends_with(&below));
         if let Some(argument) = below {
@@ -148,6 +172,9 @@ impl Planner<'_> {
         match self.target.arch {
             "x86_64" | "i386" if machine == "microvm" => "virtio",
             "aarch64" | "arm" if machine.starts_with("virt") || machine.starts_with("sbsa") => "virtio",
+            "aarch64" | "arm" if machine.starts_with("versatile") || machine.starts_with("realview-eb") => {
+                "scsi"
+            }
             "aarch64" | "arm" => "sd",
             "riscv64" | "riscv32" | "s390x" | "loongarch64" => "virtio",
             "ppc64" | "ppc64le" if machine.is_empty() || machine.starts_with("pseries") => "scsi",

@@ -1,6 +1,6 @@
 //! The machine itself: its type, its memory, and its clocks.
 
-use super::{Live, Manner, Planner, Refused, TCG, join, pairs, refuse, take};
+use super::{Live, Planner, Refused, TCG, join, pairs, refuse, take};
 use crate::options::MACHINE_FILES;
 
 impl Planner<'_> {
@@ -101,7 +101,7 @@ impl Planner<'_> {
         let is_wanted = arguments.iter().any(|argument| argument.starts_with("-usb"))
             || arguments.windows(2).any(|pair| pair[0] != "-append" && pair[1].contains("usb"))
             || self.plan.live.iter().any(|live| matches!(live, Live::Beside(option, _) if option == "vnc"));
-        if is_pseries && !has_none && !is_wanted && !self.is_saved && self.target.manner != Manner::Recorded {
+        if is_pseries && !has_none && !is_wanted && !self.is_given() {
             self.push("machine", "usb=off");
             self.plan
                 .notes

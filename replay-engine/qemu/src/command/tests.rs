@@ -63,6 +63,7 @@ fn what_cannot_be_replayed_is_refused_by_name() {
         ("-icount shift=5,rr=replay,rrfile=x", "rr=replay"),
         ("-drive driver=blkreplay,if=none,image=a,id=b", "blkreplay"),
         ("-chardev stdio,id=c,mux=on", "stdio"),
+        ("-device virtconsole,chardev=c", "virtconsole"),
     ] {
         let refused = of(line).unwrap_err();
         assert_eq!(refused.0.len(), 1, "{line}: {refused}");
@@ -79,6 +80,12 @@ fn all_refusals_are_said_at_once() {
     let said: Vec<&str> = refused.0.iter().map(|one| one.what.as_str()).collect();
     assert_eq!(said, ["-no-such-flag", "-nor-this 3", "-incoming tcp:0:1", "-s", "-gdb", "-append"]);
     assert_eq!(refused.to_string().lines().count(), 6);
+    // These show only once the whole line is read.
+    let late = of("-s -net nic -net nic -boot splash=f -k ../k").unwrap_err();
+    assert!(
+        late.0.iter().map(|one| one.what.as_str()).eq(["-s", "-net", "-boot splash=f", "-k ../k"]),
+        "{late}"
+    );
 }
 
 /// A guest finds its devices, and calls its network card, as it does in plain QEMU.
@@ -178,12 +185,56 @@ fn what_is_the_hosts_is_live_alone() {
     }
 }
 
+/// What is recorded of a line of this target's.
+fn on(arch: &str, line: &str) -> String {
+    let words: Vec<String> = line.split_whitespace().map(String::from).collect();
+    plan(&words, Target { arch, ..X86 }).unwrap().arguments.join(" ")
+}
+
+#[test]
+fn a_card_is_on_the_network_that_it_names_and_a_board_makes_its_own() {
+    for (arch, line, card) in [
+        ("x86_64", "-netdev user,id=n -net nic,netdev=n,model=pcnet", "-device pcnet,netdev=n "),
+        ("x86_64", "-nic user,id=n,model=pcnet", "-device pcnet,netdev=n "),
+        ("aarch64", "-M virt -nic user,id=n", "-device virtio-net-pci,netdev=n,tx=timer "),
+        ("arm", "-M vexpress-a9 -nic user,id=n,mac=2:0:0:0:0:1", "-net nic,netdev=n,macaddr=2:0:0:0:0:1 "),
+        ("s390x", "-nic user,id=n", "-global virtio-net-device.tx=timer -net nic,netdev=n "),
+        ("aarch64", "-M virt -loadvm booted", "-net nic,netdev=heddle-net0 "),
+    ] {
+        let recorded = on(arch, line);
+        assert!(recorded.contains(card) && recorded.matches("-netdev").count() == 1, "{line}: {recorded}");
+    }
+    let served = of("-nic user,tftp=boot").unwrap().live_arguments().join(" ");
+    assert!(served.contains(&format!("tftp={}", absolute("boot"))), "{served}");
+}
+
+#[test]
+fn a_drive_is_to_the_guest_what_the_line_says() {
+    assert!(
+        on("x86_64", "-drive file=d,if=virtio,readonly=on,id=d").contains("image=d-image,id=d,readonly=on")
+    );
+    for ide in ["-drive file=d,readonly=on", "-device ide-hd,drive=d -drive file=d,if=none,id=d,readonly=on"]
+    {
+        assert!(!on("x86_64", ide).contains("readonly"), "{ide}");
+    }
+    let over =
+        |upper| on("x86_64", &format!("-drive file=d,if=none,id=a -drive driver=blkreplay,image=a{upper}"));
+    assert!(over(",if=virtio,id=b").contains("-device virtio-blk-pci,drive=b"));
+    assert!(over("").contains("-device ide-hd,drive=a,"));
+    assert!(on("x86_64", "-drive file=f,if=pflash,readonly=on,index=1").contains("readonly=on,unit=1"));
+}
+
+#[test]
+fn a_mips_timer_that_can_hang_is_told_of() {
+    let is_told = |dialect| {
+        plan(&[], Target { arch: "mips64el", dialect, ..X86 }).unwrap().notes.contains(&MIPS_TIMER.into())
+    };
+    assert!(is_told(Dialect::Qemu7) && !is_told(Dialect::Qemu10));
+}
+
 #[test]
 fn a_drive_goes_where_the_board_has_it() {
-    let on = |arch: &str, line: &str| {
-        let words: Vec<String> = line.split_whitespace().map(String::from).collect();
-        plan(&words, Target { arch, ..X86 }).unwrap().arguments.join(" ")
-    };
+    assert!(on("arm", "-M versatilepb -hda d").contains("blkreplay,if=scsi,"));
     assert!(on("x86_64", "-drive file=d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=0"));
     assert!(on("x86_64", "-hda c -drive file=d").contains("drive=heddle-disk1,bus=ide.0,unit=1"));
     assert!(on("x86_64", "-drive file=d,bus=1").contains("drive=heddle-disk0,bus=ide.1,unit=0"));
