@@ -40,12 +40,11 @@ const ARCHITECTURES: [(&str, &str, Replays); 6] = [
 /// Enough for a branch, its delay slot and its target.
 const STEPS: usize = 3;
 
-/// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save, and the newest pseries.
-fn program_of(arch: &str, board: &str) -> Option<PathBuf> {
-    let dir = if ["s390-ccw-virtio", "pseries", "powernv", "clipper"]
-        .iter()
-        .any(|newer| board.split(' ').any(|word| word == *newer))
-    {
+/// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save, for the newest
+/// pseries, and for a MIPS whose guest sets the timer, in which 7.2 can hang.
+fn program_of(arch: &str, board: &str, is_linux: bool) -> Option<PathBuf> {
+    let is_newer = |word| ["s390-ccw-virtio", "pseries", "powernv", "clipper"].contains(&word);
+    let dir = if board.split(' ').any(is_newer) || (is_linux && arch.starts_with("mips")) {
         root().join("target/qemu10")
     } else {
         "/usr/bin".into()
@@ -91,7 +90,7 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
 
 fn found(name: &str, line: &str) -> Option<Replays> {
     let (arch, line) = line.split_once(' ').unwrap();
-    let (qemu, guest) = (program_of(arch, line)?, linux_of(name));
+    let (qemu, guest) = (program_of(arch, line, true)?, linux_of(name));
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
     let mut record = heddle.finding(&qemu);
@@ -132,11 +131,12 @@ fn steps_back(heddle: &Embedded, qemu: &Path, at: u64) {
 /// Tries the rows of a table: the quick ones, all with `--full`, or those that `HEDDLE_ROWS` names.
 fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() -> Option<Replays>)>) {
     let (is_full, named) = (std::env::var_os("HEDDLE_FULL").is_some(), std::env::var("HEDDLE_ROWS").ok());
-    let mut others = vec![];
+    let (mut others, mut tried) = (vec![], 0);
     for (name, expected, is_quick, found) in rows {
         if !named.as_ref().map_or(is_full || is_quick, |named| named.split(',').any(|row| row == name)) {
             continue;
         }
+        tried += 1;
         let first = found();
         // Where some snapshots fail, both of one recording may.
         let found = if (first, expected) == (Some(Whole), InPart) { found() } else { first };
@@ -147,6 +147,9 @@ fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() 
             Some(found) if found != expected => others.push(format!("{name}: {found:?}, not {expected:?}")),
             Some(_) => {}
         }
+    }
+    if tried == 0 {
+        leave_out("its rows need HEDDLE_FULL");
     }
     assert!(others.is_empty(), "{}", others.join("\n"));
 }

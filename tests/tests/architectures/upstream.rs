@@ -109,7 +109,7 @@ const BACKWARDS: [Case; 5] = [
 fn found((name, shift, more, guest): Case, judge: impl Fn(&Embedded, &Path) -> Replays) -> Option<Replays> {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let [arch, board, ..] = name.split(' ').collect::<Vec<_>>()[..] else { panic!("{name} has no board") };
-    let qemu = program_of(arch, board)?;
+    let qemu = program_of(arch, board, matches!(guest, Linux(..)))?;
     let mut record = heddle.finding(&qemu);
     record.current_dir(dir.path()).args(["record", "qemu", "--name", "guest", "--"]).arg(&qemu);
     let last_words = match guest {
