@@ -5,7 +5,9 @@
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_store::StoreClient;
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Embedded, Processes, leave_out, new_id, page, program, run, skip, three_replicas, until};
+use heddle_tests::{
+    Embedded, Processes, count, leave_out, new_id, page, program, run, skip, three_replicas, until,
+};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use std::fs::File;
@@ -106,7 +108,7 @@ async fn a_store_without_descriptors_says_so_and_waits() {
     let client = || StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
     let idle = Vec::from_iter((0..80).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap()));
-    rests(store.child.id()).await;
+    rest(&[store.child.id()], 0.1).await;
     drop(idle);
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
     assert!(store.stop().await.success());
@@ -249,14 +251,22 @@ fn cpu(pid: u32) -> Duration {
     Duration::from_secs_f64((fields[10] + fields[11]) as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-async fn rests(pid: u32) {
+/// Waits for a second in which these processes take less than this share of a core.
+async fn rest(pids: &[u32], share: f64) {
+    let all = || pids.iter().map(|pid| cpu(*pid)).sum::<Duration>();
     until("a second without work", async || {
-        let (before, began) = (cpu(pid), Instant::now());
+        let (before, began) = (all(), Instant::now());
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let share = (cpu(pid) - before).as_secs_f64() / began.elapsed().as_secs_f64();
-        (share < 0.1).then_some(())
+        ((all() - before).as_secs_f64() < share * began.elapsed().as_secs_f64()).then_some(())
     })
     .await;
+}
+
+/// Memory that a process has, its share of what it has with others included.
+fn memory_mib(pid: u32) -> u64 {
+    let all = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap();
+    let line = all.lines().find_map(|line| line.strip_prefix("Pss:")).unwrap();
+    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() >> 10
 }
 
 /// Records a guest that waits; once its recording is one of `open`.
@@ -293,13 +303,25 @@ async fn a_command_ends_while_others_use_its_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guest_that_waits_takes_no_cpu() {
+async fn guests_that_wait_take_little() {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
-    let mut child = waits(&heddle, dir.path(), "waits", 1).await;
-    // It has come to its WFI once a whole second took next to nothing. It never does if its threads
+    let (count, mut children) = (count(10, 100), vec![]);
+    for number in 1..=count as usize {
+        children.push(waits(&heddle, dir.path(), &format!("waits-{number}"), number).await);
+    }
+    let pids = Vec::from_iter(children.iter().map(Child::id));
+    // They have come to their WFI once a whole second took next to nothing. They never do if a guest's threads
     // wake each other.
-    rests(child.id()).await;
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(130));
-    assert_eq!(heddle.heddle(&["replay", "waits", "-o", "json"]).expect(0).json()["verdict"], "match");
+    rest(&pids, 0.1 + 0.002 * count as f64).await;
+    // The first has the store.
+    let memory = pids[1..].iter().map(|pid| memory_mib(*pid)).sum::<u64>() / (count - 1);
+    assert!(memory < 24, "{memory} MiB for each guest");
+    for child in children.iter_mut().rev() {
+        kill_process(Pid::from_child(child), Signal::INT).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(130));
+    }
+    let all = heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
+    let few = |row: &&serde_json::Value| row["committed_events"].as_u64().unwrap() < 20;
+    assert_eq!(all.as_array().unwrap().iter().filter(few).count() as u64, count, "{all}");
+    assert_eq!(heddle.heddle(&["replay", "waits-1", "-o", "json"]).expect(0).json()["verdict"], "match");
 }
