@@ -22,6 +22,8 @@ const AT_ONCE: usize = 128;
 /// What is timed, and how often: the median counts.
 const COMMANDS: [&str; 3] = ["get recordings --limit 20", "describe recording one", "replay one"];
 const QUESTIONS: usize = 25;
+/// Each replica notes the names of new recordings within 15 s: that is work for them, and no idling.
+const SETTLES: Duration = Duration::from_secs(20);
 /// CPU time is told in hundredths of a second.
 const IDLE: Duration = Duration::from_secs(20);
 
@@ -89,8 +91,7 @@ struct Costs {
 
 impl Costs {
     async fn of(cluster: &Path) -> Result<Costs> {
-        // What was written is put in its place meanwhile.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        tokio::time::sleep(SETTLES).await;
         let mut commands = vec![];
         for line in COMMANDS {
             let mut times = vec![];
