@@ -6,6 +6,7 @@
 //! monitor or a forwarded port, is there while the guest is recorded, and in no recording.
 
 mod console;
+mod devices;
 mod disks;
 mod machine;
 mod network;
@@ -13,8 +14,7 @@ mod network;
 use super::allowed::refusals;
 use super::log::Dialect;
 use super::options::{
-    DRIVE_LETTERS, FILES, FLAGS, GONE_IN_10, LEFT_OUT, LIVE, PLAIN, REFUSED, instead_of, is_own_firmware,
-    refused_device,
+    DRIVE_LETTERS, FILES, FLAGS, GONE_IN_10, LEFT_OUT, LIVE, PLAIN, REFUSED, is_own_firmware,
 };
 pub(crate) use machine::{is_one, memory};
 use std::fmt;
@@ -484,71 +484,6 @@ impl<'a> Planner<'a> {
         let index = index.map_or_else(String::new, |index| format!(",index={index}"));
         let interface = if interface.is_empty() { String::new() } else { format!(",if={interface}") };
         self.drive(&format!("file={}{interface}{index}", path.replace(',', ",,")))
-    }
-
-    fn object(&mut self, value: &str) -> Result<(), Refused> {
-        let shown = || format!("-object {value}");
-        match value.split(',').next() {
-            Some("rng-builtin" | "memory-backend-ram") => {
-                self.push("object", value);
-                Ok(())
-            }
-            // Each network gets one.
-            Some("filter-replay") => {
-                self.plan
-                    .notes
-                    .push("-object filter-replay: each network gets one anyway; it may be left out".into());
-                Ok(())
-            }
-            Some("rng-random" | "rng-egd") => refuse(shown(), "the host's entropy; use rng-builtin"),
-            _ => refuse(shown(), "only rng-builtin and memory-backend-ram are known to replay"),
-        }
-    }
-
-    fn device(&mut self, value: &str) -> Result<(), Refused> {
-        if value.starts_with('{') {
-            return refuse(format!("-device {value}"), "give it as NAME,key=value");
-        }
-        let mut given = pairs(value);
-        if let Some(driver) = take(&mut given, "driver") {
-            given.insert(0, (driver, String::new()));
-        }
-        let name = given.first().map(|(name, _)| name.clone()).unwrap_or_default();
-        if let Some(why) = refused_device(&name) {
-            return refuse(format!("-device {name}"), why);
-        }
-        if let Some(id) = take(&mut given, "chardev") {
-            let why = format!("QEMU records what comes in by serial lines alone; use -serial chardev:{id}");
-            return refuse(format!("-device {value}"), why);
-        }
-        for key in ["file", "romfile"] {
-            match take(&mut given, key) {
-                // An empty one means none, and is not the same as none given.
-                Some(path) if path.is_empty() => given.push((key.into(), path)),
-                Some(path) => {
-                    let mark = self.file(&path);
-                    given.push((key.into(), mark));
-                }
-                None => {}
-            }
-        }
-        if let Some((key, _)) = given.iter().find(|(_, value)| value.starts_with('/')) {
-            return refuse(format!("-device {value}"), format!("the host path in {key} is not stored"));
-        }
-        if let Some(instead) = instead_of(&name) {
-            self.plan.notes.push(format!(
-                "-device {name}: a replay stops where the guest uses it, and {instead} replays"
-            ));
-        }
-        if name.starts_with("virtio-net")
-            && !given.iter().any(|(key, _)| key == "tx")
-            && self.wants_tx_timer()
-        {
-            given.push(("tx".into(), "timer".into()));
-        }
-        self.has_net |= given.iter().any(|(key, _)| key == "netdev");
-        self.push("device", join(&given));
-        Ok(())
     }
 
     fn finish(mut self) -> Result<Plan, Refused> {
