@@ -72,7 +72,7 @@ const CASES: [(Case, Replays); 27] = [
     (("mipsel malta nanoMIPS", 5, "-cpu I7200 -bios guest", Code(&[0x1b, 0xfd, 0x90, 0x89])), Whole),
     (("mips64el malta", 5, "-cpu 5KEc", Linux("mips64el", "ttyS0")), Whole),
     (("or1k or1k-sim", 7, "-device loader,file=guest,addr=0x100", Counter(&[])), Events),
-    (("ppc g3beige", 7, "-M graphics=off", Firmware("Welcome to OpenBIOS")), InSpans),
+    (("ppc g3beige", 7, "-M graphics=off", Firmware("Welcome to OpenBIOS")), InPart),
     (("ppc mac99", 7, "-M graphics=off", Firmware("Welcome to OpenBIOS")), Whole),
     (
         ("ppc64 ppce500", 7, "-cpu e5500 -bios /usr/lib/u-boot/qemu-ppce500/uboot.elf", Firmware("autoboot")),
