@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
 use heddle_link::access::Rules;
 use heddle_link::channel::each;
-use heddle_link::serve::{Listener, later, serve_when_ready};
+use heddle_link::serve::{Listener, serve_standing_by, serve_when_ready};
 use heddle_link::{audit, tls};
 use heddle_node::qemu::builds::{self, QemuBuild};
 use heddle_node::worker::{NodeConfig, Worker};
@@ -222,12 +222,7 @@ async fn one_of_several(listener: Listener, config: CoordinatorConfig) -> Result
         Ok::<String, anyhow::Error>(coordinator.stopped().await)
     };
     tokio::select! {
-        served = serve_when_ready(
-            listener,
-            later(led, is_ready.clone()),
-            coordinator_server::SERVICE_NAME,
-            is_ready,
-        ) => Ok(served?),
+        served = serve_standing_by(listener, led, coordinator_server::SERVICE_NAME, is_ready) => Ok(served?),
         // As another process, which stands by: what this one had begun ends with it.
         why = leading => {
             let why = match why {

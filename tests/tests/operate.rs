@@ -157,6 +157,17 @@ async fn a_coordinator_takes_over_from_one_that_was_killed() {
     assert_eq!(is_ready(1).await.0, 200);
     let jobs = heddle_at(&["get", "jobs", "-o", "json"]).await.expect(0).json();
     assert_eq!(jobs.as_array().unwrap().len(), 3, "{jobs}");
+    // One address for both, which has not noticed yet that the first leads no more.
+    let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (url, behind) = (format!("http://{}", service.local_addr().unwrap()), addresses.clone());
+    tokio::spawn(async move {
+        for at in std::iter::once(0).chain(std::iter::repeat(1)) {
+            let (mut caller, _) = service.accept().await.unwrap();
+            let mut called = tokio::net::TcpStream::connect(&behind[at]).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut caller, &mut called).await });
+        }
+    });
+    heddle(&[], &["--cluster", &url, "get", "nodes"]).await.expect(0);
     drop((first, second));
     cluster.stop().await;
 }

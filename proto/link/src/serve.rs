@@ -42,6 +42,8 @@ const FRAME_BYTES: u32 = 1 << 20;
 const WAITING_MAX: usize = 64;
 /// Without descriptors or memory nothing can be accepted: so long until it is tried again.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// How long a connection to a part that stands by lasts.
+const STANDBY_CONNECTION: Duration = Duration::from_secs(1);
 /// Who has not said who they are in this time is let go.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
@@ -58,7 +60,29 @@ pub async fn serve_when_ready(
     listener: Listener,
     routes: Routes,
     service: &'static str,
+    ready: watch::Receiver<Ready>,
+) -> Result<(), tonic::transport::Error> {
+    serve_as(listener, routes, service, ready, false).await
+}
+
+/// The same for a part that stands by until it is ready, and has its routes from then on. Whoever calls before is
+/// told why not, and has to connect anew: behind one address for several, that leads to another.
+#[boxed]
+pub async fn serve_standing_by(
+    listener: Listener,
+    routes: watch::Receiver<Option<Routes>>,
+    service: &'static str,
+    ready: watch::Receiver<Ready>,
+) -> Result<(), tonic::transport::Error> {
+    serve_as(listener, later(routes, ready.clone()), service, ready, true).await
+}
+
+async fn serve_as(
+    listener: Listener,
+    routes: Routes,
+    service: &'static str,
     mut ready: watch::Receiver<Ready>,
+    stands_by: bool,
 ) -> Result<(), tonic::transport::Error> {
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
@@ -88,8 +112,22 @@ pub async fn serve_when_ready(
         .initial_stream_window_size(8 << 20)
         .max_frame_size(Some(FRAME_BYTES))
         .initial_connection_window_size(16 << 20)
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .add_routes(Routes::from(router));
+        .http2_keepalive_interval(Some(Duration::from_secs(5)));
+    let mut leads = ready.clone();
+    let serving = async move {
+        let mut connections = accept(listener);
+        if stands_by {
+            let passing = server
+                .clone()
+                .max_connection_age(STANDBY_CONNECTION)
+                .add_routes(Routes::from(router.clone()));
+            tokio::select! {
+                served = passing.serve_with_incoming(&mut connections) => return served,
+                true = async { leads.wait_for(Result::is_ok).await.is_ok() } => {}
+            }
+        }
+        server.clone().add_routes(Routes::from(router)).serve_with_incoming(connections).await
+    };
     let report = async move {
         if service.is_empty() {
             return std::future::pending().await;
@@ -104,7 +142,7 @@ pub async fn serve_when_ready(
         }
     };
     tokio::select! {
-        served = server.serve_with_incoming(accept(listener)) => served,
+        served = serving => served,
         () = report => Ok(()),
     }
 }
@@ -147,7 +185,7 @@ fn who(request: &Request) -> Result<Peer, String> {
 }
 
 /// Routes that are there later: until then, whoever calls is told to come again, and why.
-pub fn later(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiver<Ready>) -> Routes {
+fn later(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiver<Ready>) -> Routes {
     let answer = move |request: Request| {
         let (routes, ready) = (routes.borrow().clone(), ready.borrow().clone());
         async move {
