@@ -330,7 +330,8 @@ async fn a_thousand_shards_have_one_leader_each_that_stays() {
         Some(rows.iter().flat_map(|row| &row.shards).map(|shard| shard.term).sum::<u64>())
     };
     for id in [2, 3] {
-        client.set_member(id, "", Wish::Drained).await.unwrap();
+        // A thousand first elections can outlast a client's patience.
+        until("the store to take it", async || client.set_member(id, "", Wish::Drained).await.ok()).await;
     }
     until("one to lead all", async || leaders(&client).await.filter(|led| *led == [1])).await;
     let before = until("terms", terms).await;
