@@ -255,21 +255,24 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
         recording.append(&store).await.unwrap();
         std::fs::write(&old, "").unwrap();
         std::fs::write(&trigger, "catalog").unwrap();
-        until("a write of the catalog", async || {
-            let _ended = store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
-            (!trigger.exists()).then_some(())
-        })
-        .await;
     };
+    // sled's own thread may meet the fault, and says so at the next use.
+    let write =
+        async || drop(store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await);
     // A replica whose catalog fails so soon blames the disk, and ends.
     fail(&mut recording).await;
-    assert!(!replica.ended().await.success() && !old.exists());
+    let status = until("the replica to end", async || {
+        write().await;
+        replica.child.try_wait().unwrap()
+    });
+    assert!(!status.await.success() && !old.exists());
     let mut replica = start();
     recording.check(&store).await;
     if count(0, 1) == 1 {
         tokio::time::sleep(Duration::from_secs(31)).await;
         fail(&mut recording).await;
         until("it to put itself in its own place", async || {
+            write().await;
             let line = std::fs::read(format!("/proc/{}/cmdline", replica.child.id())).ok()?;
             line.starts_with(b"/proc/self/exe").then_some(())
         })
