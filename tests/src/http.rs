@@ -77,6 +77,8 @@ pub enum Weather {
     Rough,
     /// The next request for data with this method is done, and its answer stops: before it begins, or in its middle.
     Hanging(&'static str, Hang),
+    /// Uploads of data are done, and none is answered.
+    Mute,
     /// All are refused, with this status and code.
     Refusing(&'static str, &'static str),
 }
@@ -89,6 +91,9 @@ pub enum Hang {
     /// In the middle of its body.
     Halfway,
 }
+
+/// The fault of a request that was done, and nobody hears of it.
+const UNANSWERED: i32 = 2;
 
 /// Stands before a real service on this machine.
 pub struct Between {
@@ -118,7 +123,11 @@ impl Between {
                         let _given_up = stream.read(&mut [0]);
                         return None;
                     }
-                    Weather::Fine | Weather::Hanging(..) => None,
+                    Weather::Mute if request.method == "PUT" && request.target.contains("/data/") => {
+                        now.1 += 1;
+                        Some(UNANSWERED)
+                    }
+                    Weather::Fine | Weather::Hanging(..) | Weather::Mute => None,
                     Weather::Refusing(status, code) => {
                         let body = format!("<Error><Code>{code}</Code><Message>refused</Message></Error>");
                         return Some(answer(status, "", body.as_bytes()));
@@ -145,8 +154,7 @@ impl Between {
             let half = halfway(&answer)?;
             let is_data = request.method == "GET" && !request.target.contains('?');
             match fault {
-                // It was done, and nobody hears of it.
-                Some(2) => return None,
+                Some(UNANSWERED) => return None,
                 Some(3) => answer.truncate(half),
                 Some(4) if is_data && answer.len() > half => *answer.last_mut()? ^= 1,
                 _ => {}

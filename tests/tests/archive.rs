@@ -128,10 +128,14 @@ async fn a_service_with_faults_keeps_recordings_whole() {
         let refused = archive(&p, &objects, &["push", "weft"]).await;
         let said = format!("{} {}", refused.out, refused.err);
         assert!(refused.code != 0 && said.contains(code), "{code}: exit {}: {said}", refused.code);
+        assert!(said.lines().all(|line| line.matches(code).count() <= 1), "said twice: {said}");
         p.heddle(&["replay", "weft"]).await.expect(0);
     }
-    between.set(Weather::Fine);
+
+    // An object that is there is refused before its bytes are read, and the reset can take each answer away.
+    let faults = between.set(Weather::Mute);
     archive(&p, &objects, &["push", "weft"]).await.expect(0);
+    assert!(between.set(Weather::Fine) > faults);
     p.heddle(&["replay", "weft"]).await.expect(0);
     p.cluster.stop().await;
 }

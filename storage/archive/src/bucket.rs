@@ -2,17 +2,17 @@
 
 use crate::format::{object_number, seal, unseal};
 use crate::rate;
+use crate::request::{Failed, PATIENCE, again, is_broken_off};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
-use object_store::client::{HttpError, HttpErrorKind};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode, PutOptions, RetryConfig};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use tokio_stream::StreamExt;
 
 /// How long a service may be silent, unless the variable says other seconds.
@@ -22,12 +22,6 @@ const TIMEOUT_VARIABLE: &str = "HEDDLE_ARCHIVE_TIMEOUT";
 const TIMEOUTS_A_REQUEST: u32 = 15;
 /// An upload of more bytes may take all that time, as a service is silent until it has the last of them.
 const SMALL_BYTES: usize = 1 << 20;
-
-/// How often a request is made, and the first pause between two.
-const TRIES: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(100);
-/// A service that refuses for so long is given up.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Bytes that are wrong so many times are wrong in the archive, and not on their way.
 pub(crate) const READS: u32 = 4;
@@ -61,35 +55,6 @@ impl Listed {
     pub fn number(&self) -> Option<u64> {
         object_number(self.name.rsplit('/').next()?)
     }
-}
-
-/// Whether an error says that there is no such object.
-pub(crate) fn is_missing(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(Error::NotFound { .. }))
-}
-
-fn is_timeout(error: &Error) -> bool {
-    anyhow::Chain::new(error).any(|cause| {
-        cause.downcast_ref::<HttpError>().is_some_and(|http| http.kind() == HttpErrorKind::Timeout)
-    })
-}
-
-/// Does it again after errors that may pass. The client does so, too, but not once an answer has begun.
-async fn again<T, R>(mut request: impl FnMut() -> R) -> Result<T, Error>
-where
-    R: Future<Output = Result<T, Error>>,
-{
-    let (mut pause, began) = (PAUSE, Instant::now());
-    for _ in 1..TRIES {
-        match request().await {
-            Err(error @ Error::Generic { .. }) if began.elapsed() < PATIENCE || is_timeout(&error) => {
-                tokio::time::sleep(pause).await
-            }
-            done => return done,
-        }
-        pause *= 2;
-    }
-    request().await
 }
 
 fn directory(behind_scheme: &str) -> &std::path::Path {
@@ -189,13 +154,19 @@ impl Bucket {
         let path = self.path(name);
         let options = PutOptions { mode: PutMode::Create, ..Default::default() };
         let store = if bytes.len() > SMALL_BYTES { &self.uploader } else { &self.store };
-        let put = || async { store.put_opts(&path, bytes.clone().into(), options.clone()).await };
-        let done = again(put).await;
-        let is_new = match done {
-            Ok(_) => true,
-            // Also by an attempt whose answer was lost.
-            Err(Error::AlreadyExists { .. }) => false,
-            Err(Error::NotImplemented { .. }) => {
+        let put = || async {
+            match store.put_opts(&path, bytes.clone().into(), options.clone()).await {
+                Ok(_) => Ok(true),
+                // Also by an attempt whose answer was lost.
+                Err(Error::AlreadyExists { .. }) => Ok(false),
+                // A service says that before it has read the bytes, and hangs up: the answer can be lost each time.
+                Err(error) if is_broken_off(&error) && self.store.head(&path).await.is_ok() => Ok(false),
+                Err(error) => Err(error),
+            }
+        };
+        let is_new = match again(put).await {
+            Ok(is_new) => is_new,
+            Err(Failed(Error::NotImplemented { .. })) => {
                 bail!(
                     "this service can't create an object only if there is none: it is no place for an archive"
                 )
@@ -239,7 +210,7 @@ impl Bucket {
         let path = self.path(name);
         match again(|| async { self.store.head(&path).await }).await {
             Ok(_) => Ok(true),
-            Err(Error::NotFound { .. }) => Ok(false),
+            Err(Failed(Error::NotFound { .. })) => Ok(false),
             Err(error) => Err(error).with_context(|| format!("look for {name}")),
         }
     }
@@ -277,7 +248,7 @@ impl Bucket {
     pub async fn delete(&self, name: &str) -> Result<()> {
         let path = self.path(name);
         match again(|| async { self.store.delete(&path).await }).await {
-            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Ok(()) | Err(Failed(Error::NotFound { .. })) => Ok(()),
             Err(error) => Err(error).with_context(|| format!("delete {name}")),
         }
     }

@@ -18,6 +18,7 @@ pub mod notes;
 pub mod objects;
 pub mod push;
 mod rate;
+mod request;
 pub mod settings;
 mod similar;
 mod source;

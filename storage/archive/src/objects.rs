@@ -3,10 +3,11 @@
 //! A replay asks for blocks of some KiB, most of them near each other: so what is read is a region of an object, and
 //! the regions and packs that were used last stay in memory.
 
-use crate::bucket::{Bucket, READS, is_missing};
+use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
 use crate::dense::{Contents, FRONT, Head, Piece};
 use crate::format::{DATA, DENSE, Entry, LogPart, PackPart, object_number, object_path};
+use crate::request::is_missing;
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use heddle_proto::chunk::HEADER_BYTES;
