@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_proto::wire::RecordingState;
 use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Role, v1};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
@@ -115,7 +116,7 @@ async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
         let replica = Store::start(&device.path().join("replica"), 1, &[port], &[], &[]);
         let mut command = Command::new(program());
         command.args(["serve", "coordinator", "--standby", "--listen", &listen, "--replica", &address]);
-        let coordinator = Store { child: command.spawn().unwrap() };
+        let coordinator = Store { child: command.args(["--lease-ms", "800"]).spawn().unwrap() };
         until("it to lead", async || (page(&format!("{url}/readyz"), None).await.0 == 200).then_some(()))
             .await;
         (replica, coordinator)
@@ -136,6 +137,9 @@ async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
     assert!(replica.stop().await.success());
     device.fill(device.free_bytes() - (1 << 20));
     let (mut replica, _coordinator) = start().await;
+    // Nobody hears that it leads, so a recorder may show its life to another coordinator.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(store.get(recording.id).await.unwrap().state, RecordingState::Recording);
     recording.check(&store).await;
     heddle(&format!("delete recording {}", old["id"].as_str().unwrap())).expect(0);
     assert_eq!(store.list().await.unwrap().len(), 1);
