@@ -78,6 +78,7 @@ pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sin
     let mut kept = Kept::default();
     if !job.changes.is_empty() {
         rows.apply(&job.changes)?;
+        rows.check()?;
     }
     for (group, row) in &job.views {
         let mut copy = vec![];

@@ -252,7 +252,9 @@ fn rebuild(catalog: &Catalog, found: &[Found], segments: &Segments, number: u64)
         let row = Changes::from([(Key::group(id as u32).0, Some(encode(&end.group)))]);
         rows.apply(&row)?;
     }
-    keeper::name_checkpoint(&**rows, number)
+    keeper::name_checkpoint(&**rows, number)?;
+    // If the last rows find no room, that must show while there is another place for them.
+    rows.sync()
 }
 
 #[cfg(test)]

@@ -4,11 +4,15 @@ use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::panic::AssertUnwindSafe;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 /// Cap of sled's cache.
 const CACHE_BYTES: u64 = 64 << 20;
+/// A flush that takes longer waits for a write that has failed on sled's own thread.
+const FLUSH_SECONDS_MAX: u32 = 120;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
@@ -25,6 +29,10 @@ pub trait Rows: Send + Sync + std::fmt::Debug {
     fn apply(&self, changes: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Result<(), Error>;
     /// Makes it durable.
     fn sync(&self) -> Result<(), Error>;
+    /// Asks the disk, where there is one, whether it has lost a write.
+    fn check(&self) -> Result<(), Error> {
+        Ok(())
+    }
     /// Rows were found to be damaged: they have to be made anew.
     fn give_up(&self, why: &str) {
         tracing::error!(why, "rows are damaged");
@@ -39,7 +47,9 @@ pub trait Rows: Send + Sync + std::fmt::Debug {
 #[derive(Debug)]
 pub struct SledRows {
     tree: sled::Db,
-    path: PathBuf,
+    /// sled's file, open from the start: Linux tells a lost write once to each who has it open, and sled's own
+    /// thread keeps what it is told to itself.
+    file: File,
     /// What has failed first. sled does not recover from an error, and whoever meets it may have no way
     /// to say so.
     fault: OnceLock<String>,
@@ -49,11 +59,16 @@ impl SledRows {
     /// Opens the rows in `dir`; what sled can't read is thrown away, to be rebuilt.
     pub fn open(dir: &Path) -> Result<SledRows, Error> {
         fs::create_dir_all(dir).at("create", dir)?;
+        // Its own thread must run: without it, the file grows for ever while rows come and go.
         let open = || sled::Config::default().path(dir).cache_capacity(CACHE_BYTES).open();
-        let rows = |tree| SledRows { tree, path: dir.to_path_buf(), fault: OnceLock::new() };
+        let rows = |tree| {
+            let path = dir.join("db");
+            let file = File::open(&path).at("open", &path)?;
+            Ok(SledRows { tree, file, fault: OnceLock::new() })
+        };
         // sled 0.34 panics at some files that it can't read, and calls others I/O errors.
         let why = match std::panic::catch_unwind(open) {
-            Ok(Ok(tree)) => return Ok(rows(tree)),
+            Ok(Ok(tree)) => return rows(tree),
             Ok(Err(sled::Error::Io(error))) if error.raw_os_error().is_some() => {
                 return Err(Error::Catalog(sled::Error::Io(error)));
             }
@@ -63,7 +78,7 @@ impl SledRows {
         tracing::warn!(path = %dir.display(), why, "the catalog can't be read: rebuilding it");
         fs::remove_dir_all(dir).at("remove", dir)?;
         fs::create_dir_all(dir).at("create", dir)?;
-        Ok(rows(open()?))
+        rows(open()?)
     }
 
     /// Does something with the rows, and notes if it fails.
@@ -74,6 +89,14 @@ impl SledRows {
             self.give_up(&error.to_string());
         }
         done
+    }
+
+    /// Where a large row's own file has failed, sled notes no fault, and waits for that write for ever when it is
+    /// closed.
+    fn never_close(&self) {
+        if self.tree.context.global_error().is_ok() {
+            std::mem::forget(self.tree.clone());
+        }
     }
 }
 
@@ -103,16 +126,34 @@ impl Rows for SledRows {
                 None => batch.remove(&key[..]),
             }
         }
-        self.with(|tree| Ok(tree.apply_batch(batch)?))
+        self.with(|tree| Ok(tree.apply_batch(batch)?)).inspect_err(|_| self.never_close())
     }
 
     /// sled's own flush is not durable: its file is synced too.
     fn sync(&self) -> Result<(), Error> {
-        self.with(|tree| {
-            tree.flush()?;
-            let file = self.path.join("db");
-            File::open(&file).and_then(|file| file.sync_data()).at("sync", &file)
-        })
+        let (tree, (flushed, is_flushed)) = (self.tree.clone(), channel());
+        // It may never end.
+        let flushing = std::thread::spawn(move || drop(flushed.send(tree.flush())));
+        let flush = self.with(|tree| {
+            for _ in 0..FLUSH_SECONDS_MAX {
+                match is_flushed.recv_timeout(Duration::from_secs(1)) {
+                    Ok(flushed) => return Ok(flushed?),
+                    Err(RecvTimeoutError::Disconnected) => return Err(Error::Row("sled panicked".into())),
+                    // A flush that waits for a batch is not woken when that fails, but by another flush.
+                    Err(_) if tree.context.global_error().is_err() => drop(tree.flush()),
+                    Err(_) => {}
+                }
+            }
+            Err(Error::Row(format!("sled has not written its rows in {FLUSH_SECONDS_MAX} s")))
+        });
+        flush.inspect_err(|_| self.never_close())?;
+        // Its hold on the file's lock ends with it.
+        let _has_answered = flushing.join();
+        self.check()
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        self.with(|_| Ok(self.file.sync_data().map_err(sled::Error::Io)?))
     }
 
     fn give_up(&self, why: &str) {
@@ -122,6 +163,8 @@ impl Rows for SledRows {
     }
 
     fn given_up(&self) -> Option<String> {
+        // sled writes on threads of its own, and tells of their faults only at the next write.
+        let _noted = self.with(|tree| Ok(tree.context.global_error()?));
         self.fault.get().cloned()
     }
 }
@@ -181,5 +224,26 @@ impl Rows for MemRows {
     fn sync(&self) -> Result<(), Error> {
         *lock(&self.synced) = lock(&self.now).clone();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn rows_whose_large_value_failed_are_given_up_and_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let rows = SledRows::open(dir.path()).unwrap();
+        fs::remove_dir(dir.path().join("blobs")).unwrap();
+        let error = rows.apply(&BTreeMap::from([(vec![1], Some(vec![7; 1 << 20]))])).unwrap_err();
+        assert!(error.is_of_catalog() && rows.given_up().is_some(), "{error}");
+        let (dropped, is_dropped) = channel();
+        std::thread::spawn(move || {
+            drop(rows);
+            dropped.send(())
+        });
+        is_dropped.recv_timeout(Duration::from_secs(30)).unwrap();
     }
 }

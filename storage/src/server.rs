@@ -247,7 +247,8 @@ impl Replica {
         }
         self.life.end();
         // A start reads only some of the rows, and would not come upon the fault.
-        if matches!(*self.stopped.borrow(), Some(End::Catalog(_)))
+        let has_failed = self.service.catalog.rows().given_up().is_some();
+        if (has_failed || matches!(*self.stopped.borrow(), Some(End::Catalog(_))))
             && let Err(error) = replica::remove_catalog(&self.dir)
         {
             tracing::error!(%error, "the damaged catalog stays: remove it, and it is made anew");

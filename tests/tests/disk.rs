@@ -8,9 +8,7 @@ use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Ro
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{
-    Embedded, append_once, count, leave_out, new_id, page, program, root, run, three_replicas, until,
-};
+use heddle_tests::{Embedded, append_once, count, new_id, page, program, root, run, three_replicas, until};
 use rand::RngCore;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -243,9 +241,6 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_that_fails_in_use_is_made_anew() {
-    if count(0, 1) == 0 {
-        return leave_out("HEDDLE_FULL is not set");
-    }
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     let (home, trigger) = (home(&dir), dir.path().join("fails"));
     let variables = [
@@ -254,25 +249,39 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
         ("FAULTY_DISK_TRIGGER", &trigger),
     ];
     let [library, below, when] = variables.map(|(key, path)| format!("{key}={}", path.display()));
-    let mut replica = Store::start(&home, 1, &[port], &["env", &library, &below, &when], &[]);
+    let start = || Store::start(&home, 1, &[port], &["env", &library, &below, &when], &[]);
+    let mut replica = start();
     let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     let mut recording = Recording::open(&store).await;
-    // A replica whose catalog fails sooner blames the disk, and ends.
-    tokio::time::sleep(Duration::from_secs(31)).await;
     // A start would not come upon every fault: nothing of the old catalog may stay.
     let old = home.join("catalog/old");
-    std::fs::write(&old, "").unwrap();
-    std::fs::write(&trigger, "catalog").unwrap();
-    until("the catalog to be made anew", async || {
+    // One small row is all the load there is.
+    let fail = async |kind: &str| {
+        std::fs::write(&old, "").unwrap();
+        std::fs::write(&trigger, format!("catalog {kind}")).unwrap();
+        let _may_have_ended =
+            store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
+    };
+    // A replica whose catalog fails so soon blames the disk, and ends.
+    for kind in ["write", "range", "sync"] {
         recording.append(&store).await.unwrap();
-        // It has put itself in its own place.
-        std::fs::read(format!("/proc/{}/cmdline", replica.child.id()))
-            .ok()?
-            .starts_with(b"/proc/self/exe")
-            .then_some(())
-    })
-    .await;
-    assert!(!old.exists());
+        fail(kind).await;
+        assert!(!replica.ended().await.success() && !old.exists(), "{kind}");
+        let said = replica.said();
+        assert!(said.contains("Input/output error"), "{kind}: {said}");
+        replica = start();
+        recording.check(&store).await;
+    }
+    if count(0, 1) == 1 {
+        tokio::time::sleep(Duration::from_secs(31)).await;
+        fail("sync").await;
+        until("it to put itself in its own place", async || {
+            let line = std::fs::read(format!("/proc/{}/cmdline", replica.child.id())).ok()?;
+            line.starts_with(b"/proc/self/exe").then_some(())
+        })
+        .await;
+        assert!(!old.exists());
+    }
     recording.append(&store).await.unwrap();
     recording.check(&store).await;
     assert!(replica.stop().await.success());
