@@ -4,13 +4,20 @@ use crate::{program, until};
 use heddle_store::StoreClient;
 use rustix::process::{Pid, Signal, kill_process};
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
-/// A port that nobody has.
+/// A port that nobody has. It lies below those that Linux gives to connections, one of which could take it before
+/// its server has started, or between two starts.
 pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    const PORTS: Range<u16> = 24_000..32_000;
+    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(rand::random()));
+    let next = || PORTS.start + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
+    PORTS.map(|_| next()).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
 
 /// A replica's process, which ends with its name here.

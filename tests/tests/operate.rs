@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_tests::stores::free_port;
 use heddle_tests::{Said, leave_out, page, program, root, run, three_replicas, until};
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::{
     MetricsService, MetricsServiceServer,
@@ -108,13 +109,7 @@ async fn a_coordinator_takes_over_from_one_that_was_killed() {
     let mut cluster = LocalCluster::start(config).await.unwrap();
     cluster.kill("coordinator").await.unwrap();
     let replicas = cluster.file().replicas;
-    // Ports that were free a moment ago.
-    let mut ports = vec![];
-    for _ in 0..3 {
-        ports.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
-    }
-    let addresses: Vec<String> = ports.iter().map(|port| port.local_addr().unwrap().to_string()).collect();
-    drop(ports);
+    let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let serve = |part: &[&str]| {
         let mut command = Command::new(program());
         command.arg("serve").args(part).stderr(Stdio::null()).stdout(Stdio::null());
