@@ -65,10 +65,11 @@ pub fn leave_out(why: impl Display) {
     println!("skipped: {why}");
 }
 
-/// What a test's random choices come from: `HEDDLE_SEED`, or a new one. It is printed.
+/// What a test's random choices come from: `HEDDLE_SEED`; or the same each time, but for the large counts.
+/// It is printed.
 pub fn seed() -> u64 {
     let given = std::env::var("HEDDLE_SEED").ok();
-    let seed = given.map_or_else(rand::random, |seed| seed.parse().unwrap());
+    let seed = given.map_or(count(1, rand::random()), |seed| seed.parse().unwrap());
     eprintln!("HEDDLE_SEED={seed}");
     seed
 }
