@@ -83,7 +83,7 @@ impl Planner<'_> {
     /// Makes the argument `at` the `blkreplay` of a drive, and gives that its device.
     fn attach(&mut self, at: usize, id: &str, attached: Attached) {
         let Attached { interface, index, bus, unit, serial, is_cdrom, is_read_only } = attached;
-        let read_only = if is_read_only && interface != "sd" { READ_ONLY } else { "" };
+        let read_only = if is_read_only { READ_ONLY } else { "" };
         let is_placed_by_qemu = !["none", "virtio", "ide"].contains(&interface.as_str());
         if is_placed_by_qemu {
             let index = index.map(|index| index.to_string());
@@ -116,11 +116,13 @@ impl Planner<'_> {
         let devices =
             self.plan.arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
         let written = devices.filter(|given| ["ide-hd", "sd-card"].contains(&given[0].0.as_str()));
-        let ids: Vec<String> = written.filter_map(|mut given| take(&mut given, "drive")).collect();
-        for id in ids {
-            let end = format!("-image,id={id}{READ_ONLY}");
-            let drives = self.plan.arguments.iter_mut().filter(|argument| argument.ends_with(&end));
-            drives.for_each(|drive| drive.truncate(drive.len() - READ_ONLY.len()));
+        let ids = written.filter_map(|mut given| take(&mut given, "drive"));
+        let ends: Vec<String> = ids.map(|id| format!("-image,id={id}")).collect();
+        for argument in &mut self.plan.arguments {
+            let Some(drive) = argument.strip_suffix(READ_ONLY) else { continue };
+            if drive.starts_with("driver=blkreplay,if=sd,") || ends.iter().any(|end| drive.ends_with(end)) {
+                argument.truncate(drive.len());
+            }
         }
     }
 

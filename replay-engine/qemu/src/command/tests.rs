@@ -244,6 +244,7 @@ fn a_drive_goes_where_the_board_has_it() {
     assert!(on("aarch64", "-M virt -hda d").contains("virtio-blk-pci,drive="));
     assert!(on("riscv64", "-M virt d").contains("virtio-blk-pci,drive="));
     assert!(on("aarch64", "-M raspi3b -drive file=d").contains("blkreplay,if=sd,"));
+    assert!(!on("aarch64", "-M raspi3b -drive file=d,readonly=on").contains("readonly"));
     assert!(
         on("ppc64", "-drive file=d,index=2")
             .contains("blkreplay,if=scsi,image=heddle-disk0-image,id=heddle-disk0,index=2")
