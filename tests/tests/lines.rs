@@ -232,6 +232,8 @@ fn boards_have_their_own_network_cards() {
         run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"x").expect(0);
     assert_eq!(said.out, "x", "{}", said.err);
     guests.run("replay saved --timeout 60").expect(0);
+    let untimed = guests.run("events saved --from 1ms").expect(4);
+    assert!(untimed.err.contains("counted from power-on"), "{}", untimed.err);
     // No PCI here: mov r0, #0x10000000; orr r0, r0, #0x9000; mov r1, #'V'; strb r1, [r0]; 1: wfi; b 1b
     let words = [0xe3a0_0201_u32, 0xe380_0a09, 0xe3a0_1056, 0xe5c0_1000, 0xe320_f003, 0xeaff_fffd];
     std::fs::write(guests.path("v.bin"), words.map(u32::to_le_bytes).concat()).unwrap();
