@@ -4,7 +4,7 @@
  * writes too unless the trigger says "sync". If it says "catalog write", "catalog range" or
  * "catalog sync", one call of that kind on the catalog fails instead, and the trigger goes. As
  * Linux tells a lost write to each who has the file open, sled's own fsync leaves it there.
- * Sees libc's functions, no raw system calls.
+ * "catalog full" is a write that fails with ENOSPC. Sees libc's functions, no raw system calls.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -17,14 +17,14 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* Whether a call on this file is to fail; errno is EIO then, and left alone otherwise. */
+/* Whether a call on this file is to fail; errno is set then, and left alone otherwise. */
 static int fails(int fd, const char *kind, const char *name)
 {
 	const char *dir = getenv("FAULTY_DISK_DIR"), *trigger = getenv("FAULTY_DISK_TRIGGER");
 	const char *ending;
 	size_t suffix;
 	char link[64], path[PATH_MAX], what[16] = "";
-	int saved = errno, file, is_catalog;
+	int saved = errno, file, is_catalog, is_full;
 	ssize_t length;
 
 	if (!dir || !trigger)
@@ -42,6 +42,9 @@ static int fails(int fd, const char *kind, const char *name)
 	if (!what[0])
 		return 0;
 	is_catalog = !strncmp(what, "catalog ", 8);
+	is_full = !strcmp(what, "catalog full");
+	if (is_full)
+		strcpy(what, "catalog write");
 	ending = is_catalog ? "/catalog/db" : ".seg";
 	suffix = strlen(ending);
 	snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
@@ -55,7 +58,7 @@ static int fails(int fd, const char *kind, const char *name)
 		return 0;
 	if (is_catalog && strcmp(name, "fsync"))
 		unlink(trigger);
-	errno = EIO;
+	errno = is_full ? ENOSPC : EIO;
 	return 1;
 }
 

@@ -271,9 +271,9 @@ fn ended(end: End, after: Duration) -> Result<Then> {
             tracing::warn!("{why}: its directory is of no more use");
             Ok(Then::Stop)
         }
-        // A catalog that was made anew a moment ago is not what is wrong.
-        End::Catalog(_) if after > MADE_ANEW => Ok(Then::StartAgain),
-        End::Catalog(why) | End::Failed(why) => failed(why),
+        // A catalog that was made anew a moment ago is not what is wrong, unless it has to go to memory.
+        End::Catalog { wants_room, .. } if wants_room || after > MADE_ANEW => Ok(Then::StartAgain),
+        End::Catalog { why, .. } | End::Failed(why) => failed(why),
     }
 }
 

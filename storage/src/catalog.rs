@@ -84,7 +84,7 @@ impl Catalog {
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, Error> {
         let value = get_in(&*self.rows, &self.read(), &key.0)?;
         let row = value.map(|value| decode(&key.0, &value)).transpose();
-        row.inspect_err(|error| self.rows.give_up(&error.to_string()))
+        row.inspect_err(|error| self.rows.give_up(error))
     }
 
     /// A value, as bytes.

@@ -41,6 +41,8 @@ const CORE: &str = "raft";
 const CATALOG: &str = "catalog";
 /// With less room than this the rows are kept in memory: sled does not recover from a write that fails.
 const CATALOG_ROOM: u64 = 16 << 20;
+/// An empty file: the catalog has run out of room.
+const NO_ROOM: &str = "no-room";
 
 /// Sends inputs to a replica from anywhere.
 #[derive(Clone)]
@@ -120,7 +122,12 @@ pub enum End {
     /// It is out of the cluster, for good.
     Removed(String),
     /// Its catalog can't be used any more. It is made anew at the next start.
-    Catalog(String),
+    Catalog {
+        /// What has failed.
+        why: String,
+        /// Others have taken its room. The next start keeps it in memory.
+        wants_room: bool,
+    },
     /// Something else.
     Failed(String),
 }
@@ -129,7 +136,9 @@ impl End {
     fn of(error: Error) -> End {
         match error {
             Error::Refused(why) if why.starts_with(REMOVED) => End::Removed(why),
-            error if error.is_of_catalog() => End::Catalog(error.to_string()),
+            error if error.is_of_catalog() => {
+                End::Catalog { why: error.to_string(), wants_room: error.is_no_space() }
+            }
             error => End::Failed(error.to_string()),
         }
     }
@@ -147,12 +156,13 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
         let opened = recover::open(disk, JournalConfig::default(), rows.clone(), config, groups, voters);
         let (core, journal) = opened?;
         if let Some(why) = rows.given_up() {
-            return Err(Error::Row(why));
+            return Err(why);
         }
         let (sender, inputs) = channel();
         Ok(Opened { core, journal, inputs, handle: Handle(sender) })
     };
-    let has_room = Directory::open(dir)?.free_bytes()? >= CATALOG_ROOM;
+    let had_none = fs::remove_file(dir.join(NO_ROOM)).is_ok();
+    let has_room = !had_none && Directory::open(dir)?.free_bytes()? >= CATALOG_ROOM;
     let stored = || match has_room {
         true => SledRows::open(&catalog).map(|rows| Arc::new(rows) as Arc<dyn Rows>),
         false => Err(Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into()))),
@@ -178,6 +188,12 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
 pub(crate) fn remove_catalog(dir: &Path) -> Result<(), Error> {
     let catalog = dir.join(CATALOG);
     fs::remove_dir_all(&catalog).at("remove", &catalog)
+}
+
+/// Has the next start keep the rows in memory: those of the checkpoint may fit on the disk, but not what came after.
+pub(crate) fn note_no_room(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(NO_ROOM);
+    fs::File::create(&path).map(drop).at("create", &path)
 }
 
 impl Opened {
@@ -312,7 +328,7 @@ impl CoreLoop {
             if Instant::now() >= next_tick {
                 // Whoever has met the fault may have had no way to say so.
                 if let Some(why) = self.core.catalog().rows().given_up() {
-                    return Err(Error::Row(why));
+                    return Err(why);
                 }
                 if self.core.groups().iter().any(|group| group.has_forgotten) {
                     return Err(Error::Refused(older_copy(self.outbound.identity().1)));

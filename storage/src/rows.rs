@@ -34,11 +34,11 @@ pub trait Rows: Send + Sync + std::fmt::Debug {
         Ok(())
     }
     /// Rows were found to be damaged: they have to be made anew.
-    fn give_up(&self, why: &str) {
-        tracing::error!(why, "rows are damaged");
+    fn give_up(&self, why: &Error) {
+        tracing::error!(%why, "rows are damaged");
     }
     /// Why they have to be made anew, if they have.
-    fn given_up(&self) -> Option<String> {
+    fn given_up(&self) -> Option<Error> {
         None
     }
 }
@@ -52,7 +52,13 @@ pub struct SledRows {
     file: File,
     /// What has failed first. sled does not recover from an error, and whoever meets it may have no way
     /// to say so.
-    fault: OnceLock<String>,
+    fault: OnceLock<Fault>,
+}
+
+#[derive(Debug)]
+enum Fault {
+    NoRoom,
+    Other(String),
 }
 
 impl SledRows {
@@ -86,7 +92,7 @@ impl SledRows {
         let done = std::panic::catch_unwind(AssertUnwindSafe(|| act(&self.tree)));
         let done = done.unwrap_or_else(|_| Err(Error::Row("sled panicked".into())));
         if let Err(error) = &done {
-            self.give_up(&error.to_string());
+            self.give_up(error);
         }
         done
     }
@@ -156,16 +162,25 @@ impl Rows for SledRows {
         self.with(|_| Ok(self.file.sync_data().map_err(sled::Error::Io)?))
     }
 
-    fn give_up(&self, why: &str) {
-        if self.fault.set(why.into()).is_ok() {
-            tracing::error!(why, "the catalog can't be used any more");
+    fn give_up(&self, why: &Error) {
+        let fault = match why {
+            _ if why.is_no_space() => Fault::NoRoom,
+            Error::Catalog(error) => Fault::Other(error.to_string()),
+            Error::Row(text) => Fault::Other(text.clone()),
+            _ => Fault::Other(why.to_string()),
+        };
+        if self.fault.set(fault).is_ok() {
+            tracing::error!(%why, "the catalog can't be used any more");
         }
     }
 
-    fn given_up(&self) -> Option<String> {
+    fn given_up(&self) -> Option<Error> {
         // sled writes on threads of its own, and tells of their faults only at the next write.
         let _noted = self.with(|tree| Ok(tree.context.global_error()?));
-        self.fault.get().cloned()
+        self.fault.get().map(|fault| match fault {
+            Fault::NoRoom => Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into())),
+            Fault::Other(why) => Error::Row(why.clone()),
+        })
     }
 }
 

@@ -246,12 +246,16 @@ impl Replica {
             let _ = thread.join();
         }
         self.life.end();
+        let (has_failed, wants_room) = match *self.stopped.borrow() {
+            Some(End::Catalog { wants_room, .. }) => (true, wants_room),
+            _ => (self.service.catalog.rows().given_up().is_some(), false),
+        };
         // A start reads only some of the rows, and would not come upon the fault.
-        let has_failed = self.service.catalog.rows().given_up().is_some();
-        if (has_failed || matches!(*self.stopped.borrow(), Some(End::Catalog(_))))
-            && let Err(error) = replica::remove_catalog(&self.dir)
-        {
+        if has_failed && let Err(error) = replica::remove_catalog(&self.dir) {
             tracing::error!(%error, "the damaged catalog stays: remove it, and it is made anew");
+        }
+        if wants_room && let Err(error) = replica::note_no_room(&self.dir) {
+            tracing::warn!(%error, "the next start will look for room for the catalog");
         }
     }
 }

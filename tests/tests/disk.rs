@@ -162,20 +162,25 @@ async fn on_btrfs_a_segment_has_the_room_that_it_was_made_with() {
     let mut ballast = std::fs::File::create(device.path().join("ballast")).unwrap();
     let mut random = vec![0; 1 << 20];
     rand::thread_rng().fill_bytes(&mut random);
-    let mut taken = 0;
-    while std::io::Write::write_all(&mut ballast, &random).and_then(|()| ballast.sync_data()).is_ok() {
-        taken += 1;
+    for piece in [&random[..], &random[..4096]] {
+        while std::io::Write::write_all(&mut ballast, piece).and_then(|()| ballast.sync_data()).is_ok() {}
     }
+    // The catalog has no room of its own, and goes to memory, however young the replica is.
+    let (epoch, mut key) = (store.meta_acquire("test").await.unwrap(), 0);
+    until("the catalog to find no room", async || {
+        key += 1;
+        let row = v1::MetaRow { key: format!("{key:0100}"), value: vec![7].into() };
+        let _may_be_refused = store.meta_write(epoch, vec![row], vec![]).await;
+        assert!(replica.child.try_wait().unwrap().is_none(), "{}", replica.said());
+        has_started_again(&replica)
+    })
+    .await;
     let refused = loop {
         if let Err(status) = recording.append(&store).await {
             break status;
         }
     };
-    eprintln!(
-        "{taken} MiB of ballast; {} MiB appended, then: {}",
-        recording.bytes() >> 20,
-        refused.message()
-    );
+    eprintln!("{} MiB appended, then: {}", recording.bytes() >> 20, refused.message());
     // Deletions go on, and so does the replica.
     let last = first.acked[0].id();
     store.seal(first.id, first.epoch, 1, last, false).await.unwrap();
@@ -262,6 +267,13 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
         let _may_have_ended =
             store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
     };
+    // As under a quota: the disk says that it has room, and the catalog would fail again and again.
+    fail("full").await;
+    until("it to start again", async || has_started_again(&replica)).await;
+    recording.append(&store).await.unwrap();
+    assert!(replica.stop().await.success());
+    assert!(replica.said().contains("it is in memory until the next start"));
+    replica = start();
     // A replica whose catalog fails so soon blames the disk, and ends.
     for kind in ["write", "range", "sync"] {
         recording.append(&store).await.unwrap();
@@ -275,16 +287,18 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
     if count(0, 1) == 1 {
         tokio::time::sleep(Duration::from_secs(31)).await;
         fail("sync").await;
-        until("it to put itself in its own place", async || {
-            let line = std::fs::read(format!("/proc/{}/cmdline", replica.child.id())).ok()?;
-            line.starts_with(b"/proc/self/exe").then_some(())
-        })
-        .await;
+        until("it to start again", async || has_started_again(&replica)).await;
         assert!(!old.exists());
     }
     recording.append(&store).await.unwrap();
     recording.check(&store).await;
     assert!(replica.stop().await.success());
+}
+
+/// Whether it has put itself in its own place.
+fn has_started_again(replica: &Store) -> Option<()> {
+    let line = std::fs::read(format!("/proc/{}/cmdline", replica.child.id())).ok()?;
+    line.starts_with(b"/proc/self/exe").then_some(())
 }
 
 /// Where the cluster is, by its real name.
