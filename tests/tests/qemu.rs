@@ -132,7 +132,14 @@ async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
             && roles["ClockWarpAccount"]["iothread"].is_null()
     );
 
-    // What is unlike in two files of one name is found, or listed as an input.
+    if count(0, 1) == 1 {
+        a_changed_initrd_is_found(&p, &files).await;
+    }
+    assert_eq!(qemus(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
+}
+
+/// What is unlike in two files of one name is found, or listed as an input. It takes many boots.
+async fn a_changed_initrd_is_found(p: &Processes, files: &Files) {
     let initrd = root().join("target/guests/initrd");
     let mut bytes = std::fs::read(&initrd).unwrap();
     let at = bytes.windows(9).position(|part| part == b"guest: up").unwrap();
@@ -147,7 +154,6 @@ async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
     assert!(inputs.len() > 1, "the pages that hold the changed byte are listed: {card}");
     assert!(card["finding"]["icount"].as_u64() > Some(1_000_000), "{card}");
     assert!(!card["finding"]["instruction"].as_str().unwrap().is_empty(), "{card}");
-    assert_eq!(qemus(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
