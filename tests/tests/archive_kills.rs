@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use heddle_archive::Bucket;
 use heddle_archive::format::EntryName;
+use heddle_cli::cluster::wait_ready;
+use heddle_cli::exit::NO_QUORUM;
 use heddle_proto::{Event, Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::objects::ObjectStore;
@@ -125,6 +127,12 @@ async fn recordings_are_whole_whatever_is_killed() {
         acting.await.unwrap();
         tidying.await.unwrap();
     }
+
+    p.cluster.kill("coordinator").await.unwrap();
+    let alone = p.heddle(&["archive", "push", "-l", "lot"]).await.expect(NO_QUORUM.into());
+    assert!(alone.err.contains("the coordinator does not answer"), "{}", alone.err);
+    p.cluster.start_part("coordinator").unwrap();
+    wait_ready(&p.cluster.file(), 2, Duration::from_secs(60)).await.unwrap();
 
     p.heddle(&["archive", "push", "-l", "lot"]).await.expect(0);
     p.heddle(&["archive", "sweep", "--older-than", "0s"]).await.expect(0);

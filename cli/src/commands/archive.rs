@@ -134,7 +134,10 @@ async fn set(cluster: &Cluster, url: &str, limit: Option<u64>, quota: Option<u64
 
 /// The cluster's archive: that it has none is said once, and not for each recording.
 pub(super) async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
-    of_cluster(&cluster.coordinator).await.map_err(|error| coded(USAGE, format!("{error:#}")))
+    of_cluster(&cluster.coordinator).await.map_err(|error| match error.downcast() {
+        Ok(status) => away(status),
+        Err(error) => coded(USAGE, format!("{error:#}")),
+    })
 }
 
 async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Format) -> Result<u8> {
