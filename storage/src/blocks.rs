@@ -3,7 +3,7 @@
 use crate::apply::Outcome;
 use crate::command::Command;
 use crate::error::Error;
-use crate::packs::{NOT_YET, Rows};
+use crate::packs::Rows;
 use crate::schema::{BlockRow, Key};
 use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
 use bytes::Bytes;
@@ -24,8 +24,8 @@ impl StoreService {
     ) -> Result<v1::PinReply, Status> {
         let (shard, owner) = (self.shard(r.shard)?, recording_id(&r.owner)?);
         let hashes = self.hashes_of(shard, &r.hashes)?;
-        if r.packs && !self.takes_packs()? {
-            return Err(Status::unimplemented(NOT_YET));
+        if r.packs {
+            self.can_pack().await?;
         }
         if !borrows {
             let is_missing = hashes.iter().map(|hash| Ok(!self.catalog.owns(shard, *hash, owner)?));

@@ -108,6 +108,8 @@ pub struct Status {
     pub journal_bytes: u64,
     pub live_bytes: u64,
     pub is_full: bool,
+    /// Groups that lack this release's level may have it in a moment.
+    pub expects_level: bool,
 }
 
 /// How a group stands.
@@ -205,6 +207,8 @@ pub struct Core {
     pub(crate) leaving: Option<Leaving>,
     /// The levels that the others read, as far as they have said it.
     pub(crate) levels: BTreeMap<u64, u32>,
+    /// The tick at which they last changed.
+    pub(crate) levels_changed: u64,
 }
 
 impl Core {
@@ -239,6 +243,7 @@ impl Core {
             is_moved: false,
             leaving: None,
             levels: BTreeMap::new(),
+            levels_changed: 0,
         };
         core.newest_segment = core.segments.current();
         for group in &mut core.groups {
@@ -282,7 +287,7 @@ impl Core {
                     group.node.report_unreachable(peer);
                 }
             }
-            Input::Reads(peer, level) => drop(self.levels.insert(peer, level)),
+            Input::Reads(peer, level) => self.note_level(peer, level),
             Input::Written(marks) => {
                 for (mark, places) in marks {
                     let newest = places.iter().map(|at| at.segment).max().unwrap_or(0);
@@ -564,6 +569,7 @@ impl Core {
             journal_bytes: self.segments.total_bytes(),
             live_bytes: self.catalog.live().values().sum(),
             is_full: self.is_full,
+            expects_level: self.expects_level(),
         }
     }
 

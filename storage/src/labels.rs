@@ -1,7 +1,7 @@
 //! Labels that change behind a recording's end. They stand in its manifest, of which the rest never changes.
 
 use crate::command::Command;
-use crate::levels::LABELS;
+use crate::levels::{LABELS, not_yet};
 use crate::schema::{Key, RecordingRow, RecordingState};
 use crate::service::{StoreService, internal, recording_id};
 use heddle_link::caller::Caller;
@@ -42,8 +42,8 @@ impl StoreService {
         // One change after the other: each begins with what the last has left.
         let _turn = self.labelling.lock().await;
         self.read_index(shard).await?;
-        if self.catalog.level(shard).map_err(internal)? < LABELS {
-            return Err(Status::unimplemented("some replica runs a release that can't change labels"));
+        if !self.has_level(shard, LABELS).await? {
+            return Err(not_yet("can't change labels"));
         }
         let row = self.catalog.get::<RecordingRow>(&Key::recording(shard, recording)).map_err(internal)?;
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {

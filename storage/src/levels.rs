@@ -15,10 +15,13 @@ use crate::error::Error;
 use crate::group::Group;
 use crate::install::decode_rows;
 use crate::journal::{Frame, FrameKind};
+use crate::replica::TICK;
 use crate::schema::Key;
+use crate::service::{StoreService, internal};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
+use tonic::Status;
 
 /// What this release reads.
 pub const LEVEL: u32 = 2;
@@ -30,6 +33,8 @@ pub const LABELS: u32 = 1;
 pub const ARCHIVE: u32 = 2;
 /// An entry that raises a level is proposed again after so many ticks.
 const AGAIN: u64 = 50;
+/// In so many ticks replicas that start together have met, elected leaders and raised the level.
+const RISES_IN: u64 = 80;
 
 /// How a replica's group stands with its level.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,6 +45,19 @@ pub(crate) struct Rise {
 }
 
 impl Core {
+    /// A peer has said which level it reads.
+    pub(crate) fn note_level(&mut self, peer: u64, level: u32) {
+        if self.levels.insert(peer, level) != Some(level) {
+            self.levels_changed = self.now;
+        }
+    }
+
+    /// Whether this replica has only just started or met a peer, and knows of none that reads less.
+    pub(crate) fn expects_level(&self) -> bool {
+        self.now < self.levels_changed + RISES_IN
+            && self.levels.values().all(|reads| *reads >= self.config.level)
+    }
+
     /// Raises the level of a group that this replica leads, if all its members read more.
     pub(crate) fn raise(&mut self, id: u32) -> Result<(), Error> {
         let (now, reads) = (self.now, self.config.level);
@@ -57,6 +75,26 @@ impl Core {
         }
         Ok(())
     }
+}
+
+impl StoreService {
+    /// Whether a group has a level. One that is expected is waited for: else a new cluster would, for a moment,
+    /// answer as if it had a replica of an older release.
+    pub(crate) async fn has_level(&self, group: u32, level: u32) -> Result<bool, Status> {
+        while self.catalog.level(group).map_err(internal)? < level {
+            if !self.replica.status().await.is_some_and(|status| status.expects_level) {
+                return Ok(false);
+            }
+            tokio::time::sleep(TICK / 5).await;
+        }
+        Ok(true)
+    }
+}
+
+/// Why something is refused that needs a level: what an older release `lacks`.
+pub(crate) fn not_yet(lacks: &str) -> Status {
+    let why = format!("some replica runs a release that {lacks}, or has not been reached yet");
+    Status::unimplemented(format!("{why}: see `heddle get replicas`"))
 }
 
 fn members_read(group: &Group, levels: &BTreeMap<u64, u32>, level: u32) -> bool {

@@ -8,7 +8,7 @@
 
 use crate::apply::Outcome;
 use crate::command::Command;
-use crate::levels::PACKS;
+use crate::levels::{PACKS, not_yet};
 use crate::schema::{BlockRow, HINTS_MAX, Hint, Key};
 use crate::service::{StoreService, internal, recording_id};
 use bytes::Bytes;
@@ -33,8 +33,6 @@ const INDEXES_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("it is not zero
 const LOOKED_INTO: usize = 2048;
 /// Rows of hints that one request reads.
 const HINTS_READ: usize = 128 << 10;
-/// Why packs are refused.
-pub(crate) const NOT_YET: &str = "some replica runs a release that can't read packs";
 /// How long a request waits for packs that its caller knows to be stored.
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -120,18 +118,18 @@ impl Packs {
 }
 
 impl StoreService {
-    /// Whether all groups may hold packs.
-    pub(crate) fn takes_packs(&self) -> Result<bool, Status> {
+    /// Refuses unless all groups may hold packs.
+    pub(crate) async fn can_pack(&self) -> Result<(), Status> {
         let known = &self.packs.0.are_taken;
         if !known.load(Ordering::Relaxed) {
             for group in 1..=self.shards {
-                if self.catalog.level(group).map_err(internal)? < PACKS {
-                    return Ok(false);
+                if !self.has_level(group, PACKS).await? {
+                    return Err(not_yet("can't read packs"));
                 }
             }
             known.store(true, Ordering::Relaxed);
         }
-        Ok(true)
+        Ok(())
     }
 
     fn pack_row(&self, name: Hash) -> Result<Option<(Key, BlockRow)>, Status> {
@@ -285,9 +283,7 @@ impl StoreService {
             let what = format!("{} bytes of hashes; they are 1 to {FIND_MAX} of 32 bytes", r.hashes.len());
             return Err(Status::invalid_argument(what));
         }
-        if !self.takes_packs()? {
-            return Err(Status::unimplemented(NOT_YET));
-        }
+        self.can_pack().await?;
         let hashes: Vec<Hash> = hashes.iter().copied().map(Hash).collect();
         self.wait_for(id, after).await?;
         let index = self.packs.index(id);
@@ -391,9 +387,7 @@ impl StoreService {
         }
         let every = hint_every(raw_bytes, hashes.len());
         let hints = hints(every, hashes.iter()).take(HINTS_MAX).collect();
-        if !self.takes_packs()? {
-            return Err(Status::unimplemented(NOT_YET));
-        }
+        self.can_pack().await?;
         // The same pack may be there, and damaged everywhere.
         if let Some((key, row)) = self.pack_row(name)? {
             self.reader.mend_with(&key.0, row.at, &r.pack).await.map_err(internal)?;

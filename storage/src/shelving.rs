@@ -2,7 +2,7 @@
 
 use crate::command::Command;
 use crate::journal::Location;
-use crate::levels::ARCHIVE;
+use crate::levels::{ARCHIVE, not_yet};
 use crate::schema::{ArchivedRow, BlockRow, Key, OWNED_BLOCKS, RecordingRow, RecordingState, chunks_of};
 use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
 use bytes::{Bytes, BytesMut};
@@ -36,10 +36,10 @@ impl StoreService {
         }))
     }
 
-    fn can_archive(&self, shard: u32) -> Result<(), Status> {
-        match self.catalog.level(shard).map_err(internal)? >= ARCHIVE {
+    async fn can_archive(&self, shard: u32) -> Result<(), Status> {
+        match self.has_level(shard, ARCHIVE).await? {
             true => Ok(()),
-            false => Err(Status::unimplemented("some replica runs a release that knows no archive")),
+            false => Err(not_yet("knows no archive")),
         }
     }
 
@@ -49,7 +49,7 @@ impl StoreService {
     ) -> Result<v1::ListPacksReply, Status> {
         let (shard, id) = (self.shard(request.shard)?, recording_id(&request.recording)?);
         self.read_index(shard).await?;
-        self.can_archive(shard)?;
+        self.can_archive(shard).await?;
         let mut packs = vec![];
         for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
             let row = self.catalog.get::<BlockRow>(&Key::block(shard, pack)).map_err(internal)?;
@@ -111,7 +111,7 @@ impl StoreService {
         }
         let Some(archived) = request.archived else {
             let shard = self.shard(request.shard)?;
-            self.can_archive(shard)?;
+            self.can_archive(shard).await?;
             let packs = request.packs.iter().map(|place| Ok((hash(&place.pack)?, place.object, place.from)));
             let packs = packs.collect::<Result<_, Status>>()?;
             self.propose(shard, Command::ArchivePacks { packs }, Bytes::new()).await?;
@@ -119,7 +119,7 @@ impl StoreService {
         };
         let recording = recording_id(&request.recording)?;
         let shard = self.shard_of(recording, false).await?;
-        self.can_archive(shard)?;
+        self.can_archive(shard).await?;
         let command = Command::Archive {
             recording,
             archived: ArchivedRow {
@@ -138,7 +138,7 @@ impl StoreService {
 
     pub(crate) async fn shelve_here(&self, request: v1::ShelveRequest) -> Result<v1::ShelveReply, Status> {
         let (shard, recording) = (self.shard(request.shard)?, recording_id(&request.recording)?);
-        self.can_archive(shard)?;
+        self.can_archive(shard).await?;
         let home = self.shard_of(recording, false).await?;
         self.read_index(home).await?;
         let row = self.catalog.get::<RecordingRow>(&Key::recording(home, recording)).map_err(internal)?;

@@ -7,8 +7,9 @@ use heddle_proto::{Block, Hash, Pack, RecordingId, v1};
 use heddle_store::placement::block_shard;
 use heddle_store::wire::pack;
 use heddle_store::{Route, StoreClient, StoreError};
-use heddle_tests::stores::Stores;
+use heddle_tests::stores::{Store, Stores, free_port};
 use heddle_tests::{new_id, pages, until};
+use std::time::Duration;
 
 /// Bytes of the journal that are still referred to.
 async fn live_bytes(store: &StoreClient) -> u64 {
@@ -145,5 +146,35 @@ async fn bad_packs_are_refused() {
         let request = v1::FindRequest { owner: owner.clone(), hashes, ..Default::default() };
         let status = client.find_blocks(request).await.unwrap_err();
         assert!(status.message().contains("they are 1 to 32768 of 32 bytes"), "{status}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_waits_a_moment_for_its_last_replica_and_no_longer() {
+    for is_in_time in [true, false] {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), [free_port(), free_port(), free_port()]);
+        let start = |id: usize| Store::start(&dir.path().join(id.to_string()), id, &ports, &[], &[]);
+        let _majority = [start(1), start(2)];
+        let store = StoreClient::new(ports.map(|port| format!("http://127.0.0.1:{port}")).to_vec());
+        store.shards().await.unwrap();
+        let (id, all) = (new_id(), pages(1, 100));
+        let put = tokio::spawn({
+            let (store, all) = (store.clone(), all.clone());
+            async move { store.put_blocks(id, all).await.unwrap().0 }
+        });
+        if is_in_time {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        } else {
+            until("the blocks to be stored", async || put.is_finished().then_some(())).await;
+            let refused = store.packs(id).await.unwrap_err().to_string();
+            assert!(refused.contains("has not been reached yet"), "{refused}");
+        }
+        let _last = start(3);
+        assert_eq!(put.await.unwrap(), 100);
+        let (packs, has_blocks) = until("the level to rise", async || store.packs(id).await.ok()).await;
+        assert_eq!((!packs.is_empty(), has_blocks), (is_in_time, !is_in_time));
+        let hashes: Vec<Hash> = all.iter().map(|(hash, _)| *hash).collect();
+        let found = store.reading(id).get_blocks(&hashes).await.unwrap();
+        assert!(found.iter().eq(all.iter().map(|(_, page)| page)));
     }
 }
