@@ -1,6 +1,7 @@
 //! What programs and scripts rely on, as text: commands, gRPC and JSON, a line for each thing that may
 //! not go away.
 
+use crate::root;
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use heddle_cli::args::Args;
 use prost::Message;
@@ -8,6 +9,51 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::path::Path;
+
+/// The releases that have a directory in `tests/released`.
+pub const RELEASES: [&str; 2] = ["0.4.0", "0.5.0"];
+
+/// Returns the lines of a release's list, or `None` if the release has no such list.
+pub fn released(release: &str, list: &str) -> Option<BTreeSet<String>> {
+    let text = std::fs::read_to_string(root().join("tests/released").join(release).join(list)).ok()?;
+    assert!(!text.is_empty(), "{release}/{list} is empty");
+    Some(text.lines().map(String::from).collect())
+}
+
+/// Writes a list of this version to the directory in `HEDDLE_LISTS`, if that is set.
+pub fn write_list(list: &str, lines: &BTreeSet<String>) {
+    if let Some(dir) = std::env::var_os("HEDDLE_LISTS") {
+        let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+        std::fs::write(Path::new(&dir).join(list), text).unwrap();
+    }
+}
+
+/// Asserts that `now` has every line of `list` in every release.
+pub fn assert_kept(list: &str, now: &BTreeSet<String>) {
+    assert_each_line(list, now, |line| now.contains(line));
+}
+
+/// Asserts that `now`, as [`keys`] returns it, has every key of `list` in every release, and with the same type. A null
+/// matches every type.
+pub fn assert_keys_kept(list: &str, now: &BTreeSet<String>) {
+    assert_each_line(list, now, |line| {
+        let (path, kind) = line.rsplit_once(' ').unwrap();
+        let mut kinds = now.iter().filter_map(|now| now.strip_prefix(path)?.strip_prefix(' '));
+        kinds.any(|now| now == kind || kind == "null" || now == "null")
+    });
+}
+
+fn assert_each_line(list: &str, now: &BTreeSet<String>, is_kept: impl Fn(&str) -> bool) {
+    write_list(list, now);
+    let lists: Vec<_> =
+        RELEASES.iter().filter_map(|release| Some((release, released(release, list)?))).collect();
+    assert!(!lists.is_empty(), "no release has {list}");
+    for (release, lines) in lists {
+        let missing: Vec<&String> = lines.iter().filter(|line| !is_kept(line)).collect();
+        assert!(missing.is_empty(), "this version lacks these lines of {release}/{list}: {missing:#?}");
+    }
+}
 
 /// Every command, its flags with their values, and what it can't be called without.
 pub fn commands() -> BTreeSet<String> {

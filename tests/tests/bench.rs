@@ -2,7 +2,7 @@
 //! of Linux need the files that `tests/riscv-guest` makes.
 #![allow(clippy::unwrap_used)]
 
-use heddle_tests::{program, root, run, skip};
+use heddle_tests::{program, root, run, skip, surface};
 use serde_json::Value;
 use std::process::Command;
 
@@ -27,6 +27,7 @@ fn the_bench_of_the_machine_measures_all_it_can() {
     let said = run(&mut bench, b"").expect(0);
     assert!(said.err.contains("tests/riscv-guest makes it"), "{}", said.err);
     let bench = said.json();
+    surface::assert_keys_kept("json-bench.txt", &surface::keys("bench", &bench));
     let rows = bench["rows"].as_array().unwrap();
     let named = |name: &str| -> Vec<&Value> {
         rows.iter().filter(|row| row["name"].as_str().is_some_and(|found| found.starts_with(name))).collect()

@@ -1,7 +1,7 @@
 //! The demo, as a stranger runs it.
 #![allow(clippy::unwrap_used)]
 
-use heddle_tests::{count, program, run};
+use heddle_tests::{count, program, run, surface};
 use std::process::{Command, Stdio};
 
 fn processes_named(word: &str) -> usize {
@@ -23,6 +23,7 @@ fn the_demo_tells_the_whole_story() {
         demo.args(["demo", "-o", "json", "--seed", &seed.to_string(), "--keep"]).arg(&keep);
         let said = run(&mut demo, b"").expect(0);
         let story = said.json();
+        surface::assert_keys_kept("json-demo.txt", &surface::keys("demo", &story));
         assert_eq!(story["verdict"], "match", "{}", said.err);
         assert!(story["instructions"].as_u64().unwrap() >= 200_000_000);
         assert_eq!((story["replicas"].as_u64(), story["nodes"].as_u64()), (Some(3), Some(2)));

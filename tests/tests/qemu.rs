@@ -11,7 +11,7 @@ use heddle_proto::{Body, CheckpointKind, ClockKind, EmulatorSpec, Event, Manifes
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::{by_rule, is_pinned};
 use heddle_replay_engine::guest;
-use heddle_tests::{Embedded, Processes, Said, copy, count, leave_out, root, run, until};
+use heddle_tests::{Embedded, Processes, Said, copy, count, leave_out, root, run, surface, until};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -384,6 +384,7 @@ async fn indexed_debugged_drawn_and_examined() {
     let states: Vec<&str> =
         said.as_array().unwrap().iter().map(|row| row["state"].as_str().unwrap()).collect();
     assert_eq!(states, ["ok"; 3], "{said}");
+    surface::assert_keys_kept("json-doctor.txt", &surface::keys("doctor", &said));
 
     // Kept only if it fails, refused by name, and deleted.
     let kept =

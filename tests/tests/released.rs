@@ -1,15 +1,27 @@
 //! What released versions stored and offered works in this one: `tests/released/README.md`.
 #![allow(clippy::unwrap_used)]
 
+#[path = "released/cluster.rs"]
+mod cluster;
+#[path = "released/interfaces.rs"]
+mod interfaces;
+#[path = "released/json.rs"]
+mod json;
+
 use heddle_cli::cluster::ClusterFile;
-use heddle_tests::{Embedded, leave_out, root, run, surface};
+use heddle_node::qemu::builds::QemuBuild;
+use heddle_tests::{Embedded, leave_out, root, run};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The build that made the QEMU recordings of release 0.5.0.
+const QEMU_0_5_0: &str = "qemu-x86_64-7.2.22-70defc5b0745";
+
+/// Returns the path of a sample such as `0.4.0/loom.heddle`.
 fn sample(name: &str) -> PathBuf {
-    root().join("tests/released/0.4.0").join(name)
+    root().join("tests/released").join(name)
 }
 
 /// Imports an exported recording and replays it; then again in a cluster that has it from the first one's archive.
@@ -41,12 +53,18 @@ fn replays(heddle: &Embedded, name: &str, spans: &[u32]) {
         );
         assert!(said["role_checked"].as_u64().unwrap() > 100, "{name}: {said}");
     }
-    println!("{name} of 0.4.0 replays to a match");
+    println!("{name} replays to a match");
 }
 
 #[test]
 fn exported_recordings_replay_to_a_match() {
-    for (name, file, spans) in [("q1", "loom", 5), ("uboot", "uboot", 7), ("uboot-dtb", "uboot-dtb", 1)] {
+    for (name, file, spans) in [
+        ("q1", "0.4.0/loom", 5),
+        ("uboot", "0.4.0/uboot", 7),
+        ("uboot-dtb", "0.4.0/uboot-dtb", 1),
+        ("loom", "0.5.0/loom", 5),
+        ("uboot", "0.5.0/uboot", 7),
+    ] {
         is_kept(&sample(&format!("{file}.heddle")), name, spans);
     }
 }
@@ -63,9 +81,9 @@ fn unpack(archive: &Path, dir: &Path) {
 /// Large samples lie outside of the repository.
 fn large(name: &str) -> Option<PathBuf> {
     let dir = std::env::var_os("HEDDLE_RELEASED").map(PathBuf::from);
-    let file = dir.map(|dir| dir.join("0.4.0").join(name)).filter(|file| file.exists());
+    let file = dir.map(|dir| dir.join(name)).filter(|file| file.exists());
     if file.is_none() {
-        leave_out(format_args!("HEDDLE_RELEASED names no directory with 0.4.0/{name}"));
+        leave_out(format_args!("HEDDLE_RELEASED names no directory with {name}"));
     }
     file
 }
@@ -91,7 +109,7 @@ fn all_are_whole(heddle: &Embedded) -> Vec<String> {
 #[test]
 fn a_data_directory_opens_whole() {
     let heddle = Embedded::default();
-    unpack(&sample("embedded-store.tar.zst"), heddle.path().parent().unwrap());
+    unpack(&sample("0.4.0/embedded-store.tar.zst"), heddle.path().parent().unwrap());
     let jobs = heddle.heddle(&["get", "jobs", "-o", "json"]).expect(0).json();
     assert_eq!(jobs.as_array().unwrap().len(), 4);
     all_are_whole(&heddle);
@@ -104,7 +122,7 @@ fn a_data_directory_opens_whole() {
 #[test]
 fn a_data_directory_can_be_archived_and_restored() {
     let (heddle, new) = (Embedded::default(), Embedded::default());
-    unpack(&sample("embedded-store.tar.zst"), heddle.path().parent().unwrap());
+    unpack(&sample("0.4.0/embedded-store.tar.zst"), heddle.path().parent().unwrap());
     let dir = tempfile::tempdir().unwrap();
     let url = format!("file:{}", dir.path().display());
     heddle.heddle(&["archive", "set", &url]).expect(0);
@@ -121,14 +139,14 @@ fn a_data_directory_can_be_archived_and_restored() {
 
 #[test]
 fn a_linux_with_all_its_devices_replays_to_a_match() {
-    let Some(file) = large("linux.heddle") else { return };
+    let Some(file) = large("0.4.0/linux.heddle") else { return };
     is_kept(&file, "linux", 6);
 }
 
 /// The QEMU that made it comes along, and has firmware beside it that came later.
 #[test]
 fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
-    let Some(archive) = large("qemu-x86_64-7.2.22.tar.zst") else { return };
+    let Some(archive) = large("0.4.0/qemu-x86_64-7.2.22.tar.zst") else { return };
     let dir = tempfile::tempdir().unwrap();
     unpack(&archive, dir.path());
     std::fs::write(dir.path().join("usr/share/qemu/another-architecture.bin"), "firmware").unwrap();
@@ -136,7 +154,7 @@ fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
     let links = dir.path().join("path");
     std::fs::create_dir(&links).unwrap();
     std::os::unix::fs::symlink(dir.path().join("qemu"), links.join("qemu-system-x86_64")).unwrap();
-    heddle.heddle(&["import", sample("seabios.heddle").to_str().unwrap()]).expect(0);
+    heddle.heddle(&["import", sample("0.4.0/seabios.heddle").to_str().unwrap()]).expect(0);
     let with_qemu = |heddle: &Embedded| heddle.finding(&links.join("qemu-system-x86_64"));
     let replays = |heddle: &Embedded| {
         let said = run(with_qemu(heddle).args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
@@ -146,102 +164,17 @@ fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
     replays(&restored(|| with_qemu(&heddle), "seabios", &dir.path().join("archive")));
 }
 
-/// The lines of a released list that a new one lacks.
-fn lacking(list: &str, now: &BTreeSet<String>) -> Vec<String> {
-    let released = std::fs::read_to_string(sample(list)).unwrap();
-    assert!(released.lines().count() > 5, "{list} is empty");
-    released.lines().filter(|line| !now.contains(*line)).map(String::from).collect()
-}
-
-/// With `HEDDLE_LISTS=DIR` the lists of this version are written there, for a release's folder.
+/// Needs the QEMU build that made the recording. The large cluster sample tests it with the archived QEMU.
 #[test]
-fn the_lists_can_be_made_anew() {
-    let lists = [
-        ("commands.txt", surface::commands()),
-        ("required.txt", surface::required()),
-        ("grpc.txt", surface::grpc()),
-    ];
-    for (name, lines) in lists {
-        assert!(lines.len() > 5, "{name} would be empty");
-        if let Some(dir) = std::env::var_os("HEDDLE_LISTS") {
-            let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
-            std::fs::write(Path::new(&dir).join(name), text).unwrap();
-        }
-    }
-}
-
-#[test]
-fn commands_and_flags_are_all_there() {
-    assert_eq!(lacking("commands.txt", &surface::commands()), [] as [&str; 0]);
-    let released = std::fs::read_to_string(sample("required.txt")).unwrap();
-    let before: BTreeSet<&str> = released.lines().collect();
-    let now = surface::required();
-    // A command that came later may ask for what it likes.
-    let commands = std::fs::read_to_string(sample("commands.txt")).unwrap();
-    let commands: BTreeSet<&str> = commands.lines().collect();
-    let was_there = |line: &str| line.rsplit_once(' ').is_some_and(|(command, _)| commands.contains(command));
-    let new = now.iter().filter(|line| !before.contains(line.as_str()) && was_there(line));
-    let new: Vec<&String> = new.collect();
-    assert!(new.is_empty(), "a command that worked without them now needs {new:?}");
-}
-
-/// On what 0.4.0 stored: the commands by which its list was made, with the same answers.
-#[test]
-fn json_has_all_keys() {
+fn qemu_recording_of_0_5_0_replays_on_the_installed_qemu() {
     let heddle = Embedded::default();
-    unpack(&sample("embedded-store.tar.zst"), heddle.path().parent().unwrap());
-    let jobs = heddle.heddle(&["get", "jobs", "-o", "json"]).expect(0).json();
-    let job = |kind: &str| {
-        let mut of_kind = jobs.as_array().unwrap().iter().filter(|job| job["kind"] == kind);
-        of_kind.next().unwrap()["name"].as_str().unwrap().to_string()
-    };
-    let (hunt, replay, middle) = (job("hunt"), job("replay"), "114391441");
-    let against = format!("builtin-0.4.0+flip:{middle}:x10:5");
-    let asked: [(&str, i32, &[&str]); 23] = [
-        ("get-recordings", 0, &["get", "recordings"]),
-        ("get-jobs", 0, &["get", "jobs"]),
-        ("get-nodes", 0, &["get", "nodes"]),
-        ("get-replicas", 0, &["get", "replicas"]),
-        ("get-shards", 0, &["get", "shards"]),
-        ("describe-job-hunt", 0, &["describe", "job", &hunt]),
-        ("describe-job-replay", 0, &["describe", "job", &replay]),
-        ("describe-node", 0, &["describe", "node", "embedded"]),
-        ("describe-shard", 0, &["describe", "shard", "0"]),
-        ("describe-recording-builtin", 0, &["describe", "recording", "q1"]),
-        ("describe-recording-builtin", 0, &["describe", "recording", "uboot"]),
-        ("describe-recording-qemu", 0, &["describe", "recording", "seabios"]),
-        ("replay", 0, &["replay", "q1"]),
-        ("replay-range", 0, &["replay", "q1", "--from", "0", "--to", middle]),
-        ("events", 0, &["events", "q1"]),
-        ("state", 0, &["state", "q1", "--at", middle]),
-        ("state-leaves", 0, &["state", "q1", "--at", middle, "--leaves", "--memory", "0x80000000:16"]),
-        ("hunt", 3, &["hunt", "q1", "--against", &against]),
-        ("diff", 0, &["diff", "q1", "q1"]),
-        ("diff-other", 3, &["diff", "q1", "uboot"]),
-        ("index", 0, &["index", "q1", "--snapshots", "2"]),
-        ("record-builtin", 0, &["record", "builtin", "--name", "zz", "--until", "round 1"]),
-        ("scrub", 0, &["scrub"]),
-    ];
-    let mut now = BTreeSet::new();
-    for (name, code, arguments) in asked {
-        now.extend(surface::keys(
-            name,
-            &heddle.heddle(&[arguments, &["-o", "json"]].concat()).expect(code).json(),
-        ));
+    heddle.heddle(&["import", sample("0.5.0/seabios-1.heddle").to_str().unwrap()]).expect(0);
+    assert_eq!(heddle.heddle(&["events", "seabios-1", "-o", "name"]).expect(0).out.lines().count(), 19_962);
+    let installed = QemuBuild::probe(Path::new("qemu-system-x86_64"));
+    if !installed.is_ok_and(|build| build.name == QEMU_0_5_0) {
+        return leave_out(format_args!("{QEMU_0_5_0} is not installed"));
     }
-    // What may be null may be anything, and what was something may be null another time.
-    let is_there = |line: &String| {
-        let (path, kind) = line.rsplit_once(' ').unwrap();
-        let mut kinds = now.iter().filter_map(|now| now.strip_prefix(path)?.strip_prefix(' '));
-        kinds.any(|now| now == kind || kind == "null" || now == "null")
-    };
-    let gone: Vec<String> = lacking("json.txt", &now).into_iter().filter(|line| !is_there(line)).collect();
-    assert_eq!(gone, [] as [&str; 0]);
-}
-
-#[test]
-fn grpc_has_all_methods_and_fields() {
-    assert_eq!(lacking("grpc.txt", &surface::grpc()), [] as [&str; 0]);
+    replays(&heddle, "seabios-1", &[4]);
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! The data directories, archives and backups that release 0.5.0 wrote.
+
+use super::{large, sample, unpack};
+use heddle_tests::{Embedded, Said, leave_out, program, run};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The injected fault whose finding is accepted in the samples.
+pub const ACCEPTED_FAULT: &str = "+flip:5000000:x2:20";
+
+/// The recordings in the small sample's archive. The first two are compacted.
+const ARCHIVED: [&str; 3] = ["base", "compacted", "plain"];
+/// All recordings of the small sample.
+const ALL: [&str; 4] = ["base", "compacted", "plain", "local"];
+
+/// An unpacked copy of the sample that `tests/released/make-cluster` wrote.
+pub struct Sample(Embedded);
+
+impl Sample {
+    pub fn unpack() -> Sample {
+        let unpacked = Sample(Embedded::default());
+        unpack(&sample("0.5.0/cluster.tar.zst"), &unpacked.dir());
+        unpacked
+    }
+
+    /// Returns the directory that contains `heddle/`, `archive/` and `backup/`.
+    pub fn dir(&self) -> PathBuf {
+        self.0.path().parent().unwrap().into()
+    }
+
+    /// Returns `heddle` without arguments. The archive's URL is relative to the working directory.
+    pub fn command(&self) -> Command {
+        let mut command = self.0.command();
+        command.current_dir(self.dir());
+        command
+    }
+
+    /// Runs `heddle` with the words of `line`.
+    pub fn heddle(&self, line: &str) -> Said {
+        run(self.command().args(line.split(' ')), b"")
+    }
+}
+
+/// Asserts that a cluster has exactly these recordings of the small sample, its legal hold and its accepted finding.
+fn assert_complete(cluster: &Sample, names: &[&str]) {
+    let listed = cluster.heddle("get recordings -o name").expect(0).out;
+    assert_eq!(listed.lines().collect::<Vec<_>>(), names);
+    let replayed = cluster.heddle("replay -l suite=nightly").expect(0).out;
+    assert!(replayed.contains(&format!("{0} recordings, {0} match", names.len())), "{replayed}");
+    // Starting from snapshots reads the pages, which are the compacted part of the archive.
+    cluster.heddle("replay compacted --spans 4").expect(0);
+    cluster.heddle("replay plain --spans 4").expect(0);
+    cluster.heddle(&format!("replay -l name=compacted --against {ACCEPTED_FAULT}")).expect(0);
+    let held = cluster.heddle("get recordings -l legal-hold -o name").expect(0).out;
+    assert_eq!(held.trim(), "base");
+}
+
+#[test]
+fn data_directory_opens_with_its_archive() {
+    let cluster = Sample::unpack();
+    for objects in ["archive/data", "archive/dense"] {
+        assert!(std::fs::read_dir(cluster.dir().join(objects)).unwrap().count() > 1, "{objects}");
+    }
+    assert_eq!(cluster.heddle("get batches -o name").expect(0).out.lines().count(), 5);
+    cluster.heddle("archive verify -l suite=nightly").expect(0);
+    // This version continues to use the archive and the backup without losing anything.
+    for line in [
+        "archive push local",
+        "archive compact --level 1",
+        "archive sweep --older-than 0s",
+        "backup file:/proc/self/cwd/backup",
+    ] {
+        cluster.heddle(line).expect(0);
+    }
+    assert_complete(&cluster, &ALL);
+}
+
+#[test]
+fn archive_restores_into_a_new_cluster() {
+    let (old, new) = (Sample::unpack(), Sample(Embedded::default()));
+    new.heddle(&format!("archive restore file:{}/archive", old.dir().display())).expect(0);
+    assert_complete(&new, &ARCHIVED);
+}
+
+#[test]
+fn backup_restores_into_a_new_cluster() {
+    let (old, new) = (Sample::unpack(), Sample(Embedded::default()));
+    new.heddle(&format!("restore {}/backup", old.dir().display())).expect(0);
+    assert_complete(&new, &ALL);
+}
+
+/// Opens the large sample in a mount namespace, where its archive is at the URL that the cluster has stored. The
+/// installed QEMU is hidden, so the nodes use the archived one.
+const OPEN_LARGE_SAMPLE: &str = r#"
+set -e
+mount -t tmpfs none /srv
+mkdir -p /srv/heddle/archive
+mount --bind archive /srv/heddle/archive
+if [ -e /usr/bin/qemu-system-x86_64 ]; then mount --bind /dev/null /usr/bin/qemu-system-x86_64; fi
+mkfifo started
+"$HEDDLE" up --data cluster --offer-planted --emulators emulator > /dev/null 2> started &
+trap 'kill %1; wait' EXIT
+exec 3< started
+grep -q "the cluster is up" <&3
+heddle() { "$HEDDLE" --cluster cluster "$@"; }
+heddle archive verify -l name >&2
+heddle replay -l suite=nightly >&2
+heddle replay -l size=small --against "$FAULT" >&2
+heddle get recordings -o name
+"#;
+
+#[test]
+fn cluster_of_three_replicas_opens_with_its_archived_qemu() {
+    let Some(file) = large("0.5.0/cluster-and-archive.tar.zst") else { return };
+    if !Path::new("/srv").is_dir() || run(Command::new("unshare").args(["-rm", "true"]), b"").code != 0 {
+        return leave_out("this host cannot mount /srv in a namespace");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    unpack(&file, dir.path());
+    let mut script = Command::new("unshare");
+    script.args(["-rm", "bash", "-c", OPEN_LARGE_SAMPLE]).current_dir(dir.path());
+    script.env("HEDDLE", program()).env("FAULT", ACCEPTED_FAULT).env("XDG_CACHE_HOME", dir.path());
+    let listed = run(&mut script, b"").expect(0).out;
+    let mut names: Vec<&str> = listed.lines().collect();
+    names.sort_unstable();
+    let expected = std::fs::read_to_string(sample("0.5.0/recordings.txt")).unwrap();
+    assert_eq!(names, expected.lines().collect::<Vec<_>>());
+}
