@@ -1,19 +1,31 @@
-//! Release 0.4.0 beside this one, as in a cluster that is upgraded while it runs. `./test --full` builds it.
+//! Runs each earlier release beside this one, as during a rolling upgrade. `./test --full` builds those releases.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
+use heddle_storage::levels::{LEVEL, PACKS};
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
 use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, until};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The program of 0.4.0, if it was built.
-fn old_release() -> Option<PathBuf> {
-    let program = root().join("target/released/0.4.0/heddle");
+/// An earlier release, and what it can read of this version's data.
+struct Release {
+    version: &'static str,
+    /// The highest feature level of the store that it supports.
+    level: u32,
+    reads_new_recordings: bool,
+}
+
+const V0_4_0: Release = Release { version: "0.4.0", level: 0, reads_new_recordings: false };
+const V0_5_0: Release = Release { version: "0.5.0", level: 2, reads_new_recordings: true };
+
+/// Returns the program of a release, if it was built.
+fn old_release(Release { version, .. }: &Release) -> Option<PathBuf> {
+    let program = root().join("target/released").join(version).join("heddle");
     if !program.exists() {
-        leave_out("release 0.4.0 is not built: tests/old-release does it");
+        leave_out(format_args!("release {version} is not built: run tests/old-release"));
         return None;
     }
     Some(program)
@@ -60,8 +72,18 @@ async fn takes_packs(client: &StoreClient) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_are_upgraded_one_by_one_and_can_go_back_until_the_last() {
-    let Some(old) = old_release() else { return };
+async fn replicas_upgrade_one_by_one_from_0_4_0() {
+    upgrade_replicas(&V0_4_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_upgrade_one_by_one_from_0_5_0() {
+    upgrade_replicas(&V0_5_0).await;
+}
+
+/// Upgrades three replicas in turn. Each can be downgraded again until the feature level rises.
+async fn upgrade_replicas(release: &Release) {
+    let Some(old) = old_release(release) else { return };
     let mut stores = Stores::of(&old, 3, &[]);
     let client = stores.client();
     let mut all = vec![store(&client, 1).await];
@@ -73,21 +95,25 @@ async fn replicas_are_upgraded_one_by_one_and_can_go_back_until_the_last() {
         stores.start_of(&program, id, &[]);
         all.push(store(&client, 2 + number as u8).await);
         check(&stores, &all).await;
-        assert!(!takes_packs(&client).await, "replica 3 can't read packs");
+        assert_eq!(takes_packs(&client).await, release.level >= PACKS, "replica 3 limits the feature level");
     }
     stores.stop(3).await;
     stores.start(3, &[]);
     until("packs to be taken", async || takes_packs(&client).await.then_some(())).await;
     all.push(store(&client, 9).await);
     check(&stores, &all).await;
-    // From here on the old release does not open what it can't read, and the others go on.
     stores.stop(2).await;
     stores.start_of(&old, 2, &[]);
-    let ended = stores.one(2).ended().await;
-    let said = stores.one(2).said();
-    assert!(!ended.success() && said.contains("has version 5"), "{ended}: {said}");
-    all.push(store(&client, 10).await);
-    stores.start(2, &[]);
+    if release.level == LEVEL {
+        all.push(store(&client, 10).await);
+    } else {
+        // The old release refuses a directory that it cannot read, and the other replicas continue.
+        let ended = stores.one(2).ended().await;
+        let said = stores.one(2).said();
+        assert!(!ended.success() && said.contains("has version"), "{ended}: {said}");
+        all.push(store(&client, 10).await);
+        stores.start(2, &[]);
+    }
     check(&stores, &all).await;
 }
 
@@ -107,11 +133,19 @@ impl Drop for Part {
     }
 }
 
-/// Each part and each command of one release with those of the other, as far as an upgrade brings them
-/// together.
 #[tokio::test(flavor = "multi_thread")]
-async fn parts_and_commands_of_both_releases_work_together() {
-    let Some(old) = old_release() else { return };
+async fn components_work_with_those_of_0_4_0() {
+    mix_components(&V0_4_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn components_work_with_those_of_0_5_0() {
+    mix_components(&V0_5_0).await;
+}
+
+/// Records and replays with each combination of old and new components that occurs during an upgrade.
+async fn mix_components(release: &Release) {
+    let Some(old) = old_release(release) else { return };
     let new = program();
     for (storage, coordinator, node) in [(&new, &old, &old), (&old, &new, &new), (&new, &new, &old)] {
         let stores = Stores::of(storage, 1, &[]);
@@ -136,8 +170,8 @@ async fn parts_and_commands_of_both_releases_work_together() {
         for (recorder, name) in [(&old, "old"), (&new, "new")] {
             heddle(recorder, &["record", "builtin", "--name", name]).expect(0);
             for replayer in [&old, &new] {
-                // 0.4.0 does not read what later recorders make, so these are upgraded last.
-                if *recorder == new && (*replayer == old || *node == old) {
+                // If the old release cannot read new recordings, recorders are upgraded last.
+                if !release.reads_new_recordings && *recorder == new && (*replayer == old || *node == old) {
                     continue;
                 }
                 let said = heddle(replayer, &["replay", name, "--spans", "3", "-o", "json"]).expect(0).json();
