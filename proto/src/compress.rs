@@ -12,6 +12,12 @@ use lz4_flex::block::{self, CompressTable};
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
 
+// A compacted archive object stores its blocks in another encoding. Reading it rebuilds the original pack by
+// calling `compress_small` again, and the result must have the pack's hash. The output of lz4_flex depends on the
+// host's byte order, so a big-endian host could not read the archives that other hosts wrote, nor they its own.
+#[cfg(target_endian = "big")]
+compile_error!("Heddle supports only little-endian hosts: its archive format depends on the byte order");
+
 /// First byte of what LZ4 has compressed.
 const LZ4: u8 = 4;
 /// First byte of a page that is told by its words.
