@@ -1,30 +1,48 @@
-//! Compiles the tap with the same rustc, so that it travels inside the program.
+//! Builds the tap, which is embedded in the program.
+//!
+//! The tap is loaded into QEMU, and an archived QEMU runs with the glibc that was archived with it. The tap must
+//! therefore not depend on the build host's glibc: it has to load with glibc 2.17 and every later version.
+//! `tests/tests/qemu/tap.rs` checks its imports.
 
+use std::env::{var, var_os};
 use std::path::PathBuf;
 use std::process::Command;
 
 fn main() {
-    let source = "tap/tap.rs";
     println!("cargo:rerun-if-changed=tap");
-    let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    let out =
-        PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo names OUT_DIR")).join("libheddle_tap.so");
-    let target = std::env::var("TARGET").expect("cargo names TARGET");
-    let status = Command::new(rustc)
-        .args([
-            "--crate-type",
-            "cdylib",
-            "--crate-name",
-            "heddle_tap",
-            "--edition",
-            "2024",
-            "--target",
-            &target,
-        ])
-        .args(["-C", "opt-level=3", "-C", "panic=abort", "-C", "strip=symbols", "-o"])
-        .arg(&out)
-        .arg(source)
-        .status()
-        .expect("rustc runs");
-    assert!(status.success(), "the tap does not compile");
+    let out = PathBuf::from(var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
+    let cc = var("RUSTC_LINKER").unwrap_or_else(|_| "cc".into());
+
+    // Linking against the real libc would bind each import to the newest symbol version of this host. An empty
+    // library with the same soname leaves the imports unversioned, and still makes the tap depend on libc.
+    let libc = out.join("libc-stub.so");
+    run(Command::new(&cc)
+        .args(["-shared", "-nostdlib", "-Wl,-soname,libc.so.6", "-x", "c", "/dev/null", "-o"])
+        .arg(&libc));
+
+    let thread_state = out.join("thread_state.o");
+    run(Command::new(&cc).args(["-c", "-O2", "-fPIC", "tap/thread_state.c", "-o"]).arg(&thread_state));
+
+    let link_arguments = [
+        "-nostartfiles".into(),
+        thread_state.display().to_string(),
+        "-Wl,--no-as-needed".into(),
+        libc.display().to_string(),
+        // Before glibc 2.34, `dlsym` is in libdl. A QEMU that was archived with a later glibc has no libdl, so the
+        // dependency must be optional. The loader skips an auxiliary library that it cannot find.
+        "-Wl,--auxiliary=libdl.so.2".into(),
+    ];
+    run(Command::new(var_os("RUSTC").unwrap_or_else(|| "rustc".into()))
+        .args(["--crate-type", "cdylib", "--crate-name", "heddle_tap", "--edition", "2024"])
+        .args(["--target", &var("TARGET").expect("cargo sets TARGET")])
+        // LTO removes the references to the unwinder from the precompiled `core`.
+        .args(["-Copt-level=3", "-Cpanic=abort", "-Clto", "-Cstrip=symbols", &format!("-Clinker={cc}")])
+        .args(link_arguments.map(|argument| format!("-Clink-arg={argument}")))
+        .args(["tap/tap.rs", "-o"])
+        .arg(out.join("libheddle_tap.so")));
+}
+
+fn run(command: &mut Command) {
+    let status = command.status().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
+    assert!(status.success(), "cannot build the tap: {command:?} failed");
 }

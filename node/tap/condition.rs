@@ -2,9 +2,9 @@
 //! branch could go the other way. So the code is put into the PSW when the guest stops, and taken from there when it goes on.
 
 use super::exported::{at_stop_and_start, symbol};
-use std::ffi::{c_int, c_void};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use super::runtime::SetOnce;
+use core::ffi::{c_int, c_void};
+use core::sync::atomic::{AtomicBool, Ordering};
 
 /// gdb's number of the PSW's mask.
 const MASK: c_int = 0;
@@ -25,7 +25,7 @@ struct Qemu {
     is_tcg: &'static AtomicBool,
 }
 
-static QEMU: OnceLock<Qemu> = OnceLock::new();
+static QEMU: SetOnce<Qemu> = SetOnce::new();
 
 /// Has the tap told of each stop and start, if this QEMU is an s390x's.
 pub fn keep() -> Option<()> {
@@ -40,7 +40,7 @@ pub fn keep() -> Option<()> {
             is_tcg: symbol(c"tcg_allowed")?,
         }
     };
-    QEMU.set(qemu).ok()?;
+    QEMU.set(qemu)?;
     at_stop_and_start(changed)
 }
 

@@ -1,9 +1,9 @@
 //! QEMU's own functions. A build with modules exports them, as those of distributions do.
 
 use super::dlsym;
-use std::ffi::{CStr, c_int, c_void};
-use std::mem::transmute_copy;
-use std::ptr::null_mut;
+use core::ffi::{CStr, c_int, c_void};
+use core::mem::transmute_copy;
+use core::ptr::null_mut;
 
 /// Takes nothing of ours, whether the guest goes on, and its run state.
 pub type Handler = extern "C" fn(*mut c_void, bool, c_int);

@@ -1,9 +1,9 @@
 //! QEMU's heap where it reaches the guest: a multiboot kernel's last page is padded with what lies behind the kernel,
 //! and that is whatever the heap had there. Each QEMU would show its guest something else.
 
-use std::ffi::c_void;
-use std::ptr::null_mut;
-use std::sync::atomic::AtomicPtr;
+use core::ffi::c_void;
+use core::ptr::null_mut;
+use core::sync::atomic::AtomicPtr;
 
 unsafe extern "C" {
     fn malloc_usable_size(at: *mut c_void) -> usize;

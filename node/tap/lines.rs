@@ -1,11 +1,13 @@
 //! What a guest prints, where its reader is slow. A serial port whose line is full tries again once the line has room.
 //! That moment is in no log, so the recording would not replay. Here the guest waits instead.
 
+use super::runtime::errno;
 use super::{VCPU, is_recording, thread, usleep};
-use std::ffi::{c_int, c_void};
-use std::io::{Error, ErrorKind};
-use std::ptr::null_mut;
-use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
+use core::ffi::{c_int, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
+
+const EAGAIN: c_int = 11;
 
 /// A guest that waits keeps QEMU from answering. After so many milliseconds without room its bytes are dropped, until
 /// there is room again: a replay prints them.
@@ -54,7 +56,7 @@ fn patiently(fd: c_int, write: impl Fn() -> isize) -> Option<isize> {
     let waited = &WAITED[usize::from(fd as u8)];
     loop {
         let written = write();
-        if written >= 0 || Error::last_os_error().kind() != ErrorKind::WouldBlock {
+        if written >= 0 || errno() != EAGAIN {
             waited.store(0, Ordering::Relaxed);
             return Some(written);
         }

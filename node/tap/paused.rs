@@ -2,10 +2,11 @@
 //! that is due then fires in the pause. That of `shift=auto` does nothing there, but changes the shift in a replay.
 
 use super::exported::{at_stop_and_start, symbol};
+use super::runtime::SetOnce;
 use super::{VCPU, thread};
-use std::ffi::{c_int, c_void};
-use std::ptr::null_mut;
-use std::sync::{Once, OnceLock};
+use core::ffi::{c_int, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicBool, Ordering};
 
 /// `QEMU_CLOCK_VIRTUAL`.
 const GUEST_CLOCK: c_int = 1;
@@ -18,7 +19,7 @@ struct Qemu {
     enable_clock: extern "C" fn(c_int, bool),
 }
 
-static QEMU: OnceLock<Qemu> = OnceLock::new();
+static QEMU: SetOnce<Qemu> = SetOnce::new();
 
 /// Keeps the clock off during each pause; `None` if this QEMU does not export what that takes.
 pub fn hold_timers() -> Option<()> {
@@ -30,15 +31,17 @@ pub fn hold_timers() -> Option<()> {
             enable_clock: symbol(c"qemu_clock_enable")?,
         }
     };
-    QEMU.set(qemu).ok()?;
+    QEMU.set(qemu)?;
     at_stop_and_start(listen)
 }
 
 /// Each list of timers is notified when its clock is turned on, even an empty one.
 extern "C" fn listen(_: *mut c_void, _goes_on: bool, _state: c_int) {
-    static FIRST: Once = Once::new();
-    if let Some(qemu) = QEMU.get() {
-        FIRST.call_once(|| _ = (qemu.new_timer_list)(GUEST_CLOCK, notified, null_mut()));
+    static HAS_LIST: AtomicBool = AtomicBool::new(false);
+    if let Some(qemu) = QEMU.get()
+        && !HAS_LIST.swap(true, Ordering::Relaxed)
+    {
+        (qemu.new_timer_list)(GUEST_CLOCK, notified, null_mut());
     }
 }
 

@@ -9,9 +9,9 @@ use super::{
     AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, getenv, lseek64, mmap64,
     open64, syscall, thread, usleep,
 };
-use std::ffi::{c_int, c_long, c_void};
-use std::ptr::null_mut;
-use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use core::ffi::{c_int, c_long, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicI64, AtomicPtr, AtomicU32, AtomicU64, Ordering};
 
 #[cfg(target_arch = "x86_64")]
 const SYS_FUTEX: c_long = 202;
@@ -137,7 +137,7 @@ fn next_nap() -> Timespec {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ppoll(
     fds: *mut c_void,
-    count: std::ffi::c_ulong,
+    count: core::ffi::c_ulong,
     time: *const c_void,
     signals: *const c_void,
 ) -> c_int {
@@ -156,7 +156,7 @@ pub unsafe extern "C" fn ppoll(
     }
     let ready = next!(
         c"ppoll",
-        fn(*mut c_void, std::ffi::c_ulong, *const c_void, *const c_void) -> c_int,
+        fn(*mut c_void, core::ffi::c_ulong, *const c_void, *const c_void) -> c_int,
         fds, count, time, signals
     );
     // The log went on while it polled.
@@ -168,7 +168,7 @@ pub unsafe extern "C" fn ppoll(
 
 /// The monitor's thread polls by this.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn poll(fds: *mut c_void, count: std::ffi::c_ulong, time: c_int) -> c_int {
+pub unsafe extern "C" fn poll(fds: *mut c_void, count: core::ffi::c_ulong, time: c_int) -> c_int {
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == MONITOR {
         let at = AT.load(Ordering::Relaxed);
         // Where the log stands still, what wakes it is a question.
@@ -177,7 +177,7 @@ pub unsafe extern "C" fn poll(fds: *mut c_void, count: std::ffi::c_ulong, time: 
             unsafe { usleep(MONITOR_NAP_MICROSECONDS) };
         }
     }
-    next!(c"poll", fn(*mut c_void, std::ffi::c_ulong, c_int) -> c_int, fds, count, time)
+    next!(c"poll", fn(*mut c_void, core::ffi::c_ulong, c_int) -> c_int, fds, count, time)
 }
 
 /// The vCPU thread calls the other threads three times for each event, by adding 1 to an eventfd. While the main loop

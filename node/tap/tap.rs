@@ -19,18 +19,15 @@
 //! it was given, byte for byte, and only says how far it is and on which thread.
 //! QEMU serialises all access to the log with its replay lock; the tap relies on that.
 //!
-//! No dependency but the C library. Nothing here may allocate or fail on the hot path.
+//! The tap uses only functions that glibc 2.17 has, which rules out the standard library (see
+//! `node/build.rs`). Nothing here may allocate or fail on the hot path.
+#![no_std]
 
-use std::cell::Cell;
-use std::ffi::{CStr, c_char, c_int, c_long, c_void};
-use std::ptr::null_mut;
-use std::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use core::ffi::{CStr, c_char, c_int, c_long, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
 
 type File = c_void;
-
-// In the place of libgcc_s, which an archived QEMU may not bring.
-#[link(name = "gcc_eh", kind = "static")]
-unsafe extern "C" {}
 
 unsafe extern "C" {
     fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
@@ -42,7 +39,6 @@ unsafe extern "C" {
     fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64;
     fn readlink(path: *const c_char, out: *mut c_char, len: usize) -> isize;
     fn getpid() -> c_int;
-    fn gettid() -> c_int;
     fn prctl(option: c_int, ...) -> c_int;
     fn usleep(microseconds: u32) -> c_int;
     fn kill(pid: c_int, signal: c_int) -> c_int;
@@ -52,10 +48,12 @@ unsafe extern "C" {
     fn strncmp(a: *const c_char, b: *const c_char, len: usize) -> c_int;
     fn strrchr(text: *const c_char, byte: c_int) -> *mut c_char;
     fn strncpy(to: *mut c_char, from: *const c_char, len: usize) -> *mut c_char;
-    fn getauxval(kind: std::ffi::c_ulong) -> std::ffi::c_ulong;
+    fn getauxval(kind: core::ffi::c_ulong) -> core::ffi::c_ulong;
 }
 
 const RTLD_NEXT: *mut c_void = -1isize as *mut c_void;
+/// glibc has no `gettid` function before version 2.30.
+const SYS_GETTID: c_long = if cfg!(target_arch = "x86_64") { 186 } else { 178 };
 const PR_GET_NAME: c_int = 16;
 const PR_SET_PDEATHSIG: c_int = 1;
 const SIGKILL: c_int = 9;
@@ -67,7 +65,7 @@ const EOF: c_int = -1;
 const VERSION: u32 = 1;
 /// The path of the program, without its end.
 const PROGRAM_BYTES_MAX: usize = 1023;
-const AT_EXECFN: std::ffi::c_ulong = 31;
+const AT_EXECFN: core::ffi::c_ulong = 31;
 const PAGE: usize = 4096;
 
 #[repr(C)]
@@ -104,10 +102,6 @@ static IS_AT_EOF: AtomicU32 = AtomicU32::new(0);
 static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
 static MARKED_NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
 
-thread_local! {
-    static THREAD: Cell<u8> = const { Cell::new(u8::MAX) };
-}
-
 fn field<'a>(at: usize) -> Option<&'a AtomicU64> {
     let ring = RING.load(Ordering::Relaxed);
     // SAFETY: the ring is mapped for the process's life and at least a page long.
@@ -122,30 +116,29 @@ fn word<'a>(at: usize) -> Option<&'a AtomicU32> {
 
 /// Which thread this is. QEMU names the TCG thread with `-name debug-threads=on`.
 fn thread() -> u8 {
-    THREAD.with(|known| {
-        if known.get() != u8::MAX {
-            return known.get();
-        }
-        let mut name = [0u8; 16];
-        // SAFETY: no arguments, and a buffer of the size the call wants.
-        let is_main = unsafe {
-            prctl(PR_GET_NAME, name.as_mut_ptr());
-            getpid() == gettid()
-        };
-        let is_tcg = name.windows(3).any(|part| part == b"TCG");
-        let is_monitor = name.starts_with(b"IO mon");
-        let found = match (is_main, is_tcg, is_monitor) {
-            (true, _, _) => IOTHREAD,
-            (_, true, _) => VCPU,
-            (_, _, true) => MONITOR,
-            _ => OTHER,
-        };
-        known.set(found);
-        if found != IOTHREAD {
-            ticks::go_on();
-        }
-        found
-    })
+    let known = &runtime::thread_state().kind;
+    if known.get() != u8::MAX {
+        return known.get();
+    }
+    let mut name = [0u8; 16];
+    // SAFETY: no arguments, and a buffer of the size the call wants.
+    let is_main = unsafe {
+        prctl(PR_GET_NAME, name.as_mut_ptr());
+        c_long::from(getpid()) == syscall(SYS_GETTID)
+    };
+    let is_tcg = name.windows(3).any(|part| part == b"TCG");
+    let is_monitor = name.starts_with(b"IO mon");
+    let found = match (is_main, is_tcg, is_monitor) {
+        (true, _, _) => IOTHREAD,
+        (_, true, _) => VCPU,
+        (_, _, true) => MONITOR,
+        _ => OTHER,
+    };
+    known.set(found);
+    if found != IOTHREAD {
+        ticks::go_on();
+    }
+    found
 }
 
 /// Notes the thread at `offset`, if it is not the one of the byte before.
@@ -190,7 +183,7 @@ macro_rules! next {
         static SLOT: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
         let found = crate::real(&SLOT, $name);
         // SAFETY: the C library's function of this name has this signature.
-        unsafe { std::mem::transmute::<*mut c_void, unsafe extern "C" fn($($kind),*) -> $out>(found)($($argument),*) }
+        unsafe { core::mem::transmute::<*mut c_void, unsafe extern "C" fn($($kind),*) -> $out>(found)($($argument),*) }
     }};
 }
 
@@ -199,6 +192,7 @@ mod exported;
 mod heap;
 mod lines;
 mod paused;
+mod runtime;
 mod sleep;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
@@ -241,7 +235,7 @@ extern "C" fn load() {
             return;
         }
         let ring = ring.cast::<u8>();
-        let is_ours = std::slice::from_raw_parts(ring, 4) == b"HDLT";
+        let is_ours = core::slice::from_raw_parts(ring, 4) == b"HDLT";
         if !is_ours || (*ring.add(4).cast::<AtomicU32>()).load(Ordering::Relaxed) != VERSION {
             return;
         }

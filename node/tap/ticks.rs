@@ -2,11 +2,11 @@
 //! would begin at another time. For QEMU's main thread, which does so, the counter stands still; what remains is the
 //! guest's own clock.
 
+use super::runtime::thread_state;
 use super::{Timespec, dlsym, getauxval, prctl, syscall};
-use std::cell::Cell;
-use std::ffi::{c_int, c_long, c_void};
-use std::ptr::null_mut;
-use std::sync::atomic::{AtomicBool, Ordering};
+use core::ffi::{c_int, c_long, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicBool, Ordering};
 
 unsafe extern "C" {
     fn sigaction(signal: c_int, new: *const Action, old: *mut Action) -> c_int;
@@ -19,7 +19,7 @@ const TSC_ENABLE: c_int = 1;
 const TSC_SIGSEGV: c_int = 2;
 const SYS_CLOCK_GETTIME: c_long = 228;
 /// Where the kernel's own code is mapped, which reads the clocks by the same counter, and more than it has.
-const AT_SYSINFO_EHDR: std::ffi::c_ulong = 33;
+const AT_SYSINFO_EHDR: core::ffi::c_ulong = 33;
 const KERNELS_BYTES: u64 = 64 << 10;
 const RDTSC: [u8; 2] = [0x0f, 0x31];
 const RDTSCP: [u8; 3] = [0x0f, 0x01, 0xf9];
@@ -39,11 +39,6 @@ struct Action {
 
 static STAND: AtomicBool = AtomicBool::new(false);
 
-thread_local! {
-    /// The thread that called [`stand`]. The others have no names yet when they first ask for the time.
-    static IS_MAIN: Cell<bool> = const { Cell::new(false) };
-}
-
 /// Lets the counter stand still for this thread and those that it starts, if this QEMU has a time base.
 pub fn stand() {
     // SAFETY: the name is terminated; the handler has the signature that `SA_SIGINFO` asks for.
@@ -55,7 +50,7 @@ pub fn stand() {
             Action { handler: trapped as *const c_void, mask: [0; 16], flags: SA_SIGINFO, restorer: null_mut() };
         let is_set = sigaction(SIGSEGV, &action, null_mut()) == 0 && prctl(PR_SET_TSC, TSC_SIGSEGV) == 0;
         STAND.store(is_set, Ordering::Relaxed);
-        IS_MAIN.set(is_set);
+        thread_state().is_main.set(is_set);
     }
 }
 
@@ -69,7 +64,7 @@ pub fn go_on() {
 
 /// The kernel's answer, where reading the clock by the counter would be trapped.
 pub fn clock(clock: c_int, time: *mut Timespec) -> Option<c_int> {
-    let is_main = IS_MAIN.get();
+    let is_main = thread_state().is_main.get();
     // SAFETY: the caller's time is its own to fill in.
     is_main.then(|| unsafe { syscall(SYS_CLOCK_GETTIME, c_long::from(clock), time) } as c_int)
 }
@@ -79,7 +74,7 @@ extern "C" fn trapped(_signal: c_int, _info: *const c_void, context: *mut u64) {
     // SAFETY: the kernel gives the registers of the thread that was stopped at this instruction.
     unsafe {
         let at = *context.add(RIP);
-        let code = std::slice::from_raw_parts(at as *const u8, 3);
+        let code = core::slice::from_raw_parts(at as *const u8, 3);
         let length = match code {
             _ if code.starts_with(&RDTSC) => 2,
             _ if code == RDTSCP => 3,
@@ -93,7 +88,7 @@ extern "C" fn trapped(_signal: c_int, _info: *const c_void, context: *mut u64) {
         let kernels = getauxval(AT_SYSINFO_EHDR);
         let ticks = if (kernels..kernels + KERNELS_BYTES).contains(&at) {
             prctl(PR_SET_TSC, TSC_ENABLE);
-            let ticks = std::arch::x86_64::_rdtsc();
+            let ticks = core::arch::x86_64::_rdtsc();
             prctl(PR_SET_TSC, TSC_SIGSEGV);
             ticks
         } else {

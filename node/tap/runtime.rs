@@ -1,0 +1,70 @@
+//! Replacements for the few parts of the standard library that the tap needs.
+
+use core::cell::{Cell, UnsafeCell};
+use core::ffi::c_int;
+use core::sync::atomic::{AtomicBool, Ordering};
+
+unsafe extern "C" {
+    fn abort() -> !;
+    fn __errno_location() -> *mut c_int;
+    fn heddle_thread_state() -> *const ThreadState;
+}
+
+/// The variables of one thread. `thread_state.c` defines their storage.
+#[repr(C)]
+pub struct ThreadState {
+    /// The cached result of [`crate::thread`], or `u8::MAX` before the first call.
+    pub kind: Cell<u8>,
+    /// Whether this thread stopped the tick counter. The other threads have no names yet when they first read a clock.
+    pub is_main: Cell<bool>,
+}
+
+/// Returns the calling thread's variables.
+pub fn thread_state() -> &'static ThreadState {
+    // SAFETY: the storage lives as long as the thread, and `Cell` keeps the reference from leaving the thread.
+    unsafe { &*heddle_thread_state() }
+}
+
+/// Returns the calling thread's `errno`.
+pub fn errno() -> c_int {
+    // SAFETY: the C library returns a valid pointer for every thread.
+    unsafe { *__errno_location() }
+}
+
+/// A value that is set once and then read by any thread.
+pub struct SetOnce<T> {
+    is_claimed: AtomicBool,
+    is_set: AtomicBool,
+    value: UnsafeCell<Option<T>>,
+}
+
+// SAFETY: only the thread that wins `is_claimed` writes the value, and readers wait for `is_set`.
+unsafe impl<T: Send + Sync> Sync for SetOnce<T> {}
+
+impl<T> SetOnce<T> {
+    pub const fn new() -> Self {
+        SetOnce { is_claimed: AtomicBool::new(false), is_set: AtomicBool::new(false), value: UnsafeCell::new(None) }
+    }
+
+    /// Stores the value. Returns `None` if an earlier call has stored one.
+    pub fn set(&self, value: T) -> Option<()> {
+        if self.is_claimed.swap(true, Ordering::Relaxed) {
+            return None;
+        }
+        // SAFETY: this is the only writer, and there is no reader until `is_set` is true.
+        unsafe { *self.value.get() = Some(value) };
+        self.is_set.store(true, Ordering::Release);
+        Some(())
+    }
+
+    pub fn get(&self) -> Option<&T> {
+        // SAFETY: the value never changes after `is_set` is true.
+        self.is_set.load(Ordering::Acquire).then(|| unsafe { &*self.value.get() })?.as_ref()
+    }
+}
+
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo) -> ! {
+    // SAFETY: `abort` has no preconditions.
+    unsafe { abort() }
+}
