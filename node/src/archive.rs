@@ -77,17 +77,19 @@ async fn push_emulator(means: &Means, archive: &Archive, manifest: &Manifest) ->
     // The first tasks of a batch all find it missing.
     static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _alone = ONE_AT_A_TIME.lock().await;
-    let id = match keep_emulator(&means.store, &means.builds, manifest).await {
-        Ok(Some(id)) => id,
+    let ids = match keep_emulator(&means.store, &means.builds, manifest).await {
+        Ok(Some(ids)) => ids,
         Ok(None) => return Ok(true),
         Err(error) => {
             tracing::warn!(build = manifest.build, "the emulator is not archived: {error:#}");
             return Ok(false);
         }
     };
-    // Another node may write the same entry first.
-    if push(&means.store, archive, id, true).await.is_err() {
-        push(&means.store, archive, id, true).await.context("archive its QEMU")?;
+    for id in ids {
+        // Another node may write the same entry first.
+        if push(&means.store, archive, id, true).await.is_err() {
+            push(&means.store, archive, id, true).await.context("archive its QEMU")?;
+        }
     }
     Ok(true)
 }
@@ -121,7 +123,7 @@ pub async fn keep_emulator(
     store: &StoreClient,
     builds: &[QemuBuild],
     manifest: &Manifest,
-) -> Result<Option<RecordingId>> {
+) -> Result<Option<Vec<RecordingId>>> {
     let is_emulator = manifest.labels.contains_key(brought::EMULATOR);
     if manifest.qemu().is_none() || is_emulator {
         return Ok(None);

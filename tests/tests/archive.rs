@@ -296,7 +296,9 @@ fn a_bare_machine_replays(qemu: &str) {
         guests.display()
     );
     let guest = if count(0, 1) == 1 { linux } else { "-m 64 -drive file=disk.img,format=raw".into() };
-    let line = format!("record qemu --name guest -- {qemu} -nographic -no-reboot -nic none {guest}");
+    let line = format!(
+        "record qemu --name guest -- {qemu} -nographic -no-reboot -nic none -device virtio-gpu-pci {guest}"
+    );
     let mut record = old.command();
     run(record.current_dir(dir.path()).args(line.split_whitespace()), b"").expect(0);
     let url = format!("file:{}", dir.path().join("archive").display());

@@ -4,6 +4,8 @@
 //! the self-test guests that `heddle doctor` uses.
 #![allow(clippy::unwrap_used)]
 
+#[path = "qemu/modules.rs"]
+mod modules;
 #[path = "qemu/tap.rs"]
 mod tap;
 #[path = "qemu/wrong.rs"]

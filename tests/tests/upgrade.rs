@@ -2,11 +2,12 @@
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
+use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
 use heddle_storage::levels::{LEVEL, PACKS};
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
-use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, until};
+use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, three_replicas, until};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -179,4 +180,40 @@ async fn mix_components(release: &Release) {
             }
         }
     }
+}
+
+/// Release 0.5.0 archived a QEMU without its device modules.
+#[test]
+fn push_completes_a_qemu_that_0_5_0_archived() {
+    let Some(old) = old_release(&V0_5_0) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let heddle = |program: &Path, line: &str| {
+        let mut command = Command::new(program);
+        command.env("XDG_DATA_HOME", dir.path()).env_remove("HEDDLE_CLUSTER");
+        run(command.current_dir(root()).args(line.split(' ')), b"").expect(0).out
+    };
+    let qemu = "qemu-system-x86_64 -M pc -m 16 -nographic -nic none -kernel replay-engine/guest/tick.elf";
+    let url = format!("file:{}/archive", dir.path().display());
+    heddle(&old, &format!("record qemu --name gpu -- {qemu} -device virtio-gpu-pci"));
+    heddle(&old, &format!("archive set {url}"));
+    heddle(&old, "archive push gpu");
+    for _ in 0..2 {
+        heddle(&program(), "archive push gpu");
+        assert_eq!(heddle(&program(), "get recordings -o name").lines().count(), 3);
+    }
+
+    // The node offers another QEMU, so it has to use the archived one.
+    let config = LocalConfig {
+        replicas: 1,
+        nodes: 1,
+        qemu: vec!["qemu-system-riscv64".into()],
+        emulators: Some("emulator".into()),
+        ..three_replicas(&dir.path().join("restored"))
+    };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let cluster = runtime.block_on(LocalCluster::start(config)).unwrap();
+    for line in [&format!("archive restore {url}"), "replay gpu"] {
+        heddle(&program(), &format!("--cluster {} {line}", cluster.dir().display()));
+    }
+    runtime.block_on(cluster.stop());
 }

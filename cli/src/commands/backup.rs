@@ -64,7 +64,8 @@ async fn rows(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     let (mut known, mut builds) = (BTreeSet::new(), None);
     for row in cluster.store.list().await? {
         let manifest = Manifest::decode(&row.manifest)?;
-        if manifest.qemu().is_some() && known.insert(manifest.build.clone()) {
+        let is_emulator = manifest.labels.contains_key(heddle_node::qemu::brought::EMULATOR);
+        if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
             let builds = builds.get_or_insert_with(|| offered(&[]).0);
             if let Err(error) = keep_emulator(&cluster.store, builds, &manifest).await {
                 output::say(format_args!("heddle: {} is not in the backup: {error:#}", manifest.build));

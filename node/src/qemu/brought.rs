@@ -1,10 +1,16 @@
 //! Emulators that users bring: stored with the libraries that they load, as a recording without events, and run by
 //! nodes whose configuration allows it. Such a program is another's: it sees its own files and the run's directory,
 //! has no network, no other processes and no credentials, and is refused where the kernel gives no such room.
+//!
+//! A build's name depends only on its program, but hosts may have different loadable modules installed for it. The
+//! store can therefore hold several copies of one build. A host adds a copy if it has a module that no stored copy has,
+//! and a node combines the copies. Each copy lists the paths of its modules in its manifest's `arguments`, since it has
+//! no command line. Copies stored by release 0.5.0 list none, and lack all device modules.
 
 use crate::blocks::{BlockCache, put_image};
 use crate::builtin::record::store_empty;
 use crate::qemu::builds::{QemuBuild, loaded_by};
+use crate::qemu::modules;
 use crate::qemu::room::write_start;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
@@ -12,13 +18,16 @@ use heddle_link::temporary::Temporary;
 use heddle_proto::manifest::MANIFEST_VERSION;
 use heddle_proto::qemu::{BROUGHT, QemuSpec};
 use heddle_proto::selector::Selector;
+use heddle_proto::wire::RecordingState;
 use heddle_proto::{EmulatorSpec, Hash, Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// The label that names the emulator which a recording without events holds.
 pub const EMULATOR: &str = "emulator";
@@ -28,10 +37,11 @@ const UNPACKED_MAX: usize = 8;
 /// An emulator's files, packed by a user's machine.
 pub struct Packed {
     build: QemuBuild,
+    modules: BTreeSet<PathBuf>,
     tar: Vec<u8>,
 }
 
-/// Looks at a program, and packs it with all that it loads.
+/// Packs a QEMU with its loadable modules and all their libraries.
 pub fn pack(program: &Path) -> Result<Packed> {
     let build = QemuBuild::probe(program)?;
     ensure!(
@@ -40,55 +50,23 @@ pub fn pack(program: &Path) -> Result<Packed> {
         build.program.display(),
         build.binary.display()
     );
-    let mut files: BTreeSet<PathBuf> = loaded_by(&build.binary, None);
-    for module in modules(&build.binary)? {
-        files.extend(loaded_by(&build.binary, Some(&module)));
-        files.insert(module);
-    }
-    files.insert(build.binary.clone());
-    let mut archive = tar::Builder::new(vec![]);
-    for path in &files {
-        let name = path.strip_prefix("/").with_context(|| format!("{} is no whole path", path.display()))?;
-        archive.append_path_with_name(path, name).with_context(|| format!("pack {}", path.display()))?;
-    }
-    Ok(Packed { tar: archive.into_inner().context("pack the emulator")?, build })
+    let modules = modules::loadable(&build.program)?;
+    pack_with(build, modules)
 }
 
-/// Libraries that it loads once it runs, by its memory: Debian's has its translator in one.
-fn modules(binary: &Path) -> Result<Vec<PathBuf>> {
-    let mut child = Command::new(binary)
-        .args([
-            "-machine",
-            "none",
-            "-accel",
-            "tcg",
-            "-S",
-            "-nodefaults",
-            "-display",
-            "none",
-            "-monitor",
-            "none",
-        ])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .with_context(|| format!("start {}", binary.display()))?;
-    let maps = format!("/proc/{}/maps", child.id());
-    let (mut found, mut quiet) = (BTreeSet::new(), 0);
-    while quiet < 10 {
-        std::thread::sleep(Duration::from_millis(50));
-        let text = std::fs::read_to_string(&maps).unwrap_or_default();
-        let paths = text.lines().filter_map(|line| line.find('/').map(|at| PathBuf::from(&line[at..])));
-        let now: BTreeSet<PathBuf> = paths.filter(|path| path.is_file()).collect();
-        quiet = if now == found { quiet + 1 } else { 0 };
-        found = now;
+fn pack_with(build: QemuBuild, modules: BTreeSet<PathBuf>) -> Result<Packed> {
+    let mut files = loaded_by(&build.binary, &modules);
+    files.extend(modules.iter().cloned());
+    files.insert(build.binary.clone());
+    let files: BTreeMap<PathBuf, &PathBuf> =
+        files.iter().map(|path| (modules::normalize(path), path)).collect();
+    let mut archive = tar::Builder::new(vec![]);
+    for (name, path) in files {
+        let name =
+            name.strip_prefix("/").with_context(|| format!("{} is not an absolute path", path.display()))?;
+        archive.append_path_with_name(path, name).with_context(|| format!("pack {}", path.display()))?;
     }
-    let _ended = child.kill();
-    child.wait().context("end the emulator")?;
-    let linked: BTreeSet<PathBuf> =
-        loaded_by(binary, None).iter().filter_map(|path| std::fs::canonicalize(path).ok()).collect();
-    Ok(found.into_iter().filter(|path| path != binary && !linked.contains(path)).collect())
+    Ok(Packed { tar: archive.into_inner().context("pack the emulator")?, build, modules })
 }
 
 impl Packed {
@@ -97,17 +75,20 @@ impl Packed {
         format!("{BROUGHT}{}", self.build.name)
     }
 
-    /// Stores it, if it is not there yet.
+    /// Stores the emulator, unless the stored copies already have all of its modules.
     #[boxed]
     pub async fn store(self, store: &StoreClient, labels: BTreeMap<String, String>) -> Result<()> {
         let name = self.name();
-        if let Some(there) = named(store, &name).await?.into_iter().next() {
+        let copies = without_redundant(named(store, &name).await?);
+        if is_covered(&self.modules, &copies) {
             // A label that was forgotten is added.
-            if labels.iter().any(|(key, value)| there.labels.get(key) != Some(value)) {
-                let set = labels.into_iter().collect();
-                store
-                    .label(v1::LabelRequest { recording: there.id.to_vec().into(), set, remove: vec![] })
-                    .await?;
+            for copy in copies {
+                if labels.iter().any(|(key, value)| copy.labels.get(key) != Some(value)) {
+                    let set = labels.clone().into_iter().collect();
+                    store
+                        .label(v1::LabelRequest { recording: copy.id.to_vec().into(), set, remove: vec![] })
+                        .await?;
+                }
             }
             return Ok(());
         }
@@ -119,7 +100,7 @@ impl Packed {
             version: build.version.clone(),
             program: build.binary.display().to_string(),
             machine_type: String::new(),
-            arguments: vec![],
+            arguments: self.modules.iter().map(|module| module.display().to_string()).collect(),
             files: vec![image],
             firmware: vec![],
             disks: vec![],
@@ -143,27 +124,62 @@ impl Packed {
     }
 }
 
-/// Has the store keep one of these builds, if it does not have it yet; where.
+/// Stores the build `name` if it is among `builds` and the store lacks it, or lacks one of its modules. Returns the
+/// stored copies that a replay needs.
 #[boxed]
-pub async fn keep(store: &StoreClient, builds: &[QemuBuild], name: &str) -> Result<RecordingId> {
-    let build = builds.iter().find(|build| build.is_called(name)).cloned();
-    let called = build.as_ref().map_or(name, |build| &build.name);
-    let label = format!("{BROUGHT}{called}");
-    if let Some(there) = named(store, &label).await?.into_iter().next() {
-        return Ok(there.id);
+pub async fn keep(store: &StoreClient, builds: &[QemuBuild], name: &str) -> Result<Vec<RecordingId>> {
+    let build = builds.iter().find(|build| build.is_called(name));
+    let label = format!("{BROUGHT}{}", build.map_or(name, |build| &build.name));
+    let mut copies = without_redundant(named(store, &label).await?);
+    if let Some(build) = build {
+        // A wrapper script may tell QEMU where its modules are.
+        let program = build.program.clone();
+        let modules = tokio::task::spawn_blocking(move || modules::loadable(&program)).await??;
+        if !is_covered(&modules, &copies) {
+            // Probing checks that the program runs without its wrapper, as it must on a node.
+            let binary = build.binary.clone();
+            let packed =
+                tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, modules)).await??;
+            // Nodes select emulators by label, and must be allowed to run the copy that supersedes this one.
+            let labels = copies.first().map(|copy| copy.labels.clone()).unwrap_or_default();
+            packed.store(store, labels).await?;
+            copies = without_redundant(named(store, &label).await?);
+        }
     }
-    let build = build.with_context(|| format!("this node does not have {name}"))?;
-    let packed = tokio::task::spawn_blocking(move || pack(&build.binary)).await??;
-    packed.store(store, BTreeMap::new()).await?;
-    let there = named(store, &label).await?.into_iter().next();
-    there.map(|manifest| manifest.id).with_context(|| format!("{label} was not stored"))
+    ensure!(!copies.is_empty(), "neither the store nor this host has {name}");
+    Ok(copies.iter().map(|copy| copy.id).collect())
 }
 
-/// The emulators that are called so: anybody may call one anything.
+/// Returns the file names of the modules in a stored copy.
+fn module_names(copy: &Manifest) -> impl Iterator<Item = &OsStr> {
+    copy.qemu().into_iter().flat_map(|spec| &spec.arguments).filter_map(|path| Path::new(path).file_name())
+}
+
+/// Returns whether there is a stored copy, and the copies together have all of these modules.
+fn is_covered(modules: &BTreeSet<PathBuf>, copies: &[Manifest]) -> bool {
+    let stored: BTreeSet<&OsStr> = copies.iter().flat_map(module_names).collect();
+    !copies.is_empty()
+        && modules.iter().filter_map(|module| module.file_name()).all(|name| stored.contains(name))
+}
+
+/// Returns the copy with the most modules, followed by each copy that adds a module.
+fn without_redundant(mut copies: Vec<Manifest>) -> Vec<Manifest> {
+    copies.sort_by_key(|copy| (Reverse(module_names(copy).count()), copy.created_unix_ms, copy.id));
+    let mut needed: Vec<Manifest> = vec![];
+    for copy in copies {
+        if !is_covered(&module_names(&copy).map(PathBuf::from).collect(), &needed) {
+            needed.push(copy);
+        }
+    }
+    needed
+}
+
+/// Returns the completely stored emulators with this name. Any user can store one under any name.
 async fn named(store: &StoreClient, name: &str) -> Result<Vec<Manifest>> {
     let labels = [(EMULATOR.to_string(), name.to_string())].into();
     let rows = store.find(v1::ListRequest { labels, ..Default::default() }).await?;
-    let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
+    let sealed = rows.iter().filter(|row| row.state != RecordingState::Recording);
+    let manifests = sealed.filter_map(|row| Manifest::decode(&row.manifest).ok());
     Ok(manifests.filter(|manifest| manifest.labels.get(EMULATOR).is_some_and(|its| its == name)).collect())
 }
 
@@ -183,7 +199,8 @@ pub fn has_rooms() -> Result<()> {
 pub struct Brought {
     /// Whose it runs, by their labels; none: nobody's.
     whose: Option<Selector>,
-    unpacked: Arc<tokio::sync::Mutex<HashMap<String, Arc<Unpacked>>>>,
+    /// Keyed by the stored copies that were unpacked, so that a copy which is added later takes effect.
+    unpacked: Arc<tokio::sync::Mutex<HashMap<Vec<RecordingId>, Arc<Unpacked>>>>,
 }
 
 struct Unpacked {
@@ -202,40 +219,48 @@ impl Brought {
     #[boxed]
     pub async fn build(&self, store: &StoreClient, blocks: &BlockCache, name: &str) -> Result<QemuBuild> {
         let Some(whose) = &self.whose else { bail!("this node runs no emulators that users bring") };
+        let mut named = named(store, name).await?;
+        ensure!(!named.is_empty(), "{name} is not in the store");
+        named.retain(|manifest| whose.selects(|key| manifest.labels.get(key).cloned()));
+        let copies = without_redundant(named);
+        let first = copies
+            .first()
+            .with_context(|| format!("this node runs emulators with {whose} alone, and {name} is none"))?;
+        let ids: Vec<RecordingId> = copies.iter().map(|copy| copy.id).collect();
         let mut unpacked = self.unpacked.lock().await;
-        if let Some(known) = unpacked.get(name) {
+        if let Some(known) = unpacked.get(&ids) {
             return Ok(known.build.clone());
         }
-        let named = named(store, name).await?;
-        ensure!(!named.is_empty(), "{name} is not in the store");
-        let allowed =
-            named.into_iter().find(|manifest| whose.selects(|key| manifest.labels.get(key).cloned()));
-        let manifest = allowed
-            .with_context(|| format!("this node runs emulators with {whose} alone, and {name} is none"))?;
-        let spec = manifest.qemu().context("it is no QEMU")?.clone();
-        let tar = spec.files.first().context("it has no files")?;
-        let tar = blocks.reading(manifest.id).image(tar).await.context("fetch the emulator")?;
-        let done = tokio::task::spawn_blocking(move || unpack(&manifest.build, &spec, &tar)).await??;
+        let (build, spec) = (first.build.clone(), first.qemu().context("it is no QEMU")?.clone());
+        let mut tars = vec![];
+        for copy in &copies {
+            let tar = copy.qemu().and_then(|spec| spec.files.first()).context("it has no files")?;
+            tars.push(blocks.reading(copy.id).image(tar).await.context("fetch the emulator")?);
+        }
+        let done = tokio::task::spawn_blocking(move || unpack(&build, &spec, &tars)).await??;
         let build = done.build.clone();
         if unpacked.len() >= UNPACKED_MAX
             && let Some(oldest) =
-                unpacked.iter().min_by_key(|(_, known)| known.at).map(|(name, _)| name.clone())
+                unpacked.iter().min_by_key(|(_, known)| known.at).map(|(ids, _)| ids.clone())
         {
             unpacked.remove(&oldest);
         }
-        unpacked.insert(name.into(), Arc::new(done));
+        unpacked.insert(ids, Arc::new(done));
         Ok(build)
     }
 }
 
-fn unpack(name: &str, spec: &QemuSpec, tar: &[u8]) -> Result<Unpacked> {
+/// Unpacks the copies of an emulator. Files of an earlier copy replace those of a later one.
+fn unpack(name: &str, spec: &QemuSpec, tars: &[impl AsRef<[u8]>]) -> Result<Unpacked> {
     let dir = Temporary::new("heddle-emulator-").context("make a directory for the emulator")?;
     let files = dir.path().join("files");
     for dir in [&files, &dir.path().join("root")] {
         std::fs::create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
     }
     // Nothing in it leads out of the directory: the library sees to that.
-    tar::Archive::new(tar).unpack(&files).context("unpack the emulator")?;
+    for tar in tars.iter().rev() {
+        tar::Archive::new(tar.as_ref()).unpack(&files).context("unpack the emulator")?;
+    }
     // Its name has the beginning of the program's hash.
     let program = files.join(spec.program.trim_start_matches('/'));
     let is_file = std::fs::symlink_metadata(&program).is_ok_and(|found| found.is_file());
@@ -243,6 +268,8 @@ fn unpack(name: &str, spec: &QemuSpec, tar: &[u8]) -> Result<Unpacked> {
     let hash = Hash::of(&std::fs::read(&program).context("read the emulator")?).to_string();
     let said = name.rsplit('-').next().unwrap_or_default();
     ensure!(said.len() >= 12 && hash.starts_with(said), "{name} is another program than its name says");
-    let build = QemuBuild::brought(name, spec, write_start(dir.path(), &spec.program)?)?;
+    let module_dir = spec.arguments.first().and_then(|module| Path::new(module).parent());
+    let start = write_start(dir.path(), &spec.program, module_dir)?;
+    let build = QemuBuild::brought(name, spec, start)?;
     Ok(Unpacked { build, at: Instant::now(), _dir: dir })
 }

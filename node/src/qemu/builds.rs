@@ -254,29 +254,22 @@ fn readable(program: &Path, binary: &Path, firmware: &[PathBuf]) -> Vec<PathBuf>
 
 /// The directories of the libraries that a program is linked to.
 fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
-    let paths = loaded_by(binary, None);
+    let paths = loaded_by(binary, &BTreeSet::new());
     paths
         .iter()
         .filter_map(|path| std::fs::canonicalize(path).ok()?.parent().map(Path::to_path_buf))
         .collect()
 }
 
-/// The libraries that a program is linked to, or one of its modules, and its loader, as that says.
-pub(crate) fn loaded_by(binary: &Path, module: Option<&Path>) -> BTreeSet<PathBuf> {
-    let trace = |command: &mut Command| {
-        let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null()).output();
-        let said =
-            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        said.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
-    };
-    let own: BTreeSet<PathBuf> = trace(&mut Command::new(binary));
-    let is_loader =
-        |path: &&PathBuf| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"ld-"));
-    match (module, own.iter().find(is_loader)) {
-        (None, _) => own,
-        (Some(module), Some(loader)) => trace(Command::new(loader).arg(module)),
-        (Some(_), None) => BTreeSet::new(),
-    }
+/// Returns the loader and the libraries that a program needs with these modules loaded, as the loader reports them.
+pub(crate) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
+    let mut command = Command::new(binary);
+    // Preloading resolves the modules' libraries by the program's own search path.
+    command.env("LD_PRELOAD", std::env::join_paths(modules).unwrap_or_default());
+    let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null()).output();
+    let listing =
+        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    listing.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
 }
 
 fn find(program: &Path) -> Result<PathBuf> {

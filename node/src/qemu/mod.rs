@@ -12,6 +12,7 @@ pub mod gdb;
 pub mod hunt;
 mod installed;
 pub mod log_file;
+mod modules;
 pub mod process;
 pub mod pump;
 pub mod qcow2;

@@ -21,13 +21,13 @@ here=$(dirname "$0")
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
     ${HEDDLE_TAP_RING+HEDDLE_TAP_RING="$HEDDLE_TAP_RING"} ${HEDDLE_TAP_LOG+HEDDLE_TAP_LOG="$HEDDLE_TAP_LOG"} \
     ${HEDDLE_TAP_HOLDS+HEDDLE_TAP_HOLDS="$HEDDLE_TAP_HOLDS"} \
-    MALLOC_PERTURB_="$MALLOC_PERTURB_" GLIBC_TUNABLES="$GLIBC_TUNABLES" \
+    MALLOC_PERTURB_="$MALLOC_PERTURB_" GLIBC_TUNABLES="$GLIBC_TUNABLES" QEMU_MODULE_DIR="$(cat "$here/modules")" \
     unshare --user --map-root-user --mount --pid --ipc --uts --net --fork --kill-child=KILL \
     "$(cat "$here/heddle")" enter-room "$here" "$PWD" "$(cat "$here/program")" "$@"
 "#;
 
 /// The script that starts `program` in a room; its directory gets what it needs.
-pub(super) fn write_start(dir: &Path, program: &str) -> Result<PathBuf> {
+pub(super) fn write_start(dir: &Path, program: &str, module_dir: Option<&Path>) -> Result<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
     let write = |name: &str, text: &[u8]| -> Result<PathBuf> {
         let path = dir.join(name);
@@ -37,6 +37,7 @@ pub(super) fn write_start(dir: &Path, program: &str) -> Result<PathBuf> {
     let own = std::env::current_exe().context("find this program")?;
     write("heddle", own.as_os_str().as_encoded_bytes())?;
     write("program", program.as_bytes())?;
+    write("modules", module_dir.unwrap_or(Path::new("/")).as_os_str().as_encoded_bytes())?;
     let start = write("room", START.as_bytes())?;
     fs::set_permissions(&start, fs::Permissions::from_mode(0o755)).context("write the room's script")?;
     Ok(start)

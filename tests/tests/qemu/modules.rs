@@ -1,0 +1,85 @@
+//! A stored QEMU includes its loadable modules, even if they are spread over several hosts.
+
+use super::{Files, X86};
+use heddle_cli::cluster::Cluster;
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_node::qemu::brought::{has_rooms, keep};
+use heddle_node::qemu::builds::QemuBuild;
+use heddle_proto::v1;
+use heddle_tests::{program, run, skip, three_replicas};
+use std::path::Path;
+use std::process::Command;
+
+/// The directory of Debian's modules, relative to the installation prefix.
+const MODULES: &str = "lib/x86_64-linux-gnu/qemu";
+
+const TCG: &str = "accel-tcg-x86_64.so";
+const VIRTIO_GPU: [&str; 3] = [TCG, "hw-display-virtio-gpu.so", "hw-display-virtio-gpu-pci.so"];
+/// Unlike virtio-gpu, qxl needs other modules, and libraries that QEMU itself is not linked to.
+const QXL: [&str; 4] = [TCG, "hw-display-qxl.so", "ui-spice-core.so", "ui-opengl.so"];
+
+/// Makes `modules` the only modules of the QEMU below `prefix`.
+fn install(prefix: &Path, modules: &[&str]) {
+    let dir = prefix.join(MODULES);
+    if dir.exists() {
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+    std::fs::create_dir_all(&dir).unwrap();
+    for module in modules {
+        std::fs::copy(Path::new("/usr").join(MODULES).join(module), dir.join(module)).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_without_qemu_uses_modules_that_were_stored_later() {
+    let installed = Path::new("/usr").join(MODULES);
+    if let Some(module) = VIRTIO_GPU.iter().chain(&QXL).find(|module| !installed.join(module).exists()) {
+        return skip(format_args!("QEMU's module {module} is not installed"));
+    }
+    if let Err(error) = has_rooms() {
+        return skip(format_args!("{error:#}"));
+    }
+    let (dir, files) = (tempfile::tempdir().unwrap(), Files::new());
+    let (prefix, data) = (dir.path().join("qemu"), dir.path().join("cluster"));
+    let binary = prefix.join("bin").join(X86);
+    std::fs::create_dir_all(prefix.join("bin")).unwrap();
+    // A child process writes the copy, so that no process forked by another test holds it open for writing.
+    run(Command::new("cp").arg(Path::new("/usr/bin").join(X86)).arg(&binary), b"").expect(0);
+
+    // The node offers another QEMU, so it has to fetch this one from the store.
+    let config = LocalConfig {
+        replicas: 1,
+        nodes: 1,
+        qemu: vec![super::RISCV.into()],
+        emulators: Some("team=display".into()),
+        ..three_replicas(&data)
+    };
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let store = Cluster::in_dir(&data).unwrap().store;
+    let heddle =
+        |arguments: &[&str]| run(Command::new(program()).arg("--cluster").arg(&data).args(arguments), b"");
+    let line =
+        format!("record qemu --name gpu -- {} -device virtio-gpu-pci -device qxl", files.tick().join(" "));
+    heddle(&line.split(' ').collect::<Vec<_>>()).expect(0);
+
+    install(&prefix, &VIRTIO_GPU);
+    let builds = [QemuBuild::probe(&binary).unwrap()];
+    let keep = async || keep(&store, &builds, &builds[0].name).await.unwrap();
+    let first = keep().await;
+    let set = [("team".to_string(), "display".to_string())].into();
+    store.label(v1::LabelRequest { recording: first[0].to_vec().into(), set, remove: vec![] }).await.unwrap();
+    let refused = heddle(&["replay", "gpu"]);
+    assert!(refused.code != 0 && refused.err.contains("'qxl' is not a valid device"), "{}", refused.err);
+
+    // The node has unpacked the first copy by now. The second copy inherits the label that the node selects.
+    install(&prefix, &QXL);
+    let both = keep().await;
+    assert_eq!((both.len(), both[1]), (2, first[0]));
+    assert_eq!(heddle(&["replay", "gpu", "-o", "json"]).expect(0).json()["verdict"], "match");
+
+    // A host with no new module adds nothing.
+    install(&prefix, &[TCG]);
+    assert_eq!(keep().await, both);
+    assert_eq!(store.list().await.unwrap().len(), 3);
+    cluster.stop().await;
+}
