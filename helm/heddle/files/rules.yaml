@@ -44,3 +44,10 @@ groups:
         annotations:
           summary: Tasks wait and none is worked on
           description: No node offers the emulator that they need, or none is there.
+      - alert: HeddleCredentialsInvalid
+        expr: increase(heddle_credentials_reload_failures_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The credentials file {{ $labels.file }} of {{ $labels.pod }} is invalid
+          description: Changes to this file may not be in effect. The component's log names the error.

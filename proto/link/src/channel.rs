@@ -1,7 +1,7 @@
 //! Connections: one way to reach any part, by TCP or by a Unix socket.
 
 use crate::io::Io;
-use crate::tls::Credentials;
+use crate::tls::{CertificateRejected, Credentials};
 use crate::{LinkError, telemetry};
 use heddle_proto::v1::coordinator_server;
 use hyper_util::rt::TokioIo;
@@ -11,8 +11,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Request, Response};
@@ -126,26 +124,42 @@ fn parse(address: &str) -> Result<(Endpoint, Place), LinkError> {
 /// The coordinator that leads, of several.
 async fn leading(places: &[(String, Place)]) -> io::Result<&Place> {
     let asked: Vec<_> = places.iter().map(|(address, _)| tokio::spawn(leads(address.clone()))).collect();
+    let mut refusal = None;
     for (asked, (_, place)) in asked.into_iter().zip(places) {
-        if asked.await.unwrap_or(false) {
-            return Ok(place);
+        match asked.await {
+            Ok(Leads::Yes) => return Ok(place),
+            Ok(Leads::Refused) => refusal = refusal.or(Some(place)),
+            _ => {}
         }
+    }
+    // Connecting to a coordinator that refuses this client gives the caller the reason.
+    if let Some(place) = refusal {
+        return Ok(place);
     }
     let all: Vec<&str> = places.iter().map(|(address, _)| address.as_str()).collect();
     Err(io::Error::other(format!("none of {} leads", all.join(", "))))
 }
 
-fn leads(address: String) -> Pin<Box<dyn Future<Output = bool> + Send>> {
+/// A coordinator's answer to whether it is the leader.
+enum Leads {
+    Yes,
+    No,
+    /// The token or a certificate was rejected.
+    Refused,
+}
+
+fn leads(address: String) -> Pin<Box<dyn Future<Output = Leads> + Send>> {
     Box::pin(async move {
-        let Ok(channel) = connect(&address) else { return false };
+        let Ok(channel) = connect(&address) else { return Leads::No };
         let mut health = HealthClient::new(channel);
         let service = coordinator_server::SERVICE_NAME.into();
         let check = health.check(HealthCheckRequest { service });
         match tokio::time::timeout(LEADS, check).await {
-            Ok(Ok(reply)) => reply.get_ref().status() == ServingStatus::Serving,
+            Ok(Ok(reply)) if reply.get_ref().status() == ServingStatus::Serving => Leads::Yes,
             // One that has no other beside it does not say.
-            Ok(Err(status)) => status.code() == Code::NotFound,
-            Err(_) => false,
+            Ok(Err(status)) if status.code() == Code::NotFound => Leads::Yes,
+            Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Leads::Refused,
+            _ => Leads::No,
         }
     })
 }
@@ -158,10 +172,7 @@ async fn reach(place: &Place) -> io::Result<Io> {
     let stream = dial(host, port).await?;
     let Some(ours) = Credentials::ours().filter(|_| is_secure) else { return Ok(Io::tcp(stream)) };
     let _ = stream.set_nodelay(true);
-    let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-    // What the files hold now: a certificate that was renewed serves the next connection.
-    let stream = TlsConnector::from(ours.client()).connect(name, stream).await?;
-    Ok(Io::Tls(Box::new(stream.into())))
+    ours.connect(stream, host, port).await
 }
 
 /// Connects to a Unix socket. One that refuses has lost its process, and another may be about to take its place.
@@ -223,6 +234,17 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 /// Whether a call may be made again: the connection, or who answers there, went away.
 pub fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
+}
+
+/// Returns whether a call failed because either side rejected the other's certificate. The status message names
+/// the certificate and the reason. Such a failure is still transient, because certificates are reloaded.
+pub fn is_certificate_error(status: &Status) -> bool {
+    CertificateRejected::find(status).is_some()
+}
+
+/// Returns whether the server refused a call because of the caller's credentials, role or label scope.
+pub fn is_denied(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
 }
 
 #[cfg(test)]

@@ -10,12 +10,19 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
+/// The first bytes that an HTTP/2 client sends.
+pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
 /// A connection.
 #[derive(Debug)]
 pub(crate) enum Io {
     Tcp(TcpStream),
     Unix(UnixStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls {
+        stream: Box<TlsStream<TcpStream>>,
+        /// The number of written bytes still to discard, because the handshake has already sent the preface.
+        preface_left: usize,
+    },
 }
 
 impl Io {
@@ -23,6 +30,14 @@ impl Io {
     pub(crate) fn tcp(stream: TcpStream) -> Io {
         let _ = stream.set_nodelay(true);
         Io::Tcp(stream)
+    }
+
+    /// Discards up to `len` written bytes that repeat the preface, and returns their number.
+    fn skip_preface(&mut self, len: usize) -> Option<usize> {
+        let Io::Tls { preface_left: left @ 1.., .. } = self else { return None };
+        let skipped = len.min(*left);
+        *left -= skipped;
+        Some(skipped)
     }
 }
 
@@ -38,7 +53,7 @@ macro_rules! of_any {
                 let $stream = Pin::new(stream);
                 $call
             }
-            Io::Tls(stream) => {
+            Io::Tls { stream, .. } => {
                 let $stream = Pin::new(&mut **stream);
                 $call
             }
@@ -53,15 +68,21 @@ impl AsyncRead for Io {
 }
 
 impl AsyncWrite for Io {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        if let Some(skipped) = self.skip_preface(buf.len()) {
+            return Poll::Ready(Ok(skipped));
+        }
         of_any!(self, stream => stream.poll_write(cx, buf))
     }
 
     fn poll_write_vectored(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let Some(skipped) = self.skip_preface(bufs.iter().map(|buf| buf.len()).sum()) {
+            return Poll::Ready(Ok(skipped));
+        }
         of_any!(self, stream => stream.poll_write_vectored(cx, bufs))
     }
 
@@ -69,7 +90,7 @@ impl AsyncWrite for Io {
         match self {
             Io::Tcp(stream) => stream.is_write_vectored(),
             Io::Unix(stream) => stream.is_write_vectored(),
-            Io::Tls(stream) => stream.is_write_vectored(),
+            Io::Tls { stream, .. } => stream.is_write_vectored(),
         }
     }
 
@@ -89,7 +110,7 @@ impl Connected for Io {
         match self {
             // Who reaches a socket or an open port is let in by whoever made it.
             Io::Tcp(_) | Io::Unix(_) => Peer::Trusted,
-            Io::Tls(stream) => match stream.get_ref().1.peer_certificates() {
+            Io::Tls { stream, .. } => match stream.get_ref().1.peer_certificates() {
                 Some([first, ..]) => Peer::of(first),
                 _ => Peer::Nobody,
             },

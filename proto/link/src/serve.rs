@@ -15,7 +15,6 @@ use std::io;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{mpsc, watch};
-use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::service::Routes;
@@ -46,6 +45,8 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 const STANDBY_CONNECTION: Duration = Duration::from_secs(1);
 /// Who has not said who they are in this time is let go.
 const HANDSHAKE: Duration = Duration::from_secs(10);
+/// How often the health service checks this process's certificate.
+const CERTIFICATE_CHECK: Duration = Duration::from_secs(1);
 
 /// Serves `routes` for ever. By TCP it speaks TLS, once this process has credentials.
 #[boxed]
@@ -93,7 +94,7 @@ async fn serve_as(
         .expect("our own descriptors are whole");
     let is_ready = ready.clone();
     let readiness = move || async move {
-        match &*is_ready.borrow() {
+        match with_certificate(&is_ready) {
             Ok(()) => (StatusCode::OK, "ready\n".to_string()),
             Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
         }
@@ -133,11 +134,13 @@ async fn serve_as(
             return std::future::pending().await;
         }
         loop {
-            let is_ready = ready.borrow_and_update().is_ok();
+            ready.mark_unchanged();
+            let is_ready = with_certificate(&ready).is_ok();
             let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             health.set_service_status(service, status).await;
-            if ready.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            tokio::select! {
+                Ok(()) = ready.changed() => {}
+                () = tokio::time::sleep(CERTIFICATE_CHECK) => {}
             }
         }
     };
@@ -145,6 +148,13 @@ async fn serve_as(
         served = serving => served,
         () = report => Ok(()),
     }
+}
+
+/// Returns a component's readiness. With an invalid certificate it is never ready: its open connections still
+/// work, but no new one can be made.
+fn with_certificate(ready: &watch::Receiver<Ready>) -> Ready {
+    Credentials::ours().map_or(Ok(()), Credentials::check_certificate)?;
+    ready.borrow().clone()
 }
 
 /// Decides by the path, before any handler runs, and joins what a call does to its caller's trace.
@@ -217,9 +227,7 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
             };
             let given = match (next, Credentials::ours(), &listener) {
                 (Ok(Io::Tcp(stream)), Some(ours), _) => {
-                    if let Some(server) = ours.server() {
-                        tokio::spawn(secure(stream, TlsAcceptor::from(server), accepted.clone()));
-                    }
+                    tokio::spawn(secure(stream, ours, accepted.clone()));
                     continue;
                 }
                 (Ok(Io::Tcp(stream)), None, Listener::Own(_)) => match loopback::own(stream) {
@@ -242,9 +250,9 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
 }
 
 /// Each handshake is a task of its own: one that takes long keeps nobody waiting.
-async fn secure(stream: TcpStream, acceptor: TlsAcceptor, accepted: mpsc::Sender<io::Result<Io>>) {
-    match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => drop(accepted.send(Ok(Io::Tls(Box::new(stream.into())))).await),
+async fn secure(stream: TcpStream, ours: &Credentials, accepted: mpsc::Sender<io::Result<Io>>) {
+    match tokio::time::timeout(HANDSHAKE, ours.accept(stream)).await {
+        Ok(Ok(io)) => drop(accepted.send(Ok(io)).await),
         Ok(Err(error)) => tracing::debug!(%error, "a connection was refused"),
         Err(_) => tracing::debug!("a connection did not come to the end of its handshake"),
     }

@@ -5,20 +5,26 @@
 //! are checked against the certificate's, as HTTPS does. The files are looked at again now and then: the
 //! next connection has what they hold then. Who only calls may show a token in place of a certificate.
 
-use crate::LinkError;
+mod files;
+mod handshake;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use handshake::CertificateRejected;
+
 use crate::access::Peer;
 use crate::tokens::Tokens;
+use crate::{LinkError, telemetry};
+use files::{Configs, Files};
+use opentelemetry::KeyValue;
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tonic::codegen::http::HeaderValue;
+use x509_parser::time::ASN1Time;
 
 /// The authority's certificate, in a directory of credentials.
 pub const AUTHORITY: &str = "ca.pem";
@@ -30,8 +36,6 @@ pub const KEY: &str = "key.pem";
 pub const REVOKED: &str = "crl.pem";
 /// A caller's token, where it has no certificate.
 pub const TOKEN: &str = "token";
-/// The same in the environment, which comes first.
-const TOKEN_VARIABLE: &str = "HEDDLE_TOKEN";
 /// The files are looked at again after so long.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// The same, where somebody shows a token that is not known.
@@ -44,22 +48,18 @@ pub struct Credentials {
 }
 
 struct Loaded {
+    files: Files,
     configs: Configs,
-    /// When each file was changed last.
-    changed: Vec<(OsString, SystemTime)>,
+    /// The tokens that callers may present instead of a certificate.
+    tokens: Arc<Tokens>,
+    versions: Vec<FileVersion>,
+    /// The errors of the last attempt to read the files.
+    errors: Vec<String>,
     looked: Instant,
 }
 
-#[derive(Clone)]
-struct Configs {
-    client: Arc<ClientConfig>,
-    /// None, where there is no certificate.
-    server: Option<Arc<ServerConfig>>,
-    /// What callers may show in place of a certificate.
-    tokens: Arc<Tokens>,
-    /// What this process shows.
-    token: Option<HeaderValue>,
-}
+/// A file's name, inode, size and change time.
+type FileVersion = (OsString, u64, u64, (i64, i64));
 
 static OURS: OnceLock<Credentials> = OnceLock::new();
 
@@ -67,8 +67,16 @@ impl Credentials {
     /// Reads the PEM files [`AUTHORITY`], [`CERTIFICATE`], [`KEY`] and, if it is there, [`REVOKED`]; without a
     /// certificate, a [`TOKEN`].
     pub fn load(dir: &Path) -> Result<Credentials, LinkError> {
-        let changed = changed(dir);
-        let loaded = Loaded { configs: read(dir)?, changed, looked: Instant::now() };
+        let versions = versions(dir);
+        let files = Files::read(dir)?;
+        let configs = files.configs(dir)?;
+        let (tokens, problems) = Tokens::read(dir, &Tokens::default());
+        if let Some(error) = problems.files.into_iter().next() {
+            return Err(error);
+        }
+        let (tokens, looked) = (Arc::new(tokens), Instant::now());
+        let mut loaded = Loaded { files, configs, tokens, versions, errors: vec![], looked };
+        loaded.report(&problems.grants);
         Ok(Credentials { dir: dir.to_path_buf(), loaded: Mutex::new(loaded) })
     }
 
@@ -82,37 +90,51 @@ impl Credentials {
         OURS.get()
     }
 
-    /// What the files hold; what they held before, if they can't be read.
-    fn now(&self) -> Configs {
+    fn now(&self) -> MutexGuard<'_, Loaded> {
         self.as_of(LOOK_AGAIN)
     }
 
-    /// The same, if they were not looked at for so long.
-    fn as_of(&self, age: Duration) -> Configs {
+    /// Returns the credentials, after checking the files if the last check is at least `age` old.
+    fn as_of(&self, age: Duration) -> MutexGuard<'_, Loaded> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         if loaded.looked.elapsed() >= age {
             loaded.looked = Instant::now();
-            let changed = changed(&self.dir);
-            if changed != loaded.changed {
-                match read(&self.dir) {
-                    Ok(configs) => {
-                        (loaded.configs, loaded.changed) = (configs, changed);
-                        tracing::info!(dir = %self.dir.display(), "new credentials are in use");
-                    }
-                    // Somebody may be writing them one by one.
-                    Err(error) => tracing::warn!(%error, "the credentials are as they were"),
-                }
+            let versions = versions(&self.dir);
+            // An error may be transient, so a failed reload is retried even if nothing has changed.
+            if versions != loaded.versions || !loaded.errors.is_empty() {
+                loaded.versions = versions;
+                loaded.reload(&self.dir);
             }
         }
-        loaded.configs.clone()
+        loaded
     }
 
-    pub(crate) fn client(&self) -> Arc<ClientConfig> {
-        self.now().client
+    fn client(&self) -> Arc<ClientConfig> {
+        self.now().configs.client.clone()
     }
 
-    pub(crate) fn server(&self) -> Option<Arc<ServerConfig>> {
-        self.now().server
+    fn server(&self) -> Option<Arc<ServerConfig>> {
+        self.now().configs.server.clone()
+    }
+
+    /// Returns an error if peers will reject this process's certificate.
+    pub(crate) fn check_certificate(&self) -> Result<(), String> {
+        let path = self.dir.join(CERTIFICATE);
+        self.certificate_fault()
+            .map_or(Ok(()), |fault| Err(format!("its certificate {} {fault}", path.display())))
+    }
+
+    /// Completes the sentence "the certificate ...", if this process's certificate is not valid now.
+    fn certificate_fault(&self) -> Option<String> {
+        let (loaded, now) = (self.now(), ASN1Time::now().timestamp());
+        let validity = loaded.configs.validity.as_ref()?;
+        if now > validity.not_after.timestamp() {
+            Some(format!("expired on {}", validity.not_after))
+        } else if now < validity.not_before.timestamp() {
+            Some(format!("is not valid until {}", validity.not_before))
+        } else {
+            loaded.configs.is_revoked.then(|| "has been revoked".into())
+        }
     }
 
     /// Whether a part can show who it is.
@@ -122,125 +144,60 @@ impl Credentials {
 
     /// Whose token this is, or why it is good for nothing. One that was made a moment ago is known, too.
     pub(crate) fn whose(&self, token: &str) -> Result<Peer, String> {
-        self.now().tokens.peer(token).or_else(|_| self.as_of(LOOK_SOON).tokens.peer(token))
+        // Signatures are verified without the lock.
+        let tokens = |age| self.as_of(age).tokens.clone();
+        tokens(LOOK_AGAIN).peer(token).or_else(|_| tokens(LOOK_SOON).peer(token))
     }
 
     /// What a call shows of who makes it, beside a certificate.
     pub(crate) fn token(&self) -> Option<HeaderValue> {
-        self.now().token
+        self.now().configs.token.clone()
     }
 }
 
-/// When each file was changed last. Kubernetes replaces a link on the way to them, which shows here, too.
-fn changed(dir: &Path) -> Vec<(OsString, SystemTime)> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let changed = |path: &Path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
+impl Loaded {
+    /// Reads each file separately, so that an invalid one cannot keep a revocation in another from taking effect.
+    fn reload(&mut self, dir: &Path) {
+        let mut errors = self.files.reload(dir);
+        errors.extend(self.files.configs(dir).map(|configs| self.configs = configs).err());
+        let (tokens, problems) = Tokens::read(dir, &self.tokens);
+        self.tokens = Arc::new(tokens);
+        errors.extend(problems.files.into_iter().chain(problems.grants));
+        if errors.is_empty() {
+            tracing::info!(dir = %dir.display(), "new credentials are in use");
+        }
+        self.report(&errors);
+    }
+
+    /// Counts the errors of an attempt to read the files, and logs those that are new.
+    fn report(&mut self, errors: &[LinkError]) {
+        for error in errors {
+            if let LinkError::File { path, .. } | LinkError::Credentials { path, .. } = error {
+                let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                telemetry::meter()
+                    .u64_counter("heddle.credentials.reload.failures")
+                    .with_description("Errors while reading a file of the --tls directory")
+                    .build()
+                    .add(1, &[KeyValue::new("file", file)]);
+            }
+            if !self.errors.contains(&error.to_string()) {
+                tracing::warn!("invalid credentials file: {error}");
+            }
+        }
+        self.errors = errors.iter().map(ToString::to_string).collect();
+    }
+}
+
+/// Returns the version of each file. It follows symlinks, which Kubernetes swaps to update a mounted Secret.
+fn versions(dir: &Path) -> Vec<FileVersion> {
+    let version = |entry: std::fs::DirEntry| {
+        let file = std::fs::metadata(entry.path()).ok()?;
+        Some((entry.file_name(), file.ino(), file.len(), (file.ctime(), file.ctime_nsec())))
+    };
     let mut files: Vec<_> =
-        entries.filter_map(|entry| Some((entry.file_name(), changed(&entry.path())?))).collect();
+        std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(version).collect();
     files.sort_unstable();
     files
-}
-
-/// The token that this process shows, if it has one.
-fn own_token(dir: &Path) -> Result<Option<HeaderValue>, LinkError> {
-    let path = dir.join(TOKEN);
-    // Who has a certificate is known by that: the variable may be for another cluster.
-    if dir.join(CERTIFICATE).exists() {
-        return Ok(None);
-    }
-    let token = match std::env::var(TOKEN_VARIABLE) {
-        Ok(token) if !token.trim().is_empty() => token,
-        _ if path.exists() => std::fs::read_to_string(&path).map_err(LinkError::file("read", &path))?,
-        _ => return Ok(None),
-    };
-    let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
-    let mut value =
-        value.map_err(|error| LinkError::Credentials { path, what: format!("no token: {error}") })?;
-    value.set_sensitive(true);
-    Ok(Some(value))
-}
-
-fn read(dir: &Path) -> Result<Configs, LinkError> {
-    let bytes = |name: &str| {
-        let path = dir.join(name);
-        std::fs::read(&path).map_err(LinkError::file("read", &path))
-    };
-    let bad = |name: &str, what: String| LinkError::Credentials { path: dir.join(name), what };
-    let certificates = |name: &str| {
-        let found: Result<Vec<CertificateDer<'static>>, _> =
-            CertificateDer::pem_slice_iter(&bytes(name)?).collect();
-        let found = found.map_err(|error| bad(name, error.to_string()))?;
-        match found.is_empty() {
-            true => Err(bad(name, "no \"BEGIN CERTIFICATE\" in it: it is not in PEM".into())),
-            false => Ok(found),
-        }
-    };
-    let mut authorities = RootCertStore::empty();
-    for certificate in certificates(AUTHORITY)? {
-        authorities.add(certificate).map_err(|error| bad(AUTHORITY, error.to_string()))?;
-    }
-    let token = own_token(dir)?;
-    // Who shows a token needs no certificate, and can't serve without one.
-    let own = match token.is_some() {
-        true => None,
-        false => Some((certificates(CERTIFICATE)?, bytes(KEY)?)),
-    };
-    let key = |key: &[u8]| {
-        PrivateKeyDer::from_pem_slice(key)
-            .map_err(|error| bad(KEY, format!("no \"PRIVATE KEY\" in it that can be read: {error}")))
-    };
-    let revoked = match dir.join(REVOKED).exists() {
-        true => {
-            let lists: Result<Vec<_>, _> =
-                CertificateRevocationListDer::pem_slice_iter(&bytes(REVOKED)?).collect();
-            let lists = lists.map_err(|error| bad(REVOKED, error.to_string()))?;
-            if lists.is_empty() {
-                return Err(bad(REVOKED, "no \"BEGIN X509 CRL\" in it: it is not in PEM".into()));
-            }
-            lists
-        }
-        false => vec![],
-    };
-    let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
-    let authorities = Arc::new(authorities);
-    let verifier = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone())
-        .with_crls(revoked.clone())
-        // The list of one authority says nothing of another's.
-        .allow_unknown_revocation_status()
-        // A probe or a browser shows none, and sees little: see access.rs.
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| bad(REVOKED, error.to_string()))?;
-    let no_match = |error| bad(KEY, format!("it does not fit {CERTIFICATE}: {error}"));
-    let old = |error| bad(CERTIFICATE, format!("no version of TLS is left: {error}"));
-    let server = match &own {
-        Some((chain, own_key)) => {
-            let mut server = ServerConfig::builder_with_provider(provider.clone())
-                .with_safe_default_protocol_versions()
-                .map_err(old)?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(chain.clone(), key(own_key)?)
-                .map_err(no_match)?;
-            server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-            Some(Arc::new(server))
-        }
-        None => None,
-    };
-    let servers = WebPkiServerVerifier::builder_with_provider(authorities, provider.clone())
-        .with_crls(revoked)
-        .allow_unknown_revocation_status()
-        .build()
-        .map_err(|error| bad(REVOKED, error.to_string()))?;
-    let client = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(old)?
-        .with_webpki_verifier(servers);
-    let mut client = match own {
-        Some((chain, own_key)) => client.with_client_auth_cert(chain, key(&own_key)?).map_err(no_match)?,
-        None => client.with_no_client_auth(),
-    };
-    client.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Configs { client: Arc::new(client), server, tokens: Arc::new(Tokens::read(dir)?), token })
 }
 
 /// `https` or `http`: what the addresses of this process's listeners begin with.

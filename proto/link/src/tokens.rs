@@ -37,75 +37,88 @@ pub(crate) struct Tokens {
     issuers: Vec<Issuer>,
 }
 
-/// Who signs tokens, and what their holders may do.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Issuer {
-    /// As its tokens name it.
-    issuer: String,
-    /// Whom its tokens must be for.
-    audience: String,
-    /// The file beside this one with its public keys, as issuers publish them (a JWK set).
-    keys: String,
-    /// The first that fits a token says what it is good for.
-    grants: Vec<Grant>,
-    #[serde(skip)]
-    known: Vec<Jwk>,
+/// The errors found while reading the files.
+#[derive(Default)]
+pub(crate) struct Problems {
+    /// Invalid files or lines. They prevent a process from starting.
+    pub files: Vec<LinkError>,
+    /// Invalid grants. They admit no token, and the other grants still apply.
+    pub grants: Vec<LinkError>,
 }
 
+/// An entry of [`ISSUERS`].
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Grant {
-    /// What the token must say.
+struct IssuerEntry {
+    issuer: String,
+    audience: String,
+    /// The file with the issuer's public keys (a JWK set), relative to the directory.
+    keys: String,
+    /// Parsed one by one, so that an invalid grant does not invalidate the others.
+    grants: Vec<Value>,
+}
+
+/// An element of an entry's `grants`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GrantEntry {
     #[serde(default)]
     claims: Map<String, Value>,
+    /// Confirms that the grant is meant for everybody who can get a token from the issuer.
+    #[serde(default)]
+    any_subject: bool,
     roles: Vec<String>,
     #[serde(default)]
     only: Only,
 }
 
+/// A signer of tokens.
+struct Issuer {
+    /// The `iss` claim of its tokens.
+    name: String,
+    /// The `aud` claim that its tokens must have.
+    audience: String,
+    keys_file: String,
+    keys: Vec<Jwk>,
+    /// The first grant that matches a token applies.
+    grants: Vec<Grant>,
+}
+
+struct Grant {
+    /// The claims that a token must have.
+    claims: Map<String, Value>,
+    /// Empty if the grant is invalid. Such a grant refuses its tokens, because a later one may be broader.
+    roles: BTreeSet<Role>,
+    only: Only,
+}
+
 impl Tokens {
-    /// Reads the files of a directory; neither need be there.
-    pub(crate) fn read(dir: &Path) -> Result<Tokens, LinkError> {
-        let text = |name: &str| {
-            let path = dir.join(name);
-            std::fs::read_to_string(&path).map_err(LinkError::file("read", &path))
-        };
-        let bad = |name: &str, what: String| LinkError::Credentials { path: dir.join(name), what };
-        let mut tokens = Tokens::default();
-        if dir.join(TOKENS).exists() {
-            for (number, line) in (1..).zip(text(TOKENS)?.lines()) {
-                let line = line.trim();
-                if !line.is_empty() && !line.starts_with('#') {
-                    let (hash, peer) =
-                        parse(line).map_err(|what| bad(TOKENS, format!("line {number}: {what}")))?;
-                    tokens.fixed.insert(hash, peer);
-                }
+    /// Reads the token files of a directory. Both are optional.
+    ///
+    /// An invalid file, line or grant admits nobody, so a removed token never survives an error. The exception is
+    /// a key set, which is usually downloaded: if it is unreadable, the issuer keeps its `previous` keys.
+    pub(crate) fn read(dir: &Path, previous: &Tokens) -> (Tokens, Problems) {
+        let (mut tokens, mut problems) = (Tokens::default(), Problems::default());
+        let mut text = |name| read_optional(dir, name).map_err(|error| problems.files.push(error)).ok()?;
+        let (fixed, issuers) = (text(TOKENS), text(ISSUERS));
+        for (number, line) in (1..).zip(fixed.unwrap_or_default().lines().map(str::trim)) {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            match parse(line) {
+                Ok((hash, peer)) => drop(tokens.fixed.insert(hash, peer)),
+                Err(what) => problems.files.push(invalid(dir, TOKENS, format!("line {number}: {what}"))),
             }
         }
-        if dir.join(ISSUERS).exists() {
-            let issuers: Vec<Issuer> =
-                serde_json::from_str(&text(ISSUERS)?).map_err(|error| bad(ISSUERS, error.to_string()))?;
-            for mut issuer in issuers {
-                if issuer.grants.iter().any(|grant| grant.roles.is_empty()) {
-                    let what = "a grant without roles: leave it out, and nothing is granted".into();
-                    return Err(bad(ISSUERS, what));
-                }
-                for role in issuer.grants.iter().flat_map(|grant| &grant.roles) {
-                    role.parse::<Role>().map_err(|what| bad(ISSUERS, what))?;
-                }
-                let set: Value = serde_json::from_str(&text(&issuer.keys)?)
-                    .map_err(|error| bad(&issuer.keys, error.to_string()))?;
-                // Keys of kinds that are not known here are for others.
-                let keys = set["keys"].as_array().into_iter().flatten();
-                issuer.known = keys.filter_map(|key| Jwk::deserialize(key).ok()).collect();
-                if issuer.known.is_empty() {
-                    return Err(bad(&issuer.keys, "no \"keys\" in it that can be used".into()));
-                }
-                tokens.issuers.push(issuer);
+        match serde_json::from_str::<Vec<IssuerEntry>>(issuers.as_deref().unwrap_or("[]")) {
+            Ok(entries) => {
+                let issuers =
+                    entries.into_iter().map(|entry| Issuer::read(dir, entry, previous, &mut problems));
+                tokens.issuers = issuers.collect();
             }
+            Err(error) => problems.files.push(invalid(dir, ISSUERS, error.to_string())),
         }
-        Ok(tokens)
+        (tokens, problems)
     }
 
     /// Whose token this is, or why it is good for nothing.
@@ -118,12 +131,12 @@ impl Tokens {
         let mut why = unknown();
         for issuer in self.issuers.iter().filter(|_| ALGORITHMS.contains(&header.alg)) {
             let mut rules = Validation::new(header.alg);
-            rules.set_issuer(&[&issuer.issuer]);
+            rules.set_issuer(&[&issuer.name]);
             rules.set_audience(&[&issuer.audience]);
             rules.set_required_spec_claims(&["exp", "iss", "aud"]);
             rules.validate_nbf = true;
             let is_meant = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
-            for key in issuer.known.iter().filter(is_meant) {
+            for key in issuer.keys.iter().filter(is_meant) {
                 let Ok(key) = DecodingKey::from_jwk(key) else { continue };
                 match decode::<Map<String, Value>>(token, &key, &rules) {
                     Ok(token) => return issuer.grant(&token.claims),
@@ -142,14 +155,99 @@ impl Tokens {
 }
 
 impl Issuer {
+    fn read(dir: &Path, entry: IssuerEntry, previous: &Tokens, problems: &mut Problems) -> Issuer {
+        let IssuerEntry { issuer: name, audience, keys: keys_file, grants: entries } = entry;
+        let keys = match read_keys(dir, &keys_file) {
+            Ok(keys) if keys.is_empty() => {
+                problems.files.push(invalid(
+                    dir,
+                    &keys_file,
+                    "the file is missing or has no usable key".into(),
+                ));
+                keys
+            }
+            Ok(keys) => keys,
+            Err(error) => {
+                problems.files.push(error);
+                let same = previous.issuers.iter().find(|old| old.name == name && old.keys_file == keys_file);
+                same.map(|old| old.keys.clone()).unwrap_or_default()
+            }
+        };
+        let mut grants = vec![];
+        for (number, entry) in (1..).zip(&entries) {
+            match Grant::parse(entry) {
+                Ok(grant) => grants.push(grant),
+                Err(what) => {
+                    let what = format!("grant {number} of {name} is disabled: {what}");
+                    problems.grants.push(invalid(dir, ISSUERS, what));
+                    let claims =
+                        entry["claims"].as_object().filter(|claims| restricts_subject(claims)).cloned();
+                    grants.extend(claims.map(|claims| Grant {
+                        claims,
+                        roles: BTreeSet::new(),
+                        only: Only::new(),
+                    }));
+                }
+            }
+        }
+        Issuer { name, audience, keys_file, keys, grants }
+    }
+
     fn grant(&self, claims: &Map<String, Value>) -> Result<Peer, String> {
         let name = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
         let fits = |grant: &&Grant| grant.claims.iter().all(|(claim, wanted)| has(claims.get(claim), wanted));
-        let grant = self.grants.iter().find(fits);
+        let grant = self.grants.iter().find(fits).filter(|grant| !grant.roles.is_empty());
         let grant = grant.ok_or_else(|| format!("nothing is granted to the token of {name:?}"))?;
-        let roles = grant.roles.iter().filter_map(|role| role.parse().ok()).collect();
-        Ok(Peer::Known { name: name.into(), roles, only: grant.only.clone() })
+        Ok(Peer::Known { name: name.into(), roles: grant.roles.clone(), only: grant.only.clone() })
     }
+}
+
+impl Grant {
+    fn parse(entry: &Value) -> Result<Grant, String> {
+        let entry = GrantEntry::deserialize(entry).map_err(|error| error.to_string())?;
+        if !restricts_subject(&entry.claims) && !entry.any_subject {
+            return Err(
+                "it would admit every token of the issuer; add \"claims\" other than iss and aud, or \
+                        confirm it with \"any_subject\": true"
+                    .into(),
+            );
+        }
+        if entry.roles.is_empty() {
+            return Err("it has no roles".into());
+        }
+        let roles = entry.roles.iter().map(|role| role.parse()).collect::<Result<_, _>>()?;
+        Ok(Grant { claims: entry.claims, roles, only: entry.only })
+    }
+}
+
+/// Returns whether the claims exclude any of an issuer's users. With a public issuer such as GitHub Actions,
+/// everybody gets the same `iss` and can choose any `aud`.
+fn restricts_subject(claims: &Map<String, Value>) -> bool {
+    claims.keys().any(|claim| claim != "iss" && claim != "aud")
+}
+
+fn invalid(dir: &Path, name: &str, what: String) -> LinkError {
+    LinkError::Credentials { path: dir.join(name), what }
+}
+
+/// Reads a file, or returns `None` if it does not exist.
+fn read_optional(dir: &Path, name: &str) -> Result<Option<String>, LinkError> {
+    let path = dir.join(name);
+    match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).map_err(LinkError::file("read", &path)),
+    }
+}
+
+/// Reads a JWK set, skipping keys of unknown types. A missing file has no keys.
+fn read_keys(dir: &Path, name: &str) -> Result<Vec<Jwk>, LinkError> {
+    #[derive(Deserialize)]
+    struct KeySet {
+        keys: Vec<Value>,
+    }
+    let Some(text) = read_optional(dir, name)? else { return Ok(vec![]) };
+    let set: KeySet = serde_json::from_str(&text).map_err(|error| invalid(dir, name, error.to_string()))?;
+    Ok(set.keys.iter().filter_map(|key| Jwk::deserialize(key).ok()).collect())
 }
 
 /// Whether a claim is what is wanted, or a list that has it.
@@ -197,13 +295,75 @@ mod tests {
 
     const NOBODY: Result<Peer, &str> = Err("the token is not known here");
 
+    fn read(dir: &Path) -> (Tokens, Problems) {
+        Tokens::read(dir, &Tokens::default())
+    }
+
+    /// Writes an issuer with these grants, and returns a token of the repository `acme/kernel`.
+    fn write_issuer(dir: &Path, grants: &Value) -> String {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let part = |from| URL_SAFE_NO_PAD.encode(&key.public_key_raw()[from..from + 32]);
+        let keys = json!({ "keys": [{ "kty": "EC", "crv": "P-256", "x": part(1), "y": part(33) }] });
+        std::fs::write(dir.join("ci.json"), keys.to_string()).unwrap();
+        let issuers = json!([{ "issuer": "ci", "audience": "heddle", "keys": "ci.json", "grants": grants }]);
+        std::fs::write(dir.join(ISSUERS), issuers.to_string()).unwrap();
+        let claims = json!({ "iss": "ci", "aud": "heddle", "exp": u32::MAX, "repository": "acme/kernel" });
+        encode(&Header::new(Algorithm::ES256), &claims, &EncodingKey::from_ec_der(&key.serialize_der()))
+            .unwrap()
+    }
+
+    #[test]
+    fn an_invalid_grant_admits_nobody_and_leaves_the_others_working() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ours, other) = (json!({ "repository": "acme/kernel" }), json!({ "repository": "acme/other" }));
+        for (first, errors, expected) in [
+            (json!({ "roles": ["admin"] }), 1, Some(Role::Reader)),
+            (json!({ "claims": {}, "roles": ["admin"] }), 1, Some(Role::Reader)),
+            (
+                json!({ "claims": { "iss": "ci", "aud": "heddle" }, "roles": ["admin"] }),
+                1,
+                Some(Role::Reader),
+            ),
+            (json!({ "any_subject": true, "roles": ["admin"] }), 0, Some(Role::Admin)),
+            (json!({ "claims": other, "roles": ["boss"] }), 1, Some(Role::Reader)),
+            // A token must not fall through to a later grant because of a typo in its own.
+            (json!({ "claims": ours, "roles": ["boss"] }), 1, None),
+            (json!({ "claims": ours, "roles": [] }), 1, None),
+            (json!({ "claims": ours, "roles": ["admin"], "olny": {} }), 1, None),
+        ] {
+            let token = write_issuer(dir.path(), &json!([first, { "claims": ours, "roles": ["reader"] }]));
+            let (tokens, problems) = read(dir.path());
+            assert_eq!((problems.files.len(), problems.grants.len()), (0, errors), "{first}");
+            let peer = |role| Peer::Known { name: String::new(), roles: [role].into(), only: Only::new() };
+            assert_eq!(tokens.peer(&token).ok(), expected.map(peer), "{first}");
+        }
+    }
+
+    #[test]
+    fn only_an_unreadable_key_set_keeps_its_previous_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        for (file, text, is_admitted) in
+            [("ci.json", "", true), ("ci.json", r#"{"keys": []}"#, false), (ISSUERS, "[", false)]
+        {
+            let token = write_issuer(dir.path(), &json!([{ "any_subject": true, "roles": ["reader"] }]));
+            let (previous, _) = read(dir.path());
+            std::fs::write(dir.path().join(file), text).unwrap();
+            let (tokens, problems) = Tokens::read(dir.path(), &previous);
+            assert_eq!(
+                (tokens.peer(&token).is_ok(), problems.files.len()),
+                (is_admitted, 1),
+                "{file}: {text}"
+            );
+        }
+    }
+
     #[test]
     fn a_fixed_token_is_known_by_its_hash() {
         let dir = tempfile::tempdir().unwrap();
         let only = Only::from([("team".into(), "kernel".into())]);
         let ann = line("ann", &[Role::Reader, Role::Recorder], "secret", &only);
         std::fs::write(dir.path().join(TOKENS), format!("# who may\r\n\r\n{ann}\r\n")).unwrap();
-        let tokens = Tokens::read(dir.path()).unwrap();
+        let tokens = read(dir.path()).0;
         let roles = BTreeSet::from([Role::Reader, Role::Recorder]);
         assert_eq!(tokens.peer("secret"), Ok(Peer::Known { name: "ann".into(), roles, only }));
         assert_eq!(tokens.peer("secrets").as_ref().map_err(String::as_str), NOBODY.as_ref().map_err(|e| *e));
@@ -214,7 +374,7 @@ mod tests {
             (&format!("{ann} team"), "no KEY=VALUE"),
         ] {
             std::fs::write(dir.path().join(TOKENS), text).unwrap();
-            let error = Tokens::read(dir.path()).err().unwrap().to_string();
+            let error = read(dir.path()).1.files[0].to_string();
             assert!(error.contains("line 1") && error.contains(what), "{error}");
         }
     }
@@ -234,7 +394,7 @@ mod tests {
             { "claims": { "groups": "staff" }, "roles": ["reader"] },
         ] }]);
         std::fs::write(dir.path().join(ISSUERS), issuers.to_string()).unwrap();
-        let tokens = Tokens::read(dir.path()).unwrap();
+        let tokens = read(dir.path()).0;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let token = |key: &rcgen::KeyPair, change: Value| {
             let mut claims =
