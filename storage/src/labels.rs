@@ -4,8 +4,9 @@ use crate::command::Command;
 use crate::levels::{LABELS, not_yet};
 use crate::schema::{Key, RecordingRow, RecordingState};
 use crate::service::{StoreService, internal, recording_id};
+use heddle_link::access::Role;
 use heddle_link::caller::Caller;
-use heddle_proto::manifest::MANIFEST_BYTES_MAX;
+use heddle_proto::manifest::{HOLD, MANIFEST_BYTES_MAX};
 use heddle_proto::{Manifest, v1};
 use serde_json::Value;
 use tonic::Status;
@@ -34,9 +35,16 @@ fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, St
     }
 }
 
+/// Returns whether the new manifest removes or changes a legal hold of the old one.
+fn alters_hold(old: &[u8], new: &[u8]) -> bool {
+    let hold = |manifest| serde_json::from_slice::<Value>(manifest).ok()?["labels"].get(HOLD).cloned();
+    hold(old).is_some_and(|value| hold(new) != Some(value))
+}
+
 impl StoreService {
     pub(crate) async fn relabel(&self, caller: &Caller, request: v1::LabelRequest) -> Result<(), Status> {
         let recording = recording_id(&request.recording)?;
+        caller.audit_labels(&request);
         self.allow(caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         // One change after the other: each begins with what the last has left.
@@ -49,8 +57,14 @@ impl StoreService {
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
             return Err(Status::not_found("no such recording"));
         };
-        let manifest = self.manifest(shard, recording, &row).await?;
-        let manifest = relabelled(&manifest, &request).map_err(Status::invalid_argument)?;
+        let old = self.manifest(shard, recording, &row).await?;
+        let manifest = relabelled(&old, &request).map_err(Status::invalid_argument)?;
+        if !caller.has(Role::Operator) && alters_hold(&old, &manifest) {
+            return Err(Status::permission_denied(format!(
+                "removing or changing the label {HOLD} of recording {} needs the role operator",
+                recording.short()
+            )));
+        }
         // Nobody labels a recording out of its own reach, or into it.
         self.allow_new(caller, &manifest)?;
         self.propose(shard, Command::Relabel { recording }, manifest.into()).await.map(drop)

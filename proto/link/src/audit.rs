@@ -70,7 +70,10 @@ pub(crate) fn note(peer: &Peer, caller: &Caller, path: &str, answer: &Response) 
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let what = caller.touched();
-    let line = json!({ "unix_ms": now, "who": who, "method": method, "what": what, "outcome": outcome });
+    let mut line = json!({ "unix_ms": now, "who": who, "method": method, "what": what, "outcome": outcome });
+    if let Some(changes) = caller.label_changes() {
+        line["labels"] = changes.clone();
+    }
     // One write a line: several processes may share the file.
     let written =
         log.lock().unwrap_or_else(PoisonError::into_inner).write_all(format!("{line}\n").as_bytes());

@@ -1,6 +1,8 @@
 //! Who makes a call, for the handler that answers it: some may touch recordings with certain labels alone.
 
 use crate::access::{Peer, Role, covers};
+use heddle_proto::v1;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
@@ -16,6 +18,7 @@ pub struct Caller {
     roles: Option<Arc<BTreeSet<Role>>>,
     only: Arc<Only>,
     touched: Arc<OnceLock<String>>,
+    label_changes: Arc<OnceLock<Value>>,
 }
 
 impl Caller {
@@ -25,6 +28,7 @@ impl Caller {
             roles: (!roles.is_empty()).then(|| Arc::new(roles.clone())),
             only: Arc::new(only.clone()),
             touched: Arc::default(),
+            label_changes: Arc::default(),
         }
     }
 
@@ -55,6 +59,15 @@ impl Caller {
     /// Notes what the call is about, for the log of who did what.
     pub fn touches(&self, what: impl Display) {
         self.touched.get_or_init(|| what.to_string());
+    }
+
+    /// Records the requested label changes for the audit log.
+    pub fn audit_labels(&self, request: &v1::LabelRequest) {
+        self.label_changes.get_or_init(|| json!({ "set": request.set, "remove": request.remove }));
+    }
+
+    pub(crate) fn label_changes(&self) -> Option<&Value> {
+        self.label_changes.get()
     }
 
     pub(crate) fn touched(&self) -> Option<&str> {
