@@ -237,7 +237,11 @@ const ALLOWED: [(&str, &[&str], &str); 9] = [
     ),
     ("LogStore", &["recorder", "operator", "admin"], "Open Append Seal Adopt AddSnapshot Label Delete"),
     ("LogStore", &["recorder", "replayer", "operator", "admin"], "PinBlocks PutBlocks FindBlocks PutPack"),
-    ("LogStore", &["operator", "admin"], "Scrub ListPacks ReadPacks SetArchived Shelve ArchiveObjects"),
+    (
+        "LogStore",
+        &["operator", "admin"],
+        "Scrub MetaScan ListPacks ReadPacks SetArchived Shelve ArchiveObjects",
+    ),
     ("LogStore", &["admin"], "SetMember"),
     (
         "Coordinator",

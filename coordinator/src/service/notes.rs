@@ -5,9 +5,9 @@ use crate::ended::is_result;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::report::Judged;
-use heddle_proto::v1;
-use std::collections::HashSet;
-use tonic::Status;
+use heddle_proto::{RecordingId, v1};
+use std::collections::{BTreeMap, HashSet};
+use tonic::{Code, Status};
 
 /// Notes are rows whose keys begin so.
 const KEY: &str = "note/";
@@ -26,6 +26,11 @@ pub(super) fn of_judged(judged: &Judged) -> impl Iterator<Item = (String, Vec<u8
     let kinds = if judged.is_match() { &["judged", "proved"][..] } else { &["judged"] };
     let id = judged.recording;
     kinds.iter().map(move |kind| (format!("{KEY}{kind}/{id}"), value.clone()))
+}
+
+/// Returns the recording id, or its prefix, in the key of a replay result.
+fn recording_of(key: &str) -> Option<&str> {
+    key.strip_prefix("judged/").or_else(|| key.strip_prefix("proved/"))
 }
 
 impl Coordinator {
@@ -51,7 +56,46 @@ impl Coordinator {
         self.commits.written(group).await
     }
 
-    pub(super) async fn read_notes(&self, request: v1::NotesRequest) -> Result<v1::NotesReply, Status> {
+    /// Returns a page of notes. A label-scoped caller can read only the results of its own recordings.
+    pub(super) async fn read_notes(
+        &self,
+        caller: &Caller,
+        mut request: v1::NotesRequest,
+    ) -> Result<v1::NotesReply, Status> {
+        if caller.only().is_none() {
+            return self.notes_page(&request).await;
+        }
+        let Some(id) = recording_of(&request.prefix) else {
+            // A label-scoped caller may not touch an object without labels.
+            let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
+            return Err(Status::permission_denied(format!(
+                "findings and archive settings belong to all recordings, and {}",
+                scope.unwrap_or_default()
+            )));
+        };
+        let visible = match id.parse::<RecordingId>() {
+            // Clients ask for up to dozens of recordings one by one, so avoid a listing for each.
+            Ok(id) => match self.recording_row(id).await {
+                Ok((_, manifest)) => caller.may(&manifest.labels).ok().map(|()| id).into_iter().collect(),
+                Err(status) if status.code() == Code::NotFound => HashSet::new(),
+                Err(status) => return Err(status),
+            },
+            Err(_) => self.touchable(caller).await?.unwrap_or_default(),
+        };
+        loop {
+            let mut page = self.notes_page(&request).await?;
+            let Some(last) = page.notes.last() else { return Ok(page) };
+            request.after = last.key.clone();
+            let id_of = |note: &v1::NoteRequest| recording_of(&note.key)?.parse::<RecordingId>().ok();
+            page.notes.retain(|note| id_of(note).is_some_and(|id| visible.contains(&id)));
+            // The client continues after the last key that it received, so only the last page may be empty.
+            if !page.notes.is_empty() || !page.more {
+                return Ok(page);
+            }
+        }
+    }
+
+    async fn notes_page(&self, request: &v1::NotesRequest) -> Result<v1::NotesReply, Status> {
         let after = if request.after.is_empty() { String::new() } else { format!("{KEY}{}", request.after) };
         let (rows, more) =
             self.store.meta_page(&format!("{KEY}{}", request.prefix), &after).await.map_err(away)?;

@@ -8,6 +8,7 @@ use crate::told::{job_row, page};
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::telemetry;
+use heddle_proto::archive::ArchiveStep;
 use heddle_proto::run::GuestPlan;
 use heddle_proto::v1::coordinator_server::Coordinator as Service;
 use heddle_proto::wire::{BatchState, JobKind, JobState};
@@ -45,13 +46,20 @@ fn may(touchable: &Touchable, recording: RecordingId) -> bool {
 /// Whether a caller's role and labels allow such a batch.
 fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
     let plan = told.first().and_then(|part| part.plan.as_ref());
-    let is_run = plan.is_some_and(|plan| plan.kind == JobKind::Record);
-    let needed = if is_run { Role::Recorder } else { Role::Replayer };
-    if !caller.has(needed) {
-        return Err(Status::permission_denied(format!("this needs the role {needed}")));
-    }
     let guest =
         plan.and_then(|plan| serde_json::from_slice::<GuestPlan>(&plan.guest).ok()).unwrap_or_default();
+    let is_verify = |step: &[u8]| serde_json::from_slice(step).ok() == Some(ArchiveStep::Verify);
+    let needed: &[Role] = match plan {
+        Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
+        // A rerun of existing recordings.
+        Some(plan) if plan.kind == JobKind::Record => &[Role::Replayer, Role::Recorder],
+        // An audit verifies the archived copies of its sample, so a replayer may do that.
+        Some(plan) if plan.kind == JobKind::Archive && !is_verify(&plan.guest) => &[Role::Operator],
+        _ => &[Role::Replayer],
+    };
+    if !needed.iter().any(|role| caller.has(*role)) {
+        return Err(Status::permission_denied(format!("this needs the role {}", needed[0])));
+    }
     let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
     match caller.only().into_iter().flatten().all(is_within) {
         true => Ok(()),
@@ -408,7 +416,8 @@ impl Service for Coordinator {
     }
 
     async fn notes(&self, request: Request<v1::NotesRequest>) -> Result<Response<v1::NotesReply>, Status> {
-        self.read_notes(request.into_inner()).await.map(Response::new)
+        let caller = Caller::of(&request);
+        self.read_notes(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn heartbeat(

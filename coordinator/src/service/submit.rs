@@ -65,7 +65,10 @@ fn refusal(row: &v1::RecordingRow) -> Result<(), Status> {
 }
 
 impl Coordinator {
-    async fn recording_row(&self, id: RecordingId) -> Result<(v1::RecordingRow, Manifest), Status> {
+    pub(super) async fn recording_row(
+        &self,
+        id: RecordingId,
+    ) -> Result<(v1::RecordingRow, Manifest), Status> {
         let row = self.store.get(id).await.map_err(|error| match error {
             StoreError::NotFound(what) => Status::not_found(what),
             other => Status::unavailable(other.to_string()),

@@ -161,6 +161,8 @@ pub fn needed(path: &str) -> &'static [Role] {
             &[Role::Operator]
         }
         ("LogStore", "Scrub") => &[Role::Operator],
+        // A backup reads the coordinator's rows of finished jobs and batches.
+        ("LogStore", "MetaScan") => &[Role::Operator],
         ("LogStore", "SetMember") => &[Role::Admin],
         // What parts ask of each other, and what is not known here.
         _ => &[Role::Part],
@@ -170,9 +172,9 @@ pub fn needed(path: &str) -> &'static [Role] {
 /// Methods that tell of all recordings, or change something for all.
 const OF_ALL: [&str; 10] = [
     "/Scrub",
+    "/MetaScan",
     "/SetMember",
     "/Note",
-    "/Notes",
     "/Console",
     "/ListPacks",
     "/ReadPacks",

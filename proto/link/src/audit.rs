@@ -44,6 +44,10 @@ pub(crate) fn wants(peer: &Peer, path: &str, is_admitted: bool) -> bool {
         [] => true,
         // Parts whose certificates have no role ask for these; a user is refused.
         [Role::Part] => is_admitted,
+        // The coordinator polls this, and its certificate may have no role.
+        _ if path.ends_with("/MetaScan") => {
+            is_admitted && !matches!(peer, Peer::Known { roles, .. } if !roles.is_empty())
+        }
         _ => path == "/metrics",
     };
     LOG.get().is_some() && !is_part && !is_theirs
