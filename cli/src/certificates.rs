@@ -32,7 +32,8 @@ pub fn run(command: &Certificate) -> Result<()> {
     let only: Vec<String> =
         labels(&command.only)?.iter().map(|(key, value)| format!("{ONLY}{key}={value}")).collect();
     let authority = &command.authority;
-    issue_to(authority, &command.out, &command.hosts, &command.roles, &only, command.days)?;
+    let name = command.name.clone().unwrap_or_else(|| default_name(&command.out));
+    issue_to(authority, &command.out, &name, &command.hosts, &command.roles, &only, command.days)?;
     if is_client(&command.roles) {
         let roles: Vec<String> = command.roles.iter().map(ToString::to_string).collect();
         let (out, roles) = (command.out.display(), roles.join(", "));
@@ -55,13 +56,21 @@ pub fn run(command: &Certificate) -> Result<()> {
 /// One with roles, none of which is a part's, calls and does not serve: nobody can pretend by it to be the
 /// cluster.
 pub fn issue(authority: &Path, out: &Path, hosts: &[String], roles: &[Role], days: i64) -> Result<()> {
-    issue_to(authority, out, hosts, roles, &[], days)
+    let name = if is_client(roles) { default_name(out) } else { "heddle part".into() };
+    issue_to(authority, out, &name, hosts, roles, &[], days)
 }
 
-/// The same, with what limits its holder beside the roles.
+/// Returns the name of the directory, also for a path such as `.`.
+fn default_name(out: &Path) -> String {
+    let resolved = std::fs::canonicalize(out).unwrap_or_default();
+    out.file_name().or(resolved.file_name()).map_or("heddle".into(), |name| name.to_string_lossy().into())
+}
+
+/// Like [`issue`], with the holder's name and label scope.
 fn issue_to(
     authority: &Path,
     out: &Path,
+    name: &str,
     hosts: &[String],
     roles: &[Role],
     only: &[String],
@@ -69,11 +78,7 @@ fn issue_to(
 ) -> Result<()> {
     let (authority_pem, issuer) = authority_of(authority)?;
     let key = KeyPair::generate().context("make a key")?;
-    let name = out.file_name().map_or("heddle".into(), |name| name.to_string_lossy());
-    let mut params = match is_client(roles) {
-        true => params(&name, &[], days)?,
-        false => params("heddle part", hosts, days)?,
-    };
+    let mut params = params(name, if is_client(roles) { &[] } else { hosts }, days)?;
     if !roles.is_empty() {
         // rcgen has one unit in a name.
         let words: Vec<String> = roles.iter().map(ToString::to_string).chain(only.iter().cloned()).collect();

@@ -15,6 +15,9 @@ pub struct Certificate {
     /// The authority's directory; it is made if it is not there. Keep it from the parts.
     #[arg(long, value_name = "DIR")]
     pub authority: PathBuf,
+    /// The holder's name, which appears in the audit log. Defaults to the name of the output directory.
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub name: Option<String>,
     /// A name or an IP address under which the part is reached.
     #[arg(long = "host", value_name = "HOST", default_value = "localhost")]
     pub hosts: Vec<String>,
