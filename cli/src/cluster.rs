@@ -6,7 +6,7 @@ use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
 use crate::serve::offered;
 use anyhow::{Context, Result};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
-use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each};
+use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
 use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
 use heddle_link::tls::Credentials;
@@ -124,7 +124,9 @@ impl Cluster {
             // One that answers so is about to take over; where nobody answers, the address may be wrong.
             let is_one_of_several = each(url).count() > 1;
             let is_soon = |status: &Status| {
-                status.code() == Code::Unavailable && (status.source().is_none() || is_one_of_several)
+                status.code() == Code::Unavailable
+                    && (status.source().is_none() || is_one_of_several)
+                    && !is_certificate_error(status)
             };
             if !info.as_ref().is_err_and(is_soon) || Instant::now() > patience {
                 break info;
@@ -137,8 +139,16 @@ impl Cluster {
         } else {
             ""
         };
-        let info = info.map_err(|e| {
-            coded(NO_QUORUM, format!("no coordinator answers at {url}: {}{hint}", e.message()))
+        let info = info.map_err(|status| {
+            let why = status.message();
+            let text = if is_certificate_error(&status) {
+                why.to_string()
+            } else if is_denied(&status) {
+                format!("the coordinator at {url} denies access: {why}")
+            } else {
+                format!("no coordinator answers at {url}: {why}{hint}")
+            };
+            coded(NO_QUORUM, text)
         })?;
         let file = ClusterFile { replicas: info.into_inner().replicas, coordinator: url.into() };
         // What waits for one cluster is nothing to another.

@@ -1,5 +1,6 @@
 //! Exit codes: what a script can tell apart.
 
+use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
 use heddle_node::given::BadFile;
 use heddle_node::worker::needs_another_build;
@@ -62,9 +63,25 @@ fn code_of_status(status: &tonic::Status) -> u8 {
 
 /// What a server refused, in its own words.
 pub fn refused(who: &str, status: &tonic::Status) -> anyhow::Error {
+    if channel::is_denied(status) {
+        return Denied(status.message().into()).into();
+    }
     let code = code_of_status(status);
-    let prefix = if code == NO_QUORUM { format!("{who} does not answer: ") } else { String::new() };
+    let is_silent = code == NO_QUORUM && !is_certificate_error(status);
+    let prefix = if is_silent { format!("{who} does not answer: ") } else { String::new() };
     coded(code, format!("{prefix}{}", status.message()))
+}
+
+/// A server refused a call because of the caller's credentials, role or label scope.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Denied(String);
+
+/// Returns whether the caller's credentials, role or label scope caused the error.
+pub fn is_denied(error: &anyhow::Error) -> bool {
+    error
+        .chain()
+        .any(|cause| cause.is::<Denied>() || matches!(cause.downcast_ref(), Some(StoreError::Denied(_))))
 }
 
 /// The exit code of an error, from the first cause that has one.

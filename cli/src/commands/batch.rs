@@ -9,7 +9,7 @@ use super::recordings::{self, Recording};
 use super::replay::new_job_id;
 use crate::args::{Format, Replay, Retry, Share, WaitFor};
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded};
+use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded, is_denied};
 use crate::junit::{self, Case, Outcome};
 use crate::output;
 use crate::process::write_for_user;
@@ -66,7 +66,12 @@ pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, fo
     }
     let against = command.against.as_deref();
     // Where findings are known already, there may be others behind them: each span is judged from its own snapshot.
-    let is_known = against.is_some() && !findings::accepted(&cluster.coordinator).await?.is_empty();
+    let is_known = against.is_some()
+        && match findings::accepted(&cluster.coordinator).await {
+            // Accepted findings do not apply to a label-scoped user, who is told so if anything diverges.
+            Err(error) if is_denied(&error) => false,
+            accepted => !accepted?.is_empty(),
+        };
     let plan = v1::BatchPlan {
         failures: command.fail_fast.into(),
         spans: if is_known { u32::MAX } else { command.spans.filter(|spans| *spans > 0).unwrap_or(0) },

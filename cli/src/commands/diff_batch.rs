@@ -27,12 +27,15 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
 }
 
 async fn of(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> {
-    if let Some(findings) = findings::noted(&cluster.coordinator, batch).await? {
+    let noted = findings::noted(&cluster.coordinator, batch).await;
+    if let Ok(Some(findings)) = noted {
         return Ok(findings);
     }
     let row = client::find(&cluster.coordinator, batch).await?;
     if row.diverged == 0 && client::is_over(&row) {
         return Ok(vec![]);
     }
+    // Up to here, the answer does not depend on permission to read findings.
+    noted?;
     Err(coded(NOTHING, format!("nobody has looked for the findings of {batch}: heddle wait {batch}")))
 }

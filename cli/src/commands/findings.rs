@@ -4,7 +4,8 @@
 use super::batch::result::{Done, What};
 use super::get::away;
 use super::replay::{new_job_id, wait_job};
-use crate::output::{grouped, plain, quoted};
+use crate::exit::is_denied;
+use crate::output::{self, grouped, plain, quoted};
 use anyhow::Result;
 use heddle_link::channel::Channel;
 use heddle_proto::report::Card;
@@ -149,12 +150,19 @@ pub async fn of_batch(
     hunts: usize,
     is_over: bool,
 ) -> Result<Vec<Finding>> {
-    let accepted = accepted(coordinator).await?;
-    let mut all = diverged(done, !accepted.is_empty());
-    if all.is_empty() {
+    if diverged(done, false).is_empty() {
         return Ok(vec![]);
     }
-    let mut findings = match noted(coordinator, batch).await? {
+    let (accepted, noted) = match accepted(coordinator).await {
+        Ok(accepted) => (accepted, noted(coordinator, batch).await?),
+        Err(error) if is_denied(&error) => {
+            output::say(format_args!("heddle: accepted findings are not applied: {error:#}"));
+            (vec![], None)
+        }
+        Err(error) => return Err(error),
+    };
+    let mut all = diverged(done, !accepted.is_empty());
+    let mut findings = match noted {
         Some(findings) => findings,
         None => {
             let known: HashMap<&Place, &Cause> =
@@ -178,11 +186,10 @@ pub async fn of_batch(
             let findings = group(all);
             if is_over {
                 match note(coordinator, &format!("findings/{batch}"), &findings).await {
-                    // Who may see some recordings alone has no part in what is known of all.
-                    Err(status) if status.code() != tonic::Code::PermissionDenied => {
-                        return Err(away(status));
+                    Err(status) if status.code() == tonic::Code::PermissionDenied => {
+                        output::say(format_args!("heddle: the findings are not saved: {}", status.message()));
                     }
-                    _ => {}
+                    saved => saved.map_err(away)?,
                 }
             }
             findings
@@ -201,6 +208,7 @@ async fn hunt_all(
     batch: &str,
 ) -> Result<()> {
     let (mut hunted, mut next) = (JoinSet::new(), to_hunt.into_iter());
+    let mut has_warned = false;
     loop {
         while hunted.len() < AT_ONCE
             && let Some(at) = next.next()
@@ -221,6 +229,12 @@ async fn hunt_all(
         }
         let Some(done) = hunted.join_next().await else { return Ok(()) };
         let (at, card) = done?;
+        if let Err(error) = &card
+            && is_denied(error)
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            output::say(format_args!("heddle: divergences are not hunted: {error:#}"));
+        }
         // What can't be hunted down is told by where it showed.
         let Ok(card) = card else { continue };
         let bad = &mut all[at];
@@ -288,12 +302,7 @@ pub async fn notes(coordinator: &CoordinatorClient<Channel>, prefix: &str) -> Re
     let (mut all, mut after) = (vec![], String::new());
     loop {
         let request = v1::NotesRequest { prefix: prefix.into(), after };
-        let reply = match coordinator.clone().notes(request).await {
-            Ok(reply) => reply.into_inner(),
-            // Who may see some recordings alone has no part in what is known of all.
-            Err(status) if status.code() == tonic::Code::PermissionDenied => return Ok(all),
-            Err(status) => return Err(away(status)),
-        };
+        let reply = coordinator.clone().notes(request).await.map_err(away)?.into_inner();
         all.extend(reply.notes);
         match all.last() {
             Some(last) if reply.more => after = last.key.clone(),

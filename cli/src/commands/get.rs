@@ -3,10 +3,10 @@
 use super::archive;
 use super::findings;
 use super::recordings::{self, Recording};
-use super::replica::name_of;
+use super::replica::{self, name_of};
 use crate::args::{Cancel, Describe, Format, Get, Kind};
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, OK, USAGE, coded, refused};
+use crate::exit::{NOTHING, OK, USAGE, coded, is_denied, refused};
 use crate::output::{self, Column};
 use anyhow::Result;
 use heddle_proto::event::KIND_NAMES;
@@ -303,9 +303,14 @@ async fn rows(cluster: &Cluster, command: &Get, is_detailed: bool) -> Result<Vec
                 recordings::all(&cluster.store, wanted).await?.iter().map(recording_row).collect();
             if is_detailed || command.selector.as_ref().is_some_and(|selector| selector.is_about(RESULT)) {
                 // A list of what is stored needs the store alone.
-                let judged = add_judged(cluster, &mut rows).await;
-                if command.selector.as_ref().is_some_and(|selector| selector.is_about(RESULT)) {
-                    judged?;
+                let is_needed = command.selector.as_ref().is_some_and(|selector| selector.is_about(RESULT))
+                    || command.sort.as_ref().is_some_and(|field| field == RESULT || field.contains("proved"));
+                match add_judged(cluster, &mut rows).await {
+                    Err(error) if is_needed => return Err(error),
+                    Err(error) if is_denied(&error) => {
+                        output::say(format_args!("heddle: replay results are omitted: {error:#}"));
+                    }
+                    _ => {}
                 }
             }
             rows
@@ -336,9 +341,9 @@ async fn rows(cluster: &Cluster, command: &Get, is_detailed: bool) -> Result<Vec
                         "journal_bytes": replica.journal_bytes, "live_bytes": replica.live_bytes,
                         "wish": replica.wish, "full": replica.full, "address": replica.address })
             };
-            cluster.store.replicas().await.into_iter().map(row).collect()
+            replica::list_and_warn(&cluster.store).await?.into_iter().map(row).collect()
         }
-        Kind::Shards => shards(&cluster.store.replicas().await),
+        Kind::Shards => shards(&replica::list_and_warn(&cluster.store).await?),
         Kind::Archives => archive::rows(cluster).await?,
     })
 }
@@ -486,10 +491,16 @@ pub async fn describe(cluster: &Cluster, command: Describe, format: Format) -> R
             let recording = recordings::find(&cluster.store, &command.name).await?;
             value["emulator"] = serde_json::to_value(&recording.manifest.emulator)?;
             value["events_by_kind"] = counts(&recording.row.counts);
-            // A store of 0.4.0 does not say it.
-            if let Ok(cost) = archive::cost::Cost::of(&cluster.store, &recording.row, |_| true).await {
-                value["bytes_here"] = cost.here.into();
-                value["bytes_in_archive_alone"] = cost.away.into();
+            match archive::cost::Cost::of(&cluster.store, &recording.row, |_| true).await {
+                Ok(cost) => {
+                    value["bytes_here"] = cost.here.into();
+                    value["bytes_in_archive_alone"] = cost.away.into();
+                }
+                Err(error) if is_denied(&error) => {
+                    output::say(format_args!("heddle: disk usage is omitted: {error:#}"));
+                }
+                // A store of 0.4.0 does not say it.
+                Err(_) => {}
             }
             let snapshots = recording.row.snapshots.iter();
             value["snapshots"] = snapshots.map(|s| json!({ "icount": s.icount, "event": s.event })).collect();

@@ -11,7 +11,7 @@ use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded};
 use crate::output::{self, grouped};
 use crate::progress::Progress;
 use anyhow::Result;
-use heddle_link::channel::{Channel, is_transient};
+use heddle_link::channel::{Channel, is_denied, is_transient};
 use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::replay::Span;
 use heddle_node::control::{Control, Replayed};
@@ -112,9 +112,10 @@ pub async fn wait_job(
     }
     let mut patience = Instant::now() + Duration::from_secs(60);
     loop {
-        if let Ok(stream) = coordinator.watch(v1::WatchRequest { id: request.id.clone() }).await {
+        let watched = coordinator.watch(v1::WatchRequest { id: request.id.clone() }).await;
+        if let Some(stream) = unless_refused(watched)? {
             let mut rows = stream.into_inner();
-            while let Ok(Some(row)) = rows.message().await {
+            while let Some(row) = unless_refused(rows.message().await)?.flatten() {
                 let done = row.tasks.iter().filter(|t| t.state == TaskState::Done).count();
                 if let Some(progress) = &mut progress {
                     progress.at(done as u64, &format!("{}: {done} of {} spans", row.phase, row.tasks.len()));
@@ -133,6 +134,14 @@ pub async fn wait_job(
             return Err(coded(crate::exit::NO_QUORUM, "the coordinator has gone; the job is kept"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Returns `None` for an error that is worth retrying. A job outside the caller's label scope is "not found".
+fn unless_refused<T>(result: Result<T, tonic::Status>) -> Result<Option<T>> {
+    match result {
+        Err(status) if is_denied(&status) || status.code() == tonic::Code::NotFound => Err(away(status)),
+        result => Ok(result.ok()),
     }
 }
 

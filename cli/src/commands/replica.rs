@@ -2,7 +2,7 @@
 
 use crate::args::{Format, ReplicaCommand, Scrub};
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, TIMEOUT, USAGE, coded};
+use crate::exit::{CORRUPT, OK, TIMEOUT, USAGE, coded, refused};
 use crate::output::{self, Column};
 use anyhow::{Context, Result};
 use heddle_proto::v1;
@@ -27,14 +27,14 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
                         format!("{replica}: expected ID=URL, as http://HOST:PORT or https://HOST:PORT"),
                     )
                 })?;
-            let id = current(store, id).await;
+            let id = current(store, id).await?;
             store.set_member(id, url, Wish::Member).await?;
             until(cluster, wait.timeout, "it votes in", |shard, _| shard.voters.contains(&id)).await?;
             reached(store, id, url, wait.timeout).await
         }
         ReplicaCommand::Remove { id, wait } => {
-            let id = current(store, id).await;
-            let rows = store.replicas().await;
+            let id = current(store, id).await?;
+            let rows = list(store).await?.0;
             let others = rows.iter().filter(|row| row.id != id && row.wish != Wish::Removed).count();
             if others == 0 {
                 return Err(coded(USAGE, "it is the last replica: nothing would be left"));
@@ -45,29 +45,49 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
             until(cluster, wait.timeout, "it is out of", is_gone).await
         }
         ReplicaCommand::Drain { id, wait } => {
-            let id = current(store, id).await;
+            let id = current(store, id).await?;
             store.set_member(id, "", Wish::Drained).await?;
             until(cluster, wait.timeout, "another leads", |_, leader| leader != id).await
         }
         ReplicaCommand::Undrain { id } => {
-            store.set_member(current(store, id).await, "", Wish::Member).await?;
+            store.set_member(current(store, id).await?, "", Wish::Member).await?;
             Ok(OK)
         }
     }
 }
 
+/// Returns the replicas and the refusals among their answers. Fails if there are only refusals.
+async fn list(store: &StoreClient) -> Result<(Vec<v1::ReplicaRow>, Vec<(String, tonic::Status)>)> {
+    let (rows, refusals) = store.replicas_and_refusals().await;
+    match refusals.first() {
+        Some((address, status)) if rows.iter().all(|row| row.role == ReplicaRole::Unreachable) => {
+            Err(refused(address, status))
+        }
+        _ => Ok((rows, refusals)),
+    }
+}
+
+/// Returns the replicas, and prints the reason for each one that is listed as unreachable because of a refusal.
+pub async fn list_and_warn(store: &StoreClient) -> Result<Vec<v1::ReplicaRow>> {
+    let (rows, refusals) = list(store).await?;
+    for (address, status) in refusals {
+        output::say(format_args!("heddle: cannot query the replica at {address}: {}", status.message()));
+    }
+    Ok(rows)
+}
+
 /// The id of the replica that has this number now.
-async fn current(store: &StoreClient, number: u64) -> u64 {
-    let rows = store.replicas().await;
+async fn current(store: &StoreClient, number: u64) -> Result<u64> {
+    let rows = list(store).await?.0;
     let of_number = rows.iter().map(|row| row.id).filter(|id| replica_id::number(*id) == number);
-    of_number.max().unwrap_or(number)
+    Ok(of_number.max().unwrap_or(number))
 }
 
 /// Waits until a replica that votes also answers: otherwise it is one that is lost.
 async fn reached(store: &StoreClient, id: u64, url: &str, seconds: u64) -> Result<u8> {
     let until = Instant::now() + Duration::from_secs(seconds);
     loop {
-        let rows = store.replicas().await;
+        let rows = list(store).await?.0;
         if rows.iter().any(|row| row.id == id && row.role != ReplicaRole::Unreachable) {
             return Ok(OK);
         }
@@ -91,7 +111,7 @@ async fn until(
     let until = Instant::now() + Duration::from_secs(seconds);
     let mut said = None;
     loop {
-        let replicas = cluster.store.replicas().await;
+        let replicas = list(&cluster.store).await?.0;
         let all = replicas.iter().map(|replica| replica.shards.len()).max().unwrap_or(0);
         let led =
             replicas.iter().flat_map(|replica| replica.shards.iter().map(move |shard| (replica.id, shard)));
@@ -121,7 +141,7 @@ pub fn name_of(replica: &v1::ReplicaRow) -> String {
 pub async fn scrub(cluster: &Cluster, command: Scrub, format: Format) -> Result<u8> {
     let mut rows = vec![];
     let mut is_whole = true;
-    for replica in cluster.store.replicas().await {
+    for replica in list_and_warn(&cluster.store).await? {
         let request = v1::ScrubRequest { bytes_per_second: command.rate << 20 };
         let mut client = cluster.store.at(&replica.address)?;
         let reports = client.scrub(request).await.with_context(|| format!("scrub {}", name_of(&replica)))?;

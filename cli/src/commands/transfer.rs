@@ -5,7 +5,7 @@ use super::record_qemu::of_plan;
 use super::recordings::{self, Recording};
 use crate::args::{Export, Format, Import};
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, USAGE, coded};
+use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied};
 use crate::output::{self, grouped, plain, quoted};
 use crate::process::write_for_user;
 use anyhow::Result;
@@ -89,9 +89,13 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
         .await?
         .map_err(|error| of_plan(&error))?;
     let import = LogImport { name: command.name, labels: labels(&command.labels)?, planned, log };
-    let done = log_file::import(&cluster.store, import, &cluster.outbox_dir)
-        .await
-        .map_err(|error| coded(CORRUPT, format!("{}: {error:#}", path.display())))?;
+    let done =
+        log_file::import(&cluster.store, import, &cluster.outbox_dir).await.map_err(
+            |error| match is_denied(&error) {
+                true => error,
+                false => coded(CORRUPT, format!("{}: {error:#}", path.display())),
+            },
+        )?;
     let (name, end) = (plain(&done.name), done.end);
     let how = if done.is_cut { "; its QEMU did not end cleanly, so it is sealed as cut" } else { "" };
     eprintln!("imported {name}: {} instructions, {} events{how}", grouped(end.icount), grouped(end.event));

@@ -1,6 +1,6 @@
 //! Signs of life of who writes a recording: the coordinator cuts one whose writer is silent.
 
-use heddle_link::channel::Channel;
+use heddle_link::channel::{Channel, is_certificate_error, is_denied};
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{RecordingId, v1};
 use std::time::Duration;
@@ -26,10 +26,19 @@ impl SignsOfLife {
     ) -> SignsOfLife {
         let mut client = coordinator.clone();
         SignsOfLife(tokio::spawn(async move {
+            let mut has_warned = false;
             loop {
                 let request = v1::RecordingRequest { recording: id.to_vec().into(), epoch, ended: false };
                 let mut pause = RETRY;
-                if let Ok(reply) = client.recording(request).await {
+                let reply = client.recording(request).await;
+                if let Err(status) = &reply
+                    && (is_denied(status) || is_certificate_error(status))
+                    && !std::mem::replace(&mut has_warned, true)
+                {
+                    let why = status.message();
+                    tracing::warn!(recording = %id, "heartbeats are refused, so the recording may be cut: {why}");
+                }
+                if let Ok(reply) = reply {
                     let reply = reply.into_inner();
                     if reply.fenced {
                         fenced();

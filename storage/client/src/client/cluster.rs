@@ -3,6 +3,7 @@
 use super::{Client, Route, StoreClient, StoreError};
 use crate::replica_id;
 use heddle_link::boxed;
+use heddle_link::channel::{is_certificate_error, is_denied};
 use heddle_proto::wire::{ReplicaRole, Wish};
 use heddle_proto::{RecordingId, v1};
 use std::collections::BTreeMap;
@@ -27,6 +28,14 @@ impl StoreClient {
     /// How each replica stands, asked one by one. Those that others know of are asked, too.
     #[boxed]
     pub async fn replicas(&self) -> Vec<v1::ReplicaRow> {
+        self.replicas_and_refusals().await.0
+    }
+
+    /// Like [`StoreClient::replicas`], but also returns the errors of the replicas that are listed as unreachable
+    /// because they refused the caller or because a certificate was rejected.
+    #[boxed]
+    pub async fn replicas_and_refusals(&self) -> (Vec<v1::ReplicaRow>, Vec<(String, tonic::Status)>) {
+        let mut refusals = vec![];
         let mut rows: Vec<v1::ReplicaRow> = vec![];
         let mut asked: Vec<String> = vec![];
         let mut to_ask = self.addresses();
@@ -36,7 +45,10 @@ impl StoreClient {
                 continue;
             }
             asked.push(address.clone());
-            let reply = self.ask(&address).await;
+            let reply = self.try_ask(&address).await.unwrap_or_else(|status| {
+                refusals.push((address.clone(), status));
+                None
+            });
             let lost = v1::ReplicaRow {
                 id: asked.len() as u64,
                 address: address.clone(),
@@ -71,7 +83,7 @@ impl StoreClient {
         // One that has moved is not where it was.
         rows.sort_by_key(|row| (row.id, row.role == ReplicaRole::Unreachable));
         rows.dedup_by_key(|row| row.id);
-        rows
+        (rows, refusals)
     }
 
     /// What a replica of the cluster is to be: `member`, `drained` or `removed`.
@@ -112,11 +124,17 @@ impl StoreClient {
 
     /// How the replica at an address stands, if it answers.
     async fn ask(&self, address: &str) -> Option<v1::ReplicasReply> {
-        let ask = async {
-            let mut client = self.at(address).ok()?;
-            Some(client.replicas(v1::ReplicasRequest {}).await.ok()?.into_inner())
-        };
-        tokio::time::timeout(ANSWERS, ask).await.ok().flatten()
+        self.try_ask(address).await.ok().flatten()
+    }
+
+    /// Like `ask`, but returns a refusal or a certificate error instead of treating it as no answer.
+    async fn try_ask(&self, address: &str) -> Result<Option<v1::ReplicasReply>, tonic::Status> {
+        let Ok(mut client) = self.at(address) else { return Ok(None) };
+        match tokio::time::timeout(ANSWERS, client.replicas(v1::ReplicasRequest {})).await {
+            Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
+            Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Err(status),
+            _ => Ok(None),
+        }
     }
 
     /// The shard of a recording, fixed if it is new: one replica asks this of another.
