@@ -5,6 +5,7 @@
 //! written and kept, for all groups together.
 
 use crate::apply::Planted;
+use crate::attempts::Attempts;
 use crate::catalog::Catalog;
 use crate::command::{Command, Proposal};
 use crate::error::Error;
@@ -14,6 +15,7 @@ use crate::journal::{Frame, Location, Segments};
 use crate::keeper::{Job, Kept};
 use crate::levels::LEVEL;
 use crate::schema::MemberRow;
+use heddle_store::wire::Attempt;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
 use rand::{Rng, SeedableRng};
@@ -49,6 +51,8 @@ pub enum Envelope {
 pub enum Input {
     /// A command.
     Propose(u32, Proposal, Reply),
+    /// A command that is refused if its client has abandoned this attempt.
+    Attempt(Attempt, u32, Proposal, Reply),
     /// A message of a peer.
     Message(u64, Envelope),
     /// Answered once this replica has applied all that was committed in the group when asked.
@@ -110,6 +114,8 @@ pub struct Status {
     pub is_full: bool,
     /// Groups that lack this release's level may have it in a moment.
     pub expects_level: bool,
+    /// The leadership stamp that attempts of writes must carry.
+    pub stamp: u64,
 }
 
 /// How a group stands.
@@ -209,6 +215,7 @@ pub struct Core {
     pub(crate) levels: BTreeMap<u64, u32>,
     /// The tick at which they last changed.
     pub(crate) levels_changed: u64,
+    pub(crate) attempts: Attempts,
 }
 
 impl Core {
@@ -244,6 +251,7 @@ impl Core {
             leaving: None,
             levels: BTreeMap::new(),
             levels_changed: 0,
+            attempts: Attempts::new(config.seed),
         };
         core.newest_segment = core.segments.current();
         for group in &mut core.groups {
@@ -274,6 +282,14 @@ impl Core {
                     let _ = reply.send(Err(NotDone::Full));
                 } else {
                     group.propose(proposal, reply);
+                }
+            }
+            Input::Attempt(attempt, group, proposal, reply) => {
+                let leads = self.groups.get(group as usize).is_some_and(Group::leads);
+                if self.admit(attempt) || !leads {
+                    self.take(Input::Propose(group, proposal, reply))?;
+                } else {
+                    let _ = reply.send(Err(NotDone::Stale(self.stamp())));
                 }
             }
             Input::Message(from, envelope) => self.take_message(from, envelope)?,
@@ -570,6 +586,7 @@ impl Core {
             live_bytes: self.catalog.live().values().sum(),
             is_full: self.is_full,
             expects_level: self.expects_level(),
+            stamp: self.stamp(),
         }
     }
 

@@ -28,6 +28,8 @@ pub enum NotDone {
     NotLeader(u64),
     /// Leadership changed meanwhile; the outcome is unknown, and a retry is safe.
     Retry,
+    /// The attempt may have been abandoned by its client. A new one must carry this leadership stamp.
+    Stale(u64),
     /// The disk has no room for more.
     Full,
     /// The replica has stopped.

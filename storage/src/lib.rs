@@ -9,6 +9,7 @@
 
 mod addresses;
 pub mod apply;
+mod attempts;
 pub mod blocks;
 pub mod catalog;
 pub mod command;

@@ -17,6 +17,7 @@ use crate::recover;
 use crate::rows::{MemRows, Rows, SledRows};
 use crate::transport::{Outbound, REMOVED};
 use crate::writer::{Waiter, Writer};
+use heddle_store::wire::Attempt;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -59,6 +60,13 @@ impl Handle {
     pub async fn propose(&self, group: u32, proposal: Proposal) -> Answer {
         let (sender, answer) = oneshot::channel();
         self.send(Input::Propose(group, proposal, sender));
+        answer.await.unwrap_or(Err(NotDone::Stopped))
+    }
+
+    /// Proposes a command in a group, unless its client has abandoned this attempt.
+    pub async fn propose_attempt(&self, attempt: Attempt, group: u32, proposal: Proposal) -> Answer {
+        let (sender, answer) = oneshot::channel();
+        self.send(Input::Attempt(attempt, group, proposal, sender));
         answer.await.unwrap_or(Err(NotDone::Stopped))
     }
 

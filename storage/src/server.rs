@@ -168,6 +168,7 @@ impl Replica {
             directory: Directory::default(),
             packs: Packs::default(),
             labelling: Default::default(),
+            attempt: None,
         };
         tokio::spawn(service.clone().reconcile_all());
         tokio::spawn(Life::keep_renewed(Arc::downgrade(&life)));

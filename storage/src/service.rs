@@ -18,7 +18,7 @@ use heddle_proto::manifest::MANIFEST_BYTES_MAX;
 use heddle_proto::v1::log_store_server::LogStore;
 use heddle_proto::{Hash, RecordingId, v1, wire};
 use heddle_store::StoreClient;
-use heddle_store::wire::{ARCHIVE_PREFIX, BULK_BYTES_MAX, LEADER_KEY};
+use heddle_store::wire::{ARCHIVE_PREFIX, Attempt, BULK_BYTES_MAX, LEADER_KEY, STAMP_KEY};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -68,6 +68,8 @@ pub struct StoreService {
     pub(crate) packs: Packs,
     /// Held while labels change.
     pub(crate) labelling: Arc<tokio::sync::Mutex<()>>,
+    /// The attempt that this copy of the service proposes for, if any.
+    pub(crate) attempt: Option<Attempt>,
 }
 
 pub(crate) type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
@@ -89,7 +91,11 @@ impl StoreService {
             let what = format!("the request's names and keys have {head} bytes; at most {HEAD_BYTES_MAX}");
             return Err(Status::invalid_argument(what));
         }
-        let answer = self.replica.propose(group, Proposal { command, bulk }).await;
+        let proposal = Proposal { command, bulk };
+        let answer = match self.attempt {
+            Some(attempt) => self.replica.propose_attempt(attempt, group, proposal).await,
+            None => self.replica.propose(group, proposal).await,
+        };
         self.outcome(answer)
     }
 
@@ -132,6 +138,11 @@ impl StoreService {
                 status
             }
             NotDone::Retry => Status::unavailable("leadership is changing: ask again"),
+            NotDone::Stale(stamp) => {
+                let mut status = Status::unavailable("the request was sent before a retry or an election");
+                status.metadata_mut().insert(STAMP_KEY, stamp.into());
+                status
+            }
             NotDone::Full => Status::resource_exhausted(
                 "the store's disk has no room for more: free some, or delete recordings",
             ),
@@ -230,6 +241,7 @@ impl LogStore for StoreService {
 
     async fn open(&self, request: Request<v1::OpenRequest>) -> Result<Response<v1::OpenReply>, Status> {
         let caller = Caller::of(&request);
+        let service = self.for_attempt(&request);
         let request = request.into_inner();
         let (recording, is_new) = (recording_id(&request.recording)?, !request.fence);
         self.allow(&caller, recording).await?;
@@ -245,7 +257,7 @@ impl LogStore for StoreService {
         }
         let shard = self.shard_of(recording, is_new).await?;
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
-        match self.propose(shard, command, request.manifest).await? {
+        match service.propose(shard, command, request.manifest).await? {
             Outcome::Opened { epoch, events, last_chunk } => {
                 // The end of a deletion may have been about to take the place away: not from here on.
                 if is_new && events == 0 {
@@ -322,11 +334,13 @@ impl LogStore for StoreService {
 
     async fn label(&self, request: Request<v1::LabelRequest>) -> Result<Response<v1::LabelReply>, Status> {
         let caller = Caller::of(&request);
-        self.relabel(&caller, request.into_inner()).await.map(|()| Response::new(v1::LabelReply {}))
+        let service = self.for_attempt(&request);
+        service.relabel(&caller, request.into_inner()).await.map(|()| Response::new(v1::LabelReply {}))
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
         let caller = Caller::of(&request);
+        let service = self.for_attempt(&request);
         let v1::DeleteRequest { recording, token } = request.into_inner();
         let recording = recording_id(&recording)?;
         self.allow(&caller, recording).await?;
@@ -335,7 +349,7 @@ impl LogStore for StoreService {
             self.allow_writer(shard, recording, &token).await?;
         }
         self.refuse_held(recording).await?;
-        self.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
+        service.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
         // Deleted it is; its blocks go now, or later by whoever leads then.
         let service = self.clone();
         let letting_go = tokio::spawn(async move { service.reconcile(recording).await });
@@ -455,11 +469,11 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::SetArchivedRequest>,
     ) -> Result<Response<v1::SetArchivedReply>, Status> {
-        self.set_archived_here(request.into_inner()).await.map(Response::new)
+        self.for_attempt(&request).set_archived_here(request.into_inner()).await.map(Response::new)
     }
 
     async fn shelve(&self, request: Request<v1::ShelveRequest>) -> Result<Response<v1::ShelveReply>, Status> {
-        self.shelve_here(request.into_inner()).await.map(Response::new)
+        self.for_attempt(&request).shelve_here(request.into_inner()).await.map(Response::new)
     }
 
     async fn archive_objects(
@@ -491,8 +505,9 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::MetaAcquireRequest>,
     ) -> Result<Response<v1::MetaAcquireReply>, Status> {
+        let service = self.for_attempt(&request);
         let holder = request.into_inner().holder;
-        match self.propose(0, Command::MetaAcquire { holder }, Bytes::new()).await? {
+        match service.propose(0, Command::MetaAcquire { holder }, Bytes::new()).await? {
             Outcome::Epoch(epoch) => Ok(Response::new(v1::MetaAcquireReply { epoch })),
             _ => Err(Status::internal("acquire has another outcome")),
         }
@@ -502,6 +517,7 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::MetaWriteRequest>,
     ) -> Result<Response<v1::MetaWriteReply>, Status> {
+        let service = self.for_attempt(&request);
         let r = request.into_inner();
         let mut puts = vec![];
         let mut bulk = vec![];
@@ -516,7 +532,7 @@ impl LogStore for StoreService {
             return Err(Status::invalid_argument("rows are too long"));
         }
         let command = Command::MetaWrite { epoch: r.epoch, puts, deletes: r.deletes };
-        self.propose(0, command, bulk.into()).await?;
+        service.propose(0, command, bulk.into()).await?;
         Ok(Response::new(v1::MetaWriteReply {}))
     }
 
@@ -542,13 +558,14 @@ impl LogStore for StoreService {
     }
 
     async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {
-        self.standing().await.map(Response::new)
+        self.standing().await
     }
 
     async fn set_member(
         &self,
         request: Request<v1::SetMemberRequest>,
     ) -> Result<Response<v1::SetMemberReply>, Status> {
+        let service = self.for_attempt(&request);
         let r = request.into_inner();
         let wish = match r.wish.parse() {
             Ok(wire::Wish::Member) => Wish::Member,
@@ -563,7 +580,7 @@ impl LogStore for StoreService {
             self.know_founder(r.id).await?;
         }
         let command = Command::Member { id: r.id, address: r.address, wish };
-        self.propose(0, command, Bytes::new()).await?;
+        service.propose(0, command, Bytes::new()).await?;
         Ok(Response::new(v1::SetMemberReply {}))
     }
 

@@ -4,10 +4,11 @@ use crate::group::NotDone;
 use crate::schema::Wish;
 use crate::service::{StoreService, internal};
 use heddle_proto::{v1, wire};
-use tonic::Status;
+use heddle_store::wire::STAMP_KEY;
+use tonic::{Response, Status};
 
 impl StoreService {
-    pub(crate) async fn standing(&self) -> Result<v1::ReplicasReply, Status> {
+    pub(crate) async fn standing(&self) -> Result<Response<v1::ReplicasReply>, Status> {
         let status = self.replica.status().await.ok_or_else(|| self.not_done(NotDone::Stopped))?;
         let members = self.catalog.members().map_err(internal)?;
         let row = |id: u64, address: String| v1::ReplicaRow {
@@ -53,6 +54,8 @@ impl StoreService {
         let peers = removed.chain(addresses.clone()).filter(|(id, _)| *id != status.id);
         let peers = peers.map(|(id, address)| row(id, address)).collect();
         let (cluster, shards) = (self.cluster, self.shards);
-        Ok(v1::ReplicasReply { me: Some(me), leader, peers, cluster, shards })
+        let mut reply = Response::new(v1::ReplicasReply { me: Some(me), leader, peers, cluster, shards });
+        reply.metadata_mut().insert(STAMP_KEY, status.stamp.into());
+        Ok(reply)
     }
 }

@@ -8,6 +8,7 @@
 
 pub mod assembler;
 pub mod boot_sector;
+pub mod delay;
 pub mod device;
 pub mod formats;
 pub mod gdb;

@@ -5,8 +5,9 @@
 use heddle_cli::local::DEFAULT_SHARDS;
 use heddle_link::channel::connect;
 use heddle_proto::wire::{ReplicaRole, Wish};
-use heddle_proto::{Body, Event, RecordingId, Role, v1};
+use heddle_proto::{Body, Event, Hash, Manifest, RecordingId, Role, v1};
 use heddle_store::StoreClient;
+use heddle_tests::delay::DelayingProxy;
 use heddle_tests::stores::{Stores, free_port};
 use heddle_tests::{append, chunks, new_id, until};
 use std::os::unix::fs::FileExt;
@@ -337,4 +338,65 @@ async fn a_thousand_shards_have_one_leader_each_that_stays() {
     let before = until("terms", terms).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(until("terms", terms).await, before, "nobody stood for an election");
+}
+
+/// The first attempt of each write reaches the store after its retry, and after a later change that it would undo.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delayed_attempt_is_not_applied_after_its_retry() {
+    let stores = Stores::new(1);
+    let other = stores.client();
+    let first = store(&other, "first", 10).await;
+    let proxy = DelayingProxy::start(stores.ports[0]).await;
+    let client = StoreClient::new(vec![proxy.url.clone()]);
+    let row = |value: &'static str| vec![v1::MetaRow { key: "key".into(), value: value.into() }];
+
+    proxy.hold_next();
+    let epoch = client.meta_acquire("coordinator").await.unwrap();
+    proxy.deliver().await;
+    other.meta_write(epoch, row("first"), vec![]).await.expect("the coordinator is not fenced");
+
+    proxy.hold_next();
+    client.meta_write(epoch, row("old"), vec![]).await.unwrap();
+    other.meta_write(epoch, row("new"), vec![]).await.unwrap();
+    proxy.deliver().await;
+    assert_eq!(other.meta_scan("key").await.unwrap(), row("new"));
+
+    proxy.hold_next();
+    client.set_member(1, "", Wish::Drained).await.unwrap();
+    other.set_member(1, "", Wish::Member).await.unwrap();
+    proxy.deliver().await;
+    assert_eq!(other.replicas().await[0].wish, Wish::Member);
+
+    proxy.hold_next();
+    client.delete(first).await.unwrap();
+    let manifest = format!(
+        r#"{{"version":7,"id":"{first}","name":"again","labels":{{}},"created_unix_ms":1,"build":"builtin-0.4.0",
+        "emulator":{{"builtin":{{"machine":{{"memory_bytes":16777216,"shift":3,"sleep":"on","bios":null,
+        "kernel":null,"initrd":null,"append":"","drives":[]}},"positions":{{"check_every":1000000,
+        "digest_every":10000000,"snapshot_every":0,"snapshots_at":[]}}}}}}}}"#
+    );
+    let epoch = other.open(first, b"importer", manifest.as_bytes(), false).await.unwrap().epoch;
+    other.seal(first, epoch, 0, Hash::ZERO, false).await.unwrap();
+    proxy.deliver().await;
+    other.get(first).await.expect("the recording that was imported again is not deleted");
+
+    let label = |value: &str| v1::LabelRequest {
+        recording: first.to_vec().into(),
+        set: [("state".into(), value.into())].into(),
+        ..Default::default()
+    };
+    proxy.hold_next();
+    client.label(label("old")).await.unwrap();
+    other.label(label("new")).await.unwrap();
+    proxy.deliver().await;
+    let manifest = Manifest::decode(&other.get(first).await.unwrap().manifest).unwrap();
+    assert_eq!(manifest.labels["state"], "new");
+
+    let second = new_id();
+    other.open(second, b"recorder", b"{}", false).await.unwrap();
+    proxy.hold_next();
+    client.open(second, b"older", b"", true).await.unwrap();
+    let epoch = other.open(second, b"newer", b"", true).await.unwrap().epoch;
+    proxy.deliver().await;
+    other.seal(second, epoch, 0, Hash::ZERO, true).await.expect("the newer writer is not fenced");
 }

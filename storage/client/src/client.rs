@@ -6,6 +6,7 @@ mod chunks;
 pub mod cluster;
 mod leaders;
 mod packs;
+mod writes;
 
 use crate::wire::ARCHIVE_PREFIX;
 use bytes::Bytes;
@@ -130,6 +131,7 @@ pub struct StoreClient {
     stored: packs::Stored,
     /// Whose blocks are read.
     reads: Option<RecordingId>,
+    session: Arc<writes::Session>,
 }
 
 impl StoreClient {
@@ -149,6 +151,7 @@ impl StoreClient {
             uploads: UPLOADS,
             stored: packs::Stored::default(),
             reads: None,
+            session: Arc::new(writes::Session::new()),
         }
     }
 
@@ -231,11 +234,7 @@ impl StoreClient {
             manifest: Bytes::copy_from_slice(manifest),
             fence,
         };
-        self.call(id, |mut client| {
-            let request = request.clone();
-            async move { client.open(request).await }
-        })
-        .await
+        self.write(id, request, |mut client, request| async move { client.open(request).await }).await
     }
 
     /// Fixes the end of a recording.
@@ -303,12 +302,9 @@ impl StoreClient {
     pub async fn label(&self, request: v1::LabelRequest) -> Result<(), StoreError> {
         let id =
             RecordingId::from_slice(&request.recording).map_err(|e| StoreError::Invalid(e.to_string()))?;
-        self.call(id, |mut client| {
-            let request = request.clone();
-            async move { client.label(request).await }
-        })
-        .await
-        .map(drop)
+        self.write(id, request, |mut client, request| async move { client.label(request).await })
+            .await
+            .map(drop)
     }
 
     /// Removes a recording that nobody writes any more. One that is gone already is fine.
@@ -320,12 +316,8 @@ impl StoreClient {
     #[boxed]
     pub async fn delete_as(&self, id: RecordingId, token: &[u8]) -> Result<(), StoreError> {
         let request = v1::DeleteRequest { recording: id.to_vec().into(), token: token.to_vec().into() };
-        let done = self
-            .call(id, |mut client| {
-                let request = request.clone();
-                async move { client.delete(request).await }
-            })
-            .await;
+        let done =
+            self.write(id, request, |mut client, request| async move { client.delete(request).await }).await;
         match done {
             Ok(_) | Err(StoreError::NotFound(_)) => Ok(()),
             Err(error) => Err(error),
@@ -373,12 +365,9 @@ impl StoreClient {
     /// Takes over as coordinator.
     #[boxed]
     pub async fn meta_acquire(&self, holder: &str) -> Result<u64, StoreError> {
-        let reply = self
-            .call(Route::Shard(0), |mut client| async move {
-                client.meta_acquire(v1::MetaAcquireRequest { holder: holder.into() }).await
-            })
-            .await?;
-        Ok(reply.epoch)
+        let request = v1::MetaAcquireRequest { holder: holder.into() };
+        let acquire = |mut client: Client, request| async move { client.meta_acquire(request).await };
+        Ok(self.write(Route::Shard(0), request, acquire).await?.epoch)
     }
 
     /// Writes a coordinator's rows.
@@ -390,10 +379,11 @@ impl StoreClient {
         deletes: Vec<String>,
     ) -> Result<(), StoreError> {
         let request = v1::MetaWriteRequest { epoch, puts, deletes };
-        self.call(Route::Shard(0), |mut client| {
-            let request = request.clone();
-            async move { client.meta_write(request).await }
-        })
+        self.write(
+            Route::Shard(0),
+            request,
+            |mut client, request| async move { client.meta_write(request).await },
+        )
         .await
         .map(drop)
     }

@@ -109,11 +109,8 @@ impl StoreClient {
 
     #[boxed]
     async fn set_archived(&self, route: Route, request: v1::SetArchivedRequest) -> Result<(), StoreError> {
-        let set = |mut client: Client| {
-            let request = request.clone();
-            async move { client.set_archived(request).await }
-        };
-        self.call(route, set).await.map(drop)
+        let set = |mut client: Client, request| async move { client.set_archived(request).await };
+        self.write(route, request, set).await.map(drop)
     }
 
     /// Has a recording's bytes lie in the archive alone, as far as nobody else needs them here; or here again.
@@ -123,11 +120,8 @@ impl StoreClient {
         let patient = self.with_patience(SHELVING);
         let shelve = |store: StoreClient, shard| async move {
             let request = v1::ShelveRequest { recording: id.to_vec().into(), shard, back };
-            let shelve = |mut client: Client| {
-                let request = request.clone();
-                async move { client.shelve(request).await }
-            };
-            store.call(Route::Shard(shard), shelve).await
+            let shelve = |mut client: Client, request| async move { client.shelve(request).await };
+            store.write(Route::Shard(shard), request, shelve).await
         };
         patient.in_all_shards(shelve).await.map(drop)
     }

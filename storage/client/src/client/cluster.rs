@@ -90,11 +90,8 @@ impl StoreClient {
     #[boxed]
     pub async fn set_member(&self, id: u64, address: &str, wish: Wish) -> Result<(), StoreError> {
         let request = v1::SetMemberRequest { id, address: address.into(), wish: wish.into() };
-        let set = |mut client: Client| {
-            let request = request.clone();
-            async move { client.set_member(request).await }
-        };
-        self.call(Route::Shard(0), set).await.map(drop)
+        let set = |mut client: Client, request| async move { client.set_member(request).await };
+        self.write(Route::Shard(0), request, set).await.map(drop)
     }
 
     /// Has the cluster take in a replica at `address`, in the place of the one that had this number and has

@@ -124,13 +124,26 @@ impl StoreClient {
         F: Fn(Client) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, Status>>,
     {
+        self.call_replica(route, |_, client| request(client)).await
+    }
+
+    /// Like [`StoreClient::call`], but also passes the index of the replica that each attempt goes to.
+    pub(super) async fn call_replica<T, F, Fut>(
+        &self,
+        route: impl Into<Route>,
+        request: F,
+    ) -> Result<T, StoreError>
+    where
+        F: Fn(usize, Client) -> Fut,
+        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
         let route = route.into();
         let until = Instant::now() + self.patience;
         let mut until_full = None;
         let mut named_in_a_row = 0;
         loop {
             let tried = self.tried(route);
-            let status = match self.in_time(tried, request(self.number(tried)?)).await {
+            let status = match self.in_time(tried, request(tried, self.number(tried)?)).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
