@@ -6,6 +6,7 @@ mod notes;
 mod parked;
 mod rpc;
 mod stored;
+mod submissions;
 mod submit;
 
 use crate::batch::{self, Batch};
@@ -30,6 +31,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use submissions::Submissions;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::service::Routes;
@@ -87,6 +89,7 @@ pub struct Coordinator {
     recorders: Arc<tokio::sync::Mutex<Recorders>>,
     commits: Commits,
     parked: Parked,
+    submissions: Submissions,
     /// The traces that jobs belong to, if they are traced.
     traces: Arc<Mutex<HashMap<String, String>>>,
     /// Why this coordinator has to stop, once it has.
@@ -132,6 +135,7 @@ impl Coordinator {
             scheduler: Arc::new(Mutex::new(scheduler)),
             recorders: Arc::default(),
             parked: Parked::default(),
+            submissions: Submissions::default(),
             traces: Arc::default(),
             stopping,
         };

@@ -194,6 +194,7 @@ impl Service for Coordinator {
         let id = request.id.clone();
         caller.touches(&id);
         check_id(&id)?;
+        let _claim = self.submissions.claim(&id).await;
         if self.job(&id).await?.is_some() {
             return Ok(Response::new(v1::SubmitReply { id }));
         }
@@ -243,6 +244,9 @@ impl Service for Coordinator {
         check_id(&id)?;
         caller.touches(&id);
         may_ask(&caller, &told)?;
+        let _claim = self.submissions.claim(&id).await;
+        // An attempt that was cancelled may have left rows that are not written yet.
+        self.look(|_| ()).await?;
         if self.batch_row(&id).await?.is_some() {
             return Ok(Response::new(v1::SubmitReply { id }));
         }
