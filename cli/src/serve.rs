@@ -81,7 +81,10 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 trusts_copy: trust_copy,
                 archive: cold::archive(),
             };
-            if (replace || is_later) && !Replica::is_in(&config.dir) {
+            let is_restart = Replica::is_in(&config.dir);
+            if (replace || is_later) && !is_restart {
+                // The cluster must not be changed for a replica that cannot start.
+                Replica::check_dir(&config.dir)?;
                 tokio::select! {
                     replaced = replace_lost(&mut config, join) => replaced?,
                     () = asked_to_stop() => return Ok(()),
@@ -100,7 +103,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 ) => {
                     served.map(|()| Then::Stop).map_err(Into::into)
                 }
-                end = replica.stopped() => ended(end, began.elapsed()),
+                end = replica.stopped() => ended(end, began.elapsed(), replace && is_restart),
                 // It serves until it has left.
                 () = async {
                     asked_to_stop().await;
@@ -108,11 +111,14 @@ pub async fn run(command: args::Serve) -> Result<()> {
                     replica.leave(!with_parent, if with_parent { CLUSTER_ENDS } else { LEAVES }).await;
                 } => Ok(Then::Stop),
             };
-            replica.stop();
+            match done {
+                Ok(Then::Replace) => replica.discard_if_empty().context("discard the empty replica")?,
+                _ => replica.stop(),
+            }
             match done? {
                 Then::Stop => Ok(()),
                 // As another process: nobody holds on to services that have ended.
-                Then::StartAgain => Err(start_again()).context("start this program again"),
+                Then::StartAgain | Then::Replace => Err(start_again()).context("start this program again"),
             }
         }
         args::Serve::Coordinator {
@@ -260,20 +266,26 @@ impl args::Door {
 enum Then {
     Stop,
     StartAgain,
+    /// Discard the directory, which holds no data, and start again as a new member.
+    Replace,
 }
 
 /// What is to be done about a replica that ended by itself after so long.
-fn ended(end: End, after: Duration) -> Result<Then> {
+fn ended(end: End, after: Duration, may_replace: bool) -> Result<Then> {
     let failed = |why| Err(coded(UNEXPECTED, format!("the replica stopped: {why}")));
     match end {
         End::Asked => Ok(Then::Stop),
-        End::Removed(why) => {
+        End::RefusedEmpty { why, .. } if may_replace => {
+            tracing::warn!("{why}; this directory holds no data, so --replace discards it");
+            Ok(Then::Replace)
+        }
+        End::Removed(why) | End::RefusedEmpty { why, is_removed: true } => {
             tracing::warn!("{why}: its directory is of no more use");
             Ok(Then::Stop)
         }
         // A catalog that was made anew a moment ago is not what is wrong, unless it has to go to memory.
         End::Catalog { wants_room, .. } if wants_room || after > MADE_ANEW => Ok(Then::StartAgain),
-        End::Catalog { why, .. } | End::Failed(why) => failed(why),
+        End::Catalog { why, .. } | End::RefusedEmpty { why, .. } | End::Failed(why) => failed(why),
     }
 }
 

@@ -14,6 +14,7 @@ use crate::install::{Fetch, Page, ServePage, VIEW_TICKS, View};
 use crate::journal::{Frame, Location, Segments};
 use crate::keeper::{Job, Kept};
 use crate::levels::LEVEL;
+use crate::recover::FIRST;
 use crate::schema::MemberRow;
 use heddle_store::wire::Attempt;
 use raft::SnapshotStatus;
@@ -269,6 +270,11 @@ impl Core {
     /// Its groups.
     pub fn groups(&self) -> &[Group] {
         &self.groups
+    }
+
+    /// Returns whether this replica has never stored a log entry or a snapshot.
+    pub fn is_empty(&self) -> bool {
+        self.groups.iter().all(|group| group.node.store().last().max(group.applied.0) <= FIRST.0)
     }
 
     /// Takes an input.

@@ -84,6 +84,9 @@ pub enum Error {
     /// A peer refuses this replica: its directory has forgotten something, or it is no member.
     #[error("{0}")]
     Refused(String),
+    /// Like [`Error::Refused`], for a replica that has never stored a log entry.
+    #[error("{0}")]
+    RefusedEmpty(String),
     /// Bytes that lie in the archive alone can't be had from there.
     #[error("{0}")]
     Archive(String),

@@ -565,8 +565,15 @@ fn segment_name(number: u64) -> String {
     format!("{number:016x}.seg")
 }
 
-fn number_of(name: &str) -> Option<u64> {
-    name.strip_suffix(".seg").and_then(|stem| u64::from_str_radix(stem, 16).ok())
+/// Returns the number of the segment that has exactly this file name.
+pub(crate) fn number_of(name: &str) -> Option<u64> {
+    let number = u64::from_str_radix(name.strip_suffix(".seg")?, 16).ok()?;
+    (segment_name(number) == name).then_some(number)
+}
+
+/// Returns whether a file is a segment whose creation was interrupted.
+pub(crate) fn is_partial_segment(name: &str) -> bool {
+    name.strip_suffix(".part").is_some_and(|stem| number_of(&format!("{stem}.seg")).is_some())
 }
 
 #[cfg(test)]

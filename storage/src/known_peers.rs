@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use tonic::Status;
 
-const INCARNATIONS: &str = "peers.json";
-const LIVES: &str = "lives.json";
+pub(crate) const INCARNATIONS: &str = "peers.json";
+pub(crate) const LIVES: &str = "lives.json";
 const WAY_BACK: &str = "give it the newest directory back, or start it once with an empty one and --replace";
 
 /// A life of a peer: its number and its name.

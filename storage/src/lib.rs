@@ -26,6 +26,7 @@ pub mod keeper;
 mod keeping;
 mod known_peers;
 mod labels;
+mod layout;
 pub mod levels;
 mod life;
 mod limits;

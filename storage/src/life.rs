@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-const FILE: &str = "life.json";
+pub(crate) const FILE: &str = "life.json";
 /// Former lives that are named.
 const NAMED: usize = 256;
 /// A mistake at a replica's first start shows in this time.

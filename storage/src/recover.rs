@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 /// Index and term that every group of a new cluster begins behind, so that a replica that
 /// comes later gets the first members by a snapshot.
-const FIRST: (u64, u64) = (1, 1);
+pub(crate) const FIRST: (u64, u64) = (1, 1);
 /// No log gets so far: a higher index is garbage, and nothing that is added overflows.
 const INDEX_MAX: u64 = u64::MAX >> 1;
 

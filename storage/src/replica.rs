@@ -39,11 +39,13 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 /// The thread that the others follow.
 const CORE: &str = "raft";
 /// The directory of the rows.
-const CATALOG: &str = "catalog";
+pub(crate) const CATALOG: &str = "catalog";
+/// The directory of the segments.
+pub(crate) const JOURNAL: &str = "journal";
 /// With less room than this the rows are kept in memory: sled does not recover from a write that fails.
 const CATALOG_ROOM: u64 = 16 << 20;
 /// An empty file: the catalog has run out of room.
-const NO_ROOM: &str = "no-room";
+pub(crate) const NO_ROOM: &str = "no-room";
 
 /// Sends inputs to a replica from anywhere.
 #[derive(Clone)]
@@ -129,6 +131,13 @@ pub enum End {
     Asked,
     /// It is out of the cluster, for good.
     Removed(String),
+    /// The cluster refuses it, and it has never stored a log entry, so its directory can be discarded.
+    RefusedEmpty {
+        /// The reason for the refusal.
+        why: String,
+        /// Whether the reason is that its id was removed from the cluster.
+        is_removed: bool,
+    },
     /// Its catalog can't be used any more. It is made anew at the next start.
     Catalog {
         /// What has failed.
@@ -144,6 +153,7 @@ impl End {
     fn of(error: Error) -> End {
         match error {
             Error::Refused(why) if why.starts_with(REMOVED) => End::Removed(why),
+            Error::RefusedEmpty(why) => End::RefusedEmpty { is_removed: why.starts_with(REMOVED), why },
             error if error.is_of_catalog() => {
                 End::Catalog { why: error.to_string(), wants_room: error.is_no_space() }
             }
@@ -159,7 +169,7 @@ impl End {
 pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Result<Opened, Error> {
     let catalog = dir.join(CATALOG);
     let over = |rows: Result<Arc<dyn Rows>, Error>| -> Result<Opened, Error> {
-        let disk = Arc::new(Directory::open(&dir.join("journal"))?);
+        let disk = Arc::new(Directory::open(&dir.join(JOURNAL))?);
         let rows = rows?;
         let opened = recover::open(disk, JournalConfig::default(), rows.clone(), config, groups, voters);
         let (core, journal) = opened?;
@@ -293,8 +303,11 @@ impl Opened {
         spawn(
             CORE,
             Box::new(move || {
-                let loop_ = CoreLoop { core, outbound, writes: to_write, jobs: to_keep, pages };
-                loop_.run(&inputs)
+                let mut loop_ = CoreLoop { core, outbound, writes: to_write, jobs: to_keep, pages };
+                match loop_.run(&inputs) {
+                    Err(Error::Refused(why)) if loop_.core.is_empty() => Err(Error::RefusedEmpty(why)),
+                    ended => ended,
+                }
             }),
         )?;
         Ok((Shared { handle, catalog, reader }, threads))
@@ -317,7 +330,7 @@ impl Drop for CoreLoop {
 }
 
 impl CoreLoop {
-    fn run(mut self, inputs: &Receiver<Input>) -> Result<(), Error> {
+    fn run(&mut self, inputs: &Receiver<Input>) -> Result<(), Error> {
         let mut next_tick = Instant::now() + TICK;
         let mut ticks = 0u64;
         loop {

@@ -5,6 +5,7 @@ use crate::core::{CoreConfig, Input, Leaving};
 use crate::directory::Directory;
 use crate::error::{Error, IoContext};
 use crate::known_peers::KnownPeers;
+use crate::layout::{self, IDENTITY};
 use crate::life::Life;
 use crate::mend::Archive;
 use crate::packs::Packs;
@@ -63,8 +64,6 @@ impl ReplicaConfig {
     }
 }
 
-/// Says whose a directory is.
-const IDENTITY: &str = "identity.json";
 /// 3 and 4: small blocks are compressed in ways that builds of before don't know.
 const IDENTITY_VERSION: u32 = 4;
 /// 5: the journal holds what a release of level 0 can't read (see `levels`).
@@ -109,6 +108,7 @@ pub struct Replica {
 impl Replica {
     /// Opens the directory and starts the replica's thread. Needs a tokio runtime.
     pub fn start(config: ReplicaConfig) -> Result<Replica, Error> {
+        layout::check_unused(&config.dir)?;
         let lock = lock(&config.dir)?;
         let mine = check_identity(&config)?;
         let Identity { replica: id, voters, incarnation, shards, .. } = mine.clone();
@@ -196,6 +196,11 @@ impl Replica {
         dir.join(IDENTITY).exists()
     }
 
+    /// Fails if a new replica in this directory would overwrite or delete files that are not Heddle's.
+    pub fn check_dir(dir: &Path) -> Result<(), Error> {
+        layout::check_unused(dir)
+    }
+
     /// Adds this replica's services to a server's.
     pub fn add_to(&self, routes: Routes) -> Routes {
         let store = LogStoreServer::new(self.service.clone())
@@ -241,12 +246,8 @@ impl Replica {
     }
 
     /// Stops the threads and waits for them.
-    pub fn stop(self) {
-        self.handle.send(Input::Stop);
-        for thread in self.threads {
-            let _ = thread.join();
-        }
-        self.life.end();
+    pub fn stop(mut self) {
+        self.join();
         let (has_failed, wants_room) = match *self.stopped.borrow() {
             Some(End::Catalog { wants_room, .. }) => (true, wants_room),
             _ => (self.service.catalog.rows().given_up().is_some(), false),
@@ -259,6 +260,23 @@ impl Replica {
             tracing::warn!(%error, "the next start will look for room for the catalog");
         }
     }
+
+    /// Stops the replica, and removes its files if it has ended with [`End::RefusedEmpty`].
+    pub fn discard_if_empty(mut self) -> Result<(), Error> {
+        self.join();
+        match *self.stopped.borrow() {
+            Some(End::RefusedEmpty { .. }) => layout::remove_replica(&self.dir),
+            _ => Ok(()),
+        }
+    }
+
+    fn join(&mut self) {
+        self.handle.send(Input::Stop);
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+        self.life.end();
+    }
 }
 
 /// One process a directory: a second one would take the first's half-written frame
@@ -266,7 +284,7 @@ impl Replica {
 fn lock(dir: &Path) -> Result<File, Error> {
     private_dir(dir, dir.join(IDENTITY).exists())?;
     let path = dir.join("lock");
-    let file = File::create(&path).at("create", &path)?;
+    let file = File::options().write(true).create(true).truncate(false).open(&path).at("create", &path)?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::Identity {
         path: dir.to_path_buf(),
         what: "another process serves this directory".into(),

@@ -400,3 +400,36 @@ async fn a_delayed_attempt_is_not_applied_after_its_retry() {
     proxy.deliver().await;
     other.seal(second, epoch, 0, Hash::ZERO, true).await.expect("the newer writer is not fenced");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let id = store(&client, "kept", 500).await;
+    let (dir, old) = (stores.dir(2), stores.dir(4));
+    let alone = StoreClient::new(vec![client.addresses()[1].clone()]).with_patience(Duration::ZERO);
+    let catches_up =
+        async || until("replica 2 to catch up", async || has(&alone, id, 500).await.then_some(())).await;
+    catches_up().await;
+    stores.stop(2).await;
+    std::fs::rename(&dir, &old).unwrap();
+
+    // A supervisor restarts the replica before the operator has added the flag.
+    stores.start(2, &[]);
+    assert!(!stores.one(2).ended().await.success());
+    std::fs::write(dir.join("notes.txt"), "the operator's").unwrap();
+    stores.start(2, &["--replace"]);
+    catches_up().await;
+    assert!(dir.join("notes.txt").exists());
+
+    // The old directory is refused too, but it holds a recording.
+    stores.stop(2).await;
+    Stores::copy(&old, &dir);
+    stores.start(2, &["--replace"]);
+    stores.one(2).ended().await;
+    assert_eq!(
+        std::fs::read(dir.join("identity.json")).unwrap(),
+        std::fs::read(old.join("identity.json")).unwrap()
+    );
+    assert!(dir.join("journal/0000000000000001.seg").exists());
+}

@@ -119,8 +119,8 @@ pub enum Serve {
         /// --peer then names this replica alone; cluster id and shards are the cluster's.
         #[arg(long, value_name = "URL")]
         join: Option<String>,
-        /// The replica has lost its directory, which is empty now: it comes back as a new member in the old
-        /// one's place, and gets its data from the others. Does nothing if the directory is there.
+        /// Rejoin as a new member after losing the directory, and copy the data from the other replicas.
+        /// Does nothing if the directory holds data.
         #[arg(long)]
         replace: bool,
         /// The directory is a copy, and nothing was written since it was made: take part without asking

@@ -3,7 +3,9 @@
 use super::files::lock;
 use super::frame::{BLOCK, BatchHead, Frame, FrameKind};
 use super::window::{Data, Window};
-use super::{Journal, JournalConfig, Location, Next, Opening, Segments, number_of, segment_name};
+use super::{
+    Journal, JournalConfig, Location, Next, Opening, Segments, is_partial_segment, number_of, segment_name,
+};
 use crate::disk::Disk;
 use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
@@ -38,7 +40,7 @@ pub(super) fn open(
 ) -> Result<Journal, Error> {
     let mut names = disk.list()?;
     names.sort_unstable();
-    for part in names.iter().filter(|name| name.ends_with(".part")) {
+    for part in names.iter().filter(|name| is_partial_segment(name)) {
         disk.remove(part)?;
     }
     let numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
