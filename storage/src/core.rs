@@ -7,12 +7,13 @@
 use crate::apply::Planted;
 use crate::attempts::Attempts;
 use crate::catalog::Catalog;
-use crate::command::{Command, Proposal};
+use crate::command::Proposal;
 use crate::error::Error;
 use crate::group::{ELECTION_TICKS, Group, Mark, NotDone, ReadReply, Reply, Round};
 use crate::install::{Fetch, Page, ServePage, VIEW_TICKS, View};
 use crate::journal::{Frame, Location, Segments};
 use crate::keeper::{Job, Kept};
+use crate::keeping::Reclaiming;
 use crate::levels::LEVEL;
 use crate::recover::FIRST;
 use crate::schema::MemberRow;
@@ -178,12 +179,6 @@ impl CoreConfig {
     }
 }
 
-/// On a full disk a follower takes entries of no more than this part of a segment.
-const SMALL_PART: u64 = 256;
-/// On a full disk this part of a segment is kept for deletions, and the rest takes rows shorter than this.
-const KEPT_PART: u64 = 8;
-const SMALL_ROW: u64 = 64 << 10;
-
 /// The replica.
 pub struct Core {
     pub(crate) config: CoreConfig,
@@ -211,6 +206,9 @@ pub struct Core {
     pub(crate) checkpoint_number: u64,
     /// Victims have been moved, so the next job is the checkpoint.
     pub(crate) is_moved: bool,
+    pub(crate) reclaiming: Reclaiming,
+    /// Writes that were handed out and are not durable yet.
+    unwritten: usize,
     pub(crate) leaving: Option<Leaving>,
     /// The levels that the others read, as far as they have said it.
     pub(crate) levels: BTreeMap<u64, u32>,
@@ -249,12 +247,15 @@ impl Core {
             checkpoint_size,
             checkpoint_number,
             is_moved: false,
+            reclaiming: Reclaiming::default(),
+            unwritten: 0,
             leaving: None,
             levels: BTreeMap::new(),
             levels_changed: 0,
             attempts: Attempts::new(config.seed),
         };
         core.newest_segment = core.segments.current();
+        core.segments.set_checkpoint_bytes(checkpoint_size);
         for group in &mut core.groups {
             group.campaign_alone();
             core.touched.insert(group.id);
@@ -311,6 +312,7 @@ impl Core {
             }
             Input::Reads(peer, level) => self.note_level(peer, level),
             Input::Written(marks) => {
+                self.unwritten -= marks.len();
                 for (mark, places) in marks {
                     let newest = places.iter().map(|at| at.segment).max().unwrap_or(0);
                     self.newest_segment = self.newest_segment.max(newest);
@@ -328,18 +330,14 @@ impl Core {
             Input::Tick => self.tick()?,
             Input::Status(sender) => drop(sender.send(self.status())),
             Input::Refused(why) => return Err(Error::Refused(why)),
-            Input::Leave(leaving) => self.leaving = Some(leaving),
+            Input::Leave(leaving) => {
+                // An embedded cluster usually stops right after a deletion, before the next check.
+                self.reclaiming.check_now();
+                self.leaving = Some(leaving);
+            }
             Input::Stop => {}
         }
         Ok(())
-    }
-
-    /// Whether a full disk takes a command. What frees space needs little of it. So do the coordinator's
-    /// rows, without which nobody could ask for that: they get a part of what is left.
-    fn fits_when_full(&self, proposal: &Proposal) -> bool {
-        let bytes = proposal.bulk.len() as u64;
-        let is_row = matches!(proposal.command, Command::MetaWrite { .. }) && bytes < SMALL_ROW;
-        bytes == 0 || (is_row && self.segments.room() > self.segments.segment_bytes() / KEPT_PART)
     }
 
     fn touch(&mut self, group: u32) -> Option<&mut Group> {
@@ -364,7 +362,7 @@ impl Core {
                 // A full follower lags rather than take what it can't write.
                 if self.is_full && kind == MessageType::MsgAppend {
                     let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
-                    if bytes as u64 > self.segments.segment_bytes() / SMALL_PART {
+                    if !self.follows_when_full(group, bytes as u64) {
                         return Ok(());
                     }
                 }
@@ -405,6 +403,7 @@ impl Core {
 
     fn write(&mut self, frames: Vec<Frame>, marks: Vec<(Mark, usize)>) {
         self.since_checkpoint += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
+        self.unwritten += marks.len();
         self.outputs.push(Output::Write(frames, marks));
     }
 
@@ -528,6 +527,10 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
+        // The journal also advances by the keeper's writes, and when a segment is closed early.
+        if self.unwritten == 0 {
+            self.newest_segment = self.segments.current();
+        }
         self.keep();
         if !is_moving
             && !self.is_keeping

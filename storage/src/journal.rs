@@ -19,6 +19,7 @@
 mod files;
 mod frame;
 mod scan;
+mod space;
 mod window;
 
 pub use frame::{DATA_BYTES_MAX, FRAME_BYTES, Frame, FrameKind};
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use files::{Files, lock};
 use frame::{BATCH_BYTES, BLOCK, BatchHead, segment_header};
 use serde::{Deserialize, Serialize};
+use space::Space;
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -102,7 +104,7 @@ impl Location {
 pub struct JournalConfig {
     /// Length of a segment: a multiple of 4 KiB that holds the largest frame.
     pub segment_bytes: u64,
-    /// Bytes of the file system that are left alone.
+    /// Free bytes below which the disk counts as full. Only writes that help to free space use them.
     pub reserve_bytes: u64,
     /// The next segment is made by a thread of its own, ahead of time.
     pub in_background: bool,
@@ -147,6 +149,7 @@ pub struct Segments {
     segment_bytes: u64,
     /// Bytes that the current segment still takes.
     room: Arc<AtomicU64>,
+    space: Arc<Space>,
 }
 
 impl Segments {
@@ -267,7 +270,12 @@ impl Segments {
     }
 
     /// Makes segment `number` ready: of a recycled file, or of a new one.
-    fn prepare(&self, number: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
+    fn prepare(&self, number: u64) -> Result<Arc<dyn DiskFile>, Error> {
+        self.prepare_sized(number, self.regular_length(number), self.reserve_bytes())
+    }
+
+    /// Like [`Segments::prepare`]. A new file has `bytes` bytes, and must leave `reserve_bytes` free.
+    fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
         let name = segment_name(number);
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         // One that has the name already must not stay in the pool under it.
@@ -279,9 +287,6 @@ impl Segments {
             Some(old) if old == name => {}
             Some(old) => self.disk.rename(&old, &name)?,
             None => {
-                // The first ones are shorter: a small store is quick to make.
-                let doublings = number.saturating_sub(1).min(16);
-                let bytes = (FIRST_SEGMENT_BYTES << doublings).min(self.segment_bytes);
                 let needed = bytes + reserve_bytes;
                 if self.disk.free_bytes()? < needed {
                     return Err(Error::Full { path: self.disk.path(&name), needed });
@@ -334,6 +339,8 @@ pub struct Journal {
     is_refused: bool,
     /// Something was written since the last sync.
     is_dirty: bool,
+    /// The segment that was current when the free space was last measured.
+    measured_in: u64,
 }
 
 impl Journal {
@@ -367,7 +374,11 @@ impl Journal {
             let path = self.segments.disk.path(&segment_name(self.number));
             return Err(Error::Full { path, needed: SPARE_BYTES + bytes as u64 });
         }
-        self.check_room(frames)?;
+        self.close_if_asked()?;
+        // The next segment must exist before anything is written.
+        if self.count_that_fit(frames) < frames.len() {
+            self.prepare_next(bytes)?;
+        }
         while from < frames.len() {
             let to = from + self.count_that_fit(&frames[from..]);
             if to == from {
@@ -384,15 +395,19 @@ impl Journal {
     /// Says durably, in a batch of its own, that the last one was synced; without it an idle
     /// journal's last batch could not be told from a torn tail. Lazy: it is not synced itself.
     pub fn mark(&mut self) -> Result<(), Error> {
-        let has_no_room = self.is_closed || self.room() < BLOCK as u64 || self.is_short_of(SPARE_BYTES)?;
-        if self.marked_lsn >= self.synced_lsn || has_no_room {
+        self.measure();
+        if self.is_short_of(SPARE_BYTES)? {
+            return Ok(());
+        }
+        self.close_if_asked()?;
+        if self.marked_lsn >= self.synced_lsn || self.room() < BLOCK as u64 {
             return Ok(());
         }
         self.write_batch(&[], &mut vec![])
     }
 
     /// Whether the disk has no room for the next segment; appends go on to the end of this
-    /// one. Tries again to make it.
+    /// one, and then in the reserve. Tries again to make it.
     pub fn is_full(&mut self) -> bool {
         if let Next::Coming(thread) = &self.next
             && thread.is_finished()
@@ -400,14 +415,18 @@ impl Journal {
             let made = self.join_next();
             self.is_refused = is_refused(&made);
         }
+        if self.is_refused || self.measured_in != self.number {
+            self.measure();
+        }
+        let is_short = self.capacity < self.segments.regular_length(self.number);
         match &self.next {
             Next::Ready(_) => self.is_refused = false,
             Next::Coming(_) => {}
             // A store that holds little does not fill another segment with zeros.
-            Next::None if self.room() > self.capacity / 2 && !self.is_refused => {}
+            Next::None if self.room() > self.capacity / 2 && !self.is_refused && !is_short => {}
             Next::None if self.config.in_background => self.begin_next(),
             Next::None => {
-                let made = self.segments.prepare(self.number + 1, self.config.reserve_bytes);
+                let made = self.segments.prepare(self.number + 1);
                 self.is_refused = is_refused(&made);
                 self.next = made.map_or(Next::None, Next::Ready);
             }
@@ -431,9 +450,9 @@ impl Journal {
     }
 
     fn begin_next(&mut self) {
-        let (segments, number, reserve) = (self.segments.clone(), self.number + 1, self.config.reserve_bytes);
+        let (segments, number) = (self.segments.clone(), self.number + 1);
         let thread = std::thread::Builder::new().name("segment".into());
-        if let Ok(thread) = thread.spawn(move || segments.prepare(number, reserve)) {
+        if let Ok(thread) = thread.spawn(move || segments.prepare(number)) {
             self.next = Next::Coming(thread);
         }
     }
@@ -446,18 +465,6 @@ impl Journal {
             }
             other => other,
         };
-        Ok(())
-    }
-
-    /// Before anything is written: that the next segment is there, if it will be needed.
-    fn check_room(&mut self, frames: &[Frame]) -> Result<(), Error> {
-        if self.count_that_fit(frames) == frames.len() {
-            return Ok(());
-        }
-        self.join_next()?;
-        if matches!(self.next, Next::None) {
-            self.next = Next::Ready(self.segments.prepare(self.number + 1, self.config.reserve_bytes)?);
-        }
         Ok(())
     }
 
@@ -477,7 +484,7 @@ impl Journal {
         self.join_next()?;
         let file = match std::mem::replace(&mut self.next, Next::None) {
             Next::Ready(file) => file,
-            _ => self.segments.prepare(self.number + 1, self.config.reserve_bytes)?,
+            _ => self.segments.prepare(self.number + 1)?,
         };
         let opening = Opening {
             previous_end: self.end,

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 /// Rows that are read at a time.
 const STEP: usize = 512;
-/// Bytes that are moved with one write.
-const MOVE_BYTES: usize = 4 << 20;
+/// One write moves this fraction of a segment, so that it also fits in a short segment.
+const MOVE_FRACTION: u64 = 16;
 /// Small parts that are moved share a frame of about this size.
 const MOVE_FRAME_BYTES: usize = 256 << 10;
 /// Frames of a checkpoint that are written together.
@@ -55,6 +55,8 @@ pub struct Job {
     pub victims: BTreeSet<u64>,
     /// A checkpoint to write.
     pub checkpoint: Option<Checkpoint>,
+    /// Whether to return recycled segment files to the file system.
+    pub releases_pool: bool,
 }
 
 /// What has been done.
@@ -106,6 +108,9 @@ pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sin
     }
     if let Some(checkpoint) = &job.checkpoint {
         write_checkpoint(checkpoint, &**rows, segments, sink, &mut kept)?;
+    }
+    if job.releases_pool {
+        segments.release_pool()?;
     }
     catalog.thaw();
     Ok(kept)
@@ -208,7 +213,8 @@ impl Mover<'_> {
             }
             Err(error) => return Err(error),
         }
-        if self.bytes >= MOVE_BYTES { self.flush() } else { Ok(()) }
+        let is_enough = self.bytes as u64 >= self.segments.segment_bytes() / MOVE_FRACTION;
+        if is_enough { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), Error> {

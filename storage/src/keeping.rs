@@ -5,15 +5,12 @@ use crate::error::Error;
 use crate::group::Group;
 use crate::install::{Fetch, View};
 use crate::keeper::{Checkpoint, Job, Kept};
+use crate::reclaim::{Budget, Usage};
 use crate::schema::GroupRow;
 use protobuf::Message as _;
 use raft::eraftpb::ConfState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A segment whose live part is below a half of it is worth moving.
-const LIVE_PART: u64 = 2;
-/// Bytes that one pass moves, in segments.
-const MOVED_SEGMENTS: u64 = 4;
 /// A checkpoint is written after so many times its own size, at least.
 const CHECKPOINT_RATIO: u64 = 8;
 
@@ -22,8 +19,30 @@ const CHECKPOINT_RATIO: u64 = 8;
 const LAST_CHECKPOINT_BYTES: u64 = 16 << 20;
 const LAST_CHECKPOINT_RATIO: u64 = 4;
 
-/// On a full disk a checkpoint is tried every so many ticks.
-const FULL_TICKS: u64 = 100;
+/// The interval, in ticks, between checks for space that can be reclaimed.
+const RECLAIM_TICKS: u64 = 100;
+
+/// The state that is kept between checks for reclaimable space.
+#[derive(Debug, Default)]
+pub(crate) struct Reclaiming {
+    /// The tick of the next check.
+    next_check: u64,
+    /// The current segment at the last check.
+    current_segment: u64,
+    /// Whether the replica stayed in one segment between the last two checks, or is about to stop. A busy replica
+    /// reuses recycled files, which is cheaper than filling new ones with zeros. A quiet one removes them.
+    is_quiet: bool,
+    /// The live bytes of each victim before it was moved. Damaged bytes cannot be moved, so a victim that still has
+    /// as many does not cause another pass.
+    moved: BTreeMap<u64, u64>,
+}
+
+impl Reclaiming {
+    /// Makes the next tick check for reclaimable space.
+    pub(crate) fn check_now(&mut self) {
+        self.next_check = 0;
+    }
+}
 
 impl Core {
     /// Hands the keeper a job, if one is due.
@@ -35,23 +54,41 @@ impl Core {
         let is_old = self.now - self.last_flush >= self.config.flush_ticks && rows > 0;
         let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * self.checkpoint_size);
         let is_last = self.wants_last_checkpoint();
-        let is_checkpoint = (self.since_checkpoint >= due || self.is_full || is_last)
-            && (!self.is_full || self.frees_room())
+        let (mut reclaims, mut releases_pool) = (false, false);
+        if self.now >= self.reclaiming.next_check {
+            // Reclaiming would delay a rolling restart.
+            let hands_over = self.leaving.as_ref().is_some_and(|leaving| leaving.hands_over);
+            reclaims = !hands_over && self.should_reclaim();
+            self.reclaiming.is_quiet = self.reclaiming.current_segment == self.newest_segment
+                || (self.leaving.is_some() && !hands_over);
+            releases_pool = self.reclaiming.is_quiet && self.segments.has_pooled_files();
+            self.reclaiming.current_segment = self.newest_segment;
+            self.reclaiming.next_check = self.now + RECLAIM_TICKS;
+        }
+        let is_regular = !self.is_full && (self.since_checkpoint >= due || is_last);
+        let follows_move = self.is_moved && (!self.is_full || self.budget().fits_checkpoint());
+        let is_checkpoint = (is_regular || reclaims || follows_move)
             && !self.groups.iter().any(|group| group.fetch.as_ref().is_some_and(Fetch::is_installing));
         let views: Vec<u32> = std::mem::take(&mut self.views_asked)
             .into_iter()
             .filter(|id| !self.views.contains_key(id))
             .collect();
         let is_due = rows >= self.config.flush_rows || bytes > 8 << 20 || is_old;
-        if !is_due && !is_checkpoint && views.is_empty() {
+        if !is_due && !is_checkpoint && !releases_pool && views.is_empty() {
             return;
         }
         let Some(changes) = self.catalog.freeze() else { return };
         self.is_keeping = true;
         self.last_flush = self.now;
         let views = views.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
-        let mut job = Job { changes, views, victims: BTreeSet::new(), checkpoint: None };
+        let mut job = Job { changes, views, victims: BTreeSet::new(), checkpoint: None, releases_pool };
         if is_checkpoint {
+            // Truncating only affects memory. Doing it first lets this checkpoint free the logs' segments too.
+            if reclaims {
+                for id in 0..self.groups.len() {
+                    self.truncate_log(id as u32, self.groups[id].applied.0);
+                }
+            }
             let rows: Vec<(u32, GroupRow)> =
                 self.groups.iter().map(|group| (group.id, group.row())).collect();
             let current = self.newest_segment;
@@ -60,12 +97,10 @@ impl Core {
             let first_kept = |group: &Group| group.node.store().segment_from(0);
             let below = self.groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
             let live = self.catalog.live();
-            // What is fetched has no row yet; what is sent has rows elsewhere.
-            let is_fetching = self.groups.iter().any(|group| group.fetch.is_some());
-            let may_recycle = self.views.is_empty() && job.views.is_empty() && !is_fetching;
-            // On a full disk nothing is moved: what is dead is given up, and that is room.
-            if !self.is_moved && !self.is_full && !is_last {
-                job.victims = self.victims(below, &live);
+            let may_recycle = self.may_recycle() && job.views.is_empty();
+            job.releases_pool = self.reclaiming.is_quiet;
+            if !self.is_moved && (reclaims || !is_last) {
+                job.victims = self.choose_victims(below);
                 self.is_moved = true;
             }
             if job.victims.is_empty() {
@@ -86,32 +121,79 @@ impl Core {
         self.leaving.is_some() && !self.is_full && self.since_checkpoint >= due
     }
 
-    /// Whether a checkpoint would make room on a full disk, and has room itself.
-    fn frees_room(&self) -> bool {
-        let live = self.catalog.live();
-        let current = self.newest_segment;
-        let numbers = self.segments.numbers().into_iter();
-        let is_dead = |number: &u64| *number < current && live.get(number).copied().unwrap_or(0) == 0;
-        self.now % FULL_TICKS == 0
-            && self.checkpoint_size < self.segments.segment_bytes() / 8
-            && numbers.filter(is_dead).count() > 0
+    /// Returns whether deleted or evicted bytes are worth a checkpoint now. If they are in the current segment, it is
+    /// closed for a later pass.
+    fn should_reclaim(&mut self) -> bool {
+        if !self.may_recycle() {
+            return false;
+        }
+        let (budget, mut usage) = (self.budget(), self.usage());
+        let current = usage.get(&self.newest_segment).copied();
+        let first_kept = |group: &Group| {
+            group.node.store().segment_from(self.truncation_index(group, group.applied.0) + 1)
+        };
+        let below = self.groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
+        let moved = &mut self.reclaiming.moved;
+        moved.retain(|number, live| usage.get(number).is_some_and(|usage| usage.live == *live));
+        usage.retain(|number, _| *number < below && !moved.contains_key(number));
+        if budget.is_worthwhile(&budget.plan(&usage)) {
+            return true;
+        }
+        // Older segments are reclaimed first: their space may spare the journal a short segment.
+        if let Some(current) = current
+            && self.reclaiming.current_segment == self.newest_segment
+            && budget.should_close(current, current.length.saturating_sub(self.segments.room()))
+        {
+            self.segments.close_early(self.newest_segment);
+        }
+        false
     }
 
-    /// Segments that are mostly dead, the emptiest first.
-    fn victims(&self, below: u64, live: &BTreeMap<u64, u64>) -> BTreeSet<u64> {
-        let whole = self.segments.segment_bytes();
-        let numbers = self.segments.numbers().into_iter().filter(|number| *number < below);
-        let mut mostly_dead: Vec<(u64, u64)> = numbers
-            .map(|number| (live.get(&number).copied().unwrap_or(0), number))
-            .filter(|(bytes, _)| *bytes > 0 && *bytes < whole / LIVE_PART)
-            .collect();
-        mostly_dead.sort_unstable();
-        let mut bytes = 0;
-        let within = |(live, _): &(u64, u64)| {
-            bytes += live;
-            bytes <= MOVED_SEGMENTS * whole
-        };
-        mostly_dead.into_iter().take_while(within).map(|(_, number)| number).collect()
+    /// Returns whether rows are all that refers to segments. A snapshot that is being fetched has no rows yet, and
+    /// one that is being sent has its own copy of them.
+    fn may_recycle(&self) -> bool {
+        self.views.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
+    }
+
+    fn budget(&self) -> Budget {
+        Budget {
+            is_full: self.is_full,
+            segment_bytes: self.segments.segment_bytes(),
+            checkpoint_bytes: self.checkpoint_size,
+            writable_bytes: self.segments.writable_bytes(),
+        }
+    }
+
+    fn usage(&self) -> BTreeMap<u64, Usage> {
+        let live = self.catalog.live();
+        let usage =
+            |(number, length)| (number, Usage { length, live: live.get(&number).copied().unwrap_or(0) });
+        self.segments.lengths().into_iter().map(usage).collect()
+    }
+
+    /// Chooses the segments below `below` whose live bytes are moved before the next checkpoint.
+    fn choose_victims(&mut self, below: u64) -> BTreeSet<u64> {
+        let mut usage = self.usage();
+        usage.retain(|number, _| *number < below);
+        let victims = self.budget().plan(&usage).victims;
+        self.reclaiming.moved.extend(victims.iter().map(|number| (*number, usage[number].live)));
+        victims
+    }
+
+    /// Returns the index up to which a group's log can be dropped, given a checkpoint at index `applied`.
+    fn truncation_index(&self, group: &Group, applied: u64) -> u64 {
+        // Followers that lag a little are sent entries; the others, a snapshot.
+        let mut to = applied.min(slowest_follower(group));
+        if group.node.store().bytes_behind(to) > self.config.retain_bytes / self.groups.len() as u64 {
+            to = applied;
+        }
+        // A follower that is being sent a snapshot continues from its index.
+        self.views.get(&group.id).map_or(to, |view| to.min(view.index))
+    }
+
+    fn truncate_log(&mut self, id: u32, applied: u64) {
+        let to = self.truncation_index(&self.groups[id as usize], applied);
+        self.groups[id as usize].node.mut_store().truncate(to);
     }
 
     pub(crate) fn take_kept(&mut self, kept: Kept) -> Result<(), Error> {
@@ -140,21 +222,13 @@ impl Core {
         }
         if let Some(groups) = kept.checkpoint {
             self.checkpoint_size = kept.bytes;
-            let retain = self.config.retain_bytes / self.groups.len() as u64;
+            self.segments.set_checkpoint_bytes(kept.bytes);
+            // Recorders are waiting for a full replica, so its passes follow each other without a pause.
+            if self.is_full {
+                self.reclaiming.check_now();
+            }
             for (id, row) in groups {
-                let group = &mut self.groups[id as usize];
-                let slowest = slowest_follower(group);
-                let log = group.node.mut_store();
-                // Followers that lag a little are sent entries; the others, a snapshot.
-                let mut to = row.applied.min(slowest);
-                if log.bytes_behind(to) > retain {
-                    to = row.applied;
-                }
-                // Who is being sent a snapshot goes on from its index.
-                if let Some(view) = self.views.get(&id) {
-                    to = to.min(view.index);
-                }
-                log.truncate(to);
+                self.truncate_log(id, row.applied);
             }
         }
         Ok(())
@@ -169,3 +243,6 @@ fn slowest_follower(group: &Group) -> u64 {
     let active = group.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);
     active.map(|(_, progress)| progress.matched).min().unwrap_or(u64::MAX)
 }
+
+#[cfg(test)]
+mod tests;

@@ -101,6 +101,38 @@ async fn a_full_store_refuses_and_goes_on_once_there_is_room() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn archiving_frees_a_full_disk() {
+    if !may_mount() {
+        return;
+    }
+    let dir = TempDir::new().unwrap();
+    let home = home(&dir);
+    let device = small_device(&dir, &home, 1);
+    let config = LocalConfig { replicas: 1, nodes: 1, ..three_replicas(&home) };
+    let mut cluster = LocalCluster::start(config).await.unwrap();
+    let heddle =
+        |line: &str| run(Command::new(program()).arg("--cluster").arg(&home).args(line.split(' ')), b"");
+    let drive = dir.path().join("drive");
+    let mut random = vec![0; 64 << 20];
+    rand::thread_rng().fill_bytes(&mut random);
+    std::fs::write(&drive, random).unwrap();
+    heddle(&format!("archive set file:{}", dir.path().join("archive").display())).expect(0);
+    // The first three segments fit, and the fourth does not.
+    device.release();
+    device.fill(device.free_bytes() - (200 << 20));
+    heddle(&format!("record builtin --name first --until round --drive {}", drive.display())).expect(0);
+    let store = StoreClient::new(cluster.file().replicas);
+    let mut filler = Recording::open(&store).await;
+    while filler.append(&store).await.is_ok() {}
+    heddle("archive push first").expect(0);
+    until("the store to accept appends", async || filler.append(&store).await.ok()).await;
+    filler.check(&store).await;
+    heddle("replay first").expect(0);
+    all_go_on(&mut cluster);
+    cluster.stop().await;
+}
+
 /// Both parts start on a disk without room for the catalog, or for a coordinator's signs of life.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
@@ -128,11 +160,14 @@ async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
     let mut recording = Recording::open(&store).await;
     while recording.append(&store).await.is_ok() {}
     let epoch = store.meta_acquire("test").await.unwrap();
+    // Other files use up the reserve, so that the rows can only fill the current segment.
+    device.fill(device.free_bytes() - (24 << 20));
     for bytes in [60 << 10, 1] {
         let row = v1::MetaRow { key: "ballast".into(), value: vec![7; bytes].into() };
         while store.meta_write(epoch, vec![row.clone()], vec![]).await.is_ok() {}
     }
     assert!(replica.stop().await.success());
+    device.release();
     device.fill(device.free_bytes() - (1 << 20));
     let (mut replica, _coordinator) = start().await;
     // Nobody hears that it leads, so a recorder may show its life to another coordinator.

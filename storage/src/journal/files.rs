@@ -36,6 +36,10 @@ impl Files {
         self.lengths.keys().copied().collect()
     }
 
+    pub(super) fn lengths(&self) -> BTreeMap<u64, u64> {
+        self.lengths.clone()
+    }
+
     pub(super) fn find_open(&mut self, number: u64) -> Option<Arc<dyn DiskFile>> {
         let at = self.open.iter().position(|(open, _)| *open == number)?;
         let found = self.open.remove(at);

@@ -2,6 +2,7 @@
 
 use super::files::lock;
 use super::frame::{BLOCK, BatchHead, Frame, FrameKind};
+use super::space::Space;
 use super::window::{Data, Window};
 use super::{
     Journal, JournalConfig, Location, Next, Opening, Segments, is_partial_segment, number_of, segment_name,
@@ -53,6 +54,7 @@ pub(super) fn open(
         scan_from: Arc::new(AtomicU64::new(1)),
         segment_bytes: config.segment_bytes,
         room: Arc::default(),
+        space: Arc::new(Space::new(config.reserve_bytes)),
     };
     // From the newest back: those that were made ready and never written come first.
     let mut rest = numbers;
@@ -151,6 +153,7 @@ pub(super) fn open(
         hard_states,
         is_refused: false,
         is_dirty: false,
+        measured_in: 0,
     })
 }
 
@@ -162,7 +165,7 @@ fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
         segments.disk.remove(&name)?;
     }
     segments.bytes.store(0, Ordering::Release);
-    let file = segments.prepare(1, config.reserve_bytes)?;
+    let file = segments.prepare(1)?;
     segments.current.store(1, Ordering::Release);
     let capacity = file.len().at("look at", &segments.disk.path(&segment_name(1)))?;
     lock(&segments.files).insert(1, capacity, Some(file.clone()));
@@ -182,6 +185,7 @@ fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
         hard_states: BTreeMap::new(),
         is_refused: false,
         is_dirty: false,
+        measured_in: 0,
     };
     journal.append(&[Opening { previous_end: 0, scan_from: 1, hard_states: vec![] }.frame()])?;
     Ok(journal)

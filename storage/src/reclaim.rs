@@ -1,0 +1,125 @@
+//! Decides when deleted and evicted bytes are worth a checkpoint of their own, and which segments to empty for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One pass moves at most this many segments' worth of live bytes.
+const MOVED_SEGMENTS: u64 = 4;
+/// A pass must free this many times the size of the checkpoint that it writes.
+const GAIN_RATIO: u64 = 4;
+/// The same on a full disk. It is above 1, because the previous checkpoint counts as freed.
+const GAIN_RATIO_WHEN_FULL: u64 = 2;
+
+/// How much of a segment is in use.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    pub(crate) length: u64,
+    /// The bytes that rows point at.
+    pub(crate) live: u64,
+}
+
+/// The state of a replica's disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    pub(crate) is_full: bool,
+    pub(crate) segment_bytes: u64,
+    /// The size of the last checkpoint.
+    pub(crate) checkpoint_bytes: u64,
+    /// The bytes that can still be written, including the reserve.
+    pub(crate) writable_bytes: u64,
+}
+
+/// One pass: move the live bytes of the victims, write a checkpoint, and recycle the segments without live bytes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    pub(crate) victims: BTreeSet<u64>,
+    /// The bytes that the pass frees, less those that it moves.
+    pub(crate) gain: u64,
+}
+
+impl Budget {
+    /// Plans a pass over the segments that no Raft log needs. The emptiest ones are moved first.
+    pub(crate) fn plan(&self, segments: &BTreeMap<u64, Usage>) -> Plan {
+        // On a full disk, moving three bytes to free a fourth is worthwhile.
+        let live_quarters = if self.is_full { 3 } else { 2 };
+        let is_sparse = |usage: &Usage| usage.live < usage.length / 4 * live_quarters;
+        let mut sparse: Vec<_> = segments.iter().filter(|(_, usage)| is_sparse(usage)).collect();
+        sparse.sort_by_key(|(_, usage)| usage.live);
+        let mut movable = self.movable_bytes();
+        let mut plan = Plan::default();
+        for (number, usage) in sparse {
+            let Some(left) = movable.checked_sub(usage.live) else { break };
+            movable = left;
+            plan.gain += usage.length - usage.live;
+            if usage.live > 0 {
+                plan.victims.insert(*number);
+            }
+        }
+        plan
+    }
+
+    /// Returns whether a pass should run now, rather than wait for the next regular checkpoint.
+    pub(crate) fn is_worthwhile(&self, plan: &Plan) -> bool {
+        let ratio = if self.is_full { GAIN_RATIO_WHEN_FULL } else { GAIN_RATIO };
+        plan.gain > ratio * self.checkpoint_bytes && self.fits_checkpoint()
+    }
+
+    /// Returns whether the current segment, of which `written` bytes are used, should be closed to reclaim it.
+    /// Before it is half used, the next segment does not exist yet, and closing it would free nothing.
+    pub(crate) fn should_close(&self, current: Usage, written: u64) -> bool {
+        written >= current.length / 2
+            && current.live < current.length / 3
+            && written - current.live > GAIN_RATIO * self.checkpoint_bytes
+    }
+
+    /// Returns whether the disk has space for a checkpoint.
+    pub(crate) fn fits_checkpoint(&self) -> bool {
+        self.writable_bytes > self.checkpoint_bytes
+    }
+
+    /// Moved bytes must leave space for the checkpoint that frees their segments, and for concurrent writes.
+    fn movable_bytes(&self) -> u64 {
+        let available = self.writable_bytes.saturating_sub(2 * self.checkpoint_bytes);
+        (available / 3 * 2).min(MOVED_SEGMENTS * self.segment_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOMY: Budget =
+        Budget { is_full: false, segment_bytes: 64, checkpoint_bytes: 1, writable_bytes: 1000 };
+    const FULL: Budget = Budget { is_full: true, writable_bytes: 80, ..ROOMY };
+
+    #[test]
+    fn plans_passes_that_fit_and_pay_off() {
+        // The budget, the live bytes of each segment, and the victims if the pass is worthwhile.
+        let cases: [(Budget, &[u64], Option<&[u64]>); 9] = [
+            (ROOMY, &[64, 40], None),
+            (ROOMY, &[0, 64], Some(&[])),
+            (ROOMY, &[1, 64, 31], Some(&[0, 2])),
+            (Budget { checkpoint_bytes: 20, ..ROOMY }, &[0], None),
+            (FULL, &[40], Some(&[0])),
+            (FULL, &[40, 30, 1], Some(&[1, 2])),
+            (Budget { checkpoint_bytes: 20, ..FULL }, &[1], Some(&[0])),
+            (Budget { writable_bytes: 2, ..FULL }, &[0, 1], Some(&[])),
+            (Budget { writable_bytes: 1, ..FULL }, &[0], None),
+        ];
+        for (budget, live, expected) in cases {
+            let plan = budget.plan(&(0..).zip(live.iter().map(|&live| Usage { length: 64, live })).collect());
+            let victims = budget.is_worthwhile(&plan).then(|| Vec::from_iter(plan.victims));
+            assert_eq!(victims.as_deref(), expected, "{budget:?}, {live:?}");
+        }
+    }
+
+    #[test]
+    fn closes_the_current_segment_only_if_little_of_it_is_live() {
+        for (live, written, expected) in [(1, 40, true), (17, 33, true), (30, 40, false), (0, 10, false)] {
+            assert_eq!(
+                ROOMY.should_close(Usage { length: 64, live }, written),
+                expected,
+                "{live} of {written}"
+            );
+        }
+    }
+}
