@@ -16,6 +16,7 @@ pub mod output;
 mod picture;
 mod process;
 pub mod progress;
+mod replacement;
 pub mod serve;
 
 use clap::Parser;

@@ -1,9 +1,11 @@
 //! What this process asks of the system at its start: privacy, and open files enough.
 
+use crate::replacement::Replacement;
 use anyhow::{Context, Result};
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 use std::fs::{self, Permissions};
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -31,10 +33,16 @@ pub fn start_again() -> std::io::Error {
     Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec()
 }
 
-/// Writes a file that the user has named, with the permissions that the user's files get.
+/// Writes a file that the user has named, with the permissions that the user's files get. If the write fails, an
+/// existing regular file keeps its contents.
 pub fn write_for_user(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
     let is_new = !path.exists();
-    fs::write(path, bytes).with_context(|| format!("write {}", path.display()))?;
+    let write = || {
+        let replacement = Replacement::begin(path)?;
+        replacement.file().write_all(bytes.as_ref())?;
+        replacement.commit()
+    };
+    write().with_context(|| format!("write {}", path.display()))?;
     if is_new { open_to_readers(path, 0o666) } else { Ok(()) }
 }
 

@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied};
 use crate::output::{self, grouped, plain, quoted};
 use crate::process::write_for_user;
+use crate::replacement::Replacement;
 use anyhow::Result;
 use heddle_node::container::Container;
 use heddle_node::given;
@@ -55,12 +56,12 @@ async fn export_into(cluster: &Cluster, dir: &Path, recording: &Recording) -> Re
     let name: String =
         name.chars().map(|c| if c.is_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect();
     let path = dir.join(format!("{name}-{}.heddle", recording.id().short()));
-    let part = path.with_extension("part");
-    let refused = |error: std::io::Error| coded(USAGE, format!("write {}: {error}", part.display()));
+    let refused = |error: std::io::Error| coded(USAGE, format!("write {}: {error}", path.display()));
     std::fs::create_dir_all(dir).map_err(refused)?;
-    let file = File::create(&part).map_err(refused)?;
+    let replacement = Replacement::begin(&path).map_err(refused)?;
+    let file = replacement.file().try_clone().map_err(refused)?;
     transfer::export(&cluster.store, recording.id(), BufWriter::new(file)).await?;
-    std::fs::rename(&part, &path).map_err(refused)?;
+    replacement.commit().map_err(refused)?;
     eprintln!("exported {}", path.display());
     Ok(())
 }
