@@ -5,7 +5,7 @@ use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// A directory that nobody else enters, in the system's for temporary files.
@@ -16,15 +16,13 @@ pub struct Temporary {
 }
 
 impl Temporary {
-    /// A new one, whose name begins with `prefix`. Leftovers of the same prefix are removed: nobody
-    /// else's directories may have it, nor those of releases that held no lock (`heddle-qemu-`,
-    /// `heddle-demo-`, `heddle-debug-`).
+    /// A new one, whose name begins with `prefix`. Leftovers of the same prefix are removed.
     pub fn new(prefix: &str) -> io::Result<Temporary> {
         sweep(&std::env::temp_dir(), prefix);
         loop {
             let owners = Permissions::from_mode(0o700);
             let dir = tempfile::Builder::new().prefix(prefix).permissions(owners).tempdir()?;
-            // Until it is locked, somebody may take it for a leftover.
+            // Until it is locked, a process of release 0.5.0 may take it for a leftover.
             let lock = match File::open(dir.path()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
@@ -34,6 +32,7 @@ impl Temporary {
                 lock.metadata().is_ok_and(|locked| (locked.ino(), locked.dev()) == (found.ino(), found.dev()))
             });
             if is_there {
+                File::create_new(marker(dir.path()))?;
                 return Ok(Temporary { dir, _lock: lock });
             }
         }
@@ -45,7 +44,13 @@ impl Temporary {
     }
 }
 
-/// Removes this user's directories of this prefix that no process holds.
+/// Returns the path of the empty file that proves that Heddle created `dir`. A prefix is not proof: users also give
+/// directories names such as `heddle-run-results`. The file is named after the directory, so a copy does not match.
+fn marker(dir: &Path) -> PathBuf {
+    dir.join(format!(".{}", dir.file_name().unwrap_or_default().to_string_lossy()))
+}
+
+/// Removes this user's marked directories of this prefix that no process holds.
 fn sweep(parent: &Path, prefix: &str) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
@@ -53,10 +58,9 @@ fn sweep(parent: &Path, prefix: &str) {
             && entry
                 .metadata()
                 .is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw());
-        if !is_ours {
+        if !is_ours || !marker(&entry.path()).is_file() {
             continue;
         }
-        // Held until it is gone: who has just made it waits for the lock, and looks again.
         let Ok(lock) = File::open(entry.path()) else { continue };
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
             let _ = fs::remove_dir_all(entry.path());
@@ -89,7 +93,11 @@ mod tests {
         // As a killed process leaves one.
         let left = tempfile::Builder::new().prefix(&prefix).tempdir().unwrap().keep();
         fs::write(left.join("memory"), "a guest's").unwrap();
+        File::create(marker(&left)).unwrap();
+        let users = tempfile::Builder::new().prefix(&prefix).tempdir().unwrap();
+        fs::write(users.path().join("results"), "a user's").unwrap();
         let other = Temporary::new(&prefix).unwrap();
+        assert!(users.path().join("results").exists() && marker(other.path()).exists());
         assert!(!left.exists() && held.path().join("memory").exists() && other.path().exists());
         assert_eq!(fs::metadata(other.path()).unwrap().mode() & 0o777, 0o700);
         let path = held.path().to_path_buf();
