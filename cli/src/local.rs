@@ -2,9 +2,10 @@
 
 use crate::certificates;
 use crate::cluster::{ClusterFile, FILE, wait_ready};
+use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, bail};
 use heddle_link::private::private_dir;
-use heddle_link::tls::Credentials;
+use heddle_link::tls::{AUTHORITY, CERTIFICATE, Credentials, KEY};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -83,7 +84,10 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts all parts and waits until they are ready.
     pub async fn start(config: LocalConfig) -> Result<LocalCluster> {
+        refuse_foreign_files(&config)?;
         private_dir(&config.dir, false)?;
+        // This marks the directory as a cluster's, even if the start fails.
+        private_dir(&config.dir.join("replica-1"), false)?;
         if let Some(dir) = &config.tls {
             let hosts = ["127.0.0.1".into(), "localhost".into()];
             certificates::issue(&dir.join("authority"), dir, &hosts, &[], CERTIFICATE_DAYS)?;
@@ -255,5 +259,29 @@ impl LocalCluster {
             let _ = tokio::time::timeout(Duration::from_secs(3), child.wait()).await;
             let _ = child.kill().await;
         }
+    }
+}
+
+/// Fails if starting the cluster would overwrite a file that no earlier start has written.
+fn refuse_foreign_files(config: &LocalConfig) -> Result<()> {
+    let mut overwritten = vec![];
+    let replicas = (1..=config.replicas).map(|id| format!("replica-{id}"));
+    if !replicas.clone().any(|name| config.dir.join(name).is_dir()) {
+        let nodes = (1..=config.nodes).map(|id| format!("node-{id}"));
+        let logs = replicas.chain(nodes).chain(["coordinator".into()]).map(|name| format!("{name}.log"));
+        overwritten.extend(logs.chain([FILE.into()]).map(|name| config.dir.join(name)));
+    }
+    if let Some(tls) = config.tls.as_ref().filter(|tls| !tls.join("authority").is_dir()) {
+        overwritten.extend([KEY, CERTIFICATE, AUTHORITY].map(|name| tls.join(name)));
+    }
+    match overwritten.iter().find(|path| path.exists()) {
+        Some(path) => Err(coded(
+            USAGE,
+            format!(
+                "a new cluster would overwrite {}: move it away, or use another directory",
+                path.display()
+            ),
+        )),
+        None => Ok(()),
     }
 }

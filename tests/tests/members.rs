@@ -4,10 +4,11 @@
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role};
 use heddle_store::StoreClient;
 use heddle_tests::stores::free_port;
-use heddle_tests::{Processes, append, chunks, new_id, until};
+use heddle_tests::{Processes, append, chunks, new_id, program, run, until};
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 fn events(count: u64) -> Vec<Event> {
     let body = |i: u64| Body::Check { value: i.wrapping_mul(0x9e37_79b9_7f4a_7c15), output: i };
@@ -163,4 +164,28 @@ async fn rotten_bytes_are_mended_from_another_replica() {
     let again = p.heddle(&["scrub", "--rate", "0", "-o", "json"]).await.expect(0).json();
     assert!(again.as_array().unwrap().iter().all(|row| row["damaged"] == 0), "{again}");
     p.cluster.stop().await;
+}
+
+#[test]
+fn a_new_cluster_or_replica_does_not_overwrite_the_users_files() {
+    let port = free_port();
+    let up = "up --mtls --data";
+    let serve =
+        format!("serve storage --id 1 --listen 127.0.0.1:{port} --peer 1=http://127.0.0.1:{port} --dir");
+    let cases = [
+        (up, "cluster.json", 2),
+        (up, "coordinator.log", 2),
+        (up, "tls/key.pem", 2),
+        (&serve, "catalog/conf", 1),
+    ];
+    for (line, file, code) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, "the user's").unwrap();
+        let said = run(Command::new(program()).args(line.split(' ')).arg(dir.path()), b"").expect(code);
+        assert!(said.err.contains("would overwrite"), "{}", said.err);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "the user's");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 }
