@@ -46,9 +46,9 @@ fn scaled(lower: &str, unit: u128) -> Option<u64> {
     u64::try_from(number(whole)?.checked_mul(factor)?.checked_add(part)?).ok()
 }
 
-/// A time: 90s, 30m, 1h, 7d; seconds without a unit.
+/// A time: 90s, 30m, 1h, 7d, 2y; seconds without a unit.
 pub fn time(text: &str) -> Result<Duration, String> {
-    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86400), ('w', 7 * 86400)];
+    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86400), ('w', 7 * 86400), ('y', 365 * 86400)];
     let unit = units.iter().find(|(letter, _)| text.ends_with(*letter));
     let digits = unit.map_or(text, |_| &text[..text.len() - 1]);
     let seconds = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(unit.map_or(1, |(_, unit)| *unit)));
@@ -173,12 +173,18 @@ mod tests {
 
     #[test]
     fn times_have_units() {
-        for (text, seconds) in
-            [("90s", 90), ("90", 90), ("30m", 1800), ("1h", 3600), ("7d", 604_800), ("0s", 0)]
-        {
+        for (text, seconds) in [
+            ("90s", 90),
+            ("90", 90),
+            ("30m", 1800),
+            ("1h", 3600),
+            ("7d", 604_800),
+            ("2y", 63_072_000),
+            ("0s", 0),
+        ] {
             assert_eq!(time(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
-        assert!(["", "h", "1.5h", "-1s", "99999999999999999999d", "1y"].iter().all(|bad| time(bad).is_err()));
+        assert!(["", "h", "1.5h", "-1s", "99999999999999999999d"].iter().all(|bad| time(bad).is_err()));
     }
 
     #[test]
