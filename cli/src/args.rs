@@ -9,7 +9,7 @@ mod record;
 mod replays;
 mod run;
 
-pub use archive::{Apply, Archive, Archived, Audit, Backup, Restore, Sample};
+pub use archive::{Apply, Archive, Archived, Audit, Backup, Restore, Sample, Set};
 pub use batch::{Accept, Label, Many, Rerun, Retry, Share, WaitFor};
 pub use bench::{BenchArchive, BenchFleet, BenchMachine};
 pub use cluster::{Certificate, Door, Serve, Token, Up};
@@ -98,9 +98,9 @@ pub enum Command {
     /// Keep recordings in an object store, from which they replay as from the replicas' disks.
     #[command(subcommand)]
     Archive(Archive),
-    /// Copy all that the cluster has to a directory. The next time, only what is new.
+    /// Back up all recordings and results to a directory or bucket. Later backups copy only what is new.
     Backup(Backup),
-    /// Copy all recordings and results of a backup into this cluster.
+    /// Copy recordings and results from a backup or an archive into this cluster. The source is only read.
     Restore(Restore),
     /// Replay a sample of many recordings: do they still match?
     Audit(Audit),

@@ -5,6 +5,7 @@ use crate::exit::{NO_QUORUM, USAGE, coded};
 use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
 use crate::serve::offered;
 use anyhow::{Context, Result};
+use heddle_archive::Catalog;
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
 use heddle_link::private::private_dir;
@@ -89,6 +90,11 @@ impl Cluster {
             embedded,
             _users: None,
         })
+    }
+
+    /// Returns the clients that archive operations need.
+    pub fn catalog(&self) -> Catalog {
+        Catalog { store: self.store.clone(), coordinator: self.coordinator.clone() }
     }
 
     /// Whether it ends with the last process that uses it.

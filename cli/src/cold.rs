@@ -1,13 +1,23 @@
 //! The replicas' way to the archive: they know which objects they need, and nothing of where these are.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use heddle_archive::names::Name;
 use heddle_archive::objects::Objects;
-use heddle_storage::{Archive, Reading};
+use heddle_archive::owner::Ownership;
+use heddle_archive::probe::read_first_byte;
+use heddle_proto::v1;
+use heddle_storage::{Archive, Probing, Reading};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The objects of the cluster's archive, with the settings that they were opened by.
 #[derive(Debug, Default)]
-struct Cold(Mutex<Option<(Vec<u8>, Arc<Objects>)>>);
+struct Cold(Mutex<Option<(Vec<u8>, Arc<Opened>)>>);
+
+#[derive(Debug)]
+struct Opened {
+    archive: heddle_archive::Archive,
+    objects: Objects,
+}
 
 /// What a replica of this process reads the archive with.
 pub fn archive() -> Option<Arc<dyn Archive>> {
@@ -15,31 +25,60 @@ pub fn archive() -> Option<Arc<dyn Archive>> {
 }
 
 impl Cold {
-    fn open(&self) -> MutexGuard<'_, Option<(Vec<u8>, Arc<Objects>)>> {
+    fn open(&self) -> MutexGuard<'_, Option<(Vec<u8>, Arc<Opened>)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn objects(&self, settings: &[u8]) -> Result<Arc<Objects>> {
+    fn opened(&self, settings: &[u8]) -> Result<Arc<Opened>> {
         let mut open = self.open();
-        if let Some((_, objects)) = open.as_ref().filter(|(known, _)| known == settings) {
-            return Ok(objects.clone());
+        if let Some((_, opened)) = open.as_ref().filter(|(known, _)| known == settings) {
+            return Ok(opened.clone());
         }
-        // Somebody waits for a replay: no rate holds it back.
-        let objects = Arc::new(Objects::new(heddle_archive::Archive::open(settings)?.bucket.held_to(None)));
-        *open = Some((settings.to_vec(), objects.clone()));
-        Ok(objects)
+        let mut archive = heddle_archive::Archive::open(settings)?;
+        // A user is waiting for the replay, so the rate limit does not apply.
+        archive.bucket = archive.bucket.with_rate_limit(None);
+        let opened = Arc::new(Opened { objects: Objects::new(archive.bucket.clone()), archive });
+        *open = Some((settings.to_vec(), opened.clone()));
+        Ok(opened)
+    }
+
+    async fn state(&self, settings: &[u8], objects: &[String]) -> Result<&'static str> {
+        let archive = &self.opened(settings)?.archive;
+        if objects.is_empty() {
+            return Ok(match archive.ownership().await? {
+                Ownership::Ours | Ownership::OursUnmarked => "ok",
+                Ownership::Fenced => "fenced",
+                Ownership::Empty => "missing",
+            });
+        }
+        for name in objects {
+            let name = Name::parse(name).with_context(|| format!("{name:?} is not the name of an object"))?;
+            read_first_byte(&archive.bucket, &name).await?;
+        }
+        Ok("ok")
     }
 }
 
 impl Archive for Cold {
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a> {
         Box::pin(async move {
-            let read = async { self.objects(settings)?.read(object, from.into(), bytes.into()).await };
+            let read = async { self.opened(settings)?.objects.read(object, from.into(), bytes.into()).await };
             read.await.map_err(|error| format!("{error:#}"))
         })
     }
 
     fn forget(&self, object: u64) {
-        self.open().iter().for_each(|(_, objects)| objects.forget(object));
+        self.open().iter().for_each(|(_, opened)| opened.objects.forget(object));
+    }
+
+    fn probe<'a>(&'a self, settings: &'a [u8], objects: &'a [String]) -> Probing<'a> {
+        Box::pin(async move {
+            match self.state(settings, objects).await {
+                Ok(state) => v1::ProbeArchiveReply { state: state.into(), error: String::new() },
+                Err(error) => {
+                    v1::ProbeArchiveReply { state: "unreachable".into(), error: format!("{error:#}") }
+                }
+            }
+        })
     }
 }

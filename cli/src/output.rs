@@ -31,6 +31,12 @@ pub fn rows(format: Format, columns: &[Column], rows: &[Value]) -> Result<()> {
     }
 }
 
+/// Formats a count and a noun whose plural ends in "s": "1 recording", "2 recordings".
+pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
 /// Prints one value as JSON or YAML.
 pub fn value(format: Format, value: &Value) -> Result<()> {
     match format {

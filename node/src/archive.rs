@@ -9,7 +9,7 @@ use crate::qemu::builds::QemuBuild;
 use anyhow::{Context, Result};
 use heddle_archive::push::push;
 use heddle_archive::verify::verify;
-use heddle_archive::{Archive, settings};
+use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
 use heddle_proto::archive::{ArchiveStep, Archived};
@@ -32,30 +32,19 @@ pub struct Means {
     pub builds: Vec<QemuBuild>,
 }
 
-/// The cluster's archive.
-#[boxed]
-pub async fn of_cluster(coordinator: &CoordinatorClient<Channel>) -> Result<Archive> {
-    let note = notes(coordinator, settings::NOTE).await?.into_iter().next();
-    Archive::open(&note.context("the cluster has no archive: heddle archive set URL")?.value)
-}
-
-async fn notes(coordinator: &CoordinatorClient<Channel>, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-    let request = v1::NotesRequest { prefix: prefix.into(), ..Default::default() };
-    Ok(coordinator.clone().notes(request).await.context("ask where the archive is")?.into_inner().notes)
-}
-
 /// Does one step with a recording.
 #[boxed]
 pub async fn run(means: &Means, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
-    let store = &means.store;
+    let (store, catalog) =
+        (&means.store, &Catalog { store: means.store.clone(), coordinator: means.coordinator.clone() });
     match step {
         ArchiveStep::Push { keeps_here } => {
-            let archive = of_cluster(&means.coordinator).await?;
+            let archive = catalog.archive().await?;
             let row = store.get(id).await?;
             let manifest = Manifest::decode(&row.manifest)?;
-            let lacks_emulator = !push_emulator(means, &archive, &manifest).await?;
+            let lacks_emulator = !push_emulator(catalog, &means.builds, &archive, &manifest).await?;
             pack(store, &means.blocks, &row, manifest).await?;
-            Ok(Archived { lacks_emulator, ..push(store, &archive, id, keeps_here).await? })
+            Ok(Archived { lacks_emulator, ..push(catalog, &archive, id, keeps_here).await? })
         }
         ArchiveStep::Pull => {
             store.shelve(id, true).await?;
@@ -63,21 +52,27 @@ pub async fn run(means: &Means, id: RecordingId, step: ArchiveStep) -> Result<Ar
             Ok(Archived { generation, bytes, moved_bytes: bytes, ..Archived::default() })
         }
         ArchiveStep::Verify => {
-            // A backup may lie in a directory of another machine.
-            let backups = notes(&means.coordinator, settings::BACKUP_NOTES).await?;
-            let backups: Vec<Archive> =
-                backups.iter().filter_map(|note| Archive::open(&note.value).ok()).collect();
-            verify(store, &of_cluster(&means.coordinator).await?, &backups, id).await
+            // A backup may be in a directory of another machine.
+            let open = |settings: heddle_archive::Settings| {
+                Some(Archive { bucket: Bucket::open(&settings.url).ok()?, settings })
+            };
+            let backups: Vec<Archive> = catalog.backups().await?.into_iter().filter_map(open).collect();
+            verify(catalog, &catalog.archive().await?, &backups, id).await
         }
     }
 }
 
 /// Archives the QEMU of a recording. False, if neither the store nor this node has it.
-async fn push_emulator(means: &Means, archive: &Archive, manifest: &Manifest) -> Result<bool> {
+async fn push_emulator(
+    catalog: &Catalog,
+    builds: &[QemuBuild],
+    archive: &Archive,
+    manifest: &Manifest,
+) -> Result<bool> {
     // The first tasks of a batch all find it missing.
     static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _alone = ONE_AT_A_TIME.lock().await;
-    let ids = match keep_emulator(&means.store, &means.builds, manifest).await {
+    let ids = match keep_emulator(&catalog.store, builds, manifest).await {
         Ok(Some(ids)) => ids,
         Ok(None) => return Ok(true),
         Err(error) => {
@@ -87,8 +82,8 @@ async fn push_emulator(means: &Means, archive: &Archive, manifest: &Manifest) ->
     };
     for id in ids {
         // Another node may write the same entry first.
-        if push(&means.store, archive, id, true).await.is_err() {
-            push(&means.store, archive, id, true).await.context("archive its QEMU")?;
+        if push(catalog, archive, id, true).await.is_err() {
+            push(catalog, archive, id, true).await.context("archive its QEMU")?;
         }
     }
     Ok(true)

@@ -414,6 +414,21 @@ pub struct ArchiveObjectsReply {
     pub named: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeArchiveRequest {
+    /// names of up to 16 objects to read; if empty, the replica checks who owns the archive
+    #[prost(string, repeated, tag = "1")]
+    pub objects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeArchiveReply {
+    /// ok | fenced | missing | unreachable
+    #[prost(string, tag = "1")]
+    pub state: ::prost::alloc::string::String,
+    /// set if the state is unreachable
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaAcquireRequest {
     #[prost(string, tag = "1")]
     pub holder: ::prost::alloc::string::String,
@@ -1115,6 +1130,31 @@ pub mod log_store_client {
                 .insert(GrpcMethod::new("heddle.v1.LogStore", "ArchiveObjects"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tests this replica's access to the archive. Each replica answers for itself.
+        pub async fn probe_archive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ProbeArchiveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProbeArchiveReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.LogStore/ProbeArchive",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("heddle.v1.LogStore", "ProbeArchive"));
+            self.inner.unary(req, path, codec).await
+        }
         /// The coordinator's rows. Refused if the epoch is not the newest.
         pub async fn meta_acquire(
             &mut self,
@@ -1454,6 +1494,14 @@ pub mod log_store_server {
             request: tonic::Request<super::ArchiveObjectsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ArchiveObjectsReply>,
+            tonic::Status,
+        >;
+        /// Tests this replica's access to the archive. Each replica answers for itself.
+        async fn probe_archive(
+            &self,
+            request: tonic::Request<super::ProbeArchiveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProbeArchiveReply>,
             tonic::Status,
         >;
         /// The coordinator's rows. Refused if the epoch is not the newest.
@@ -2455,6 +2503,51 @@ pub mod log_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ArchiveObjectsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/heddle.v1.LogStore/ProbeArchive" => {
+                    #[allow(non_camel_case_types)]
+                    struct ProbeArchiveSvc<T: LogStore>(pub Arc<T>);
+                    impl<
+                        T: LogStore,
+                    > tonic::server::UnaryService<super::ProbeArchiveRequest>
+                    for ProbeArchiveSvc<T> {
+                        type Response = super::ProbeArchiveReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ProbeArchiveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LogStore>::probe_archive(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ProbeArchiveSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -1,5 +1,7 @@
-//! What nodes do with the archive, and what comes of it.
+//! The archive tasks that nodes run, and the records that the store keeps for the archive.
 
+use crate::wire::RecordingState;
+use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 
 /// Nodes that read and write archives offer this among their builds: it is the build of such tasks.
@@ -33,4 +35,69 @@ pub struct Archived {
     pub mended: u64,
     /// The archive does not have the QEMU that replays it.
     pub lacks_emulator: bool,
+}
+
+/// The prefix of the notes that hold a [`Deletion`]. The recording's id follows.
+pub const DELETED_NOTES: &str = "archive/deleted/";
+/// The prefix of the notes that hold a [`HoldRelease`]. The recording's id follows.
+pub const RELEASED_NOTES: &str = "archive/released/";
+/// The prefix of the notes that hold an [`AuditAttempt`]. The recording's id follows.
+pub const AUDITED_NOTES: &str = "audited/";
+
+/// The store's record that it deleted a recording. Sweeps and backups delete their copies only on this evidence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deletion {
+    /// The deleted recording.
+    pub recording: RecordingId,
+    /// The time of the deletion, in milliseconds since 1970.
+    pub at_unix_ms: u64,
+    /// The generation of the recording's last entry that the store knew of, or zero if it was not archived.
+    pub generation: u64,
+    /// The `archived_unix_ms` of that entry, or zero.
+    pub archived_unix_ms: u64,
+    /// How much of the recording the store had.
+    pub extent: Extent,
+}
+
+/// The store's record that a user removed a recording's legal hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldRelease {
+    /// The recording.
+    pub recording: RecordingId,
+    /// The time of the removal, in milliseconds since 1970.
+    pub at_unix_ms: u64,
+}
+
+/// The record that an audit chose a recording, whatever the result was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditAttempt {
+    /// The recording.
+    pub recording: RecordingId,
+    /// The start of the audit, in milliseconds since 1970.
+    pub at_unix_ms: u64,
+}
+
+/// How much of a recording one copy of it has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The number of events in the log.
+    pub events: u64,
+    /// The number of snapshots.
+    pub snapshots: u64,
+    /// Whether the copy ended because its writer was lost (the state `cut`).
+    pub is_truncated: bool,
+}
+
+impl Extent {
+    /// Returns the extent of the store's copy.
+    pub fn of_row(row: &v1::RecordingRow) -> Extent {
+        let (events, snapshots) = (row.committed_events, row.snapshots.len() as u64);
+        Extent { events, snapshots, is_truncated: row.state == RecordingState::Cut }
+    }
+
+    /// Returns whether this copy was truncated, and `other` has more of the same recording.
+    pub fn is_part_of(self, other: Extent) -> bool {
+        self.is_truncated
+            && (!other.is_truncated || self.events < other.events || self.snapshots < other.snapshots)
+    }
 }

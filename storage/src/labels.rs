@@ -48,7 +48,7 @@ impl StoreService {
         self.allow(caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         // One change after the other: each begins with what the last has left.
-        let _turn = self.labelling.lock().await;
+        let _turn = self.labelling.write().await;
         self.read_index(shard).await?;
         if !self.has_level(shard, LABELS).await? {
             return Err(not_yet("can't change labels"));
@@ -67,7 +67,13 @@ impl StoreService {
         }
         // Nobody labels a recording out of its own reach, or into it.
         self.allow_new(caller, &manifest)?;
-        self.propose(shard, Command::Relabel { recording }, manifest.into()).await.map(drop)
+        self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
+        // The hold may be absent here and still be in a backup, so the record does not depend on the old labels.
+        let removes_hold = request.remove.iter().any(|key| key == HOLD) && !request.set.contains_key(HOLD);
+        if removes_hold && caller.has(Role::Operator) {
+            self.record_hold_release(recording).await?;
+        }
+        Ok(())
     }
 }
 

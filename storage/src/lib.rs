@@ -14,6 +14,7 @@ pub mod blocks;
 pub mod catalog;
 pub mod command;
 pub mod core;
+mod deletion;
 mod directory;
 pub mod disk;
 pub mod error;
@@ -56,6 +57,6 @@ mod streams;
 pub mod transport;
 pub mod writer;
 
-pub use mend::{Archive, Reading};
+pub use mend::{Archive, Probing, Reading};
 pub use replica::End;
 pub use server::{Replica, ReplicaConfig};

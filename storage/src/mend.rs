@@ -29,7 +29,13 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
 
     /// Bytes of this object came wrongly: nothing of it that is in memory counts any more.
     fn forget(&self, object: u64);
+
+    /// Reads the start of each object, bypassing any cache. Without objects, checks who owns the archive.
+    fn probe<'a>(&'a self, settings: &'a [u8], objects: &'a [String]) -> Probing<'a>;
 }
+
+/// The pending result of [`Archive::probe`].
+pub type Probing<'a> = Pin<Box<dyn Future<Output = v1::ProbeArchiveReply> + Send + 'a>>;
 
 /// Bytes on their way.
 pub type Reading<'a> = Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>>;
@@ -94,12 +100,17 @@ impl Reader {
         Err(Error::Archive(format!("the archive's object {object:016x} has other bytes at {}", at.offset)))
     }
 
-    async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {
+    /// Returns this process's access to the archive, and the cluster's settings for it.
+    pub(crate) fn archive(&self) -> Result<(&dyn Archive, Bytes), Error> {
         let archive =
             self.archive.as_ref().ok_or_else(|| Error::Archive("this replica has no archive".into()))?;
         let settings = self.catalog.meta(SETTINGS)?.into_iter().next();
         let (_, settings) = settings.ok_or_else(|| Error::Archive("the cluster names no archive".into()))?;
-        let settings = self.segments.read(settings)?;
+        Ok((&**archive, self.segments.read(settings)?))
+    }
+
+    async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {
+        let (archive, settings) = self.archive()?;
         let read = archive.read(&settings, object, from, bytes).await;
         read.map_err(|error| {
             Error::Archive(format!("the archive's object {object:016x} can't be read: {error}"))

@@ -37,9 +37,6 @@ const HEAD_BYTES_MAX: usize = 512 << 10;
 /// A reply with rows has no more of them once it is longer than this: whoever wants the rest
 /// asks again. What one row can be fits besides.
 const LISTED_BYTES: usize = 1 << 20;
-/// A deletion waits so long for its blocks to be let go, less than a client for an answer; the
-/// rest is done behind it.
-const DELETE_PATIENCE: Duration = Duration::from_secs(4);
 
 /// The store as seen by clients of this replica.
 #[derive(Clone)]
@@ -66,8 +63,8 @@ pub struct StoreService {
     pub(crate) directory: Directory,
     /// Packs that were used lately.
     pub(crate) packs: Packs,
-    /// Held while labels change.
-    pub(crate) labelling: Arc<tokio::sync::Mutex<()>>,
+    /// Held exclusively while labels change. A deletion shares it, so that it cannot miss a new legal hold.
+    pub(crate) labelling: Arc<tokio::sync::RwLock<()>>,
     /// The attempt that this copy of the service proposes for, if any.
     pub(crate) attempt: Option<Attempt>,
 }
@@ -165,7 +162,12 @@ impl StoreService {
     }
 
     /// What is to be said of a recording, but for its manifest.
-    fn describe(&self, shard: u32, id: RecordingId, row: RecordingRow) -> Result<v1::RecordingRow, Status> {
+    pub(crate) fn describe(
+        &self,
+        shard: u32,
+        id: RecordingId,
+        row: RecordingRow,
+    ) -> Result<v1::RecordingRow, Status> {
         let snapshots = self.catalog.snapshots(shard, id).map_err(internal)?;
         Ok(v1::RecordingRow {
             recording: id.to_vec().into(),
@@ -339,24 +341,8 @@ impl LogStore for StoreService {
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
-        let caller = Caller::of(&request);
-        let service = self.for_attempt(&request);
-        let v1::DeleteRequest { recording, token } = request.into_inner();
-        let recording = recording_id(&recording)?;
-        self.allow(&caller, recording).await?;
-        let shard = self.shard_of(recording, false).await?;
-        if !caller.has(Role::Operator) {
-            self.allow_writer(shard, recording, &token).await?;
-        }
-        self.refuse_held(recording).await?;
-        service.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
-        // Deleted it is; its blocks go now, or later by whoever leads then.
-        let service = self.clone();
-        let letting_go = tokio::spawn(async move { service.reconcile(recording).await });
-        if let Ok(Ok(Err(status))) = tokio::time::timeout(DELETE_PATIENCE, letting_go).await {
-            tracing::debug!(%status, %recording, "its blocks are let go later");
-        }
-        Ok(Response::new(v1::DeleteReply {}))
+        let (caller, service) = (Caller::of(&request), self.for_attempt(&request));
+        service.delete_here(&caller, request.into_inner()).await.map(|()| Response::new(v1::DeleteReply {}))
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
@@ -484,6 +470,13 @@ impl LogStore for StoreService {
         let live = self.catalog.live_objects();
         let named = request.into_inner().objects.into_iter().filter(|object| live.contains(object));
         Ok(Response::new(v1::ArchiveObjectsReply { named: named.collect() }))
+    }
+
+    async fn probe_archive(
+        &self,
+        request: Request<v1::ProbeArchiveRequest>,
+    ) -> Result<Response<v1::ProbeArchiveReply>, Status> {
+        self.probe_archive_here(request.into_inner()).await.map(Response::new)
     }
 
     async fn get_blocks(

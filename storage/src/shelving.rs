@@ -19,6 +19,8 @@ const CHUNKS_BYTES: usize = 2 << 20;
 const READ_AHEAD: usize = 4;
 /// Packs and parts of a log that one request names.
 const PLACES_MAX: usize = 16 << 10;
+/// The maximum number of objects in one probe.
+const PROBED_MAX: usize = 16;
 
 impl StoreService {
     pub(crate) fn archived_row(
@@ -158,6 +160,21 @@ impl StoreService {
             self.bring_log_back(shard, recording).await?;
         }
         Ok(v1::ShelveReply {})
+    }
+
+    pub(crate) async fn probe_archive_here(
+        &self,
+        request: v1::ProbeArchiveRequest,
+    ) -> Result<v1::ProbeArchiveReply, Status> {
+        if request.objects.len() > PROBED_MAX {
+            return Err(Status::invalid_argument(format!("a probe names at most {PROBED_MAX} objects")));
+        }
+        // The settings may have changed a moment ago.
+        self.read_index(0).await?;
+        Ok(match self.reader.archive() {
+            Ok((archive, settings)) => archive.probe(&settings, &request.objects).await,
+            Err(error) => v1::ProbeArchiveReply { state: "unreachable".into(), error: error.to_string() },
+        })
     }
 
     async fn bring_packs_back(&self, shard: u32, owner: RecordingId) -> Result<(), Status> {

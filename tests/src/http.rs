@@ -1,22 +1,18 @@
-//! HTTP as little as object stores need: a service whose faults a test chooses, between Heddle and a real one, and
-//! Google's, of which nothing real runs here.
+//! A minimal HTTP server, and a proxy that injects faults between Heddle and a real object store.
 
-use crate::run;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 /// A request.
-struct Request {
-    method: String,
-    target: String,
+pub(crate) struct Request {
+    pub method: String,
+    pub target: String,
     /// Each with its line's end.
     headers: Vec<String>,
-    body: Vec<u8>,
+    pub body: Vec<u8>,
 }
 
 impl Request {
@@ -37,7 +33,7 @@ impl Request {
         Some(request)
     }
 
-    fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find_map(|header| {
             let (found, value) = header.split_once(':')?;
             found.eq_ignore_ascii_case(name).then(|| value.trim())
@@ -45,14 +41,16 @@ impl Request {
     }
 }
 
-fn answer(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
+pub(crate) fn answer(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let head =
         format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n{headers}\r\n", body.len());
     [head.as_bytes(), body].concat()
 }
 
 /// Answers one request on each connection; nothing at all, where there is no answer.
-fn serve(answers: impl Fn(Request, &TcpStream) -> Option<Vec<u8>> + Send + Sync + 'static) -> SocketAddr {
+pub(crate) fn serve(
+    answers: impl Fn(Request, &TcpStream) -> Option<Vec<u8>> + Send + Sync + 'static,
+) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, answers) = (listener.local_addr().unwrap(), Arc::new(answers));
     std::thread::spawn(move || {
@@ -190,81 +188,4 @@ fn forward(behind: &str, request: &Request) -> Option<Vec<u8>> {
     let mut answer = vec![];
     stream.read_to_end(&mut answer).ok()?;
     Some(answer)
-}
-
-/// A part of a URL, without its escapes.
-fn plain(text: &str) -> String {
-    let mut parts = text.split('%');
-    let first = parts.next().unwrap_or_default().to_string();
-    parts.fold(first, |mut all, part| {
-        let (code, rest) = part.split_at(2.min(part.len()));
-        all.extend(u8::from_str_radix(code, 16).map(char::from));
-        all + rest
-    })
-}
-
-/// What Google's documentation says of its XML interface, as far as an archive needs it: objects are created only if
-/// their generation is 0, read by range, listed and deleted.
-pub fn google() -> SocketAddr {
-    let objects: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::default();
-    serve(move |request, _| {
-        let mut objects = objects.lock().unwrap();
-        let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
-        let done = "x-goog-generation: 1\r\nETag: \"1\"\r\nLast-Modified: Thu, 24 Dec 2026 00:00:00 GMT\r\n";
-        let path = plain(path);
-        let (_, key) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
-        Some(match request.method.as_str() {
-            "PUT"
-                if request.header("x-goog-if-generation-match") == Some("0") && objects.contains_key(key) =>
-            {
-                answer("412 Precondition Failed", "", b"<Error><Code>PreconditionFailed</Code></Error>")
-            }
-            "PUT" => {
-                objects.insert(key.into(), request.body);
-                answer("200 OK", done, b"")
-            }
-            "GET" if key.is_empty() => {
-                let now = run(Command::new("date").args(["-u", "+%FT%TZ"]), b"").out;
-                let now = now.trim();
-                let prefix =
-                    query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
-                let prefix = plain(prefix);
-                let listed = objects.iter().filter(|(key, _)| key.starts_with(&prefix)).map(|(key, bytes)| {
-                    format!(
-                        "<Contents><Key>{key}</Key><Generation>1</Generation><ETag>\"1\"</ETag><Size>{}</Size>\
-                         <LastModified>{now}</LastModified></Contents>",
-                        bytes.len()
-                    )
-                });
-                let body = format!(
-                    "<?xml version='1.0' encoding='UTF-8'?><ListBucketResult><IsTruncated>false</IsTruncated>{}</ListBucketResult>",
-                    listed.collect::<String>()
-                );
-                answer("200 OK", "Content-Type: application/xml\r\n", body.as_bytes())
-            }
-            "HEAD" if objects.contains_key(key) => {
-                let mut head = answer("200 OK", done, &objects[key]);
-                head.truncate(head.len() - objects[key].len());
-                head
-            }
-            "GET" => match objects.get(key) {
-                None => answer("404 Not Found", "", b"<Error><Code>NoSuchKey</Code></Error>"),
-                Some(bytes) => match request
-                    .header("range")
-                    .and_then(|range| range.strip_prefix("bytes=")?.split_once('-'))
-                {
-                    None => answer("200 OK", done, bytes),
-                    Some((from, to)) => {
-                        let from: usize = from.parse().ok()?;
-                        let to = to.parse().map_or(bytes.len(), |to: usize| (to + 1).min(bytes.len()));
-                        let range =
-                            format!("{done}Content-Range: bytes {from}-{}/{}\r\n", to - 1, bytes.len());
-                        answer("206 Partial Content", &range, &bytes[from..to])
-                    }
-                },
-            },
-            "DELETE" if objects.remove(key).is_some() => answer("204 No Content", "", b""),
-            _ => answer("404 Not Found", "", b"<Error><Code>NoSuchKey</Code></Error>"),
-        })
-    })
 }

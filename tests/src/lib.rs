@@ -12,6 +12,7 @@ pub mod delay;
 pub mod device;
 pub mod formats;
 pub mod gdb;
+pub mod google;
 pub mod http;
 pub mod lan;
 pub mod linear;

@@ -1,6 +1,7 @@
 //! Real object stores on this machine, as `tests/object-stores` installs them. They listen on loopback alone.
 
-use crate::http::{Between, google};
+use crate::google::Google;
+use crate::http::Between;
 use crate::{Said, run, until};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -112,18 +113,18 @@ impl ObjectStore {
         Some((objects, between))
     }
 
-    /// Google's service, as it is documented.
-    pub fn google() -> ObjectStore {
-        let dir = TempDir::new().unwrap();
+    /// A mock of Google Cloud Storage, and the handle that controls it.
+    pub fn google() -> (ObjectStore, Google) {
+        let (dir, google) = (TempDir::new().unwrap(), Google::start());
         let account = format!(
             r#"{{"gcs_base_url": "http://{}", "disable_oauth": true, "client_email": "", "private_key": "", "private_key_id": ""}}"#,
-            google()
+            google.address
         );
         let file = dir.path().join("account.json");
         fs::write(&file, account).unwrap();
         let environment =
             variables(&[("GOOGLE_SERVICE_ACCOUNT", file.to_str().unwrap()), ("GOOGLE_ALLOW_HTTP", "true")]);
-        ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, process: None }
+        (ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, process: None }, google)
     }
 
     /// Azurite; none, if it is not installed.

@@ -63,6 +63,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("delete recording of-{user}", "operator admin scoped", 0),
     ("archive set file:{dir}/archive", OPERATORS, 0),
     ("archive push guest", OPERATORS, 0),
+    ("label guest legal-hold=case", RECORDERS, 0),
     ("archive verify guest", "replayer operator admin", 0),
     ("archive pull guest", OPERATORS, 0),
     ("archive compact", OPERATORS, 0),

@@ -41,6 +41,11 @@ async fn goes_there_and_back(objects: ObjectStore) {
     assert!(compacted["bytes_after"].as_u64() < compacted["bytes_before"].as_u64(), "{compacted}");
     archive(&p, &objects, &["verify", "loom"]).await.expect(0);
 
+    let other = Embedded::default();
+    let mut restore = other.command();
+    restore.args(["restore", &objects.url, "-o", "json"]).envs(objects.environment.iter().cloned());
+    assert_eq!(tokio::task::block_in_place(|| run(&mut restore, b"")).expect(0).json()["recordings"], 1);
+
     // Another revision: the labels alone are new.
     p.heddle(&["label", "loom", "suite=nightly"]).await.expect(0);
     assert_eq!(described(&p, "loom").await["is_current"], false);
@@ -79,7 +84,11 @@ async fn a_recording_goes_to_a_directory_and_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recording_goes_to_s3_and_back() {
     match ObjectStore::s3().await {
-        Some(objects) => goes_there_and_back(objects).await,
+        // The client percent-encodes these characters in keys.
+        Some(mut objects) => {
+            objects.url += "/équipe ~ 100% #1 [a]*";
+            goes_there_and_back(objects).await
+        }
         None => skip("SeaweedFS is not installed"),
     }
 }
@@ -94,7 +103,7 @@ async fn a_recording_goes_to_azure_and_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recording_goes_to_google_and_back() {
-    goes_there_and_back(ObjectStore::google()).await;
+    goes_there_and_back(ObjectStore::google().0).await;
 }
 
 /// Errors that pass, answers that are lost, cut or wrong: each is tried again, and none is believed.
@@ -185,7 +194,7 @@ async fn a_new_cluster_takes_an_archive_over() {
         new.row("loom").await.filter(|row| row.state == "cut")
     })
     .await;
-    assert!(archive(&new, &objects, &["push", "loom"]).await.expect(1).out.contains("broken off"));
+    assert!(archive(&new, &objects, &["push", "loom"]).await.expect(1).out.contains("only part of it"));
     archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
     let row = new.heddle(&["get", "recordings", "loom", "-o", "json"]).await.expect(0).json();
     assert_eq!((&row["labels"]["suite"], &row["result"]), (&"nightly".into(), &"match".into()), "{row}");

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use heddle_archive::Bucket;
-use heddle_archive::format::EntryName;
+use heddle_archive::entries;
+use heddle_archive::format::object_name;
 use heddle_cli::cluster::wait_ready;
 use heddle_cli::exit::NO_QUORUM;
 use heddle_proto::{Event, Hash, Manifest, RecordingId, v1};
@@ -75,14 +76,14 @@ async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Kep
 /// What the archive's folders of data have, and what its entries name.
 async fn there_and_named(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
     let (mut named, mut entries) = (BTreeSet::new(), HashSet::new());
-    for listed in bucket.list("recordings").await.unwrap() {
-        let entry = heddle_archive::entries::one(bucket, &listed.name).await.unwrap();
-        entries.insert(EntryName::parse(&listed.name).unwrap().recording);
+    for name in entries::all(bucket).await.unwrap() {
+        let entry = entries::one(bucket, &name).await.unwrap();
+        entries.insert(name.recording);
         named.extend(entry.packs.into_iter().map(|part| part.object));
         named.extend(entry.log.into_iter().map(|part| part.object));
     }
     let there = [bucket.list("data").await.unwrap(), bucket.list("dense").await.unwrap()].concat();
-    let there = there.iter().map(|object| object.name.rsplit('/').next().unwrap().into()).collect();
+    let there = there.iter().map(|object| object_name(object.name.object().unwrap())).collect();
     (there, named, entries.len())
 }
 
@@ -135,7 +136,8 @@ async fn recordings_are_whole_whatever_is_killed() {
     wait_ready(&p.cluster.file(), 2, Duration::from_secs(60)).await.unwrap();
 
     p.heddle(&["archive", "push", "-l", "lot"]).await.expect(0);
-    p.heddle(&["archive", "sweep", "--older-than", "0s"]).await.expect(0);
+    // An interrupted upload of a recording that was then deleted leaves objects that nothing accounts for.
+    p.heddle(&["archive", "sweep", "--older-than", "0s", "--remove-unreferenced"]).await.expect(0);
     p.heddle(&["archive", "verify", "-l", "lot"]).await.expect(0);
     for recording in &kept {
         recording.is_whole(&p.client.store).await;

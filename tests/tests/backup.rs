@@ -159,7 +159,7 @@ fn damage_is_mended_from_the_replicas_or_a_backup_or_named() {
     std::fs::remove_dir_all(&backup).unwrap();
     rot(&archive.join("data"));
     let lost = heddle.heddle(&["archive", "verify", "warp"]).expect(1).out;
-    assert!(lost.contains("warp") && lost.contains("can't be mended"), "{lost}");
+    assert!(lost.contains("warp") && lost.contains("cannot be repaired"), "{lost}");
 }
 
 #[test]

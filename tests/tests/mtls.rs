@@ -233,7 +233,7 @@ const ALLOWED: [(&str, &[&str], &str); 9] = [
     (
         "LogStore",
         &["reader", "recorder", "replayer", "operator", "admin"],
-        "Get List Read GetBlocks Replicas",
+        "Get List Read GetBlocks Replicas ProbeArchive",
     ),
     ("LogStore", &["recorder", "operator", "admin"], "Open Append Seal Adopt AddSnapshot Label Delete"),
     ("LogStore", &["recorder", "replayer", "operator", "admin"], "PinBlocks PutBlocks FindBlocks PutPack"),

@@ -9,17 +9,8 @@ use std::time::Duration;
 /// `heddle archive`.
 #[derive(Subcommand, Debug)]
 pub enum Archive {
-    /// Say where the cluster's archive is. The replicas and nodes reach it with the credentials of their environment.
-    Set {
-        /// file:/DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
-        url: String,
-        /// What each node may send or read there in a second: 20M; 0 for no limit.
-        #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
-        limit: Option<u64>,
-        /// What the archive may take: 2T; 0 for no limit. Recordings that don't fit stay on the replicas' disks.
-        #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
-        quota: Option<u64>,
-    },
+    /// Set the cluster's archive, change its limits, or move it to a copy at another URL.
+    Set(Set),
     /// Put recordings into the archive. What the replicas had of them on their disks goes, once it is there.
     Push {
         /// Which.
@@ -52,20 +43,46 @@ pub enum Archive {
         #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
         limit: Option<u64>,
     },
-    /// Free what the archive has of recordings that were deleted.
+    /// Free the space of deleted recordings. Anything without a record of its deletion is reported and kept.
     Sweep {
-        /// Only say how much that is.
+        /// Only report what would be deleted.
         #[arg(long)]
         dry_run: bool,
-        /// Leave what is younger: it may be on its way.
+        /// Only delete objects older than this; newer ones may belong to a running upload.
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = numbers::time)]
         older_than: Duration,
+        /// Also delete recordings that the cluster does not have, unless they are under legal hold, and objects that
+        /// nothing refers to. Do not use this on a cluster that was restored from a copy until `archive restore` has run.
+        #[arg(long)]
+        remove_unreferenced: bool,
     },
-    /// Take the archive of another cluster over, with all its recordings. That one changes nothing there from then on.
+    /// Take an archive over and restore the recordings that this cluster lacks. The previous owner can no longer change
+    /// the archive; for a drill, use `heddle restore` instead.
     Restore {
-        /// Where it is.
+        /// The archive's URL.
         url: String,
+        /// Take this cluster's archive back from another cluster that has taken it over.
+        #[arg(long)]
+        take_back: bool,
     },
+}
+
+/// `heddle archive set`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Set {
+    /// file:/DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Replicas and nodes take their
+    /// credentials from their environment.
+    pub url: String,
+    /// Maximum bytes per second that each node sends or reads, such as 20M; 0 for no limit.
+    #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+    pub limit: Option<u64>,
+    /// Maximum size of the archive, such as 2T; 0 for no limit. Recordings that do not fit stay on the replicas' disks.
+    #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+    pub quota: Option<u64>,
+    /// Move the archive even if the new location lacks data or the replicas cannot read it. The affected recordings
+    /// cannot be read afterwards.
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// `heddle archive apply`.
@@ -114,14 +131,30 @@ pub struct Backup {
     /// A directory of this machine, or an object store's URL as for `heddle archive`.
     #[arg(value_name = "DIR|URL")]
     pub to: String,
+    /// Also read back everything in the backup, and replace damaged data with the cluster's copy.
+    #[arg(long)]
+    pub verify: bool,
+    /// Continue a backup that another cluster made. Its recordings stay in the backup.
+    #[arg(long)]
+    pub take_over: bool,
+    /// Also delete recordings that the cluster does not have, unless they are under legal hold, and objects that nothing
+    /// refers to.
+    #[arg(long)]
+    pub remove_unreferenced: bool,
 }
 
 /// `heddle restore`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Restore {
-    /// What `heddle backup` wrote to.
+    /// The location of a backup or an archive.
     #[arg(value_name = "DIR|URL")]
     pub from: String,
+    /// Restore only these recordings, and no results: name=boot-7 or suite=nightly,age<7d.
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    pub selector: Option<Selector>,
+    /// Also restore deleted recordings that the bucket still has, for example because of an object lock.
+    #[arg(long)]
+    pub include_deleted: bool,
 }
 
 /// `heddle audit`.
@@ -130,7 +163,7 @@ pub struct Audit {
     /// Of which recordings: suite=nightly,age>30d.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Selector,
-    /// So many of them, or so great a part: those first that were found to match the longest ago.
+    /// Number or percentage of recordings to audit, least recently checked first.
     #[arg(long, default_value = "1%", value_name = "COUNT|N%")]
     pub sample: Sample,
     /// Again and again, after so long: 1d.

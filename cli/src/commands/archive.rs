@@ -1,42 +1,42 @@
 //! `heddle archive`: recordings in an object store.
 
 pub mod cost;
+pub mod holds;
+pub mod notes;
 pub mod restore;
 mod rules;
+mod set;
 pub mod steps;
+pub mod sweep;
 
-use super::findings;
 use super::get::away;
 use super::recordings::Recording;
 use crate::args::{Archive as Command, Format};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::output;
+use crate::output::{self, counted};
 use crate::progress::Progress;
-use anyhow::{Context, Result};
-use heddle_archive::format::{RECORDINGS, revision_of};
-use heddle_archive::settings::NOTE;
-use heddle_archive::sweep::sweep;
-use heddle_archive::{Archive, Bucket, Settings, notes};
-use heddle_node::archive::of_cluster;
+use anyhow::Result;
+use heddle_archive::format::revision_of;
+use heddle_archive::sweep::Options;
+use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::v1;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// What the coordinator keeps for users, and goes with the recordings.
-pub(super) const NOTES: [&str; 4] = ["findings/", "accepted/", "judged/", "proved/"];
-
-/// The note that has the archive's size, for those who have no credentials to list it.
+/// The note with the archive's size, for users who have no credentials to list the archive.
 const BYTES_NOTE: &str = "archive/bytes";
 
-/// What nobody names may be on its way, if it is younger.
-pub(super) const YOUNG: Duration = Duration::from_secs(3600);
+/// An unreferenced object that is newer than this may belong to a running upload.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(3600);
+/// How long `get archives` waits for a replica to check the archive.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs one of its commands.
+/// Runs a subcommand of `heddle archive`.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     match command {
-        Command::Set { url, limit, quota } => set(cluster, &url, limit, quota).await,
+        Command::Set(command) => set::run(cluster, command, format).await,
         Command::Push { of, keep_here } => {
             steps::run(cluster, of, ArchiveStep::Push { keeps_here: keep_here }, format).await
         }
@@ -44,97 +44,31 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
         Command::Pull { of } => steps::run(cluster, of, ArchiveStep::Pull, format).await,
         Command::Verify { of } => steps::run(cluster, of, ArchiveStep::Verify, format).await,
         Command::Compact { level, limit } => compact(cluster, level, limit, format).await,
-        Command::Sweep { dry_run, older_than } => {
-            let archive = open_cluster(cluster).await?;
-            let swept = sweep(&cluster.store, &archive, older_than, dry_run).await?;
-            if !dry_run {
-                measure(cluster, &archive).await?;
-            }
-            let value = json!({ "entries": swept.entries, "objects": swept.objects, "bytes": swept.bytes });
-            match format {
-                Format::Json | Format::Yaml => output::value(format, &value)?,
-                _ => output::line(format!(
-                    "{} {} entries and {} objects, {} bytes",
-                    if dry_run { "would free" } else { "freed" },
-                    swept.entries,
-                    swept.objects,
-                    output::grouped(swept.bytes)
-                ))?,
-            }
-            Ok(OK)
+        Command::Sweep { dry_run, older_than, remove_unreferenced } => {
+            let options = Options {
+                grace_period: older_than,
+                removes_unreferenced: remove_unreferenced,
+                is_dry_run: dry_run,
+            };
+            sweep::run(cluster, options, format).await
         }
-        Command::Restore { url } => restore::take_over(cluster, &url).await,
+        Command::Restore { url, take_back } => restore::take_over(cluster, &url, take_back).await,
     }
 }
 
-/// A wrong address is found before anything is kept.
+/// Turns an error of the coordinator, which the archive library passes on as a gRPC status, into a readable message.
+pub(super) fn readable(error: anyhow::Error) -> anyhow::Error {
+    error.downcast().map_or_else(|other| other, away)
+}
+
+/// Opens a location, and creates it if it is a directory. A bad URL is a usage error.
 pub(super) fn open(url: &str) -> Result<Bucket> {
     Bucket::make(url).map_err(|error| coded(USAGE, format!("{error:#}")))
 }
 
-async fn settings(cluster: &Cluster) -> Result<Option<Settings>> {
-    read_settings(cluster, NOTE).await
-}
-
-pub(super) async fn read_settings(cluster: &Cluster, note: &str) -> Result<Option<Settings>> {
-    let notes = findings::notes(&cluster.coordinator, note).await?;
-    let note = notes.first().map(|note| serde_json::from_slice(&note.value));
-    note.transpose().context("read the archive's settings")
-}
-
-async fn keep(cluster: &Cluster, settings: &Settings) -> Result<()> {
-    write_settings(cluster, NOTE, settings).await
-}
-
-pub(super) async fn write_settings(cluster: &Cluster, note: &str, settings: &Settings) -> Result<()> {
-    let value = serde_json::to_vec(settings)?.into();
-    let note = v1::NoteRequest { key: note.into(), value };
-    cluster.coordinator.clone().note(note).await.map_err(away)?;
-    Ok(())
-}
-
-async fn set(cluster: &Cluster, url: &str, limit: Option<u64>, quota: Option<u64>) -> Result<u8> {
-    let known = settings(cluster).await?;
-    let limited = |settings: Settings| Settings {
-        bytes_per_second: limit.or(settings.bytes_per_second).filter(|bytes| *bytes > 0),
-        quota_bytes: quota.or(settings.quota_bytes).filter(|bytes| *bytes > 0),
-        ..settings
-    };
-    if let Some(known) = known.as_ref().filter(|known| known.url == url) {
-        keep(cluster, &limited(known.clone())).await?;
-        eprintln!("the archive is at {url} already");
-        return Ok(OK);
-    }
-    if let Some(known) = known {
-        let mut archived = 0;
-        for row in cluster.store.list().await? {
-            // It may share packs with one that was archived.
-            let cost = cost::Cost::of(&cluster.store, &row, |_| true).await?;
-            archived += u64::from(row.archived.is_some() || cost.away > 0 || cost.unsent < cost.here);
-        }
-        if archived > 0 {
-            let text = format!(
-                "{archived} recordings have bytes in the archive at {}: delete them first, or use a new cluster",
-                known.url
-            );
-            return Err(coded(USAGE, text));
-        }
-    }
-    let there = open(url)?.list(RECORDINGS).await?.len();
-    if there > 0 {
-        let text =
-            format!("the archive at {url} has recordings of another cluster: heddle archive restore {url}");
-        return Err(coded(USAGE, text));
-    }
-    let archive = Archive::take(url).await?;
-    keep(cluster, &limited(archive.settings)).await?;
-    eprintln!("the archive is at {url}");
-    Ok(OK)
-}
-
-/// The cluster's archive: that it has none is said once, and not for each recording.
+/// Opens the cluster's archive. A cluster without one is a usage error.
 pub(super) async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
-    of_cluster(&cluster.coordinator).await.map_err(|error| match error.downcast() {
+    cluster.catalog().archive().await.map_err(|error| match error.downcast() {
         Ok(status) => away(status),
         Err(error) => coded(USAGE, format!("{error:#}")),
     })
@@ -142,8 +76,9 @@ pub(super) async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
 
 async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Format) -> Result<u8> {
     let mut archive = open_cluster(cluster).await?;
-    archive.bucket =
-        archive.bucket.held_to(limit.or(archive.settings.bytes_per_second).filter(|bytes| *bytes > 0));
+    archive.bucket = archive
+        .bucket
+        .with_rate_limit(limit.or(archive.settings.bytes_per_second).filter(|bytes| *bytes > 0));
     let mut progress = None;
     let done = heddle_archive::compact::compact(&archive, level, |done| {
         progress
@@ -154,61 +89,64 @@ async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Form
     drop(progress);
     for object in &done.damaged {
         output::say(format_args!(
-            "heddle: object {object} is damaged, and stays as it is: `heddle archive verify` mends its recordings"
+            "heddle: object {object} is corrupt and was not compacted; `heddle archive verify` repairs its recordings"
         ));
     }
-    let (before, after, all) = (done.bytes_before, done.bytes_after, measure(cluster, &archive).await?);
+    if let Some(first) = done.offline.first() {
+        output::say(format_args!(
+            "heddle: skipped {}: {first}",
+            counted(done.offline.len(), "offline object")
+        ));
+    }
+    let (before, after, all) =
+        (done.bytes_before, done.bytes_after, measure(&cluster.catalog(), &archive).await?);
     let value = json!({ "objects": done.objects, "bytes_before": before, "bytes_after": after, "archive_bytes": all });
     let [before, after, all] = [before, after, all].map(output::grouped);
     match format {
         Format::Json | Format::Yaml => output::value(format, &value)?,
         _ => output::line(format!(
-            "compacted {} objects from {before} to {after} bytes; the archive has {all}",
-            done.objects
+            "compacted {} from {before} to {after} bytes; the archive has {all}",
+            counted(done.objects, "object")
         ))?,
     }
     Ok(OK)
 }
 
-/// Puts the results and findings of all recordings into the archive.
-async fn keep_notes(cluster: &Cluster) -> Result<()> {
-    let archive = open_cluster(cluster).await?;
-    notes::keep(&archive, &notes_of(cluster, &NOTES).await?).await?;
-    measure(cluster, &archive).await.map(drop)
-}
-
-/// Finds out and notes what the archive takes.
-async fn measure(cluster: &Cluster, archive: &Archive) -> Result<u64> {
+/// Measures the archive and records its size.
+async fn measure(catalog: &Catalog, archive: &Archive) -> Result<u64> {
     let bytes = archive.bytes().await?;
-    let note = v1::NoteRequest { key: BYTES_NOTE.into(), value: bytes.to_string().into() };
-    cluster.coordinator.clone().note(note).await.map_err(away)?;
-    Ok(bytes)
+    catalog.set_note(BYTES_NOTE, &bytes).await.map(|()| bytes)
 }
 
-pub(super) async fn notes_of(cluster: &Cluster, prefixes: &[&str]) -> Result<Vec<(String, Vec<u8>)>> {
-    let mut all = vec![];
-    for prefix in prefixes {
-        let of_prefix = findings::notes(&cluster.coordinator, prefix).await?;
-        all.extend(of_prefix.into_iter().map(|note| (note.key, note.value.to_vec())));
+/// Asks a replica whether this cluster still owns its archive. Replicas have credentials, and this machine may not.
+async fn state(cluster: &Cluster) -> Result<v1::ProbeArchiveReply> {
+    for address in cluster.store.addresses() {
+        let request = v1::ProbeArchiveRequest::default();
+        if let Some(reply) = cluster.store.probe_archive(&address, request, STATE_TIMEOUT).await? {
+            return Ok(reply);
+        }
     }
-    Ok(all)
+    Ok(v1::ProbeArchiveReply { state: "unknown".into(), error: String::new() })
 }
 
-/// The cluster's archive, as it is listed.
+/// Returns the row of `heddle get archives`, if the cluster has an archive.
 pub async fn rows(cluster: &Cluster) -> Result<Vec<Value>> {
-    let Some(settings) = settings(cluster).await? else { return Ok(vec![]) };
+    let catalog = cluster.catalog();
+    let Some(settings) = catalog.settings().await.map_err(readable)? else { return Ok(vec![]) };
+    let state = state(cluster).await?;
     let rows = cluster.store.list().await?;
     let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
     let is_behind = |(row, archived): &(&v1::RecordingRow, &v1::ArchivedRow)| {
         archived.revision[..] != revision_of(row).0[..]
     };
-    let measured = findings::notes(&cluster.coordinator, BYTES_NOTE).await?;
     Ok(vec![json!({
         "name": settings.url,
+        "state": state.state,
+        "error": Some(state.error).filter(|error| !error.is_empty()),
         "recordings": archived().count(),
         "behind": archived().filter(is_behind).count(),
         "shelved": archived().filter(|(_, archived)| archived.shelved).count(),
-        "bytes": measured.first().and_then(|note| serde_json::from_slice::<u64>(&note.value).ok()),
+        "bytes": catalog.note::<u64>(BYTES_NOTE).await.map_err(readable)?,
         "not_archived": rows.iter().filter(|row| row.archived.is_none()).count(),
         "owner": settings.owner,
         "epoch": settings.epoch,

@@ -1,69 +1,102 @@
-//! `heddle backup` and `heddle restore`: all that a cluster has, in a directory or bucket of its own.
+//! `heddle backup` and `heddle restore`: a copy of everything in a cluster, in a directory or bucket of its own.
 
-use super::archive::{NOTES, YOUNG, notes_of, open, read_settings, restore, write_settings};
+use super::archive::{GRACE_PERIOD, notes, open, restore, sweep};
 use crate::args::{Backup as Command, Format, Restore};
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED, USAGE, coded};
-use crate::output::{self, grouped};
+use crate::output::{self, counted, grouped, plain};
 use crate::progress::Progress;
 use anyhow::{Context, Result};
-use heddle_archive::backup::Backup;
-use heddle_archive::format::{OWNERS, RECORDINGS};
-use heddle_archive::settings::{BACKUP_NOTES, NOTE};
-use heddle_archive::{Archive, Settings, notes};
+use heddle_archive::backup::{Added, Backup};
+use heddle_archive::names::new_owner;
+use heddle_archive::owner::{self, Ownership};
+use heddle_archive::settings::BACKUP_NOTES;
+use heddle_archive::sweep::Options;
+use heddle_archive::{Archive, Catalog, Settings, location};
 use heddle_node::archive::{keep_emulator, pack};
 use heddle_node::blocks::BlockCache;
 use heddle_node::qemu::builds::offered;
 use heddle_proto::wire::RecordingState;
-use heddle_proto::{Hash, Manifest, v1};
+use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::StoreError;
 use serde_json::json;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// Jobs and batches that have ended are kept as notes with this prefix.
-const ENDED: &str = "ended/";
+/// What a backup did with the cluster's recordings.
+#[derive(Default)]
+struct Totals {
+    recordings: u64,
+    new: u64,
+    repaired: u64,
+    failed: u64,
+    bytes: u64,
+}
 
-/// A directory as the URL that it has.
+/// Turns a directory into a URL.
 fn url_of(place: &str) -> Result<String> {
-    let scheme = place.split_once(':').map(|(scheme, _)| scheme);
-    if scheme.is_some_and(|scheme| ["file", "s3", "gs", "az"].contains(&scheme)) {
+    let is_scheme = |scheme| scheme == "file" || location::SERVICES.contains(&scheme);
+    if place.contains("://") || place.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme)) {
         return Ok(place.into());
     }
-    let path = std::path::absolute(place).with_context(|| format!("{place:?} is no directory"))?;
+    let path = std::path::absolute(place).with_context(|| format!("{place:?} is not a directory"))?;
     Ok(format!("file:{}", path.display()))
 }
 
-/// The place, which is this cluster's from the first backup on.
-async fn place(cluster: &Cluster, url: &str) -> Result<Archive> {
-    if read_settings(cluster, NOTE).await?.is_some_and(|archive| archive.url == url) {
-        return Err(coded(
-            USAGE,
-            format!("{url} is the cluster's archive: a backup needs a place of its own"),
-        ));
+/// Opens this cluster's backup at a URL, or starts one there.
+///
+/// A backup is recognised by its owner and not by its URL, because rotated disks share a mount point.
+async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<Archive> {
+    let bucket = open(url)?;
+    if let Some(archive) = catalog.settings().await?
+        && (location::is_same(&archive.url, url)
+            || owner::newest(&bucket).await?.is_some_and(|(_, owner)| owner == archive.owner))
+    {
+        let text =
+            format!("{url} is the cluster's archive, or a copy of it; a backup needs a location of its own");
+        return Err(coded(USAGE, text));
     }
-    let note = format!("{BACKUP_NOTES}{}", Hash::of(url.as_bytes()).short());
-    if let Some(settings) = read_settings(cluster, &note).await? {
-        let archive = Archive { bucket: open(url)?, settings };
-        // Another disk may be there by now, or somebody has emptied this one.
-        if !archive.bucket.list(OWNERS).await?.is_empty() {
-            archive.ensure_ours().await?;
-            return Ok(archive);
+    let mut known = catalog.backups().await?;
+    known.sort_by_key(|settings| !location::is_same(&settings.url, url));
+    let unused = Settings { owner: new_owner(), ..Settings::default() };
+    let as_owner = |settings: &Settings| Archive {
+        bucket: bucket.clone(),
+        settings: Settings { url: url.into(), ..settings.clone() },
+    };
+    let mut found = None;
+    for archive in known.iter().map(as_owner) {
+        if matches!(archive.ownership().await?, Ownership::Ours | Ownership::OursUnmarked) {
+            found = Some(archive);
+            break;
         }
     }
-    if !open(url)?.list(RECORDINGS).await?.is_empty() {
-        return Err(coded(USAGE, format!("{url} has recordings of another cluster: choose an empty place")));
+    let archive = found.clone().unwrap_or_else(|| as_owner(known.first().unwrap_or(&unused)));
+    if found.is_none() && !takes_over && archive.ownership().await? != Ownership::Empty {
+        let was_ours = known.first().is_some_and(|settings| location::is_same(&settings.url, url));
+        let text = format!(
+            "{url} holds the backup or archive of another cluster, and nothing was changed there. Choose an empty \
+             location, or pass --take-over to continue that backup with this cluster"
+        );
+        return Err(coded(if was_ours { UNEXPECTED } else { USAGE }, text));
     }
-    let archive = Archive::take(url).await?;
-    write_settings(cluster, &note, &archive.settings).await?;
-    Ok(archive)
+    // The cluster records its name first. After a crash it must recognise the owner object that it wrote.
+    let Settings { owner, .. } = &archive.settings;
+    if !known.iter().any(|settings| settings.url == url && settings.owner == *owner) {
+        let key = format!("{BACKUP_NOTES}{}-{owner}", Hash::of(url.as_bytes()).short());
+        notes::start_tracking(catalog, &archive).await?;
+        catalog
+            .set_note(&key, &Settings { epoch: archive.settings.epoch.max(1), ..archive.settings.clone() })
+            .await?;
+    }
+    if found.is_some() { Ok(archive) } else { archive.claim().await }
 }
 
-/// The recordings that have ended, with the QEMUs that made them, as far as those are stored or installed here.
+/// Returns the recordings that have ended, after storing the QEMUs that made them if those are installed here.
 async fn rows(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     let (mut known, mut builds) = (BTreeSet::new(), None);
     for row in cluster.store.list().await? {
-        let manifest = Manifest::decode(&row.manifest)?;
+        // The backup of this recording reports the error.
+        let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
         let is_emulator = manifest.labels.contains_key(heddle_node::qemu::brought::EMULATOR);
         if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
             let builds = builds.get_or_insert_with(|| offered(&[]).0);
@@ -79,70 +112,97 @@ async fn rows(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
 
 /// `heddle backup`.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
-    let archive = place(cluster, &url_of(&command.to)?).await?;
-    let mut backup = Backup::open(&archive).await?;
-    // Before the recordings: each result is of one that is listed then, or was deleted.
-    let mut all = notes_of(cluster, &NOTES).await?;
+    let (catalog, started) = (&cluster.catalog(), Instant::now());
+    let archive = open_backup(catalog, &url_of(&command.to)?, command.take_over).await?;
+    let url = &archive.settings.url;
+    let mut backup = Backup::open(catalog, &archive, command.verify).await?;
+    notes::import_forgotten(catalog, &archive).await?;
+    // The results are read before the recordings, so each belongs to a recording that is listed or was deleted.
+    let mut all = notes::of_cluster(catalog).await?;
     let ended = heddle_coordinator::ended::rows(&cluster.store).await?;
-    all.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
-    let rows = rows(cluster).await?;
-    let blocks = BlockCache::new(cluster.store.clone());
-    let (began, total) = (Instant::now(), rows.iter().map(|row| row.bytes_stored.max(1)).sum());
-    let mut progress = Progress::new("backup", total);
-    let (mut at, mut sent, mut new, mut kept) = (0, 0, 0, HashSet::new());
-    for row in &rows {
-        let manifest = Manifest::decode(&row.manifest)?;
-        let (id, name) = (manifest.id, manifest.name.clone());
-        let added = async {
-            if !backup.has(row) {
-                pack(&cluster.store, &blocks, row, manifest).await?;
-            }
-            backup.add(&cluster.store, row).await
-        };
-        match added.await {
-            Ok(bytes) => {
-                kept.insert(id);
-                sent += bytes;
-                new += u64::from(bytes > 0);
-            }
-            // It was deleted meanwhile.
-            Err(_) if matches!(cluster.store.get(id).await, Err(StoreError::NotFound(_))) => {}
-            Err(error) => return Err(error.context(format!("{name} is not in the backup"))),
+    all.extend(ended.into_iter().map(|row| (format!("{}{}", notes::ENDED, row.key), row.value.to_vec())));
+    let mut totals = add_all(cluster, &mut backup).await?;
+    notes::save(catalog, &archive, &all).await?;
+
+    let options = Options {
+        grace_period: GRACE_PERIOD,
+        removes_unreferenced: command.remove_unreferenced,
+        is_dry_run: false,
+    };
+    let swept = backup.sweep(options).await?;
+    sweep::warn(&swept, &format!("heddle restore {url}"), &format!("run `heddle backup --verify {url}`"));
+    for kept in &swept.unreferenced_recordings {
+        if let Some(damage) = backup.damage(kept.id) {
+            totals.failed += 1;
+            output::say(format_args!(
+                "heddle: {} is damaged in the backup, which has its only copy: {damage}",
+                kept.id.short()
+            ));
         }
-        at += row.bytes_stored.max(1);
-        let rate = sent as f64 / 1e6 / began.elapsed().as_secs_f64().max(0.001);
-        progress.at(at, &format!("{:.1} MB written, {rate:.1} MB/s{}", sent as f64 / 1e6, progress.left(at)));
     }
-    drop(progress);
-    notes::keep(&archive, &all).await?;
-    let swept = backup.sweep(&kept, YOUNG).await?;
-    let value = json!({
-        "recordings": kept.len(), "new": new, "bytes_written": sent, "bytes_freed": swept.bytes,
-        "seconds": began.elapsed().as_secs_f64(),
+    let Totals { recordings, new, repaired, failed, bytes } = totals;
+    let mut value = json!({
+        "recordings": recordings, "new": new, "repaired": repaired, "failed": failed, "verified": command.verify,
+        "bytes_written": bytes, "bytes_freed": swept.bytes, "seconds": started.elapsed().as_secs_f64(),
     });
+    sweep::add_kept(&mut value, &swept);
     match format {
         Format::Json | Format::Yaml => output::value(format, &value)?,
         _ => output::line(format!(
-            "{} recordings are in {}: {new} new or changed, {} bytes written, {} freed",
-            kept.len(),
-            archive.settings.url,
-            grouped(sent),
+            "{} {} in {url}: {new} new or changed, {repaired} repaired, {failed} failed; {} bytes written, {} freed",
+            counted(recordings, "recording"),
+            if command.verify { "backed up and verified" } else { "backed up" },
+            grouped(bytes),
             grouped(swept.bytes)
         ))?,
     }
-    Ok(OK)
+    Ok(if failed == 0 && swept.damage.is_empty() { OK } else { UNEXPECTED })
+}
+
+/// Backs up every recording. One that fails is reported and does not stop the others.
+async fn add_all(cluster: &Cluster, backup: &mut Backup<'_>) -> Result<Totals> {
+    let (rows, blocks) = (rows(cluster).await?, BlockCache::new(cluster.store.clone()));
+    let mut progress = Progress::new("backup", rows.iter().map(|row| row.bytes_stored.max(1)).sum());
+    let (started, mut position, mut totals) = (Instant::now(), 0, Totals::default());
+    for row in &rows {
+        let id = RecordingId::from_slice(&row.recording)?;
+        let add = async {
+            if !backup.has(row) {
+                pack(&cluster.store, &blocks, row, Manifest::decode(&row.manifest)?).await?;
+            }
+            backup.add(row).await
+        };
+        match add.await {
+            Ok(Added { bytes, is_repaired }) => {
+                totals.recordings += 1;
+                totals.bytes += bytes;
+                totals.new += u64::from(bytes > 0);
+                totals.repaired += u64::from(is_repaired);
+            }
+            Err(error) => match cluster.store.get(id).await {
+                // The recording was deleted in the meantime.
+                Err(StoreError::NotFound(_)) => {}
+                Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
+                _ => {
+                    backup.ensure_usable().await?;
+                    totals.failed += 1;
+                    let name = Manifest::decode(&row.manifest)
+                        .map(|manifest| plain(&manifest.name))
+                        .unwrap_or_default();
+                    output::say(format_args!("heddle: {name} ({}) is not backed up: {error:#}", id.short()));
+                }
+            },
+        }
+        position += row.bytes_stored.max(1);
+        let megabytes = totals.bytes as f64 / 1e6;
+        let rate = megabytes / started.elapsed().as_secs_f64().max(0.001);
+        progress
+            .at(position, &format!("{megabytes:.1} MB written, {rate:.1} MB/s{}", progress.left(position)));
+    }
+    Ok(totals)
 }
 
 /// `heddle restore`.
-pub async fn bring_back(cluster: &Cluster, command: Restore, format: Format) -> Result<u8> {
-    let url = url_of(&command.from)?;
-    let archive = Archive { bucket: restore::source(&url).await?, settings: Settings::default() };
-    let (restored, failed) = restore::store_all(cluster, &archive, false).await?;
-    match format {
-        Format::Json | Format::Yaml => {
-            output::value(format, &json!({ "recordings": restored, "failed": failed }))?;
-        }
-        _ => output::line(format!("restored {restored} of {} recordings from {url}", restored + failed))?,
-    }
-    Ok(if failed == 0 { OK } else { UNEXPECTED })
+pub async fn restore(cluster: &Cluster, command: Restore, format: Format) -> Result<u8> {
+    restore::copy_from(cluster, &url_of(&command.from)?, &command, format).await
 }

@@ -232,8 +232,10 @@ fn columns(kind: Kind) -> &'static [Column] {
             Column("SHELVED", "shelved", false),
             Column("BEHIND", "behind", false),
             Column("NOT ARCHIVED", "not_archived", false),
+            Column("STATE", "state", false),
             Column("OWNER", "owner", true),
             Column("EPOCH", "epoch", true),
+            Column("ERROR", "error", true),
         ],
     }
 }

@@ -1,11 +1,12 @@
 //! `heddle label`: labels of recordings that have ended.
 
-use super::recordings;
+use super::{archive, recordings};
 use crate::args::{Format, Label};
 use crate::cluster::Cluster;
-use crate::exit::{OK, USAGE, coded};
+use crate::exit::{OK, UNEXPECTED, USAGE, coded};
 use crate::output;
 use anyhow::Result;
+use heddle_proto::manifest::HOLD;
 use heddle_proto::v1;
 
 /// Sets and takes away labels.
@@ -21,12 +22,29 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
     if command.dry_run {
         return recordings::would(&selected, "labelled", format);
     }
+    let (mut labelled, mut result) = (vec![], Ok(()));
     for recording in &selected {
         let change = v1::LabelRequest { recording: recording.id().to_vec().into(), ..change.clone() };
-        cluster.store.label(change).await?;
+        result = cluster.store.label(change).await;
+        if result.is_err() {
+            break;
+        }
+        labelled.push(recording.id());
     }
+    // The recordings that were labelled before an error need their entries, too.
+    if (change.set.contains_key(HOLD) || change.remove.iter().any(|key| key == HOLD))
+        && let Err(error) = archive::holds::update_entries(cluster, &labelled).await
+    {
+        let text = format!(
+            "the legal hold was changed in the cluster, but not in the archive: {:#}. Run this command again when that \
+             is fixed, or have an operator run `heddle archive push` for these recordings",
+            archive::readable(error)
+        );
+        return Err(coded(UNEXPECTED, text));
+    }
+    result?;
     if !output::is_for_programs(format) {
-        eprintln!("labelled {} recordings", selected.len());
+        eprintln!("labelled {}", output::counted(selected.len(), "recording"));
     }
     Ok(OK)
 }

@@ -121,10 +121,12 @@ async fn with_cluster(cluster: &Cluster, command: Command, format: Format) -> Re
         Command::Wait(command) => batch::wait(cluster, command, format).await,
         Command::Retry(command) => batch::retry(cluster, command, format).await,
         Command::Accept(command) => accept::run(cluster, command, format).await,
-        Command::Archive(command) => archive::run(cluster, command, format).await,
-        Command::Backup(command) => backup::run(cluster, command, format).await,
-        Command::Restore(command) => backup::bring_back(cluster, command, format).await,
-        Command::Audit(command) => audit::run(cluster, command, format).await,
+        Command::Archive(command) => archive::run(cluster, command, format).await.map_err(archive::readable),
+        Command::Backup(command) => backup::run(cluster, command, format).await.map_err(archive::readable),
+        Command::Restore(command) => {
+            backup::restore(cluster, command, format).await.map_err(archive::readable)
+        }
+        Command::Audit(command) => audit::run(cluster, command, format).await.map_err(archive::readable),
         Command::Label(command) => label::run(cluster, command, format).await,
         Command::Rerun(command) => rerun::run(cluster, command, format).await,
         Command::Events(command) => events::run(cluster, command, format).await,
@@ -180,11 +182,13 @@ async fn up(command: Up) -> Result<u8> {
         environment: BTreeMap::new(),
     })
     .await?;
+    if let Some(url) = &command.restore {
+        archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false)
+            .await
+            .map_err(archive::readable)?;
+    }
     println!("{}", serde_json::to_string_pretty(&cluster.file())?);
     output::say(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
-    if let Some(url) = &command.restore {
-        archive::restore::take_over(&Cluster::in_dir(&command.data)?, url).await?;
-    }
     loop {
         tokio::select! {
             () = serve::asked_to_stop() => break,

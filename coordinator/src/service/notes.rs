@@ -4,21 +4,32 @@ use super::{Coordinator, away, now_unix_ms};
 use crate::ended::is_result;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
+use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};
 use heddle_proto::report::Judged;
 use heddle_proto::{RecordingId, v1};
+use serde::Deserialize;
 use std::collections::{BTreeMap, HashSet};
 use tonic::{Code, Status};
 
 /// Notes are rows whose keys begin so.
 const KEY: &str = "note/";
 /// What users may write.
-const USERS: [&str; 2] = ["findings/", "accepted/"];
+const USERS: [&str; 3] = ["findings/", "accepted/", AUDITED_NOTES];
 /// What operators may write beside: where the archive is, and results that another cluster had.
 const OPERATORS: [&str; 3] = ["archive/", "judged/", "proved/"];
 /// Rows of jobs and batches that have ended, in another cluster.
 const ENDED: &str = "ended/";
 /// Longest note.
 const NOTE_BYTES_MAX: usize = 4 << 20;
+/// Records of deletions are kept for this long, so that a backup disk that was offline for months still learns of them.
+const DELETION_DAYS: u32 = 400;
+
+/// The fields that all expiring notes have.
+#[derive(Deserialize)]
+struct Dated {
+    recording: RecordingId,
+    at_unix_ms: u64,
+}
 
 /// Rows that say when, and by what, a recording was last judged, and last found to match.
 pub(super) fn of_judged(judged: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
@@ -28,13 +39,29 @@ pub(super) fn of_judged(judged: &Judged) -> impl Iterator<Item = (String, Vec<u8
     kinds.iter().map(move |kind| (format!("{KEY}{kind}/{id}"), value.clone()))
 }
 
-/// Returns the recording id, or its prefix, in the key of a replay result.
+/// Returns the recording id, or its prefix, in the key of a replay result or an audit attempt.
 fn recording_of(key: &str) -> Option<&str> {
-    key.strip_prefix("judged/").or_else(|| key.strip_prefix("proved/"))
+    ["judged/", "proved/", AUDITED_NOTES].iter().find_map(|prefix| key.strip_prefix(prefix))
+}
+
+fn out_of_scope(caller: &Caller) -> Status {
+    // A label-scoped caller may not touch an object without labels.
+    let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
+    Status::permission_denied(format!(
+        "findings and archive settings belong to all recordings, and {}",
+        scope.unwrap_or_default()
+    ))
 }
 
 impl Coordinator {
     pub(super) async fn write_note(&self, caller: &Caller, note: v1::NoteRequest) -> Result<(), Status> {
+        if caller.only().is_some() {
+            // A label-scoped caller may only record its audits of its own recordings.
+            match note.key.strip_prefix(AUDITED_NOTES).and_then(|id| id.parse().ok()) {
+                Some(id) => caller.may(&self.recording_row(id).await?.1.labels)?,
+                None => return Err(out_of_scope(caller)),
+            }
+        }
         let is_one = |prefixes: &[&str]| prefixes.iter().any(|prefix| note.key.starts_with(prefix));
         let ended = note.key.strip_prefix(ENDED);
         if (ended.is_some() || is_one(&OPERATORS)) && !caller.has(Role::Operator) {
@@ -65,14 +92,7 @@ impl Coordinator {
         if caller.only().is_none() {
             return self.notes_page(&request).await;
         }
-        let Some(id) = recording_of(&request.prefix) else {
-            // A label-scoped caller may not touch an object without labels.
-            let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
-            return Err(Status::permission_denied(format!(
-                "findings and archive settings belong to all recordings, and {}",
-                scope.unwrap_or_default()
-            )));
-        };
+        let Some(id) = recording_of(&request.prefix) else { return Err(out_of_scope(caller)) };
         let visible = match id.parse::<RecordingId>() {
             // Clients ask for up to dozens of recordings one by one, so avoid a listing for each.
             Ok(id) => match self.recording_row(id).await {
@@ -103,19 +123,21 @@ impl Coordinator {
         Ok(v1::NotesReply { notes: rows.into_iter().map(note).collect(), more })
     }
 
-    /// Deletes what is known of recordings that are gone, and that nobody has judged for `days`. Audits of an archive
-    /// come round more seldom.
+    /// Deletes the notes about recordings that no longer exist: results after `days`, and records of deletions after
+    /// [`DELETION_DAYS`].
     pub(super) async fn sweep_judged(&self, days: u32) -> Result<(), Status> {
-        let oldest = now_unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
         let mut stored: Option<HashSet<Vec<u8>>> = None;
-        for prefix in ["judged/", "proved/"] {
+        let results = ["judged/", "proved/", AUDITED_NOTES].map(|prefix| (prefix, days));
+        let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
+        for (prefix, days) in results.into_iter().chain(deletions) {
+            let oldest = now_unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
             let mut after = String::new();
             loop {
                 let (rows, more) =
                     self.store.meta_page(&format!("{KEY}{prefix}"), &after).await.map_err(away)?;
                 after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
                 let judged =
-                    |row: v1::MetaRow| Some((serde_json::from_slice::<Judged>(&row.value).ok()?, row.key));
+                    |row: v1::MetaRow| Some((serde_json::from_slice::<Dated>(&row.value).ok()?, row.key));
                 let mut old: Vec<_> = rows
                     .into_iter()
                     .filter_map(judged)

@@ -48,13 +48,17 @@ fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
     let plan = told.first().and_then(|part| part.plan.as_ref());
     let guest =
         plan.and_then(|plan| serde_json::from_slice::<GuestPlan>(&plan.guest).ok()).unwrap_or_default();
-    let is_verify = |step: &[u8]| serde_json::from_slice(step).ok() == Some(ArchiveStep::Verify);
     let needed: &[Role] = match plan {
         Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
         // A rerun of existing recordings.
         Some(plan) if plan.kind == JobKind::Record => &[Role::Replayer, Role::Recorder],
-        // An audit verifies the archived copies of its sample, so a replayer may do that.
-        Some(plan) if plan.kind == JobKind::Archive && !is_verify(&plan.guest) => &[Role::Operator],
+        Some(plan) if plan.kind == JobKind::Archive => match serde_json::from_slice(&plan.guest) {
+            // An audit verifies the archived copies of its sample.
+            Ok(ArchiveStep::Verify) => &[Role::Replayer],
+            // Setting a legal hold updates the recording's entry. This evicts nothing.
+            Ok(ArchiveStep::Push { keeps_here: true }) => &[Role::Recorder],
+            _ => &[Role::Operator],
+        },
         _ => &[Role::Replayer],
     };
     if !needed.iter().any(|role| caller.has(*role)) {

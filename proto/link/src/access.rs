@@ -140,7 +140,7 @@ pub fn needed(path: &str) -> &'static [Role] {
     match method.split_once('/').unwrap_or_default() {
         _ if path == "/healthz" || path == "/readyz" || path.starts_with("/grpc.health.v1.") => &[],
         _ if path == "/metrics" || path.starts_with("/grpc.reflection.") => &[Role::Reader],
-        ("LogStore", "Get" | "List" | "Read" | "GetBlocks" | "Replicas") => &[Role::Reader],
+        ("LogStore", "Get" | "List" | "Read" | "GetBlocks" | "Replicas" | "ProbeArchive") => &[Role::Reader],
         ("Coordinator", "Jobs" | "Watch" | "Nodes" | "Info" | "Batches" | "Results" | "Notes") => {
             &[Role::Reader]
         }
@@ -174,13 +174,13 @@ const OF_ALL: [&str; 10] = [
     "/Scrub",
     "/MetaScan",
     "/SetMember",
-    "/Note",
     "/Console",
     "/ListPacks",
     "/ReadPacks",
     "/SetArchived",
     "/Shelve",
     "/ArchiveObjects",
+    "/ProbeArchive",
 ];
 
 /// Whether what is answered there heeds the labels that a caller is limited to, or tells nothing of recordings.

@@ -1,122 +1,182 @@
-//! A whole copy of what a store has, in a place of its own and in the archive's format. Each time only what is new goes
-//! there.
+//! A complete, incremental copy of a store in a location of its own, in the archive's format.
 
-use crate::entries;
+use crate::catalog::Catalog;
+use crate::deletion_log::DeletionLog;
 use crate::fence::Turn;
-use crate::format::{DATA, Entry, EntryName, PackPart, RECORDINGS, revision_of};
+use crate::format::{Entry, PackPart, now_unix_ms, object_number, revision_of};
+use crate::names::{DATA, DENSE};
+use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
-use crate::sweep::Swept;
-use crate::write::{entry_of, part_of};
-use anyhow::{Context, Result};
+use crate::sweep::{Options, Sweep, Swept, Target};
+use crate::write::{entry_of, own_entry, part_of};
+use crate::{entries, holds};
+use anyhow::{Result, ensure};
 use heddle_proto::{Hash, RecordingId, v1};
-use heddle_store::StoreClient;
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::collections::HashMap;
 
-/// What a copy has.
+/// A backup that is being brought up to date.
 pub struct Backup<'a> {
+    catalog: &'a Catalog,
     archive: &'a Archive,
     turn: Turn<'a>,
-    newest: HashMap<RecordingId, (EntryName, Entry)>,
+    /// The generation of each recording's newest entry, even if that entry is damaged.
+    generations: HashMap<RecordingId, u64>,
+    copies: HashMap<RecordingId, RecordingCopy>,
+    /// The packs that are intact, as far as they were checked.
     packs: HashMap<Hash, PackPart>,
-    /// The newest entries that were there, the damaged ones, too.
-    listed: HashMap<RecordingId, EntryName>,
+    /// A description of the damage of each recording that has not been repaired.
+    damage: HashMap<RecordingId, String>,
 }
 
-impl Backup<'_> {
-    /// Reads what is there. A recording whose entry is damaged, or whose object is missing, counts as absent.
-    pub async fn open(archive: &Archive) -> Result<Backup<'_>> {
-        let turn = Turn::take(archive).await?;
-        let names = entries::newest(archive).await?;
-        let paths = names.values().map(ToString::to_string);
-        let mut read = vec![];
-        entries::read(archive, paths.collect(), |entry| read.push(entry)).await?;
-        let there: HashSet<u64> =
-            archive.bucket.list(DATA).await?.iter().filter_map(|object| object.number()).collect();
-        read.retain(|entry| entry.objects().iter().all(|object| there.contains(object)));
-        let mut backup =
-            Backup { archive, turn, newest: HashMap::new(), packs: HashMap::new(), listed: names };
-        for entry in read {
-            let name = backup.listed.get(&entry.recording).context("an entry is another recording's")?;
-            backup.know(name.clone(), entry);
-        }
+/// The backup's copy of a recording.
+struct RecordingCopy {
+    entry: Entry,
+    has_intact_log: bool,
+}
+
+/// The result of backing up one recording.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Added {
+    /// The number of bytes of data that were written.
+    pub bytes: u64,
+    /// Whether the backup's copy was damaged and has been replaced.
+    pub is_repaired: bool,
+}
+
+impl<'a> Backup<'a> {
+    /// Reads the entries and checks that their objects exist and are long enough. With `verifies`, also reads the data.
+    pub async fn open(catalog: &'a Catalog, archive: &'a Archive, verifies: bool) -> Result<Backup<'a>> {
+        let (bucket, turn) = (&archive.bucket, Turn::take(archive).await?);
+        let (names, log) = (entries::newest(bucket).await?, DeletionLog::read(bucket).await?);
+        let generations = names.iter().map(|name| (name.recording, name.generation)).collect();
+        let (mut read, mut damage) = (vec![], HashMap::new());
+        entries::read(bucket, names, |name, entry| match entry {
+            Ok(entry) if log.has_entry(&name, entry.archived_unix_ms) => {}
+            Ok(entry) => read.push(entry),
+            Err(error) => drop(damage.insert(name.recording, error)),
+        })
+        .await?;
+        // In the order of writing, so that verification reads each object about once.
+        read.sort_by_key(|entry| entry.archived_unix_ms);
+        let (copies, packs) = (HashMap::new(), HashMap::new());
+        let mut backup = Backup { catalog, archive, turn, generations, copies, packs, damage };
+        backup.check(read, verifies).await?;
         Ok(backup)
     }
 
-    fn know(&mut self, name: EntryName, entry: Entry) {
-        self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
-        self.newest.insert(entry.recording, (name, entry));
-    }
-
-    /// Whether a recording is there as this row says it is.
-    pub fn has(&self, row: &v1::RecordingRow) -> bool {
-        let entry = RecordingId::from_slice(&row.recording).ok().and_then(|id| self.newest.get(&id));
-        entry.is_some_and(|(_, entry)| entry.revision == revision_of(row))
-    }
-
-    /// Puts a recording that has ended there, as this row says it is; the bytes that were sent. All its blocks are in packs.
-    pub async fn add(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<u64> {
-        let (id, revision) = (RecordingId::from_slice(&row.recording)?, revision_of(row));
-        let before = self.newest.get(&id);
-        let generation = self.listed.get(&id).map_or(0, |name| name.generation);
-        if self.has(row) {
-            return Ok(0);
-        }
-        let (source, bucket, mut sent) = (Source { store, id, backups: &[] }, &self.archive.bucket, 0);
-        let (packs, _) = store.packs(id).await?;
-        let is_there = |pack: &v1::PackPlace| {
-            Hash::from_slice(&pack.pack).ok().and_then(|name| self.packs.get(&name)).cloned()
+    async fn check(&mut self, entries: Vec<Entry>, verifies: bool) -> Result<()> {
+        let bucket = &self.archive.bucket;
+        let mut lengths = HashMap::new();
+        lengths.extend(bucket.list(DATA).await?.iter().map(|object| (object.name.object(), object.bytes)));
+        // The length of a compacted object says nothing about the parts in it.
+        lengths.extend(bucket.list(DENSE).await?.iter().map(|object| (object.name.object(), u64::MAX)));
+        let check_length = |object: &str, from: u32, bytes: u32| {
+            let length = lengths.get(&object_number(object));
+            let is_there = length.is_some_and(|length| u64::from(from) + u64::from(bytes) <= *length);
+            is_there.then_some(()).ok_or_else(|| format!("object {object} is missing or truncated"))
         };
-        let mut parts: Vec<PackPart> = packs.iter().filter_map(is_there).collect();
-        let missing = packs.into_iter().filter(|pack| is_there(pack).is_none()).collect();
+        let (reader, mut checked) = (Objects::new(bucket.clone()), HashMap::new());
+        for entry in entries {
+            let mut log =
+                entry.log.iter().try_for_each(|part| check_length(&part.object, part.from, part.bytes));
+            if verifies
+                && log.is_ok()
+                && let Err(error) = reader.check_log(&entry).await
+            {
+                log = Err(bucket.damage(error).await?);
+            }
+            let mut all = log.clone();
+            for part in entry.packs_in_stored_order() {
+                if !checked.contains_key(part) {
+                    let mut pack = check_length(&part.object, part.from, part.bytes);
+                    if verifies
+                        && pack.is_ok()
+                        && let Err(error) = reader.pack(part).await
+                    {
+                        pack = Err(bucket.damage(error).await?);
+                    }
+                    self.packs.extend(pack.is_ok().then(|| (part.pack, part.clone())));
+                    checked.insert(part.clone(), pack);
+                }
+                all = all.and(checked[part].clone());
+            }
+            self.damage.extend(all.err().map(|damage| (entry.recording, damage)));
+            self.copies.insert(entry.recording, RecordingCopy { entry, has_intact_log: log.is_ok() });
+        }
+        Ok(())
+    }
+
+    /// Returns whether the backup has an intact copy that matches this row.
+    pub fn has(&self, row: &v1::RecordingRow) -> bool {
+        let id = RecordingId::from_slice(&row.recording).ok().filter(|id| !self.damage.contains_key(id));
+        id.and_then(|id| self.copies.get(&id)).is_some_and(|copy| copy.entry.revision == revision_of(row))
+    }
+
+    /// Backs up a recording that has ended. All its blocks must be in packs. After an error the previous copy remains.
+    pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<Added> {
+        let (store, id) = (&self.catalog.store, RecordingId::from_slice(&row.recording)?);
+        let mut is_current = self.has(row);
+        if let Some(RecordingCopy { entry, .. }) = self.copies.get(&id) {
+            ensure!(
+                !entry.exceeds(row),
+                "the cluster has only part of it, and the backup has all of it; run `heddle restore {}`",
+                self.archive.settings.url
+            );
+            // A hold that was removed and set again needs an entry that is newer than the removal.
+            if is_current && entry.hold().is_some() {
+                is_current = self.catalog.hold_released_unix_ms(id).await? < entry.archived_unix_ms;
+            }
+            holds::reinstate(self.catalog, row, entry).await?;
+        }
+        if is_current {
+            return Ok(Added::default());
+        }
+        let read_unix_ms = now_unix_ms();
+        let row = &store.get(id).await?;
+        let (source, bucket, mut bytes) = (Source { store, id, copies: &[] }, &self.archive.bucket, 0);
+        let (mut parts, mut missing) = (vec![], vec![]);
+        for pack in store.packs(id).await?.0 {
+            match self.packs.get(&Hash::from_slice(&pack.pack)?) {
+                Some(part) => parts.push(part.clone()),
+                None => missing.push(pack),
+            }
+        }
         for written in source.copy_packs(bucket, missing).await? {
-            sent += u64::from(written.bytes);
+            bytes += u64::from(written.bytes);
             parts.push(part_of(&written)?);
         }
-        let log = match before.filter(|(_, entry)| entry.has_log_of(row)) {
-            Some((_, entry)) => entry.log.clone(),
+        let log = match self.copies.get(&id).filter(|copy| copy.has_intact_log && copy.entry.has_log_of(row))
+        {
+            Some(copy) => copy.entry.log.clone(),
             None => {
-                sent += row.bytes_stored;
+                bytes += row.bytes_stored;
                 source.copy_log(bucket, row).await?
             }
         };
-        let entry = entry_of(row, revision, parts, log)?;
-        let owner = self.archive.settings.owner.clone();
-        let name = EntryName { recording: id, generation: generation + 1, owner };
-        self.turn.ensure_ours().await?;
-        bucket.create_sealed(&name.to_string(), &entry.encode()).await?;
-        self.know(name, entry);
-        Ok(sent)
+        let entry = entry_of(row, read_unix_ms, parts, log)?;
+        let generation = self.generations.entry(id).or_default();
+        *generation += 1;
+        self.turn.ensure_held().await?;
+        bucket.create_sealed(&own_entry(self.archive, id, *generation).into(), &entry.encode()).await?;
+        self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
+        self.copies.insert(id, RecordingCopy { entry, has_intact_log: true });
+        Ok(Added { bytes, is_repaired: self.damage.remove(&id).is_some() })
     }
 
-    /// Deletes older entries, those of recordings that are not kept, and what nobody names any more and is at least so
-    /// old: what is younger may be another backup's that is under way.
-    pub async fn sweep(&self, kept: &HashSet<RecordingId>, age: Duration) -> Result<Swept> {
-        let (mut swept, mut dead) = (Swept::default(), vec![]);
-        let is_kept = |name: &EntryName| {
-            kept.contains(&name.recording)
-                && self.newest.get(&name.recording).is_some_and(|(newest, _)| newest == name)
-        };
-        for listed in self.archive.bucket.list(RECORDINGS).await? {
-            if EntryName::parse(&listed.name).is_some_and(|name| !is_kept(&name)) {
-                swept.entries += 1;
-                swept.bytes += listed.bytes;
-                dead.push(listed.name);
-            }
-        }
-        self.turn.delete(&dead).await?;
-        let entries = self.newest.values().filter(|(name, _)| is_kept(name));
-        let named: HashSet<u64> = entries.flat_map(|(_, entry)| entry.objects()).collect();
-        dead.clear();
-        for listed in self.archive.bucket.list(DATA).await?.into_iter().filter(|listed| listed.age >= age) {
-            if listed.number().is_some_and(|number| !named.contains(&number)) {
-                swept.objects += 1;
-                swept.bytes += listed.bytes;
-                dead.push(listed.name);
-            }
-        }
-        self.turn.delete(&dead).await?;
-        Ok(swept)
+    /// Fails if the location cannot be reached, or if another cluster or process has taken it over.
+    pub async fn ensure_usable(&self) -> Result<()> {
+        self.turn.ensure_held().await
+    }
+
+    /// Describes the damage of a recording's copy, if it is damaged and has not been repaired.
+    pub fn damage(&self, id: RecordingId) -> Option<&str> {
+        self.damage.get(&id).map(String::as_str)
+    }
+
+    /// Deletes replaced entries, deleted recordings and their data.
+    pub async fn sweep(&self, options: Options) -> Result<Swept> {
+        let sweep = Sweep { catalog: self.catalog, archive: self.archive, target: Target::Backup, options };
+        sweep.run(Some(&self.turn)).await
     }
 }

@@ -22,10 +22,6 @@ impl<V: Clone> Cache<V> {
         cell.get_or_try_init(|| fetch).await.cloned()
     }
 
-    pub(crate) fn has(&self, key: Key) -> bool {
-        self.cells().peek(&key).is_some_and(|cell| cell.initialized())
-    }
-
     pub(crate) fn forget(&self, object: u64) {
         let mut cells = self.cells();
         let keys: Vec<Key> = cells.iter().map(|(key, _)| *key).filter(|key| key.0 == object).collect();

@@ -4,17 +4,22 @@
 //! that has the object which it shares most of. That is the first run of the same kernel or disk. Other runs are never
 //! bases, so that reading a recording reads few others, and deleting one frees its bytes.
 //!
-//! The dense object is written first, and the plain one deleted then. While both are there, the plain one counts.
+//! A plain object is deleted only after a new reader, which sees only dense objects, has read all its packs back.
 
+use crate::bases::{all_bases, layouts};
+use crate::delete::{self, Evidence};
 use crate::dense::{Contents, DEPTH_MAX, Split, Writer};
 use crate::entries;
 use crate::fence::Turn;
-use crate::format::{DATA, DENSE, object_name, object_number, object_path};
+use crate::format::{PackPart, object_name, object_number};
+use crate::names::{DATA, DENSE, Name};
 use crate::objects::Objects;
+use crate::request::{Failure, failure_of};
 use crate::settings::Archive;
 use crate::similar::{Base, Index, choose};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use heddle_proto::Hash;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -34,8 +39,21 @@ pub struct Compacted {
     pub bytes_before: u64,
     /// What they take now.
     pub bytes_after: u64,
-    /// Objects that stay as they are, since they are not whole.
+    /// Objects that were skipped because they are corrupt.
     pub damaged: Vec<String>,
+    /// Objects that were skipped because they are in an offline storage class, each as an error message.
+    pub offline: Vec<String>,
+}
+
+/// A plain object that is about to be compacted.
+struct Plain<'a> {
+    object: u64,
+    /// The packs that entries expect in it.
+    parts: &'a HashSet<PackPart>,
+    /// Whether it also exists in dense form, after an interrupted compaction or an undelete.
+    has_dense: bool,
+    /// Whether dense objects are stored against it.
+    is_base: bool,
 }
 
 /// The objects that have a recording's packs, each with the bytes of those.
@@ -49,16 +67,21 @@ pub async fn compact(
 ) -> Result<Compacted> {
     let turn = Turn::take(archive).await?;
     // Entries first: what they name is in the listing.
-    let mut recordings = recordings(archive).await?;
+    let (mut recordings, parts) = recordings(archive).await?;
     let listed = archive.bucket.list(DATA).await?;
     let mut plain: HashMap<u64, u64> =
-        listed.iter().filter_map(|object| Some((object.number()?, object.bytes))).collect();
-    let named: HashSet<u64> = recordings.iter().flat_map(|objects| objects.keys().copied()).collect();
-    plain.retain(|object, _| named.contains(object));
+        listed.iter().filter_map(|object| Some((object.name.object()?, object.bytes))).collect();
+    plain.retain(|object, _| parts.contains_key(object));
+    let dense: HashSet<u64> =
+        archive.bucket.list(DENSE).await?.iter().filter_map(|object| object.name.object()).collect();
+    let bases: HashSet<u64> = match plain.is_empty() {
+        true => HashSet::new(),
+        false => all_bases(&layouts(&archive.bucket, &dense, &dense).await?).collect(),
+    };
     recordings.sort_by_key(|objects| objects.keys().any(|object| plain.contains_key(object)));
     let mut done = Compacted { bytes_wanted: plain.values().sum(), ..Compacted::default() };
     progress(&done);
-    let objects = Objects::new(archive.bucket.clone());
+    let objects = Objects::dense_only(archive.bucket.clone());
     let mut reference = (None, Arc::new(Index::default()));
     for (wanted, recording) in with_references(&recordings) {
         if !recording.keys().any(|object| plain.contains_key(object)) {
@@ -74,13 +97,19 @@ pub async fn compact(
             index_of(&objects, recording.keys().filter(is_dense).filter(is_own), OWN_DEPTH_MAX).await;
         for &object in recording.keys() {
             let Some(before) = plain.remove(&object) else { continue };
-            match replace(archive, &turn, object, (&reference.1, &mut own), level).await? {
-                Some(after) => {
+            let (has_dense, is_base) = (dense.contains(&object), bases.contains(&object));
+            let plain = Plain { object, parts: &parts[&object], has_dense, is_base };
+            match replace(&turn, plain, (&reference.1, &mut own), level).await {
+                Ok(Some(after)) => {
                     done.objects += 1;
                     done.bytes_before += before;
                     done.bytes_after += after;
                 }
-                None => done.damaged.push(object_name(object)),
+                Ok(None) => done.damaged.push(object_name(object)),
+                Err(error) if failure_of(&error) == Some(Failure::Offline) => {
+                    done.offline.push(format!("{error:#}"))
+                }
+                Err(error) => return Err(error),
             }
             progress(&done);
         }
@@ -88,20 +117,21 @@ pub async fn compact(
     Ok(done)
 }
 
-/// All recordings, in the order in which they were archived.
-async fn recordings(archive: &Archive) -> Result<Vec<Recording>> {
-    let names = entries::newest(archive).await?.values().map(ToString::to_string).collect();
-    let mut all = BTreeMap::new();
-    entries::read(archive, names, |entry| {
+/// Returns all recordings in the order in which they were archived, and the packs in each object.
+async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, HashSet<PackPart>>)> {
+    let (mut all, mut parts) = (BTreeMap::new(), HashMap::<u64, HashSet<PackPart>>::new());
+    entries::read(&archive.bucket, entries::newest(&archive.bucket).await?, |_, entry| {
+        let Ok(entry) = entry else { return };
         let objects: &mut Recording = all.entry((entry.archived_unix_ms, entry.recording)).or_default();
-        for part in &entry.packs {
+        for part in entry.packs {
             if let Some(object) = object_number(&part.object) {
                 *objects.entry(object).or_default() += u64::from(part.bytes);
+                parts.entry(object).or_default().insert(part);
             }
         }
     })
     .await?;
-    Ok(all.into_values().collect())
+    Ok((all.into_values().collect(), parts))
 }
 
 /// Each recording with its reference. Those of one reference come together, and behind it.
@@ -135,44 +165,94 @@ async fn index_of(objects: &Objects, dense: impl Iterator<Item = &u64>, depth_ma
     index
 }
 
-/// Puts a dense object in a plain one's place; its length, or none if the plain one is not whole.
+/// Replaces a plain object by its dense form. Returns the dense form's length, or `None` if the object is corrupt.
 async fn replace(
-    archive: &Archive,
     turn: &Turn<'_>,
-    object: u64,
+    plain: Plain<'_>,
     (reference, own): (&Arc<Index>, &mut Index),
     level: i32,
 ) -> Result<Option<u64>> {
-    let (plain, dense) = (object_path(DATA, object), object_path(DENSE, object));
-    let bytes = archive.bucket.get(&plain).await?;
-    // `own` stays empty if this fails: it must have no pack of an object that is not written.
-    let (reference, index) = (reference.clone(), std::mem::take(own));
-    let rewriting = tokio::task::spawn_blocking(move || rewrite(object, &bytes, &reference, index, level));
-    let Some((bytes, index)) = rewriting.await?.with_context(|| format!("rewrite {plain}"))? else {
+    let (bucket, object) = (&turn.archive.bucket, plain.object);
+    let mut existing = None;
+    if plain.has_dense {
+        match read_back(turn.archive, &plain).await {
+            Ok(bytes) => existing = Some(bytes),
+            Err(error) => drop(bucket.damage(error).await?),
+        }
+    }
+    if let Some(bytes) = existing {
+        return delete_replaced(turn, Name::Data(object)).await.map(|()| Some(bytes));
+    }
+    let bytes = bucket.get(&Name::Data(object)).await?;
+    let has_part = |part: &PackPart| {
+        let (from, length) = (part.from as usize, part.bytes as usize);
+        bytes.get(from..from + length).is_some_and(|pack| Hash::of(pack) == part.pack)
+    };
+    if !plain.parts.iter().all(has_part) {
+        return Ok(None);
+    }
+    // An object that others depend on gets no bases. It can then neither depend on its own dependents nor become
+    // deeper than they are. `own` stays empty if the rewrite fails, because it must list only packs that exist.
+    let indexes = (!plain.is_base).then(|| (reference.clone(), std::mem::take(own)));
+    let rewriting = tokio::task::spawn_blocking(move || rewrite(object, &bytes, indexes, level));
+    let Some((bytes, index)) = rewriting.await?.with_context(|| format!("compact {}", Name::Data(object)))?
+    else {
         return Ok(None);
     };
-    *own = index;
-    // A compaction that broke off has left it, and its bases may be gone since.
-    if archive.bucket.has(&dense).await? {
-        turn.delete(std::slice::from_ref(&dense)).await?;
+    if plain.has_dense {
+        // The dense form is corrupt, and the plain form was just found to be intact.
+        delete_replaced(turn, Name::Dense(object)).await?;
     }
-    archive.bucket.create(&dense, bytes.clone()).await?;
-    turn.delete(&[plain]).await?;
-    Ok(Some(bytes.len() as u64))
+    bucket.create(&Name::Dense(object), bytes).await?;
+    let bytes = read_back(turn.archive, &plain).await;
+    let bytes = bytes
+        .with_context(|| format!("{} cannot be read back, so its plain form is kept", Name::Dense(object)))?;
+    delete_replaced(turn, Name::Data(object)).await?;
+    if !plain.is_base {
+        *own = index;
+    }
+    Ok(Some(bytes))
 }
 
+/// Reads all packs of an object from its dense form, without any cached data. Returns the dense form's length.
+async fn read_back(archive: &Archive, plain: &Plain<'_>) -> Result<u64> {
+    let objects = Objects::dense_only(archive.bucket.clone());
+    let opened = objects.head(plain.object).await?;
+    let object = object_name(plain.object);
+    let stored = opened.head.packs.iter();
+    let stored = stored.map(|piece| PackPart {
+        pack: piece.pack,
+        object: object.clone(),
+        from: piece.from,
+        bytes: piece.bytes,
+    });
+    for part in stored.chain(plain.parts.iter().cloned()).collect::<HashSet<_>>() {
+        objects.pack(&part).await?;
+    }
+    Ok(opened.end + opened.head.data_bytes())
+}
+
+async fn delete_replaced(turn: &Turn<'_>, name: Name) -> Result<()> {
+    match delete::data(turn, None, &[(name, Evidence::VerifiedReplacement)]).await?.refusal {
+        Some(refusal) => bail!("compaction needs permission to delete objects: {refusal}"),
+        None => Ok(()),
+    }
+}
+
+/// Returns the dense form of an object and the extended index of its recording, or `None` if the object is corrupt.
+/// Without `indexes`, every pack is stored without bases.
 fn rewrite(
     object: u64,
     bytes: &Bytes,
-    reference: &Index,
-    mut own: Index,
+    indexes: Option<(Arc<Index>, Index)>,
     level: i32,
 ) -> Result<Option<(Bytes, Index)>> {
-    let mut writer = Writer::default();
+    let (mut writer, uses_bases) = (Writer::default(), indexes.is_some());
+    let (reference, mut own) = indexes.unwrap_or_default();
     while (writer.end() as usize) < bytes.len() {
         let from = writer.end();
         let Some(pack) = Split::first(&bytes.slice(from as usize..)) else { return Ok(None) };
-        let (bases, uses) = choose(&pack.contents, &[reference, &own]);
+        let (bases, uses) = choose(&pack.contents, &[&reference, &own]);
         let contents: Vec<&Contents> = bases.iter().map(|base| &*base.contents).collect();
         let body = pack.contents.encode(&contents, &uses, level)?;
         ensure!(Contents::decode(&body, &contents)? == pack.contents, "a pack does not come back as it was");
@@ -186,7 +266,7 @@ fn rewrite(
         if own.is_full() {
             own = Index::default();
         }
-        if depth < OWN_DEPTH_MAX {
+        if uses_bases && depth < OWN_DEPTH_MAX {
             own.add(Base { object, from, depth, contents: Arc::new(pack.contents) });
         }
     }

@@ -78,6 +78,11 @@ impl Head {
         Ok(head)
     }
 
+    /// Returns the length of the directories and bodies that follow the head.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.packs.iter().map(|piece| u64::from(piece.body.0) + u64::from(piece.body.1)).max().unwrap_or(0)
+    }
+
     /// The pack that has this byte of the object as it was.
     pub(crate) fn at(&self, byte: u64) -> Result<&Piece> {
         let before = self.packs.partition_point(|piece| u64::from(piece.from) <= byte);
@@ -121,8 +126,8 @@ impl Writer {
 
 /// A pack, taken apart.
 pub struct Split {
-    name: Hash,
-    bytes: u32,
+    pub(crate) name: Hash,
+    pub(crate) bytes: u32,
     directory: Bytes,
     /// Its blocks.
     pub contents: Contents,

@@ -1,68 +1,62 @@
-//! Finding and reading entries.
+//! Lists and reads entries.
 
-use crate::bucket::Bucket;
-use crate::format::{Entry, EntryName, RECORDINGS, entry_name};
-use crate::settings::Archive;
-use anyhow::{Context, Result};
+use crate::bucket::{Bucket, Listed};
+use crate::format::Entry;
+use crate::names::{EntryName, Name, RECORDINGS};
+use anyhow::{Context, Result, ensure};
 use heddle_proto::RecordingId;
-use std::collections::HashMap;
 use tokio::task::JoinSet;
 
-/// Entries that are read at a time.
+/// The number of entries that are read concurrently.
 const READERS: usize = 16;
 
-/// An entry by its name.
-pub async fn one(bucket: &Bucket, name: &str) -> Result<Entry> {
-    Entry::decode(&bucket.get_sealed(name).await?).with_context(|| format!("read {name}"))
+/// Reads one entry.
+pub async fn one(bucket: &Bucket, name: &EntryName) -> Result<Entry> {
+    let text = bucket.get_sealed(&name.clone().into()).await?;
+    let entry = Entry::decode(&text).with_context(|| format!("read {name}"))?;
+    ensure!(entry.recording == name.recording, "{name} describes another recording");
+    Ok(entry)
 }
 
-/// An entry that this cluster has written.
-pub(crate) async fn own(archive: &Archive, id: RecordingId, generation: u64) -> Result<Entry> {
-    one(&archive.bucket, &entry_name(id, generation, &archive.settings.owner)).await
-}
-
-/// The name of a recording's newest entry.
-pub(crate) async fn last(archive: &Archive, id: RecordingId) -> Result<Option<EntryName>> {
-    let listed = archive.bucket.list(&format!("{RECORDINGS}/{id}")).await?;
-    Ok(listed.iter().filter_map(|object| EntryName::parse(&object.name)).max_by_key(|name| name.generation))
-}
-
-/// Reads entries by their names, in any order. Those that can't be read are left out; the error of the first.
-pub async fn read(
-    archive: &Archive,
-    names: Vec<String>,
-    mut each: impl FnMut(Entry),
-) -> Result<Option<anyhow::Error>> {
-    let mut fault = None;
+/// Reads entries concurrently and calls `each` in any order, with the entry or a description of its damage.
+pub(crate) async fn read(
+    bucket: &Bucket,
+    names: Vec<EntryName>,
+    mut each: impl FnMut(EntryName, Result<Entry, String>),
+) -> Result<()> {
     let (mut running, mut waiting) = (JoinSet::new(), names.into_iter());
     loop {
         while running.len() < READERS
             && let Some(name) = waiting.next()
         {
-            let bucket = archive.bucket.clone();
-            running.spawn(async move { one(&bucket, &name).await });
+            let bucket = bucket.clone();
+            running.spawn(async move { (one(&bucket, &name).await, name) });
         }
         match running.join_next().await.transpose()? {
-            None => return Ok(fault),
-            Some(Ok(entry)) => each(entry),
-            Some(Err(error)) => {
-                // A service that is away has lost nothing.
-                archive.ensure_ours().await?;
-                fault.get_or_insert(error);
-            }
+            None => return Ok(()),
+            Some((Ok(entry), name)) => each(name, Ok(entry)),
+            Some((Err(error), name)) => each(name, Err(bucket.damage(error).await?)),
         }
     }
 }
 
-/// The name of each recording's newest entry.
-pub async fn newest(archive: &Archive) -> Result<HashMap<RecordingId, EntryName>> {
-    let mut newest: HashMap<RecordingId, EntryName> = HashMap::new();
-    for listed in archive.bucket.list(RECORDINGS).await? {
-        let Some(entry) = EntryName::parse(&listed.name) else { continue };
-        let is_newer = |known: &EntryName| entry.generation > known.generation;
-        if newest.get(&entry.recording).is_none_or(is_newer) {
-            newest.insert(entry.recording, entry);
-        }
-    }
-    Ok(newest)
+/// Lists all entries, sorted by recording and generation.
+pub async fn all(bucket: &Bucket) -> Result<Vec<EntryName>> {
+    Ok(names(&bucket.list(RECORDINGS).await?))
+}
+
+/// Lists the entries of one recording, oldest first.
+pub(crate) async fn of_recording(bucket: &Bucket, id: RecordingId) -> Result<Vec<EntryName>> {
+    Ok(names(&bucket.list(&format!("{RECORDINGS}/{id}")).await?))
+}
+
+/// Lists the newest entry of each recording.
+pub async fn newest(bucket: &Bucket) -> Result<Vec<EntryName>> {
+    let all = all(bucket).await?;
+    Ok(all.chunk_by(|a, b| a.recording == b.recording).filter_map(<[_]>::last).cloned().collect())
+}
+
+pub(crate) fn names(listed: &[Listed]) -> Vec<EntryName> {
+    let name = |listed: &Listed| if let Name::Entry(name) = &listed.name { Some(name.clone()) } else { None };
+    listed.iter().filter_map(name).collect()
 }

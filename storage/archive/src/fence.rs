@@ -1,111 +1,129 @@
-//! Keeps deletions apart from everybody else's work, by objects that are created only if they are absent.
+//! Keeps deletions from racing with other work, using only objects that are created if absent.
 //!
 //! ```text
-//! who deletes   announces a round > looks whether it still may > deletes > takes the announcement away
-//! all others    make their claim  > wait for the announced rounds > look at what is there
+//! a deleter   announces a round > checks that it may still delete > deletes > ends the round
+//! any other   makes its claim   > waits for the announced rounds  > checks which objects exist
 //! ```
-//! So a round sees the claim, or the claim's maker sees what the round has done. A claim is a new owner's epoch, the
-//! next [`Turn`], or the store's rows that name a new object.
+//! Either the round sees the claim, or the claimant sees what the round deleted. A claim is a new owner's epoch, the
+//! next [`Turn`], or a row of the store that refers to a new object.
+//!
+//! A round ends when its announcement is deleted. If the bucket refuses that, an end marker is created instead, so
+//! that no one has to wait.
 
 use crate::bucket::Bucket;
+use crate::delete;
+use crate::names::{ENDED_ROUNDS, Name, ROUNDS, TURNS};
 use crate::settings::Archive;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
+use std::collections::HashSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const TURNS: &str = "turns";
-const ROUNDS: &str = "rounds";
-/// Objects that one round deletes.
-pub(crate) const ROUND_OBJECTS: usize = 100;
-/// No deletion begins later in a round.
-const ROUND_TIME: Duration = Duration::from_secs(20);
-/// A round that is announced for so long has lost its process, and its last request has had time to arrive.
-const LOST: Duration = Duration::from_secs(40);
+/// A round starts no deletion after this time.
+pub(crate) const ROUND_TIME: Duration = Duration::from_secs(20);
+/// A round that stays announced for this long has lost its process, and its last request has had time to arrive.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(100);
 
-/// The right to delete. One sweep, compaction or backup has it; the next one takes it away.
+/// The lock that a sweep, compaction or backup needs to delete. Taking it revokes it from the previous holder.
 pub(crate) struct Turn<'a> {
-    archive: &'a Archive,
+    pub archive: &'a Archive,
     number: u64,
 }
 
 impl Turn<'_> {
     pub(crate) async fn take(archive: &Archive) -> Result<Turn<'_>> {
         archive.ensure_ours().await?;
-        let drawn = rand::random::<u64>().to_string();
-        let number = claim(&archive.bucket, TURNS, drawn.into()).await?;
-        archive.bucket.delete(&format!("{TURNS}/{:08}", number - 1)).await?;
+        let (bucket, nonce) = (&archive.bucket, rand::random::<u64>().to_string());
+        let number = claim(bucket, TURNS, Name::Turn, nonce.into()).await?;
+        remove_old_markers(bucket, number).await?;
         Ok(Turn { archive, number })
     }
 
-    pub(crate) async fn ensure_ours(&self) -> Result<()> {
+    /// Fails if another cluster or another process has taken over.
+    pub(crate) async fn ensure_held(&self) -> Result<()> {
         self.archive.ensure_ours().await?;
         ensure!(
-            newest(&self.archive.bucket, TURNS).await? == self.number,
-            "another sweep, compaction or backup has begun at {}: try again once it has ended",
+            highest(&self.archive.bucket, TURNS).await? == self.number,
+            "another sweep, compaction or backup has started at {}: try again after it has finished",
             self.archive.settings.url
         );
         Ok(())
     }
-
-    /// Deletes objects, in their order.
-    pub(crate) async fn delete(&self, names: &[String]) -> Result<()> {
-        for names in names.chunks(ROUND_OBJECTS) {
-            self.round(async { Ok(names.to_vec()) }).await?;
-        }
-        Ok(())
-    }
-
-    /// One round. `names` is asked once the round is announced.
-    pub(crate) async fn round(&self, names: impl Future<Output = Result<Vec<String>>>) -> Result<()> {
-        const SLOW: &str = "the archive's service is too slow to delete safely; try again";
-        let (bucket, until) = (self.archive.bucket.clone().held_to(None), Instant::now() + ROUND_TIME);
-        let announcement = format!("{ROUNDS}/{:016x}", rand::random::<u64>());
-        bucket.create(&announcement, self.archive.settings.owner.clone().into()).await?;
-        let names = async { self.ensure_ours().await.and(names.await) }.await;
-        // A deletion that fails may yet arrive: the announcement stays then.
-        for name in names.iter().flatten() {
-            ensure!(Instant::now() < until, SLOW);
-            tokio::time::timeout_at(until, bucket.delete(name)).await.context(SLOW)??;
-        }
-        bucket.delete(&announcement).await?;
-        names.map(drop)
-    }
 }
 
-/// The highest number in a folder; zero, if it is empty.
-pub(crate) async fn newest(bucket: &Bucket, folder: &str) -> Result<u64> {
-    let listed = bucket.list(folder).await?;
-    Ok(listed.iter().filter_map(|object| object.name.rsplit('/').next()?.parse().ok()).max().unwrap_or(0))
+/// Removes earlier turns and ended rounds, until the bucket refuses.
+async fn remove_old_markers(bucket: &Bucket, turn: u64) -> Result<()> {
+    let mut old: Vec<Name> = bucket.list(TURNS).await?.into_iter().map(|listed| listed.name).collect();
+    old.retain(|name| *name < Name::Turn(turn));
+    for round in ended_rounds(bucket).await? {
+        old.extend([Name::Round(round), Name::EndedRound(round)]);
+    }
+    for name in &old {
+        if !delete::marker(bucket, name).await? {
+            break;
+        }
+    }
+    Ok(())
 }
 
-/// Takes the next number of a folder, with bytes that nobody else has. Holders of lower ones delete no more.
-pub(crate) async fn claim(bucket: &Bucket, folder: &str, bytes: Bytes) -> Result<u64> {
+/// Returns the highest epoch or turn in a folder, or zero if it is empty.
+pub(crate) async fn highest(bucket: &Bucket, folder: &str) -> Result<u64> {
+    Ok(match bucket.list(folder).await?.pop().map(|listed| listed.name) {
+        Some(Name::Owner(number) | Name::Turn(number)) => number,
+        _ => 0,
+    })
+}
+
+/// Claims the next epoch or turn. `bytes` must differ from those of any competitor. When this returns, the holders of
+/// lower numbers have stopped deleting.
+pub(crate) async fn claim(bucket: &Bucket, folder: &str, name: fn(u64) -> Name, bytes: Bytes) -> Result<u64> {
     loop {
-        let number = newest(bucket, folder).await? + 1;
-        match bucket.create(&format!("{folder}/{number:08}"), bytes.clone()).await {
+        let number = highest(bucket, folder).await? + 1;
+        match bucket.create(&name(number), bytes.clone()).await {
             Ok(_) => return wait_for_rounds(bucket).await.map(|()| number),
-            // Somebody has taken it at the same time.
-            Err(_) if newest(bucket, folder).await? >= number => {}
+            // A competitor claimed this number first.
+            Err(_) if highest(bucket, folder).await? >= number => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Returns once the rounds that are announced now have ended.
-pub(crate) async fn wait_for_rounds(bucket: &Bucket) -> Result<()> {
-    wait_at_most(bucket, LOST).await
+pub(crate) async fn end_round(bucket: &Bucket, round: u64) -> Result<()> {
+    if !delete::marker(bucket, &Name::Round(round)).await? {
+        bucket.create(&Name::EndedRound(round), "ended".into()).await?;
+    }
+    Ok(())
 }
 
-async fn wait_at_most(bucket: &Bucket, time: Duration) -> Result<()> {
+async fn ended_rounds(bucket: &Bucket) -> Result<HashSet<u64>> {
+    let listed = bucket.list(ENDED_ROUNDS).await?.into_iter();
+    Ok(listed
+        .filter_map(|listed| if let Name::EndedRound(round) = listed.name { Some(round) } else { None })
+        .collect())
+}
+
+/// Waits until the rounds that are announced now have ended.
+pub(crate) async fn wait_for_rounds(bucket: &Bucket) -> Result<()> {
+    wait_at_most(bucket, ROUND_TIMEOUT).await
+}
+
+async fn wait_at_most(bucket: &Bucket, timeout: Duration) -> Result<()> {
     let rounds = bucket.list(ROUNDS).await?;
-    let lost = Instant::now() + time;
-    for round in rounds {
-        while bucket.has(&round.name).await? {
-            match Instant::now() < lost {
+    if rounds.is_empty() {
+        return Ok(());
+    }
+    let (ended, deadline) = (ended_rounds(bucket).await?, Instant::now() + timeout);
+    for listed in rounds {
+        let Name::Round(round) = listed.name else { continue };
+        if ended.contains(&round) {
+            continue;
+        }
+        while bucket.has(&listed.name).await? && !bucket.has(&Name::EndedRound(round)).await? {
+            match Instant::now() < deadline {
                 true => tokio::time::sleep(POLL).await,
-                false => bucket.delete(&round.name).await?,
+                false => end_round(bucket, round).await?,
             }
         }
     }
@@ -116,37 +134,37 @@ async fn wait_at_most(bucket: &Bucket, time: Duration) -> Result<()> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::settings::tests::archive;
+    use crate::delete::Evidence;
+    use crate::settings::tests::{archive, take_over};
 
     #[tokio::test]
     async fn only_the_newest_turn_of_the_newest_owner_deletes() {
         let (archive, _dir) = archive().await;
-        let names = ["data/a".to_string()];
-        archive.bucket.create(&names[0], "a".into()).await.unwrap();
+        let unneeded = [(Name::Data(1), Evidence::RecordedDeletion)];
+        let delete = async |turn: &Turn<'_>| delete::data(turn, None, &unneeded).await;
+        archive.bucket.create(&Name::Data(1), "a".into()).await.unwrap();
         let (first, second) = (Turn::take(&archive).await.unwrap(), Turn::take(&archive).await.unwrap());
-        assert!(first.delete(&names).await.unwrap_err().to_string().contains("another sweep"));
-        let new = Archive::take(&archive.settings.url).await.unwrap();
-        assert!(second.delete(&names).await.unwrap_err().to_string().contains("another cluster"));
-        assert!(archive.bucket.has(&names[0]).await.unwrap());
-        Turn::take(&new).await.unwrap().delete(&names).await.unwrap();
-        assert!(!archive.bucket.has(&names[0]).await.unwrap());
+        assert!(delete(&first).await.unwrap_err().to_string().contains("another sweep"));
+        let new = take_over(&archive).await;
+        assert!(delete(&second).await.unwrap_err().to_string().contains("another cluster"));
+        assert!(archive.bucket.has(&Name::Data(1)).await.unwrap());
+        delete(&Turn::take(&new).await.unwrap()).await.unwrap();
+        assert!(!archive.bucket.has(&Name::Data(1)).await.unwrap());
         assert_eq!(archive.bucket.list(ROUNDS).await.unwrap(), []);
     }
 
     #[tokio::test]
-    async fn a_takeover_waits_for_a_round_and_not_for_ever() {
+    async fn takeover_waits_for_a_round_until_it_ends_or_times_out() {
         let (archive, _dir) = archive().await;
-        archive.bucket.create("data/a", "a".into()).await.unwrap();
-        let turn = Turn::take(&archive).await.unwrap();
-        let mut takeover = std::pin::pin!(Archive::take(&archive.settings.url));
-        let names = async {
-            assert!(tokio::time::timeout(5 * POLL, &mut takeover).await.is_err(), "it has not waited");
-            Ok(vec!["data/a".into()])
-        };
-        turn.round(names).await.unwrap();
-        assert!(!takeover.await.unwrap().bucket.has("data/a").await.unwrap());
-        archive.bucket.create("rounds/lost", "a".into()).await.unwrap();
+        archive.bucket.create(&Name::Round(1), "owner".into()).await.unwrap();
+        let mut takeover = std::pin::pin!(take_over(&archive));
+        assert!(tokio::time::timeout(5 * POLL, &mut takeover).await.is_err(), "the takeover did not wait");
+        archive.bucket.create(&Name::EndedRound(1), "ended".into()).await.unwrap();
+        let archive = takeover.await;
+        archive.bucket.create(&Name::Round(2), "crashed".into()).await.unwrap();
         wait_at_most(&archive.bucket, POLL).await.unwrap();
+        assert!(!archive.bucket.has(&Name::Round(2)).await.unwrap());
+        Turn::take(&archive).await.unwrap();
         assert_eq!(archive.bucket.list(ROUNDS).await.unwrap(), []);
     }
 }

@@ -1,48 +1,35 @@
-//! What lies in an archive, below its prefix.
+//! The format of an entry, which describes one recording and lists the objects that hold its data.
 //!
-//! ```text
-//! owners/EPOCH                        {"owner": ...}: who may write and delete; the highest epoch counts
-//! recordings/ID/GENERATION-OWNER      an Entry, as JSON; the highest generation counts
-//! data/OBJECT                         packs and chunks, one behind the other, as the store has them
-//! dense/OBJECT                        the same, compacted: see dense.rs
-//! turns/NUMBER, rounds/NAME           who deletes: see fence.rs
-//! notes/NUMBER-OWNER                  results and accepted findings: a JSON list of key and value; the last one counts
-//! ```
-//! Epochs and generations have eight digits, an object's name is its number in sixteen hexadecimal ones, an owner's is
-//! drawn. A recording is in the archive once its entry is: that is written last, and never again. Nothing that an entry
-//! names is lost before the entry is gone. Entries and notes are *sealed*: a second line has the first one's hash.
+//! A recording is in the archive once its entry exists: the entry is written last and never changed. Entries, notes
+//! and the deletion log are *sealed*: a line of JSON is followed by a line with its hash. The module
+//! [`names`](crate::names) lists all kinds of objects.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use heddle_proto::archive::Extent;
+use heddle_proto::chunk::HEADER_BYTES;
+use heddle_proto::manifest::HOLD;
 use heddle_proto::wire::RecordingState;
-use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
+use heddle_proto::{Chunk, ChunkHeader, Hash, RecordingId, SnapshotPlace, v1};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The version of entries that this build writes and reads.
 pub const VERSION: u32 = 1;
 /// An object is closed once it has so many bytes. What is added last may be 8 MiB long.
 pub const OBJECT_BYTES: usize = 16 << 20;
-/// The folder of entries.
-pub const RECORDINGS: &str = "recordings";
-/// The folder of objects with data.
-pub const DATA: &str = "data";
-/// The folder of objects that were compacted.
-pub const DENSE: &str = "dense";
-/// The folder that says whose the archive is.
-pub const OWNERS: &str = "owners";
 
 /// What is known of a recording, and where all of it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// [`VERSION`].
     pub version: u32,
-    /// Which.
+    /// The recording's id.
     pub recording: RecordingId,
     /// A hash of all that can change behind a recording's end.
     pub revision: Hash,
-    /// Milliseconds since 1970.
+    /// The time at which the recording was read from the store, in milliseconds since 1970.
     pub archived_unix_ms: u64,
     /// `sealed`, or `cut` if its recorder was lost.
     pub state: String,
@@ -113,10 +100,27 @@ impl Entry {
         packs.chain(self.log.iter().map(|part| &part.object)).filter_map(|name| object_number(name)).collect()
     }
 
-    /// Whether the store has only a part of this: a restore broke off, and what it had stored was cut.
+    /// Returns whether `row` holds only part of this recording. An interrupted restore leaves such a row, and so does a
+    /// copy of the cluster that was made while the recording was running.
     pub fn exceeds(&self, row: &v1::RecordingRow) -> bool {
-        let has_less = row.committed_events < self.events || row.snapshots.len() < self.snapshots.len();
-        row.state == RecordingState::Cut && (has_less || row.state != self.state)
+        Extent::of_row(row).is_part_of(self.extent())
+    }
+
+    /// Returns the packs in the order of their objects and offsets, which is the cheapest order to read them in.
+    pub fn packs_in_stored_order(&self) -> Vec<&PackPart> {
+        let mut packs = Vec::from_iter(&self.packs);
+        packs.sort_by_key(|part| (&part.object, part.from));
+        packs
+    }
+
+    pub(crate) fn extent(&self) -> Extent {
+        let is_truncated = self.state == RecordingState::Cut;
+        Extent { events: self.events, snapshots: self.snapshots.len() as u64, is_truncated }
+    }
+
+    /// Returns the value of the recording's legal hold.
+    pub fn hold(&self) -> Option<String> {
+        labels_of(self.manifest.as_bytes()).remove(HOLD)
     }
 
     pub(crate) fn has_log_of(&self, row: &v1::RecordingRow) -> bool {
@@ -135,11 +139,6 @@ pub fn object_name(number: u64) -> String {
     format!("{number:016x}")
 }
 
-/// An object's name with its folder.
-pub fn object_path(folder: &str, number: u64) -> String {
-    format!("{folder}/{}", object_name(number))
-}
-
 /// A line of text, and its hash in a second one.
 pub(crate) fn seal(text: &[u8]) -> Bytes {
     [text, format!("\n{}\n", Hash::of(text)).as_bytes()].concat().into()
@@ -156,36 +155,33 @@ pub fn object_number(name: &str) -> Option<u64> {
     (name.len() == 16).then(|| u64::from_str_radix(name, 16).ok())?
 }
 
-/// An entry's name.
-pub fn entry_name(id: RecordingId, generation: u64, owner: &str) -> String {
-    format!("{RECORDINGS}/{id}/{generation:08}-{owner}")
+/// Returns the labels in a manifest, even one of a version that this build does not know.
+pub fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
+    Described::of(manifest).labels
 }
 
-/// An entry as its name says.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EntryName {
-    /// Of which recording.
-    pub recording: RecordingId,
-    /// Higher ones are newer.
-    pub generation: u64,
-    /// Who has written it.
-    pub owner: String,
+/// The fields that every version of a manifest has.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Described {
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
 }
 
-impl fmt::Display for EntryName {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&entry_name(self.recording, self.generation, &self.owner))
+impl Described {
+    pub(crate) fn of(manifest: &[u8]) -> Described {
+        serde_json::from_slice(manifest).unwrap_or_default()
     }
 }
 
-impl EntryName {
-    /// None, if no entry has such a name.
-    pub fn parse(name: &str) -> Option<EntryName> {
-        let (id, rest) = name.strip_prefix(RECORDINGS)?.strip_prefix('/')?.split_once('/')?;
-        let (generation, owner) = rest.split_once('-')?;
-        let (recording, generation) = (id.parse().ok()?, generation.parse().ok()?);
-        Some(EntryName { recording, generation, owner: owner.into() })
-    }
+/// Returns a chunk with the same events that follows the chunk `previous`.
+pub fn rechained(chunk: &Chunk, previous: Hash) -> Result<Chunk> {
+    let header = ChunkHeader { previous, ..chunk.header.clone() };
+    Ok(Chunk::parse([&header.encode()[..], &chunk.bytes[HEADER_BYTES..]].concat().into())?)
+}
+
+pub(crate) fn now_unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 /// A hash of what can change behind a recording's end: its labels, its snapshots, and how its chunks are cut.
@@ -210,22 +206,6 @@ pub fn revision_of(row: &v1::RecordingRow) -> Hash {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_say_what_they_name() {
-        let id = RecordingId([7; 16]);
-        let name = entry_name(id, 12, "ab12");
-        assert_eq!(name, "recordings/07070707070707070707070707070707/00000012-ab12");
-        assert_eq!(
-            EntryName::parse(&name),
-            Some(EntryName { recording: id, generation: 12, owner: "ab12".into() })
-        );
-        for other in ["recordings/07/1-a", "recordings/x", "data/0000000000000001", ""] {
-            assert_eq!(EntryName::parse(other), None, "{other}");
-        }
-        assert_eq!(object_number(&object_name(77)), Some(77));
-        assert_eq!(object_number("77"), None);
-    }
 
     #[test]
     fn another_version_is_refused_by_its_number() {

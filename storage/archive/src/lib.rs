@@ -1,23 +1,37 @@
-//! The archive: recordings in an object store, whole, each with an entry that says where its parts are.
+//! Stores recordings in an object store or a directory. The same format serves archives and backups.
 //!
-//! [`bucket`] is what all services have in common, and [`format`] what lies there. [`push`] puts a recording there,
-//! [`objects`] reads it, and [`verify`] finds damage, which a push mends. [`compact`] rewrites objects in the [`dense`]
-//! format, and [`sweep`] frees what nobody needs; `fence` keeps their deletions apart from everybody else's work.
-//! [`backup`] keeps a whole copy in another place.
+//! | modules | job |
+//! |---|---|
+//! | [`location`], [`bucket`], [`names`], [`format`], [`dense`] | where objects are, and what they contain |
+//! | [`settings`], [`owner`] | which archive a cluster uses, and which cluster may change it |
+//! | [`push`], [`backup`], [`notes`], [`holds`] | writing |
+//! | [`objects`], [`entries`], [`verify`], [`relocate`] | reading, checking and repairing |
+//! | [`compact`], [`sweep`], [`deletion_log`] | deciding which objects are no longer needed |
+//! | `delete`, `fence` | deleting them; no other module can delete an object |
 #![forbid(unsafe_code)]
 
 pub mod backup;
+mod bases;
 pub mod bucket;
 mod cache;
+pub mod catalog;
 pub mod compact;
+mod delete;
+pub mod deletion_log;
 pub mod dense;
 pub mod entries;
 mod fence;
 pub mod format;
+pub mod holds;
+pub mod location;
+pub mod names;
 pub mod notes;
 pub mod objects;
+pub mod owner;
+pub mod probe;
 pub mod push;
 mod rate;
+pub mod relocate;
 mod request;
 pub mod settings;
 mod similar;
@@ -28,4 +42,5 @@ pub mod verify;
 mod write;
 
 pub use bucket::Bucket;
+pub use catalog::Catalog;
 pub use settings::{Archive, Settings};

@@ -1,38 +1,51 @@
-//! What a cluster's users keep beside their recordings: results, and findings that they have accepted.
+//! Stores the results and accepted findings that belong with a cluster's recordings.
+//!
+//! Each object in `notes/` holds all notes, and the one with the highest number is current.
 
+use crate::bucket::Bucket;
+use crate::delete;
+use crate::format::now_unix_ms;
+use crate::names::{NOTES, Name};
 use crate::settings::Archive;
 use anyhow::{Context, Result};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Their folder. Each object has all notes; the one with the last name counts.
-const NOTES: &str = "notes";
+/// A key and its value.
+pub type Note = (String, Vec<u8>);
 
-async fn names(archive: &Archive) -> Result<Vec<String>> {
-    let mut names: Vec<String> =
-        archive.bucket.list(NOTES).await?.into_iter().map(|object| object.name).collect();
-    names.sort();
-    Ok(names)
+/// Returns the number and the writer of the current notes.
+pub async fn current(bucket: &Bucket) -> Result<Option<(u64, String)>> {
+    Ok(match bucket.list(NOTES).await?.pop().map(|listed| listed.name) {
+        Some(Name::Notes { number, owner }) => Some((number, owner)),
+        _ => None,
+    })
 }
 
-/// Puts all notes, keys and values, into the archive, in the place of those that are there.
-pub async fn keep(archive: &Archive, all: &[(String, Vec<u8>)]) -> Result<()> {
-    archive.ensure_ours().await?;
-    let before = names(archive).await?;
-    let bytes = serde_json::to_vec(all).context("write the notes")?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let last = before.last().and_then(|name| name.rsplit('/').next()?.split('-').next()?.parse().ok());
-    // Also if the clock was set back.
-    let number = now.max(last.map_or(0, |last: u128| last + 1));
-    let name = format!("{NOTES}/{number:015}-{}", archive.settings.owner);
-    archive.bucket.create_sealed(&name, &bytes).await?;
-    for name in before {
-        archive.bucket.delete(&name).await?;
+/// Reads the notes that [`current`] identified. Returns `None`, with a warning, if they are corrupt.
+pub async fn read(bucket: &Bucket, (number, owner): (u64, String)) -> Result<Option<Vec<Note>>> {
+    let name = Name::Notes { number, owner };
+    match bucket.get_sealed(&name).await {
+        Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {name}")),
+        Err(error) => {
+            let damage = bucket.damage(error).await?;
+            tracing::warn!("results and accepted findings cannot be restored: {damage}");
+            Ok(None)
+        }
     }
-    Ok(())
 }
 
-/// The newest notes that the archive has.
-pub async fn newest(archive: &Archive) -> Result<Vec<(String, Vec<u8>)>> {
-    let Some(name) = names(archive).await?.pop() else { return Ok(vec![]) };
-    serde_json::from_slice(&archive.bucket.get_sealed(&name).await?).with_context(|| format!("read {name}"))
+/// Returns the number for new notes. It is higher than the current one even if the clock was set back.
+pub async fn next_number(archive: &Archive) -> Result<u64> {
+    Ok(now_unix_ms().max(current(&archive.bucket).await?.map_or(0, |(number, _)| number + 1)))
+}
+
+/// Replaces the notes. The last notes of each previous owner stay.
+pub async fn write(archive: &Archive, number: u64, notes: &[Note]) -> Result<()> {
+    archive.ensure_ours().await?;
+    let name = Name::Notes { number, owner: archive.settings.owner.clone() };
+    archive.bucket.create_sealed(&name, &serde_json::to_vec(notes)?).await?;
+    let listed = archive.bucket.list(NOTES).await?.into_iter().map(|listed| listed.name);
+    let is_ours =
+        |older: &Name| matches!(older, Name::Notes { owner, .. } if *owner == archive.settings.owner);
+    delete::replaced_notes(archive, &Vec::from_iter(listed.filter(|older| *older < name && is_ours(older))))
+        .await
 }

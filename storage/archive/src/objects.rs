@@ -2,21 +2,29 @@
 //!
 //! A replay asks for blocks of some KiB, most of them near each other: so what is read is a region of an object, and
 //! the regions and packs that were used last stay in memory.
+//!
+//! An object can exist in both forms, for example after an interrupted compaction or an undelete. If one form is
+//! missing or corrupt, the reader uses the other.
 
 use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
-use crate::dense::{Contents, FRONT, Head, Piece};
-use crate::format::{DATA, DENSE, Entry, LogPart, PackPart, object_number, object_path};
-use crate::request::is_missing;
+use crate::dense::{Contents, FRONT, Head, Piece, Split};
+use crate::format::{Entry, LogPart, PackPart, object_number};
+use crate::names::Name;
+use crate::request::{Failure, failure_of};
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::{Chunk, ChunkHeader, Hash};
+use lru::LruCache;
+use std::num::NonZeroUsize;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Bytes of a region: some packs.
 const REGION: u64 = 4 << 20;
+/// The number of objects for which the reader remembers which form it last read.
+const FORMS: NonZeroUsize = NonZeroUsize::new(4096).expect("it is not zero");
 
 /// The objects of an archive.
 #[derive(Debug)]
@@ -27,13 +35,29 @@ pub struct Objects {
     heads: Cache<Arc<Opened>>,
     contents: Cache<Arc<Contents>>,
     packs: Cache<Bytes>,
+    /// The form of each object to try first.
+    forms: Mutex<LruCache<u64, Form>>,
+    /// Ignores plain objects, to check that a compacted object can be read without them.
+    is_dense_only: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    Plain,
+    Dense,
+}
+
+impl Form {
+    fn other(self) -> Form {
+        if self == Form::Plain { Form::Dense } else { Form::Plain }
+    }
 }
 
 /// A dense object's head, and where it ends.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub head: Head,
-    end: u64,
+    pub end: u64,
 }
 
 /// Reads a log part by part.
@@ -55,21 +79,52 @@ impl Objects {
             heads: Cache::new(1024),
             contents: Cache::new(64),
             packs: Cache::new(128),
+            forms: Mutex::new(LruCache::new(FORMS)),
+            is_dense_only: false,
         }
     }
 
-    /// So many bytes of an object, from one on. Whoever asks knows their checksum.
+    /// Creates a reader that sees only compacted objects.
+    pub(crate) fn dense_only(bucket: Bucket) -> Objects {
+        Objects { is_dense_only: true, ..Objects::new(bucket) }
+    }
+
+    /// Reads a range of an object's plain form. The caller must check the bytes, and call [`Objects::forget`] if they
+    /// are wrong.
     pub async fn read(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
-        if !self.heads.has((object, 0)) {
-            match self.stored(DATA, object, from, bytes).await {
-                Err(error) if is_missing(&error) => {}
-                read => return read,
+        if self.is_dense_only {
+            return self.read_dense(object, from, bytes).await;
+        }
+        let first = self.forms().get(&object).copied().unwrap_or(Form::Plain);
+        let mut errors = vec![];
+        for form in [first, first.other()] {
+            let result = match form {
+                Form::Plain => self.stored(Form::Plain, object, from, bytes).await,
+                Form::Dense => self.read_dense(object, from, bytes).await,
+            };
+            match result {
+                Ok(bytes) => {
+                    if form != first {
+                        self.forms().put(object, form);
+                    }
+                    return Ok(bytes);
+                }
+                // The other form would fail in the same way, after the same timeouts.
+                Err(error) if failure_of(&error) == Some(Failure::Other) => return Err(error),
+                Err(error) => errors.push(error),
             }
         }
+        // A cached head may belong to a compacted object that has been replaced since.
+        self.clear(object);
+        let error = errors.into_iter().min_by_key(|error| failure_of(error) == Some(Failure::Missing));
+        Err(error.expect("both forms have failed"))
+    }
+
+    async fn read_dense(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         let opened = self.head(object).await?;
         let piece = opened.head.at(from)?;
         let (begin, end) = (from - u64::from(piece.from), from + bytes - u64::from(piece.from));
-        ensure!(end <= u64::from(piece.bytes), "the pack ends before");
+        ensure!(end <= u64::from(piece.bytes), "byte {end} is past the end of pack {}", piece.pack.short());
         // All directories of a recording are read to find one block.
         let whole = match end <= u64::from(piece.directory.1) {
             true => self.behind(&opened, object, piece.directory).await?,
@@ -80,10 +135,16 @@ impl Objects {
 
     /// A pack, compared with its name.
     pub async fn pack(&self, part: &PackPart) -> Result<Bytes> {
-        let check =
-            |pack: Bytes| (Hash::of(&pack) == part.pack).then_some(pack).context("it has other bytes");
+        let check = |pack: Bytes| (Hash::of(&pack) == part.pack).then_some(pack).context("its hash is wrong");
         let pack = self.checked(&part.object, part.from, part.bytes, check).await;
         pack.with_context(|| format!("pack {} in object {}", part.pack.short(), part.object))
+    }
+
+    /// Reads a whole log and checks its chunks.
+    pub(crate) async fn check_log(&self, entry: &Entry) -> Result<()> {
+        let mut log = self.log(entry);
+        while log.next().await?.is_some() {}
+        Ok(())
     }
 
     /// The log of an entry.
@@ -91,10 +152,22 @@ impl Objects {
         Log { objects: self, entry, parts: entry.log.iter(), last: None }
     }
 
-    /// Reads an object anew the next time: something of it was wrong. Heads, contents and packs were checked.
+    /// Reports that bytes of an object were wrong. The next read bypasses the cache and tries the other form first.
     pub fn forget(&self, object: u64) {
+        self.clear(object);
+        let mut forms = self.forms();
+        let form = forms.get_or_insert_mut(object, || Form::Plain);
+        *form = form.other();
+    }
+
+    fn clear(&self, object: u64) {
         self.plain.forget(object);
         self.dense.forget(object);
+        self.heads.forget(object);
+    }
+
+    fn forms(&self) -> MutexGuard<'_, LruCache<u64, Form>> {
+        self.forms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn checked<T>(
@@ -105,7 +178,13 @@ impl Objects {
         check: impl Fn(Bytes) -> Result<T>,
     ) -> Result<T> {
         let object = object_number(name).context("it has no number")?;
-        self.again(object, || async { Ok(check(self.read(object, from.into(), bytes.into()).await?)) }).await
+        for _ in 1..READS {
+            match check(self.read(object, from.into(), bytes.into()).await?) {
+                Err(_) => self.forget(object),
+                right => return right,
+            }
+        }
+        check(self.read(object, from.into(), bytes.into()).await?)
     }
 
     /// Reads again what has come, and is wrong: it may have changed on its way.
@@ -115,7 +194,7 @@ impl Objects {
     {
         for _ in 1..READS {
             match read().await? {
-                Err(_) => self.forget(object),
+                Err(_) => self.dense.forget(object),
                 right => return right,
             }
         }
@@ -124,12 +203,11 @@ impl Objects {
 
     pub(crate) async fn head(&self, object: u64) -> Result<Arc<Opened>> {
         let open = || async {
-            let bytes = match Head::bytes(&self.stored(DENSE, object, 0, FRONT as u64).await?) {
+            let bytes = match Head::bytes(&self.stored(Form::Dense, object, 0, FRONT as u64).await?) {
                 Ok(bytes) => bytes as u64,
                 Err(error) => return Ok(Err(error)),
             };
-            let head =
-                self.stored(DENSE, object, FRONT as u64, bytes).await.and_then(|head| Head::decode(&head));
+            let head = Head::decode(&self.stored(Form::Dense, object, FRONT as u64, bytes).await?);
             Ok(head.map(|head| Arc::new(Opened { head, end: FRONT as u64 + bytes })))
         };
         self.heads.get((object, 0), self.again(object, open)).await
@@ -150,7 +228,7 @@ impl Objects {
                 let mut bases = vec![];
                 for (name, from) in &piece.bases {
                     let base = object_number(name).context("a base has no number")?;
-                    let contents = self.contents(base, *from, piece.depth).await;
+                    let contents = self.base(base, *from, piece.depth).await;
                     bases.push(contents.with_context(|| format!("its base in object {name}"))?);
                 }
                 let body = self.behind(&opened, object, piece.body).await?;
@@ -162,32 +240,46 @@ impl Objects {
         })
     }
 
+    /// Returns the blocks of a pack that another one is stored against.
+    async fn base(&self, object: u64, from: u32, above: u8) -> Result<Arc<Contents>> {
+        let error = match self.contents(object, from, above).await {
+            Err(error) if !self.is_dense_only => error,
+            result => return result,
+        };
+        let Ok(plain) = self.bucket.get(&Name::Data(object)).await else { return Err(error) };
+        let pack = Split::first(&plain.slice(plain.len().min(from as usize)..));
+        pack.map(|pack| Arc::new(pack.contents)).ok_or(error)
+    }
+
     async fn join(&self, opened: &Opened, object: u64, piece: &Piece) -> Result<Bytes> {
         let join = || async {
             let contents = self.contents(object, piece.from, u8::MAX).await?;
             let directory = self.behind(opened, object, piece.directory).await?;
             let pack = tokio::task::spawn_blocking(move || contents.pack(&directory)).await?;
             let is_it = pack.len() == piece.bytes as usize && Hash::of(&pack) == piece.pack;
-            Ok(is_it.then(|| pack.into()).context("it has other bytes"))
+            Ok(is_it.then(|| pack.into()).context("its hash is wrong"))
         };
         self.again(object, join).await
     }
 
     async fn behind(&self, opened: &Opened, object: u64, (from, bytes): (u32, u32)) -> Result<Bytes> {
-        self.stored(DENSE, object, opened.end + u64::from(from), bytes.into()).await
+        self.stored(Form::Dense, object, opened.end + u64::from(from), bytes.into()).await
     }
 
     /// Bytes as the service has them.
-    async fn stored(&self, folder: &str, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
-        let regions = if folder == DATA { &self.plain } else { &self.dense };
+    async fn stored(&self, form: Form, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
+        let (regions, name) = match form {
+            Form::Plain => (&self.plain, Name::Data(object)),
+            Form::Dense => (&self.dense, Name::Dense(object)),
+        };
         let (mut found, mut at, to) = (BytesMut::new(), from, from + bytes);
         while at < to {
             let first = at - at % REGION;
-            let fetch = async { self.bucket.get_range(&object_path(folder, object), first, REGION).await };
+            let fetch = async { self.bucket.get_range(&name, first, REGION).await };
             let region = regions.get((object, first), fetch).await?;
             let begin = (at - first) as usize;
             let rest = region.get(begin..).unwrap_or_default();
-            ensure!(!rest.is_empty(), "the object ends before");
+            ensure!(!rest.is_empty(), "{name} is truncated: it ends before byte {to}");
             let wanted = rest.len().min((to - at) as usize);
             if wanted as u64 == bytes {
                 return Ok(region.slice(begin..begin + wanted));
@@ -241,7 +333,7 @@ mod tests {
         let url = format!("file:{}", dir.path().display());
         let bytes: Vec<u8> = (0..REGION as usize * 2 + 1000).map(|at| (at * 7 / 5) as u8).collect();
         let bucket = Bucket::open(&url).unwrap();
-        let name = object_path(DATA, 5);
+        let name = Name::Data(5);
         assert!(bucket.create(&name, bytes.clone().into()).await.unwrap());
         assert!(!bucket.create(&name, bytes.clone().into()).await.unwrap(), "the same again is fine");
         assert!(bucket.create(&name, b"other"[..].into()).await.is_err());

@@ -1,75 +1,101 @@
-//! Putting a recording into the archive, so that its bytes may leave the replicas' disks.
+//! Puts a recording into the archive, and then removes its data from the replicas' disks.
 
+use crate::catalog::Catalog;
 use crate::fence::wait_for_rounds;
-use crate::format::{DATA, DENSE, Entry, PackPart, object_path, revision_of};
+use crate::format::{Entry, PackPart, revision_of};
+use crate::names::Name;
 use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
 use crate::verify::verify;
-use crate::write::{Damage, write};
-use anyhow::Result;
+use crate::write::{Damage, own_entry, write};
+use crate::{entries, holds, probe};
+use anyhow::{Context, Result};
 use heddle_proto::archive::Archived;
 use heddle_proto::{RecordingId, v1};
-use heddle_store::StoreClient;
 use lru::LruCache;
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// When this process has last written or read packs: all runs of a guest share some, and one look serves a batch.
+/// The packs that this process recently wrote or read. All runs of a guest share packs, so one check serves a batch.
 static SEEN: LazyLock<Mutex<LruCache<PackPart, Instant>>> =
     LazyLock::new(|| Mutex::new(LruCache::new(SEEN_MAX)));
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("it is not zero");
 const LATELY: Duration = Duration::from_secs(3600);
 
-/// Puts a recording that has ended into the archive, if that does not have it as it is. All its blocks are in packs.
+/// Archives a recording that has ended, unless the archive's copy is current. All its blocks must be in packs.
 pub async fn push(
-    store: &StoreClient,
+    catalog: &Catalog,
     archive: &Archive,
     id: RecordingId,
     keeps_here: bool,
 ) -> Result<Archived> {
-    let row = store.get(id).await?;
-    // The archive's copy may be old, and is about to be the only one.
-    let mut is_doubtful = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
-    let mut done = match row.archived.as_ref().filter(|archived| archived.revision == revision_of(&row).0[..])
-    {
-        Some(there) => Archived { generation: there.generation, bytes: there.bytes, ..Archived::default() },
-        None => {
-            let (before, _) = store.packs(id).await?;
-            let (done, entry) =
-                write(&Source { store, id, backups: &[] }, archive, &Damage::default()).await?;
-            is_doubtful = is_doubtful
-                || !is_there(archive, &entry).await?
-                || !are_whole(archive, &entry, &before).await;
-            done
+    let store = &catalog.store;
+    archive.ensure_ours().await?;
+    holds::reinstate_from(catalog, archive, id).await?;
+    let mut row = store.get(id).await?;
+    // A copy that was uploaded earlier may have been damaged since, and it is about to become the only one.
+    let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
+    let mut moved_bytes = 0;
+    // This repeats if the labels change during the upload, so that a new legal hold cannot miss the archive.
+    let mut done = loop {
+        if let Some(current) =
+            row.archived.as_ref().filter(|archived| archived.revision == revision_of(&row).0[..])
+        {
+            break Archived {
+                generation: current.generation,
+                bytes: current.bytes,
+                moved_bytes,
+                ..Archived::default()
+            };
         }
+        let (before, _) = store.packs(id).await?;
+        let (written, entry) = write(&Source { store, id, copies: &[] }, archive, &Damage::default()).await?;
+        moved_bytes += written.moved_bytes;
+        needs_check = needs_check || !are_whole(archive, &entry, &before).await;
+        row = store.get(id).await?;
     };
-    if is_doubtful {
-        archive.ensure_ours().await?;
-        wait_for_rounds(&archive.bucket).await?;
-        done = Archived { moved_bytes: done.moved_bytes, ..verify(store, archive, &[], id).await? };
+    // A sweep may have deleted an object before the store referred to it.
+    wait_for_rounds(&archive.bucket).await?;
+    let mut names = existing_objects(archive, id, done.generation).await?;
+    if needs_check || names.is_none() {
+        done = Archived { moved_bytes, ..verify(catalog, archive, &[], id).await? };
+        names = existing_objects(archive, id, done.generation).await?;
     }
     if !keeps_here {
+        let mut names = names.context("its objects disappeared from the archive during the push")?;
+        // The entry is new, so it shows that a replica sees this archive. One data object shows that it may read data.
+        names.truncate(2);
+        probe::replicas_can_read(store, &names)
+            .await
+            .context("it is archived, but stays on the replicas' disks")?;
         store.shelve(id, false).await?;
     }
     Ok(done)
 }
 
-/// Whether the archive has all objects of an entry. A sweep may have taken some before the store named them.
-async fn is_there(archive: &Archive, entry: &Entry) -> Result<bool> {
-    let bucket = &archive.bucket;
-    wait_for_rounds(bucket).await?;
+/// Returns the names of an entry and its objects, or `None` if any of them is missing.
+async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -> Result<Option<Vec<Name>>> {
+    let (bucket, name) = (&archive.bucket, own_entry(archive, id, generation));
+    let entry = match entries::one(bucket, &name).await {
+        Ok(entry) => entry,
+        Err(error) => return bucket.damage(error).await.map(|_| None),
+    };
+    let mut names = vec![name.into()];
     for object in entry.objects() {
-        if !bucket.has(&object_path(DATA, object)).await? && !bucket.has(&object_path(DENSE, object)).await? {
-            return Ok(false);
+        // In this order, because a compaction creates the dense form before it deletes the plain one.
+        if !bucket.has(&Name::Data(object)).await? && !bucket.has(&Name::Dense(object)).await? {
+            return Ok(None);
         }
+        names.push(Name::Data(object));
     }
-    Ok(true)
+    Ok(Some(names))
 }
 
-/// Whether the packs are whole that were archived with other recordings, and that the replicas may let go now.
+/// Reads the packs that were archived earlier with other recordings and are still on the replicas' disks. Returns whether
+/// they are intact.
 async fn are_whole(archive: &Archive, entry: &Entry, before: &[v1::PackPlace]) -> bool {
     let here = before.iter().filter(|pack| !pack.shelved);
     let was_archived: HashMap<&[u8], bool> = here.map(|pack| (&pack.pack[..], pack.object > 0)).collect();

@@ -1,66 +1,51 @@
-//! Which archive a cluster has, and whose it is: only one cluster writes there and deletes.
+//! The settings of a cluster's archive or backup, which the coordinator stores as notes.
 
 use crate::bucket::Bucket;
-use crate::fence::{claim, newest};
-use crate::format::{DATA, DENSE, OWNERS, RECORDINGS};
-use anyhow::{Context, Result, ensure};
+use crate::names::{DATA, DENSE, RECORDINGS};
+use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The coordinator's note that has the settings.
+/// The key of the note with the archive's settings.
 pub const NOTE: &str = "archive/settings";
 
-/// The notes that have the settings of its backups begin so.
+/// The prefix of the notes with the settings of backups.
 pub const BACKUP_NOTES: &str = "archive/backup/";
 
-/// What a cluster keeps of its archive.
+/// What a cluster stores about its archive or one of its backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Where it is.
+    /// The archive's location.
     pub url: String,
-    /// This cluster's name there, which is drawn.
+    /// The random name that identifies this cluster in the archive.
     pub owner: String,
-    /// Since when it is this cluster's: whoever takes it over has a higher one.
+    /// The epoch in which this cluster became the owner. A takeover starts a higher one.
     pub epoch: u64,
-    /// What each node may send there, if that is limited.
+    /// The rate limit of each node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
-    /// What the archive may take, if that is limited.
+    /// The maximum size of the archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Owner {
-    owner: String,
-}
-
-/// An archive that is open.
+/// An open archive or backup.
 #[derive(Clone, Debug)]
 pub struct Archive {
-    /// Its objects.
+    /// The objects.
     pub bucket: Bucket,
-    /// Which it is.
+    /// The cluster's settings for it.
     pub settings: Settings,
 }
 
 impl Archive {
-    /// Opens the archive of a cluster, from the settings as they are stored.
+    /// Opens an archive from its stored settings.
     pub fn open(settings: &[u8]) -> Result<Archive> {
         let settings: Settings = serde_json::from_slice(settings).context("read the archive's settings")?;
-        let bucket = Bucket::open(&settings.url)?.held_to(settings.bytes_per_second);
+        let bucket = Bucket::open(&settings.url)?.with_rate_limit(settings.bytes_per_second);
         Ok(Archive { bucket, settings })
     }
 
-    /// Makes the archive at `url` this cluster's: whoever had it before can't write or delete any more.
-    pub async fn take(url: &str) -> Result<Archive> {
-        let bucket = Bucket::open(url)?;
-        let owner = format!("{:012x}", rand::random::<u64>() >> 16);
-        let named = serde_json::to_vec(&Owner { owner: owner.clone() }).context("name the owner")?;
-        let epoch = claim(&bucket, OWNERS, named.into()).await?;
-        Ok(Archive { bucket, settings: Settings { url: url.into(), owner, epoch, ..Settings::default() } })
-    }
-
-    /// Bytes that its recordings take together. All objects are listed for that.
+    /// Returns the total size of the entries and data. This lists all objects.
     pub async fn bytes(&self) -> Result<u64> {
         let mut bytes = 0;
         for folder in [DATA, DENSE, RECORDINGS] {
@@ -68,28 +53,27 @@ impl Archive {
         }
         Ok(bytes)
     }
-
-    /// Fails if another cluster has taken the archive over.
-    pub async fn ensure_ours(&self) -> Result<()> {
-        let newest = newest(&self.bucket, OWNERS).await?;
-        ensure!(newest > 0, "{} has no archive any more: is it the right bucket or disk?", self.settings.url);
-        ensure!(
-            newest == self.settings.epoch,
-            "another cluster has taken the archive at {} over: this one changes nothing there",
-            self.settings.url
-        );
-        Ok(())
-    }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
     use super::*;
+    use crate::names::new_owner;
 
-    /// An empty archive in a directory.
+    /// Creates an empty archive in a directory.
     pub(crate) async fn archive() -> (Archive, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
-        (Archive::take(&format!("file:{}", dir.path().display())).await.unwrap(), dir)
+        (claim(&format!("file:{}", dir.path().display())).await, dir)
+    }
+
+    /// Takes an archive over as another cluster.
+    pub(crate) async fn take_over(archive: &Archive) -> Archive {
+        claim(&archive.settings.url).await
+    }
+
+    async fn claim(url: &str) -> Archive {
+        let settings = Settings { url: url.into(), owner: new_owner(), ..Settings::default() };
+        Archive { bucket: Bucket::open(url).unwrap(), settings }.claim().await.unwrap()
     }
 }

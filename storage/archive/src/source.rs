@@ -1,10 +1,10 @@
-//! Where a recording's packs and log are copied from: the store, and backups for what the store can't read.
+//! Copies a recording's packs and log into an archive, from the store or, for a repair, from other copies.
 
 use crate::bucket::Bucket;
-use crate::format::{Entry, LogPart};
+use crate::format::{Entry, LogPart, rechained};
 use crate::objects::Objects;
 use crate::upload::Upload;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::StoreClient;
@@ -17,8 +17,8 @@ const LOG_BYTES: u64 = 16 << 20;
 pub(crate) struct Source<'a> {
     pub store: &'a StoreClient,
     pub id: RecordingId,
-    /// The backups that have the recording, each with its entry there.
-    pub backups: &'a [(Objects, Entry)],
+    /// Other copies of the recording, which are tried before the store.
+    pub copies: &'a [(&'a Objects, Entry)],
 }
 
 impl Source<'_> {
@@ -42,11 +42,11 @@ impl Source<'_> {
 
     async fn packs(&self, names: &[Hash]) -> Result<Vec<Bytes>> {
         let mut packs = vec![];
-        if self.backups.is_empty() {
+        if self.copies.is_empty() {
             return Ok(self.store.read_packs(self.id, names).await?);
         }
         for name in names {
-            match self.pack_of_backups(*name).await {
+            match self.pack_of_copies(*name).await {
                 Some(pack) => packs.push(pack),
                 None => packs.extend(self.store.read_packs(self.id, &[*name]).await?),
             }
@@ -54,8 +54,8 @@ impl Source<'_> {
         Ok(packs)
     }
 
-    async fn pack_of_backups(&self, name: Hash) -> Option<Bytes> {
-        for (objects, entry) in self.backups {
+    async fn pack_of_copies(&self, name: Hash) -> Option<Bytes> {
+        for (objects, entry) in self.copies {
             if let Some(part) = entry.packs.iter().find(|part| part.pack == name)
                 && let Ok(pack) = objects.pack(part).await
             {
@@ -67,11 +67,10 @@ impl Source<'_> {
 
     /// Copies the log into new objects; where it is now.
     pub(crate) async fn copy_log(&self, to: &Bucket, row: &v1::RecordingRow) -> Result<Vec<LogPart>> {
-        for (objects, entry) in self.backups {
-            if entry.has_log_of(row)
-                && let Ok(parts) = copy_log_of(objects, entry, to).await
-            {
-                return Ok(parts);
+        for (objects, entry) in self.copies {
+            // The first pass only reads, so that a copy that turns out to be damaged leaves no objects behind.
+            if entry.events == row.committed_events && copy_log_of(objects, entry, row, None).await.is_ok() {
+                return copy_log_of(objects, entry, row, Some(to)).await;
             }
         }
         let each = (row.bytes_raw / row.committed_events.max(1)).max(1);
@@ -87,10 +86,29 @@ impl Source<'_> {
     }
 }
 
-async fn copy_log_of(objects: &Objects, entry: &Entry, to: &Bucket) -> Result<Vec<LogPart>> {
-    let (mut log, mut upload, mut parts) = (objects.log(entry), Upload::new(to), vec![]);
-    while let Some(chunks) = log.next().await? {
-        upload.add_chunks(&chunks, &mut parts).await?;
+/// Reads the log of `entry` as the log of `row`, and uploads it if `to` is given.
+///
+/// A restore starts a log's hash chain at zero, so two copies of one log can differ in their chunk headers.
+async fn copy_log_of(
+    objects: &Objects,
+    entry: &Entry,
+    row: &v1::RecordingRow,
+    to: Option<&Bucket>,
+) -> Result<Vec<LogPart>> {
+    let (mut log, mut upload, mut parts) = (objects.log(entry), to.map(Upload::new), vec![]);
+    let mut previous = Hash::from_slice(&row.rewritten_from)?;
+    while let Some(mut chunks) = log.next().await? {
+        for chunk in &mut chunks {
+            *chunk = rechained(chunk, previous)?;
+            previous = chunk.id();
+        }
+        if let Some(upload) = &mut upload {
+            upload.add_chunks(&chunks, &mut parts).await?;
+        }
     }
-    upload.close().await.map(|()| parts)
+    ensure!(previous.0[..] == row.last_chunk[..], "the copy has a different log");
+    if let Some(upload) = upload {
+        upload.close().await?;
+    }
+    Ok(parts)
 }

@@ -1,135 +1,283 @@
-//! Freeing what nobody needs: entries of recordings that were deleted or archived anew, and objects that neither the
-//! store nor an entry names.
+//! Garbage collection for archives and backups.
 //!
-//! An entry is deleted before the objects that it alone has named. What is young stays: a push may be under way. An entry
-//! of an earlier owner stays until this cluster has restored its recording. Every entry that stays is read: the store
-//! may know a pack by another object than the entry does. A dense object that stays keeps its bases.
+//! A sweep deletes an entry if its recording has a recorded deletion, or if a verified newer entry replaces it
+//! (`retire`). It deletes the objects of such entries once nothing else needs them, and objects that only repeat data
+//! stored elsewhere (`duplicates`). Everything else is reported and kept. In particular, a recording is never
+//! considered deleted just because the store has no row for it: the cluster may have been restored from an older copy.
 
-use crate::bucket::{Bucket, Listed, READS};
-use crate::dense::{FRONT, Head};
-use crate::entries;
-use crate::fence::{ROUND_OBJECTS, Turn};
-use crate::format::{DATA, DENSE, EntryName, RECORDINGS, object_number, object_path};
+mod duplicates;
+mod retire;
+
+use crate::bases::{all_bases, layouts};
+use crate::bucket::Listed;
+use crate::catalog::Catalog;
+use crate::delete::{self, Evidence};
+use crate::deletion_log::{DeletionLog, Record};
+use crate::fence::Turn;
+use crate::names::{DATA, DENSE, Name, RECORDINGS};
 use crate::settings::Archive;
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use heddle_proto::RecordingId;
-use heddle_store::StoreClient;
+use retire::Entries;
+pub use retire::is_deleted;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
-use tokio::task::JoinSet;
 
-const BLOCKED: &str =
-    "nothing is freed until `heddle archive verify` has mended it, or you have removed it from the bucket";
-/// Heads that are read at a time.
-const READERS: usize = 16;
+/// How to sweep.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options {
+    /// Objects newer than this are kept, because they may belong to a running upload.
+    pub grace_period: Duration,
+    /// Also delete this cluster's unreferenced recordings and objects. Recordings under legal hold are always kept.
+    pub removes_unreferenced: bool,
+    /// Only report what would be deleted.
+    pub is_dry_run: bool,
+}
 
-/// What was freed, or would be.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The kind of location that is swept. The store's rows refer to the objects of the archive only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Target {
+    Archive,
+    Backup,
+}
+
+/// What a sweep deleted, or would delete, and what it left alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Swept {
-    /// Entries.
+    /// The number of deleted entries.
     pub entries: u64,
-    /// Objects with data.
+    /// The number of deleted data objects.
     pub objects: u64,
-    /// Bytes of both.
+    /// The total size of both.
     pub bytes: u64,
+    /// Recordings that the cluster does not have, and whose deletion it has no record of.
+    pub unreferenced_recordings: Vec<Unreferenced>,
+    /// Objects that nothing refers to, and that are not known to be unnecessary.
+    pub unreferenced_objects: Vec<Listed>,
+    /// The names of objects in Heddle's folders that are not Heddle's.
+    pub foreign: Vec<String>,
+    /// The first error, if the bucket refused to delete.
+    pub refusal: Option<String>,
+    /// Damage that kept the sweep from deleting everything that it otherwise would have.
+    pub damage: Vec<String>,
 }
 
-/// Deletes what nobody needs and is at least so old; or only says how much that is.
-pub async fn sweep(store: &StoreClient, archive: &Archive, age: Duration, is_dry: bool) -> Result<Swept> {
-    archive.ensure_ours().await?;
-    let turn = if is_dry { None } else { Some(Turn::take(archive).await?) };
-    // Before the look at the store: what is archived meanwhile is younger than what is listed here.
-    let (plain, dense) = (archive.bucket.list(DATA).await?, archive.bucket.list(DENSE).await?);
-    let (dead, kept) = judge_entries(store, archive, age).await?;
-    let is_dense = dense.iter().filter_map(Listed::number).collect();
-    let mut objects: Vec<(u64, Listed)> =
-        plain.into_iter().chain(dense).filter_map(|object| Some((object.number()?, object))).collect();
-    let numbers = |of: &[(u64, Listed)]| Vec::from_iter(of.iter().map(|(number, _)| *number));
-    let mut named: HashSet<u64> = store.named_objects(&numbers(&objects)).await?.into_iter().collect();
-    if let Some(fault) = entries::read(archive, kept, |entry| named.extend(entry.objects())).await? {
-        anyhow::bail!("{fault:#}; {BLOCKED}");
+/// A recording that only the archive or backup has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unreferenced {
+    /// The recording's id.
+    pub id: RecordingId,
+    /// The recording's name, or an empty string if its entry is damaged.
+    pub name: String,
+    /// Whether it is under legal hold.
+    pub is_held: bool,
+}
+
+/// Sweeps a cluster's archive.
+pub async fn sweep(catalog: &Catalog, archive: &Archive, options: Options) -> Result<Swept> {
+    let turn = match options.is_dry_run {
+        true => archive.check_ours().await.map(|_| None)?,
+        false => Some(Turn::take(archive).await?),
+    };
+    Sweep { catalog, archive, target: Target::Archive, options }.run(turn.as_ref()).await
+}
+
+pub(crate) struct Sweep<'a> {
+    pub catalog: &'a Catalog,
+    pub archive: &'a Archive,
+    pub target: Target,
+    pub options: Options,
+}
+
+impl Sweep<'_> {
+    /// Without a turn, this is a dry run.
+    pub(crate) async fn run(&self, turn: Option<&Turn<'_>>) -> Result<Swept> {
+        let (bucket, mut swept) = (&self.archive.bucket, Swept::default());
+        // Objects are listed before entries, and entries before rows. So whatever a running push adds in the meantime
+        // can only make more objects look needed.
+        let mut temporary = vec![];
+        let mut scan = async |folder| {
+            let listing = bucket.scan(folder).await?;
+            swept.foreign.extend(listing.foreign);
+            temporary.extend(listing.temporary);
+            anyhow::Ok(listing.objects)
+        };
+        let objects = [scan(DATA).await?, scan(DENSE).await?].concat();
+        let listed_entries = scan(RECORDINGS).await?;
+        let mut log = DeletionLog::read(bucket).await?;
+        let present = objects.iter().filter_map(|object| object.name.object()).collect();
+        let entries = self.sort_entries(&listed_entries, &present, &log, &mut swept).await?;
+
+        let record = new_record(&entries, &log);
+        let records = log.records.iter().map(|(_, record)| record).chain([&record]);
+        let released = records.flat_map(Record::object_numbers).collect();
+        let candidates = objects.iter().chain(&temporary);
+        let unneeded = self.unneeded_objects(candidates.collect(), &entries, &released, &mut swept).await?;
+
+        let retired = entries.retired.iter().map(|(entry, evidence)| (entry.name.clone().into(), *evidence));
+        let retired: Vec<(Name, Evidence)> = retired.collect();
+        let deleted = match turn {
+            None => retired.iter().chain(&unneeded).map(|(name, _)| name.clone()).collect(),
+            Some(turn) => {
+                turn.ensure_held().await?;
+                log.append(bucket, record).await?;
+                let deleted = self.delete(turn, &entries, &retired, unneeded, &mut swept).await?;
+                let left =
+                    objects.iter().chain(&listed_entries).filter(|object| !deleted.contains(&object.name));
+                delete::data(turn, None, &finished_records(&log, &entries, left)).await?;
+                deleted
+            }
+        };
+        for object in listed_entries.iter().chain(&objects).chain(&temporary) {
+            if deleted.contains(&object.name) {
+                *(if matches!(object.name, Name::Entry(_)) {
+                    &mut swept.entries
+                } else {
+                    &mut swept.objects
+                }) += 1;
+                swept.bytes += object.bytes;
+            }
+        }
+        Ok(swept)
     }
-    add_bases(&archive.bucket, &is_dense, &mut named).await?;
-    objects.retain(|(number, object)| object.age >= age && !named.contains(number));
-    if let Some(turn) = turn {
-        turn.delete(&Vec::from_iter(dead.iter().map(|entry| entry.name.clone()))).await?;
-        for round in objects.chunks(ROUND_OBJECTS) {
-            // A slow push may have named some of them since.
-            let still_dead = async {
-                let named = store.named_objects(&numbers(round)).await?;
-                let dead = round.iter().filter(|(number, _)| !named.contains(number));
-                Ok(dead.map(|(_, object)| object.name.clone()).collect())
+
+    /// Chooses the objects to delete. `released` are the objects of deleted and replaced entries.
+    async fn unneeded_objects(
+        &self,
+        objects: Vec<&Listed>,
+        entries: &Entries,
+        released: &HashSet<u64>,
+        swept: &mut Swept,
+    ) -> Result<Vec<(Name, Evidence)>> {
+        if let Some(damage) = entries.kept.iter().find_map(|entry| entry.summary.as_ref().err()) {
+            swept
+                .damage
+                .push(format!("{damage}; no data is deleted, because this entry may refer to any of it"));
+            return Ok(vec![]);
+        }
+        let bucket = &self.archive.bucket;
+        let (mut plain, mut dense) = (HashSet::new(), HashSet::new());
+        for object in &objects {
+            match object.name {
+                Name::Data(number) => plain.insert(number),
+                Name::Dense(number) => dense.insert(number),
+                _ => false,
             };
-            turn.round(still_dead).await?;
         }
-    }
-    let bytes = dead.iter().chain(objects.iter().map(|(_, object)| object)).map(|object| object.bytes).sum();
-    Ok(Swept { entries: dead.len() as u64, objects: objects.len() as u64, bytes })
-}
+        let mut needed = entries.kept_objects.clone();
+        if self.target == Target::Archive {
+            needed.extend(self.catalog.store.named_objects(&Vec::from_iter(&plain | &dense)).await?);
+        }
+        let known = layouts(bucket, &dense, &needed).await?;
+        let is_unknown =
+            |object: &&u64| !plain.contains(object) && known.get(object).is_none_or(Option::is_none);
+        let with_unknown_bases = needed.iter().filter(is_unknown).min().copied();
+        needed.extend(all_bases(&known));
 
-/// The entries that go, each recording's oldest first, and the names of those that stay.
-async fn judge_entries(
-    store: &StoreClient,
-    archive: &Archive,
-    age: Duration,
-) -> Result<(Vec<Listed>, Vec<String>)> {
-    let mut listed = archive.bucket.list(RECORDINGS).await?;
-    listed.sort_by(|a, b| a.name.cmp(&b.name));
-    let entries: Vec<(EntryName, Listed)> =
-        listed.into_iter().filter_map(|listed| Some((EntryName::parse(&listed.name)?, listed))).collect();
-    // Of a recording that the store has no more, all up to this cluster's last entry goes.
-    let own = entries.iter().filter(|(entry, _)| entry.owner == archive.settings.owner);
-    let mut first_kept: HashMap<RecordingId, u64> =
-        own.map(|(entry, _)| (entry.recording, entry.generation.saturating_add(1))).collect();
-    for row in store.list().await? {
-        let generation = row.archived.map_or(0, |archived| archived.generation);
-        first_kept.insert(RecordingId::from_slice(&row.recording)?, generation);
-    }
-    let (mut dead, mut kept) = (vec![], vec![]);
-    for (entry, listed) in entries {
-        match first_kept.get(&entry.recording).is_some_and(|first| entry.generation < *first)
-            && listed.age >= age
-        {
-            true => dead.push(listed),
-            false => kept.push(listed.name),
+        let is_unused =
+            |object: &&Listed| object.name.object().is_none_or(|number| !needed.contains(&number));
+        let (old, new): (Vec<&Listed>, _) =
+            objects.into_iter().filter(is_unused).partition(|object| object.age >= self.options.grace_period);
+        let (released, orphans): (Vec<&Listed>, _) = old
+            .into_iter()
+            .partition(|object| object.name.object().is_some_and(|number| released.contains(&number)));
+        let mut unneeded: HashMap<Name, Evidence> =
+            released.iter().map(|object| (object.name.clone(), Evidence::RecordedDeletion)).collect();
+        let duplicates = self.duplicates(&orphans, entries).await?;
+        for orphan in orphans {
+            if duplicates.contains(&orphan.name) {
+                unneeded.insert(orphan.name.clone(), Evidence::VerifiedReplacement);
+            } else if self.options.removes_unreferenced && self.has_our_format(&orphan.name).await? {
+                unneeded.insert(orphan.name.clone(), Evidence::OperatorRequest);
+            } else {
+                swept.unreferenced_objects.push(orphan.clone());
+            }
         }
-    }
-    Ok((dead, kept))
-}
 
-/// Adds the objects that the named ones are stored against, and theirs.
-pub(crate) async fn add_bases(bucket: &Bucket, dense: &HashSet<u64>, named: &mut HashSet<u64>) -> Result<()> {
-    let needed: HashSet<u64> = named.intersection(dense).copied().collect();
-    let (mut waiting, mut running) = (Vec::from_iter(needed.iter().copied()), JoinSet::new());
-    loop {
-        while running.len() < READERS
-            && let Some(object) = waiting.pop()
+        // An object that stays keeps its bases, even if nothing refers to it: its entry may yet be undeleted.
+        let staying = swept.unreferenced_objects.iter().chain(new).filter_map(|object| object.name.object());
+        let bases: HashSet<u64> = all_bases(&layouts(bucket, &dense, &staying.collect()).await?).collect();
+        unneeded.retain(|name, _| name.object().is_none_or(|number| !bases.contains(&number)));
+        if let Some(object) = with_unknown_bases
+            && unneeded.keys().any(|name| matches!(name, Name::Dense(_)))
         {
-            let bucket = bucket.clone();
-            running.spawn(async move { (object, head_of(&bucket, &object_path(DENSE, object)).await) });
+            unneeded.retain(|name, _| name.object().is_none_or(|number| !dense.contains(&number)));
+            swept.damage.push(format!(
+                "object {object:016x} is missing or corrupt; no compacted data is deleted, because this object may be \
+                 stored against any of it"
+            ));
         }
-        let Some((object, head)) = running.join_next().await.transpose()? else { return Ok(()) };
-        let head = head?;
-        // Once its recordings are mended, a damaged object is the base of dead packs alone.
-        ensure!(
-            head.is_some() || !needed.contains(&object),
-            "{} is damaged; {BLOCKED}",
-            object_path(DENSE, object)
+        Ok(unneeded.into_iter().collect())
+    }
+
+    /// Deletes entries before objects, so that no entry outlives its data. Returns the deleted names.
+    async fn delete(
+        &self,
+        turn: &Turn<'_>,
+        entries: &Entries,
+        retired: &[(Name, Evidence)],
+        unneeded: Vec<(Name, Evidence)>,
+        swept: &mut Swept,
+    ) -> Result<HashSet<Name>> {
+        let mut outcome = delete::data(turn, None, retired).await?;
+        let stuck =
+            entries.retired.iter().filter(|(entry, _)| !outcome.deleted.contains(&entry.name.clone().into()));
+        let mut still_needed: HashSet<u64> = stuck.flat_map(|(entry, _)| entry.objects()).collect();
+        let dense = unneeded.iter().filter(|(name, _)| matches!(name, Name::Dense(_)));
+        let dense = dense.filter_map(|(name, _)| name.object()).collect();
+        still_needed.extend(
+            all_bases(&layouts(&self.archive.bucket, &dense, &still_needed).await?).collect::<Vec<_>>(),
         );
-        let bases = head.iter().flat_map(|head| &head.packs).flat_map(|piece| &piece.bases);
-        let bases = bases.filter_map(|(name, _)| object_number(name));
-        waiting.extend(bases.filter(|base| named.insert(*base) && dense.contains(base)));
+        let is_free =
+            |(name, _): &(Name, Evidence)| name.object().is_none_or(|object| !still_needed.contains(&object));
+        let unneeded: Vec<(Name, Evidence)> = unneeded.into_iter().filter(is_free).collect();
+        let store = (self.target == Target::Archive).then_some(&self.catalog.store);
+        let objects = delete::data(turn, store, &unneeded).await?;
+        outcome.deleted.extend(objects.deleted);
+        swept.refusal = outcome.refusal.or(objects.refusal);
+        Ok(outcome.deleted)
     }
 }
 
-/// The head of a dense object and no more of it; none, if it is damaged.
-async fn head_of(bucket: &Bucket, name: &str) -> Result<Option<Head>> {
-    for _ in 0..READS {
-        if let Ok(bytes) = Head::bytes(&bucket.get_range(name, 0, FRONT as u64).await?)
-            && let Ok(head) = Head::decode(&bucket.get_range(name, FRONT as u64, bytes as u64).await?)
-        {
-            return Ok(Some(head));
+/// Returns the record for the entries that this sweep retires, without what the log already has.
+fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
+    let logged: HashSet<u64> = log.records.iter().flat_map(|(_, record)| record.object_numbers()).collect();
+    let mut record = Record::default();
+    for (name, archived_unix_ms) in &entries.deleted {
+        if !log.has_entry(name, *archived_unix_ms) {
+            record.entries.insert(name.to_string(), *archived_unix_ms);
         }
     }
-    Ok(None)
+    for object in entries.retired.iter().flat_map(|(entry, _)| entry.objects()) {
+        // An object that a kept entry refers to gets its record when that entry is retired.
+        if !logged.contains(&object) && !entries.kept_objects.contains(&object) {
+            record.add_object(object);
+        }
+    }
+    record
+}
+
+/// Returns the records of the log whose entries and objects are all gone or in use again.
+fn finished_records<'a>(
+    log: &DeletionLog,
+    entries: &Entries,
+    left: impl Iterator<Item = &'a Listed>,
+) -> Vec<(Name, Evidence)> {
+    let (mut pending_entries, mut pending_objects) = (HashSet::new(), HashSet::new());
+    for object in left {
+        match &object.name {
+            Name::Entry(name) if entries.deleted.contains_key(name) => {
+                pending_entries.insert(name.to_string());
+            }
+            name => {
+                pending_objects.extend(name.object().filter(|object| !entries.kept_objects.contains(object)))
+            }
+        }
+    }
+    let is_finished = |record: &Record| {
+        !record.entries.keys().any(|name| pending_entries.contains(name))
+            && !record.object_numbers().any(|object| pending_objects.contains(&object))
+    };
+    let finished = log.records.iter().filter(|(_, record)| is_finished(record));
+    finished.map(|(name, _)| (name.clone(), Evidence::RecordedDeletion)).collect()
 }

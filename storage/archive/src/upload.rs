@@ -1,7 +1,8 @@
 //! Filling objects with packs or chunks, and sending each while the next one is filled.
 
 use crate::bucket::Bucket;
-use crate::format::{DATA, LogPart, OBJECT_BYTES, object_name, object_path};
+use crate::format::{LogPart, OBJECT_BYTES, object_name};
+use crate::names::Name;
 use anyhow::Result;
 use bytes::BytesMut;
 use heddle_proto::Chunk;
@@ -65,7 +66,7 @@ impl Upload<'_> {
 
     fn send(&mut self) {
         let (bucket, name, bytes) =
-            (self.bucket.clone(), object_path(DATA, self.number), self.open.split().freeze());
+            (self.bucket.clone(), Name::Data(self.number), self.open.split().freeze());
         self.sending.spawn(async move { bucket.create(&name, bytes).await.map(drop) });
         self.number = draw();
     }

@@ -1,73 +1,95 @@
-//! Reading a recording's parts in the archive again, comparing them with their names, and mending what is damaged.
+//! Reads a recording back from the archive, and repairs whatever is missing or corrupt.
 
-use crate::entries;
-use crate::format::{Entry, OWNERS};
+use crate::catalog::Catalog;
+use crate::format::Entry;
 use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
-use crate::write::{Damage, part_of, write};
+use crate::write::{Damage, own_entry, part_of, write};
+use crate::{entries, holds};
 use anyhow::{Context, Result};
 use heddle_proto::RecordingId;
 use heddle_proto::archive::Archived;
-use heddle_store::StoreClient;
+use std::collections::HashSet;
 
-/// Reads all that the archive has of a recording. What is missing or has other bytes is written anew, from the backups
-/// or the replicas; the error names it, if none of them has it.
+/// Reads everything that the archive has of a recording. Damaged parts are written again from the backups, from another
+/// entry in the archive, or from the replicas. Fails if none of them has an intact copy.
 pub async fn verify(
-    store: &StoreClient,
+    catalog: &Catalog,
     archive: &Archive,
     backups: &[Archive],
     id: RecordingId,
 ) -> Result<Archived> {
+    check_and_repair(catalog, archive, backups, id, false).await
+}
+
+/// Like [`verify`], but always writes a new entry. This supersedes entries that the store does not know of.
+pub async fn verify_and_supersede(catalog: &Catalog, archive: &Archive, id: RecordingId) -> Result<Archived> {
+    check_and_repair(catalog, archive, &[], id, true).await
+}
+
+async fn check_and_repair(
+    catalog: &Catalog,
+    archive: &Archive,
+    backups: &[Archive],
+    id: RecordingId,
+    always_writes: bool,
+) -> Result<Archived> {
+    let (store, bucket) = (&catalog.store, &archive.bucket);
     let archived = store.get(id).await?.archived.context("it is not in the archive")?;
-    let (objects, mut damage, mut faults) = (Objects::new(archive.bucket.clone()), Damage::default(), vec![]);
-    let entry = entries::own(archive, id, archived.generation).await;
-    let log = match &entry {
-        Ok(entry) => read_log(&objects, entry).await.err().map(|error| format!("{error:#}")),
-        Err(error) => Some(format!("{error:#}")),
+    let (objects, mut damage, mut faults) = (Objects::new(bucket.clone()), Damage::default(), vec![]);
+    let read_entry = async {
+        let entry = entries::one(bucket, &own_entry(archive, id, archived.generation)).await?;
+        objects.check_log(&entry).await.map(|()| entry.packs)
     };
-    damage.has_log = log.is_some();
-    faults.extend(log);
-    // Replays read where the store says, and restores where the entry does.
-    let mut parts = std::collections::HashSet::new();
+    let entry_packs = match read_entry.await {
+        Ok(packs) => packs,
+        Err(error) => {
+            faults.push(bucket.damage(error).await?);
+            damage.has_log = true;
+            vec![]
+        }
+    };
+    // Replays read where the store's rows point, and restores read where the entry points. Both must agree.
+    let mut parts = HashSet::new();
     let (mut packs, _) = store.packs(id).await?;
     packs.sort_by_key(|pack| (pack.object, pack.from));
     for pack in packs.iter().filter(|pack| pack.object > 0) {
         let part = part_of(pack)?;
         if let Err(error) = objects.pack(&part).await {
-            // A service that is away has lost nothing.
-            archive.bucket.list(OWNERS).await?;
+            faults.push(bucket.damage(error).await?);
             damage.objects.insert(pack.object);
-            faults.push(format!("{error:#}"));
         }
         parts.insert(part);
     }
     let (generation, bytes) = (archived.generation, archived.bytes);
     let mut done = Archived { generation, bytes, ..Archived::default() };
-    if !faults.is_empty() || entry.is_ok_and(|entry| !entry.packs.iter().all(|part| parts.contains(part))) {
-        let source = Source { store, id, backups: &copies(backups, id).await };
-        (done, _) = write(&source, archive, &damage).await.with_context(|| match faults.first() {
-            Some(fault) => format!("it is damaged in the archive ({fault}), and can't be mended"),
-            None => "write its entry anew".into(),
+    if always_writes || !faults.is_empty() || !entry_packs.iter().all(|part| parts.contains(part)) {
+        let repair = async {
+            archive.ensure_ours().await?;
+            holds::reinstate_from(catalog, archive, id).await?;
+            let readers: Vec<Objects> =
+                backups.iter().map(|backup| Objects::new(backup.bucket.clone())).collect();
+            let places = backups.iter().zip(&readers).chain([(archive, &objects)]);
+            let copies = copies(places.collect(), id).await;
+            write(&Source { store, id, copies: &copies }, archive, &damage).await
+        };
+        (done, _) = repair.await.with_context(|| match faults.first() {
+            Some(fault) => format!("it is damaged in the archive ({fault}) and cannot be repaired"),
+            None => "write a new entry for it".into(),
         })?;
     }
     Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
 }
 
-async fn read_log(objects: &Objects, entry: &Entry) -> Result<()> {
-    let mut log = objects.log(entry);
-    while log.next().await?.is_some() {}
-    Ok(())
-}
-
-/// The backups that can be read and have the recording.
-async fn copies(backups: &[Archive], id: RecordingId) -> Vec<(Objects, Entry)> {
+/// Returns all readable entries of a recording in these archives, newest first within each.
+async fn copies<'a>(places: Vec<(&Archive, &'a Objects)>, id: RecordingId) -> Vec<(&'a Objects, Entry)> {
     let mut copies = vec![];
-    for backup in backups {
-        if let Ok(Some(name)) = entries::last(backup, id).await
-            && let Ok(entry) = entries::one(&backup.bucket, &name.to_string()).await
-        {
-            copies.push((Objects::new(backup.bucket.clone()), entry));
+    for (place, objects) in places {
+        for name in entries::of_recording(&place.bucket, id).await.unwrap_or_default().iter().rev() {
+            if let Ok(entry) = entries::one(&place.bucket, name).await {
+                copies.push((objects, entry));
+            }
         }
     }
     copies

@@ -1,10 +1,11 @@
-//! Writing a recording into the archive: what that lacks of its packs, its log, and then its entry.
+//! Writes a recording into the archive: first the missing packs and the log, then the entry.
 //!
-//! Each step can be done again. The store is told of packs as they arrive, so that a push which broke off goes on with
-//! them.
+//! Every step can be repeated. The store learns of packs as they arrive, so an interrupted push continues where it
+//! stopped.
 
 use crate::entries;
-use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, entry_name, object_name, revision_of};
+use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, now_unix_ms, object_name, revision_of};
+use crate::names::EntryName;
 use crate::settings::Archive;
 use crate::source::Source;
 use anyhow::{Context, Result, ensure};
@@ -12,7 +13,6 @@ use heddle_proto::archive::Archived;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
 use std::collections::HashSet;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The store is told after so many bytes of packs.
 const STEP_BYTES: u64 = 3 * OBJECT_BYTES as u64;
@@ -35,28 +35,29 @@ pub(crate) async fn write(
 ) -> Result<(Archived, Entry)> {
     let (store, id) = (source.store, source.id);
     archive.ensure_ours().await?;
+    // The listing comes before the row. If another writer adds an entry for a newer row in between, both choose the
+    // same generation and this one fails. So an older row never supersedes a newer one.
+    let newest = entries::of_recording(&archive.bucket, id).await?.pop();
+    let read_unix_ms = now_unix_ms();
     let row = store.get(id).await?;
-    ensure!(row.state != RecordingState::Recording, "it is being recorded; end the recording first");
-    let ((packs, of_packs), (log, of_log), newest) = tokio::try_join!(
-        write_packs(source, archive, damage),
-        write_log(source, archive, damage, &row),
-        entries::last(archive, id),
-    )?;
+    ensure!(row.state != RecordingState::Recording, "it is still being recorded; end the recording first");
     if let Some(newest) =
         newest.as_ref().filter(|_| row.state == RecordingState::Cut && row.archived.is_none())
     {
-        let is_part = entries::one(&archive.bucket, &newest.to_string()).await?.exceeds(&row);
-        ensure!(!is_part, "its restore has broken off: `heddle archive restore` goes on with it");
+        ensure!(
+            !entries::one(&archive.bucket, newest).await?.exceeds(&row),
+            "the cluster has only part of it, and the archive has all of it; run `heddle archive restore {}`",
+            archive.settings.url
+        );
     }
+    let ((packs, of_packs), (log, of_log)) =
+        tokio::try_join!(write_packs(source, archive, damage), write_log(source, archive, damage, &row))?;
     let newest = newest.map_or(0, |name| name.generation);
     let generation = newest.max(row.archived.as_ref().map_or(0, |archived| archived.generation)) + 1;
-    let entry = entry_of(&row, revision_of(&row), packs, log)?;
-    // Whoever has taken the archive over by now must not see it change.
+    let entry = entry_of(&row, read_unix_ms, packs, log)?;
+    // Another cluster may have taken the archive over during the upload.
     archive.ensure_ours().await?;
-    archive
-        .bucket
-        .create_sealed(&entry_name(id, generation, &archive.settings.owner), &entry.encode())
-        .await?;
+    archive.bucket.create_sealed(&own_entry(archive, id, generation).into(), &entry.encode()).await?;
     let told = v1::SetArchivedRequest {
         archived: Some(v1::ArchivedRow {
             generation,
@@ -114,7 +115,8 @@ async fn write_log(
     row: &v1::RecordingRow,
 ) -> Result<(Vec<LogPart>, u64)> {
     if let Some(archived) = row.archived.as_ref().filter(|_| !damage.has_log)
-        && let Ok(before) = entries::own(archive, source.id, archived.generation).await
+        && let Ok(before) =
+            entries::one(&archive.bucket, &own_entry(archive, source.id, archived.generation)).await
         && before.has_log_of(row)
     {
         return Ok((before.log, 0));
@@ -129,19 +131,23 @@ fn log_place(part: &LogPart) -> Result<v1::LogPlace> {
     Ok(v1::LogPlace { object, from: part.from, chunks: part.chunks })
 }
 
+/// Returns the name of an entry that this cluster wrote.
+pub(crate) fn own_entry(archive: &Archive, recording: RecordingId, generation: u64) -> EntryName {
+    EntryName { recording, generation, owner: archive.settings.owner.clone() }
+}
+
 pub(crate) fn entry_of(
     row: &v1::RecordingRow,
-    revision: Hash,
+    archived_unix_ms: u64,
     packs: Vec<PackPart>,
     log: Vec<LogPart>,
 ) -> Result<Entry> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let snapshots = row.snapshots.iter().map(SnapshotPlace::try_from);
     Ok(Entry {
         version: VERSION,
         recording: RecordingId::from_slice(&row.recording)?,
-        revision,
-        archived_unix_ms: now.as_millis() as u64,
+        revision: revision_of(row),
+        archived_unix_ms,
         state: row.state.clone(),
         events: row.committed_events,
         icount: row.committed_icount,

@@ -1,83 +1,223 @@
-//! Storing what another cluster has written: `heddle archive restore` goes on with its archive, `heddle restore` copies.
+//! `heddle archive restore` takes an archive over. `heddle restore` copies from a backup or an archive, and only reads.
 
-use super::{NOTES, keep, notes_of, settings};
+use super::{measure, notes};
+use crate::args::{Format, Restore};
 use crate::cluster::Cluster;
-use crate::commands::get::away;
+use crate::commands::get::{recording_row, value_of};
+use crate::commands::recordings::Recording;
 use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
-use crate::output;
+use crate::output::{self, counted};
 use crate::progress::Progress;
-use anyhow::{Context, Result};
-use heddle_archive::format::OWNERS;
+use anyhow::Result;
+use heddle_archive::deletion_log::DeletionLog;
+use heddle_archive::format::{Entry, labels_of};
+use heddle_archive::names::{EntryName, OWNERS, new_owner};
 use heddle_archive::objects::Objects;
-use heddle_archive::{Archive, Bucket, entries, notes};
+use heddle_archive::owner::Ownership;
+use heddle_archive::settings::NOTE;
+use heddle_archive::verify::verify;
+use heddle_archive::{Archive, Bucket, Settings, entries, location, sweep};
 use heddle_node::archive::restore::{adopt, copy};
-use heddle_proto::v1;
-use std::collections::HashSet;
+use heddle_node::qemu::brought::EMULATOR;
+use heddle_proto::selector::Selector;
+use heddle_proto::{RecordingId, v1};
+use serde_json::json;
+use std::collections::HashMap;
 
-/// A place that has an archive or a backup.
-pub async fn source(url: &str) -> Result<Bucket> {
+/// The number of recordings that a restore stored, and failed to store.
+#[derive(Default)]
+struct Counts {
+    restored: u64,
+    failed: u64,
+}
+
+impl Counts {
+    fn fail(&mut self, id: RecordingId, error: &anyhow::Error) {
+        self.failed += 1;
+        output::say(format_args!("heddle: {} is not restored: {error:#}", id.short()));
+    }
+
+    fn summary(&self, url: &str) -> String {
+        format!(
+            "restored {} of {} from {url}",
+            self.restored,
+            counted(self.restored + self.failed, "recording")
+        )
+    }
+
+    fn exit_code(&self) -> u8 {
+        if self.failed == 0 { OK } else { UNEXPECTED }
+    }
+}
+
+/// Opens a location that must hold an archive or a backup.
+async fn source(url: &str) -> Result<Bucket> {
     let bucket = Bucket::open(url).map_err(|error| coded(USAGE, format!("{error:#}")))?;
-    match bucket.list(OWNERS).await?.is_empty() {
-        true => Err(coded(NOTHING, format!("{url} has no archive and no backup"))),
-        false => Ok(bucket),
+    if bucket.list(OWNERS).await?.is_empty() && entries::all(&bucket).await?.is_empty() {
+        return Err(coded(NOTHING, format!("{url} has no archive and no backup")));
     }
+    Ok(bucket)
 }
 
-/// Makes an archive this cluster's, and stores what is there. Asked again, it goes on with what is left.
-pub async fn take_over(cluster: &Cluster, url: &str) -> Result<u8> {
-    let bucket = source(url).await?;
-    let archive = match settings(cluster).await? {
-        Some(known) if known.url != url => {
-            return Err(coded(USAGE, "this cluster has another archive: restore into a new one"));
+/// Makes an archive this cluster's and stores the recordings that the cluster lacks. Running it again resumes.
+pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result<u8> {
+    let catalog = &cluster.catalog();
+    let archive = claim(cluster, url, takes_back).await?;
+    notes::update_archive(catalog, &archive).await?;
+
+    // The generation of the entry that the store knows of, for each recording that it has.
+    let mut known = HashMap::new();
+    for row in catalog.store.list().await? {
+        known.insert(
+            RecordingId::from_slice(&row.recording)?,
+            row.archived.map(|archived| archived.generation),
+        );
+    }
+    let (mut names, log) =
+        (entries::newest(&archive.bucket).await?, DeletionLog::read(&archive.bucket).await?);
+    let mut without_entry = known.clone();
+    names.retain(|name| {
+        without_entry.remove(&name.recording);
+        name.owner != archive.settings.owner || known.get(&name.recording) != Some(&Some(name.generation))
+    });
+    let objects = Objects::new(archive.bucket.clone());
+    let mut counts = restore_each(&archive.bucket, &names, async |name, entry| {
+        if !known.contains_key(&name.recording)
+            && sweep::is_deleted(catalog, &archive, &log, name, entry).await?
+        {
+            return Ok(false);
         }
-        Some(settings) => Archive { bucket, settings },
-        None => Archive::take(url).await?,
+        adopt(catalog, &archive, &objects, entry).await.map(|()| true)
+    })
+    .await;
+    // These were deleted from the archive by another owner, or before this cluster was rolled back.
+    for (id, _) in without_entry.into_iter().filter(|(_, generation)| generation.is_some()) {
+        match verify(catalog, &archive, &[], id).await {
+            Ok(_) => counts.restored += 1,
+            Err(error) => counts.fail(id, &error),
+        }
+    }
+    measure(catalog, &archive).await?;
+    eprintln!("{}", counts.summary(url));
+    Ok(counts.exit_code())
+}
+
+/// Returns the archive at `url`, after making it the cluster's if necessary.
+async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive> {
+    let (catalog, bucket) = (cluster.catalog(), source(url).await?);
+    let settings = match catalog.settings().await? {
+        None => Settings { url: url.into(), owner: new_owner(), ..Settings::default() },
+        Some(settings) if location::is_same(&settings.url, url) => {
+            let archive = Archive { bucket: bucket.clone(), settings };
+            if !takes_back || archive.ownership().await? != Ownership::Fenced {
+                return archive.ensure_ours().await.map(|()| archive);
+            }
+            archive.settings
+        }
+        Some(settings) => {
+            let text = format!(
+                "this cluster's archive is at {}. If {url} is a copy of it, run `heddle archive set {url}`; to copy \
+                 recordings from there, run `heddle restore {url}`",
+                settings.url
+            );
+            return Err(coded(USAGE, text));
+        }
     };
-    // The other cluster may have freed what this one's rows name.
-    archive.ensure_ours().await.context("restore into a new cluster")?;
-    let (restored, failed) = store_all(cluster, &archive, true).await?;
-    super::measure(cluster, &archive).await?;
-    eprintln!("restored {restored} of {} recordings from {url}", restored + failed);
-    Ok(if failed == 0 { OK } else { UNEXPECTED })
+    let archive = Archive { bucket, settings }.claim().await?;
+    catalog.set_note(NOTE, &archive.settings).await?;
+    eprintln!("this cluster now owns the archive at {url}; its previous owner can no longer change it");
+    Ok(archive)
 }
 
-/// Stores the notes and recordings that others have written; how many recordings were stored, and how many were not.
-pub async fn store_all(cluster: &Cluster, archive: &Archive, adopts: bool) -> Result<(u64, u64)> {
-    // Notes first, since the next push replaces them. What is known here is newer.
-    if !adopts || settings(cluster).await?.is_none() {
-        let notes = notes::newest(archive)
-            .await
-            .context("read results and findings; to go on without them, remove notes/ there")?;
-        let known: HashSet<String> =
-            notes_of(cluster, &NOTES).await?.into_iter().map(|(key, _)| key).collect();
-        for (key, value) in notes.into_iter().filter(|(key, _)| !known.contains(key)) {
-            cluster
-                .coordinator
-                .clone()
-                .note(v1::NoteRequest { key, value: value.into() })
-                .await
-                .map_err(away)?;
+/// `heddle restore`.
+pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: Format) -> Result<u8> {
+    let (catalog, bucket) = (&cluster.catalog(), source(url).await?);
+    let mut names = entries::newest(&bucket).await?;
+    match &command.selector {
+        Some(selector) => names = select(&bucket, names, selector).await?,
+        None => notes::import(catalog, &bucket).await?,
+    }
+    let (objects, log) = (Objects::new(bucket.clone()), DeletionLog::read(&bucket).await?);
+    let mut deleted = 0;
+    let counts = restore_each(&bucket, &names, async |name, entry| {
+        if !command.include_deleted && log.has_entry(name, entry.archived_unix_ms) {
+            deleted += 1;
+            return Ok(false);
+        }
+        copy(catalog, &objects, entry).await.map(|()| true)
+    })
+    .await;
+    if deleted > 0 {
+        let deleted = counted(deleted, "deleted recording");
+        output::say(format_args!(
+            "heddle: skipped {deleted}; pass --include-deleted to restore what is left of them"
+        ));
+    }
+    match format {
+        Format::Json | Format::Yaml => {
+            output::value(format, &json!({ "recordings": counts.restored, "failed": counts.failed }))?;
+        }
+        _ => output::line(counts.summary(url))?,
+    }
+    Ok(counts.exit_code())
+}
+
+/// Returns the entries that match a selector, and the stored emulators if any of them is a QEMU recording.
+async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> Result<Vec<EntryName>> {
+    let (mut selected, mut emulators, mut needs_emulators) = (vec![], vec![], false);
+    for name in names {
+        // A damaged entry may be one that the user wants. The restore reports it.
+        let Ok(entry) = entries::one(bucket, &name).await else {
+            selected.push(name);
+            continue;
+        };
+        let row = v1::RecordingRow {
+            manifest: entry.manifest.clone().into(),
+            state: entry.state.clone(),
+            committed_icount: entry.icount,
+            bytes_stored: entry.log.iter().map(|part| u64::from(part.bytes)).sum(),
+            ..Default::default()
+        };
+        let recording = Recording::of(row)?;
+        let fields = recording_row(&recording);
+        if selector.selects(|key| value_of(&fields, key)) {
+            needs_emulators |= recording.manifest.qemu().is_some();
+            selected.push(name);
+        } else if labels_of(entry.manifest.as_bytes()).contains_key(EMULATOR) {
+            emulators.push(name);
         }
     }
-    if adopts {
-        keep(cluster, &archive.settings).await?;
+    if selected.is_empty() {
+        return Err(coded(NOTHING, format!("no recording there is selected by {selector}")));
     }
-    let mut names = Vec::from_iter(entries::newest(archive).await?.into_values());
-    names.retain(|name| name.owner != archive.settings.owner);
-    names.sort_by_key(|name| name.recording);
-    let (objects, total, mut failed) = (Objects::new(archive.bucket.clone()), names.len() as u64, 0);
+    selected.extend(emulators.into_iter().filter(|_| needs_emulators));
+    Ok(selected)
+}
+
+/// Reads each entry and calls `restore`, which returns false if it skipped the recording.
+async fn restore_each(
+    bucket: &Bucket,
+    names: &[EntryName],
+    mut restore: impl AsyncFnMut(&EntryName, &Entry) -> Result<bool>,
+) -> Counts {
+    let (total, mut counts, mut failures) = (names.len() as u64, Counts::default(), vec![]);
+    let mut restore = async |name| restore(name, &entries::one(bucket, name).await?).await;
     let mut progress = Progress::new("restoring", total);
-    for (number, name) in (1..).zip(&names) {
-        let restored = async {
-            let entry = entries::one(&archive.bucket, &name.to_string()).await?;
-            copy(&cluster.store, &cluster.coordinator, &objects, &entry).await?;
-            if adopts { adopt(&cluster.store, archive, &entry).await } else { Ok(()) }
-        };
-        if let Err(error) = restored.await {
-            failed += 1;
-            output::say(format_args!("heddle: {} is not restored: {error:#}", name.recording.short()));
+    for (number, name) in (1..).zip(names) {
+        match restore(name).await {
+            Ok(is_restored) => counts.restored += u64::from(is_restored),
+            Err(error) => failures.push((name, error, counts.restored)),
         }
         progress.at(number, &format!("{number} of {total}{}", progress.left(number)));
     }
-    Ok((total - failed, failed))
+    drop(progress);
+    let restored = counts.restored;
+    for (name, error, restored_before) in failures {
+        // A recording that was restored later may have brought an intact copy of a shared pack.
+        match if restored_before < restored { restore(name).await } else { Err(error) } {
+            Ok(is_restored) => counts.restored += u64::from(is_restored),
+            Err(error) => counts.fail(name.recording, &error),
+        }
+    }
+    counts
 }

@@ -1,7 +1,8 @@
 //! `heddle archive apply`: what is old enough is archived, and what is older than it is kept is deleted.
 
 use super::cost::{Cost, fitting};
-use super::{YOUNG, compact, open_cluster, steps};
+use super::sweep::sweep_and_report;
+use super::{GRACE_PERIOD, compact, open_cluster, steps};
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
 use crate::commands::recordings::{self, Recording};
@@ -11,7 +12,8 @@ use crate::output::{self, grouped, plain};
 use anyhow::Result;
 use heddle_archive::compact::LEVEL;
 use heddle_archive::format::revision_of;
-use heddle_archive::sweep::sweep;
+use heddle_archive::holds;
+use heddle_archive::sweep::Options;
 use heddle_node::qemu::brought::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::manifest::HOLD;
@@ -25,7 +27,8 @@ pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8
 }
 
 async fn once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
-    let (ripe, old) = choose(cluster, command).await?;
+    let (ripe, expired) = choose(cluster, command).await?;
+    let old = without_lost_holds(cluster, expired, command.dry_run).await?;
     if command.dry_run {
         let costs = Cost::of_each(&cluster.store, ripe.iter().chain(&old)).await?;
         let (of_ripe, of_old) = costs.split_at(ripe.len());
@@ -39,17 +42,37 @@ async fn once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> 
         cluster.store.delete(recording.id()).await?;
         output::say(format_args!("deleted {} ({})", plain(&recording.manifest.name), recording.id().short()));
     }
-    if !old.is_empty() {
-        sweep(&cluster.store, &open_cluster(cluster).await?, YOUNG, false).await?;
-    }
+    let swept = match old.is_empty() {
+        true => OK,
+        false => {
+            sweep_and_report(cluster, Options { grace_period: GRACE_PERIOD, ..Options::default() }).await?.1
+        }
+    };
     let step = (ArchiveStep::Push { keeps_here: false }, &command.share);
     match steps::with_all(cluster, ripe, command.selector.to_string(), step, format).await? {
         // Also if the quota is reached: it makes room.
         code if command.compact && code != INTERRUPTED => {
-            Ok(code.max(compact(cluster, LEVEL, None, format).await?))
+            Ok(code.max(swept).max(compact(cluster, LEVEL, None, format).await?))
         }
-        code => Ok(code),
+        code => Ok(code.max(swept)),
     }
+}
+
+/// Leaves out the recordings that are under legal hold in the archive, although the cluster has lost the hold.
+async fn without_lost_holds(
+    cluster: &Cluster,
+    expired: Vec<Recording>,
+    is_dry_run: bool,
+) -> Result<Vec<Recording>> {
+    let (catalog, archive, mut unheld) = (cluster.catalog(), open_cluster(cluster).await?, vec![]);
+    for recording in expired {
+        if !holds::is_lost(&catalog, &archive, &recording.row).await? {
+            unheld.push(recording);
+        } else if !is_dry_run {
+            holds::reinstate_from(&catalog, &archive, recording.id()).await?;
+        }
+    }
+    Ok(unheld)
 }
 
 /// The recordings to archive, and those to delete.

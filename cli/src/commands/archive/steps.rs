@@ -1,7 +1,7 @@
 //! `heddle archive push`, `pull` and `verify`: batches in which nodes do one step with each recording.
 
 use super::cost::{Cost, fitting, watch};
-use super::{keep_notes, open_cluster};
+use super::{measure, notes, open_cluster};
 use crate::args::{Archived, Format, Share};
 use crate::cluster::Cluster;
 use crate::commands::batch::{self, Wanted, client::Entry};
@@ -75,7 +75,9 @@ pub async fn with_all(
         never = watch(&cluster.store, step, moved) => match never {},
     };
     if step != ArchiveStep::Pull {
-        keep_notes(cluster).await?;
+        let (catalog, archive) = (cluster.catalog(), open_cluster(cluster).await?);
+        notes::update_archive(&catalog, &archive).await?;
+        measure(&catalog, &archive).await?;
     }
     Ok(if code == OK && !is_all { UNEXPECTED } else { code })
 }

@@ -2,13 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::bucket::Listed;
-use crate::format::{Entry, PackPart, entry_name};
 use crate::settings::tests::archive;
-use crate::sweep::add_bases;
-use crate::write::entry_of;
+use crate::write::{entry_of, own_entry};
 use heddle_proto::slabs::Slabs;
-use heddle_proto::{Block, Hash, Pack, RecordingId, v1};
+use heddle_proto::{Block, Pack, RecordingId, v1};
 
 /// A pack with blocks of all codecs. Those of one guest differ in one byte each, by their run.
 fn pack(guest: u8, run: u8) -> Bytes {
@@ -33,7 +30,7 @@ async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) 
         PackPart { pack: Hash::of(pack), object: object_name(number.into()), from: from - bytes, bytes }
     };
     let parts: Vec<PackPart> = new.iter().map(part).collect();
-    archive.bucket.create(&object_path(DATA, number.into()), new.concat().into()).await.unwrap();
+    archive.bucket.create(&Name::Data(number.into()), new.concat().into()).await.unwrap();
     let (id, zero) = (RecordingId([number; 16]), Bytes::from(Hash::ZERO.to_vec()));
     let row = v1::RecordingRow {
         recording: id.to_vec().into(),
@@ -41,9 +38,8 @@ async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) 
         rewritten_from: zero,
         ..Default::default()
     };
-    let entry = entry_of(&row, Hash::ZERO, [shared, &parts].concat(), vec![]).unwrap();
-    let entry = Entry { archived_unix_ms: number.into(), ..entry };
-    archive.bucket.create_sealed(&entry_name(id, 1, "o"), &entry.encode()).await.unwrap();
+    let entry = entry_of(&row, number.into(), [shared, &parts].concat(), vec![]).unwrap();
+    archive.bucket.create_sealed(&own_entry(archive, id, 1).into(), &entry.encode()).await.unwrap();
     parts
 }
 
@@ -73,24 +69,22 @@ async fn later_runs_are_stored_against_the_first_which_they_keep() {
     assert!(later.objects == 1 && later.bytes_after * 10 < later.bytes_before, "{later:?}");
     assert_eq!(archive.bucket.list(DATA).await.unwrap(), []);
     check(&archive, &[first, second, third].concat()).await;
-    let dense = archive.bucket.list(DENSE).await.unwrap().iter().filter_map(Listed::number).collect();
-    let mut named = HashSet::from([3]);
-    add_bases(&archive.bucket, &dense, &mut named).await.unwrap();
-    assert_eq!(named, HashSet::from([1, 3]));
+    let layouts = layouts(&archive.bucket, &HashSet::from([1, 2, 3]), &HashSet::from([3])).await.unwrap();
+    assert_eq!(HashSet::from_iter(all_bases(&layouts)), HashSet::from([1]));
 }
 
 #[tokio::test]
 async fn a_leftover_is_replaced_and_a_damaged_object_is_left_alone() {
     let (archive, _dir) = archive().await;
     let first = add(&archive, 1, &[], &[pack(0, 0)]).await;
-    archive.bucket.create(&object_path(DENSE, 1), "of a compaction that broke off".into()).await.unwrap();
+    archive.bucket.create(&Name::Dense(1), "of a compaction that broke off".into()).await.unwrap();
     check(&archive, &first).await;
     let mut rotten = pack(2, 0).to_vec();
     rotten[9000] ^= 1;
     add(&archive, 2, &[], &[pack(1, 0), rotten.into()]).await;
     let done = compact(&archive, LEVEL, |_| {}).await.unwrap();
     assert_eq!((done.objects, done.damaged), (1, vec![object_name(2)]));
-    assert!(archive.bucket.has(&object_path(DATA, 2)).await.unwrap());
+    assert!(archive.bucket.has(&Name::Data(2)).await.unwrap());
     check(&archive, &first).await;
 }
 
@@ -99,7 +93,7 @@ async fn a_changed_dense_object_is_an_error() {
     let (archive, dir) = archive().await;
     let parts = add(&archive, 1, &[], &[pack(0, 0)]).await;
     compact(&archive, LEVEL, |_| {}).await.unwrap();
-    let path = dir.path().join(object_path(DENSE, 1));
+    let path = dir.path().join(Name::Dense(1).to_string());
     let whole = std::fs::read(&path).unwrap();
     for at in (0..14).chain([100, 1000, whole.len() / 2, whole.len() - 1]) {
         let mut changed = whole.clone();
@@ -107,4 +101,39 @@ async fn a_changed_dense_object_is_an_error() {
         std::fs::write(&path, changed).unwrap();
         assert!(Objects::new(archive.bucket.clone()).pack(&parts[0]).await.is_err(), "byte {at}");
     }
+}
+
+/// Whatever state its dense form is in, an undeleted object must not be stored against objects that depend on it.
+#[tokio::test]
+async fn compacts_an_undeleted_base_without_losing_data() {
+    for dense_form in ["intact", "corrupt", "missing"] {
+        let (archive, dir) = archive().await;
+        let path = |name: Name| dir.path().join(name.to_string());
+        let first = add(&archive, 1, &[], &[pack(0, 0), pack(0, 1)]).await;
+        let second = add(&archive, 2, &first, &[pack(0, 2)]).await;
+        let (all, plain) = ([first, second].concat(), std::fs::read(path(Name::Data(1))).unwrap());
+        compact(&archive, LEVEL, |_| {}).await.unwrap();
+        std::fs::write(path(Name::Data(1)), plain).unwrap();
+        match dense_form {
+            "corrupt" => std::fs::write(path(Name::Dense(1)), "corrupt").unwrap(),
+            "missing" => std::fs::remove_file(path(Name::Dense(1))).unwrap(),
+            _ => {}
+        }
+        check(&archive, &all).await;
+        assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 1, "{dense_form}");
+        assert_eq!(archive.bucket.list(DATA).await.unwrap(), [], "{dense_form}");
+        check(&archive, &all).await;
+    }
+}
+
+#[tokio::test]
+async fn a_truncated_plain_object_does_not_replace_an_intact_dense_one() {
+    let (archive, dir) = archive().await;
+    let parts = add(&archive, 1, &[], &[pack(0, 0), pack(1, 0)]).await;
+    compact(&archive, LEVEL, |_| {}).await.unwrap();
+    std::fs::write(dir.path().join(Name::Data(1).to_string()), pack(0, 0)).unwrap();
+    check(&archive, &parts).await;
+    compact(&archive, LEVEL, |_| {}).await.unwrap();
+    assert_eq!(archive.bucket.list(DATA).await.unwrap(), []);
+    check(&archive, &parts).await;
 }

@@ -126,6 +126,28 @@ impl StoreClient {
         patient.in_all_shards(shelve).await.map(drop)
     }
 
+    /// Asks the replica at `address` to test its access to the archive. Returns `None` if the replica is not running,
+    /// has no quorum, or runs a release without this method.
+    #[boxed]
+    pub async fn probe_archive(
+        &self,
+        address: &str,
+        request: v1::ProbeArchiveRequest,
+        timeout: Duration,
+    ) -> Result<Option<v1::ProbeArchiveReply>, StoreError> {
+        match tokio::time::timeout(timeout, self.at(address)?.probe_archive(request)).await {
+            Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
+            Ok(Err(status)) => match StoreError::from(status) {
+                StoreError::Unavailable(_) => Ok(None),
+                error => Err(error),
+            },
+            Err(_) => Ok(Some(v1::ProbeArchiveReply {
+                state: "unreachable".into(),
+                error: format!("no response within {} s", timeout.as_secs()),
+            })),
+        }
+    }
+
     /// Which of these objects of the archive are named.
     #[boxed]
     pub async fn named_objects(&self, objects: &[u64]) -> Result<Vec<u64>, StoreError> {

@@ -1,0 +1,74 @@
+//! Updates the archive after a legal hold was set or removed, so that the change survives the loss of the cluster.
+
+use crate::args::Share;
+use crate::cluster::Cluster;
+use crate::commands::batch::{self, client};
+use crate::commands::get::away;
+use crate::commands::recordings::Recording;
+use anyhow::{Context, Result, ensure};
+use heddle_archive::format::revision_of;
+use heddle_archive::push::push;
+use heddle_proto::archive::{ARCHIVER, ArchiveStep};
+use heddle_proto::wire::JobKind;
+use heddle_proto::{RecordingId, v1};
+use std::time::Duration;
+
+/// The maximum time to wait for the nodes' next result.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Writes new entries for those of the recordings that are archived. Their data stays where it is.
+pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()> {
+    let outdated = outdated(cluster, ids).await?;
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    // Nodes have the archive's credentials, and this machine may not.
+    let nodes =
+        cluster.coordinator.clone().nodes(v1::NodesRequest {}).await.map_err(away)?.into_inner().nodes;
+    if nodes.iter().any(|node| node.state == "ready" && node.builds.iter().any(|build| build == ARCHIVER)) {
+        let error = push_on_nodes(cluster, &outdated).await?;
+        let left = self::outdated(cluster, ids).await?;
+        ensure!(left.is_empty(), error.unwrap_or_else(|| "the labels have changed again".into()));
+        return Ok(());
+    }
+    let catalog = cluster.catalog();
+    let archive = catalog.archive().await?;
+    for recording in &outdated {
+        push(&catalog, &archive, recording.id(), true).await?;
+    }
+    Ok(())
+}
+
+async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recording>> {
+    let mut outdated = vec![];
+    for id in ids {
+        let row = cluster.store.get(*id).await?;
+        if row.archived.as_ref().is_some_and(|archived| archived.revision[..] != revision_of(&row).0[..]) {
+            outdated.push(Recording::of(row)?);
+        }
+    }
+    Ok(outdated)
+}
+
+/// Runs a batch without printing its results. Returns the first error of a job.
+async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording]) -> Result<Option<String>> {
+    let plan = v1::BatchPlan {
+        guest: serde_json::to_vec(&ArchiveStep::Push { keeps_here: true })?.into(),
+        ..batch::plan(JobKind::Archive, "legal hold".into(), &Share { priority: i32::MAX, slots: 0 })
+    };
+    let mut results = client::Following::new(&cluster.coordinator, &plan.id);
+    let timed_out = format!("the nodes have not finished {} in {} s", plan.id, TIMEOUT.as_secs());
+    client::submit(&cluster.coordinator, plan, recordings.iter().map(client::Entry::of_archiver).collect())
+        .await?;
+    let (mut first_error, mut deadline) = (None, tokio::time::Instant::now() + TIMEOUT);
+    while let Some((jobs, _)) =
+        tokio::time::timeout_at(deadline, results.next()).await.context(timed_out.clone())??
+    {
+        for job in jobs {
+            deadline = tokio::time::Instant::now() + TIMEOUT;
+            first_error = first_error
+                .or(batch::result::Done::new(&job, None).what.err().map(|error| format!("{error:#}")));
+        }
+    }
+    Ok(first_error)
+}

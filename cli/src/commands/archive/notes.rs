@@ -1,0 +1,73 @@
+//! Copies results and accepted findings between the cluster and an archive or a backup.
+
+use anyhow::Result;
+use heddle_archive::notes::{self, Note};
+use heddle_archive::{Archive, Bucket, Catalog};
+use std::collections::HashSet;
+
+/// The prefixes of the coordinator's notes that belong with the recordings.
+const PREFIXES: [&str; 4] = ["findings/", "accepted/", "judged/", "proved/"];
+/// A backup also has the jobs and batches that have ended, under this prefix.
+pub const ENDED: &str = "ended/";
+
+/// Returns the key of the cluster's note with the number of the last notes that it wrote as this owner.
+fn last_written_key(archive: &Archive) -> String {
+    format!("archive/notes/{}", archive.settings.owner)
+}
+
+/// Returns the cluster's results and accepted findings.
+pub async fn of_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
+    let mut all = vec![];
+    for prefix in PREFIXES {
+        all.extend(catalog.notes(prefix).await?.into_iter().map(|note| (note.key, note.value.to_vec())));
+    }
+    Ok(all)
+}
+
+/// Adds the notes in a bucket that the cluster does not have. The cluster's own notes are newer.
+pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<()> {
+    let Some(current) = notes::current(bucket).await? else { return Ok(()) };
+    let known: HashSet<String> = of_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
+    for (key, value) in notes::read(bucket, current).await?.unwrap_or_default() {
+        if !known.contains(&key) && PREFIXES.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
+            catalog.set_raw_note(key, value).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Imports notes that this cluster wrote and has forgotten, because it was restored from an older copy. Otherwise the
+/// next [`save`] would replace them.
+pub async fn import_forgotten(catalog: &Catalog, archive: &Archive) -> Result<()> {
+    let Some((number, owner)) = notes::current(&archive.bucket).await? else { return Ok(()) };
+    let last_written: Option<u64> = catalog.note(&last_written_key(archive)).await?;
+    if owner == archive.settings.owner && last_written.is_some_and(|last| last < number) {
+        import(catalog, &archive.bucket).await?;
+    }
+    Ok(())
+}
+
+/// Starts to track which notes this cluster has written to a new archive or backup.
+pub async fn start_tracking(catalog: &Catalog, archive: &Archive) -> Result<()> {
+    match catalog.note::<u64>(&last_written_key(archive)).await? {
+        Some(_) => Ok(()),
+        None => catalog.set_note(&last_written_key(archive), &0).await,
+    }
+}
+
+/// Replaces the notes in an archive or a backup.
+pub async fn save(catalog: &Catalog, archive: &Archive, all: &[Note]) -> Result<()> {
+    let number = notes::next_number(archive).await?;
+    catalog.set_note(&last_written_key(archive), &number).await?;
+    notes::write(archive, number, all).await
+}
+
+/// Brings the notes in the cluster's archive up to date, after importing any that the cluster has not seen.
+pub async fn update_archive(catalog: &Catalog, archive: &Archive) -> Result<()> {
+    archive.ensure_ours().await?;
+    match notes::current(&archive.bucket).await? {
+        Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket).await?,
+        _ => import_forgotten(catalog, archive).await?,
+    }
+    save(catalog, archive, &of_cluster(catalog).await?).await
+}

@@ -1,0 +1,207 @@
+//! `heddle archive set`: gives a cluster its archive, changes the limits, or moves the archive to another URL.
+
+use super::{notes, open, steps};
+use crate::args::{Format, Set, Share};
+use crate::cluster::Cluster;
+use crate::commands::recordings::Recording;
+use crate::exit::{OK, USAGE, coded};
+use crate::output::{self, counted, plain};
+use anyhow::Result;
+use heddle_archive::names::{Name, new_owner};
+use heddle_archive::owner::{self, Ownership};
+use heddle_archive::relocate::{Incomplete, incomplete_recordings};
+use heddle_archive::settings::NOTE;
+use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, location, probe};
+use heddle_proto::RecordingId;
+use heddle_proto::archive::ArchiveStep;
+use std::collections::HashSet;
+
+/// An error names at most this many recordings.
+const NAMED_MAX: usize = 5;
+
+pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Result<u8> {
+    let (catalog, url) = (&cluster.catalog(), &command.url);
+    let current = catalog.settings().await?;
+    let mut settings =
+        current.clone().unwrap_or_else(|| Settings { owner: new_owner(), ..Settings::default() });
+    settings.bytes_per_second = command.limit.or(settings.bytes_per_second).filter(|bytes| *bytes > 0);
+    settings.quota_bytes = command.quota.or(settings.quota_bytes).filter(|bytes| *bytes > 0);
+    let is_same_location = current.is_some() && location::is_same(&settings.url, url);
+    if is_same_location {
+        // The limits apply even if this machine cannot reach the archive.
+        catalog.set_note(NOTE, &settings).await?;
+        if command.limit.or(command.quota).is_some() {
+            eprintln!("the limits of the archive at {} are set", settings.url);
+            return Ok(OK);
+        }
+    }
+    let archive = Archive { bucket: open(url)?, settings: Settings { url: url.clone(), ..settings } };
+    let ownership = archive.ownership().await?;
+    if is_same_location && ownership != Ownership::Empty {
+        archive.ensure_ours().await?;
+        check_permissions(&archive).await?;
+        catalog.set_note(NOTE, &archive.settings).await?;
+        warn_unless_replicas_can_read(catalog, &archive).await;
+        eprintln!("the archive is at {url} already");
+        return Ok(OK);
+    }
+    if ownership == Ownership::Fenced {
+        check_foreign_archive(&archive, command.force).await?;
+    }
+    check_permissions(&archive).await?;
+    match current {
+        Some(old) => relocate(cluster, &old, archive, command.force, format).await,
+        None => {
+            let archive = archive.claim().await?;
+            notes::start_tracking(catalog, &archive).await?;
+            catalog.set_note(NOTE, &archive.settings).await?;
+            warn_unless_replicas_can_read(catalog, &archive).await;
+            eprintln!("the archive is at {url}");
+            Ok(OK)
+        }
+    }
+}
+
+/// Refuses a location that holds another cluster's recordings.
+async fn check_foreign_archive(archive: &Archive, force: bool) -> Result<()> {
+    let (url, names) = (&archive.settings.url, entries::all(&archive.bucket).await?);
+    if names.is_empty() {
+        output::say(format_args!(
+            "heddle: {url} was another cluster's empty archive; that cluster can no longer use it"
+        ));
+        return Ok(());
+    }
+    let text = match names.iter().any(|name| name.owner == archive.settings.owner) {
+        true if force => return Ok(()),
+        true => format!(
+            "another cluster has taken the archive at {url} over; pass --force to take it from that cluster"
+        ),
+        false => format!(
+            "the archive at {url} has recordings of another cluster; choose an empty location, or take it over with \
+             `heddle archive restore {url}`"
+        ),
+    };
+    Err(coded(USAGE, text))
+}
+
+async fn check_permissions(archive: &Archive) -> Result<()> {
+    let url = &archive.settings.url;
+    let can_delete = probe::permissions(&archive.bucket).await;
+    if !can_delete.map_err(|error| error.context(format!("{url} cannot be used as an archive")))? {
+        output::say(format_args!(
+            "heddle: {url} refuses to delete objects. Pushes and restores work, but `archive sweep` and `archive \
+             compact` cannot free space"
+        ));
+    }
+    Ok(())
+}
+
+async fn replicas_can_read(catalog: &Catalog, archive: &Archive) -> Result<()> {
+    let epoch = owner::newest(&archive.bucket).await?.map_or(archive.settings.epoch, |(epoch, _)| epoch);
+    probe::replicas_can_read(&catalog.store, &[Name::Owner(epoch)]).await
+}
+
+async fn warn_unless_replicas_can_read(catalog: &Catalog, archive: &Archive) {
+    if let Err(error) = replicas_can_read(catalog, archive).await {
+        output::say(format_args!(
+            "heddle: {error:#}. Until this is fixed, pushed recordings stay on the replicas' disks"
+        ));
+    }
+}
+
+/// Switches to another location. Everything that only the old archive has must already be there; the rest is uploaded.
+async fn relocate(
+    cluster: &Cluster,
+    old: &Settings,
+    new: Archive,
+    force: bool,
+    format: Format,
+) -> Result<u8> {
+    let (catalog, url) = (&cluster.catalog(), new.settings.url.clone());
+    if !force {
+        check_complete(catalog, &new).await?;
+        check_unreferenced(catalog, old, &new).await?;
+    }
+    let new = new.claim().await?;
+    catalog.set_note(NOTE, &new.settings).await?;
+    // A push may have evicted more data between the check and the switch.
+    let recheck = async {
+        replicas_can_read(catalog, &new).await?;
+        check_complete(catalog, &new).await
+    };
+    if !force && let Err(error) = recheck.await {
+        catalog.set_note(NOTE, old).await?;
+        return Err(error.context(format!("the archive stays at {}", old.url)));
+    }
+    notes::update_archive(catalog, &new).await?;
+    eprintln!("the archive is at {url}");
+
+    let incomplete = incomplete_recordings(catalog, &new).await?;
+    let archived = incomplete.into_iter().filter(|recording| recording.row.archived.is_some());
+    let to_upload = archived.map(|recording| Recording::of(recording.row)).collect::<Result<Vec<_>>>()?;
+    if !to_upload.is_empty() {
+        eprintln!("uploading {} that {url} lacks", counted(to_upload.len(), "recording"));
+    }
+    let step = (ArchiveStep::Verify, &Share { priority: 0, slots: 0 });
+    let code = steps::with_all(cluster, to_upload, format!("move to {url}"), step, format).await?;
+    if !location::is_same(&old.url, &url) {
+        eprintln!(
+            "nothing was deleted at {}; run `heddle archive verify -l name` before you delete it",
+            old.url
+        );
+    }
+    Ok(code)
+}
+
+/// Fails if the new location lacks data that the replicas do not have either.
+async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
+    let mut lacking = vec![];
+    for Incomplete { row, is_evicted } in incomplete_recordings(catalog, new).await? {
+        let id = RecordingId::from_slice(&row.recording)?;
+        // An interrupted pull leaves part of the log in the archive, and no row shows that. So the pull is completed.
+        if is_evicted || catalog.store.shelve(id, true).await.is_err() {
+            lacking.push(
+                Recording::of(row).map_or_else(|_| id.short(), |recording| plain(&recording.manifest.name)),
+            );
+        }
+    }
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    let count = counted(lacking.len(), "recording");
+    lacking.truncate(NAMED_MAX);
+    let text = format!(
+        "{} lacks data of {count} that the replicas do not have ({}). Copy the whole archive there, or run `heddle \
+         archive pull` first; pass --force if that data is lost",
+        new.settings.url,
+        lacking.join(", ")
+    );
+    Err(coded(USAGE, text))
+}
+
+/// Fails if the old archive has recordings that neither the cluster nor the new location has.
+async fn check_unreferenced(catalog: &Catalog, old: &Settings, new: &Archive) -> Result<()> {
+    // The old location may be gone, or belong to another cluster by now.
+    let Ok(bucket) = Bucket::open(&old.url) else { return Ok(()) };
+    let old = Archive { bucket, settings: old.clone() };
+    if !matches!(old.ownership().await, Ok(Ownership::Ours | Ownership::OursUnmarked)) {
+        return Ok(());
+    }
+    let copied: HashSet<RecordingId> =
+        entries::all(&new.bucket).await?.iter().map(|name| name.recording).collect();
+    let options = heddle_archive::sweep::Options { is_dry_run: true, ..Default::default() };
+    let mut lacking = heddle_archive::sweep::sweep(catalog, &old, options).await?.unreferenced_recordings;
+    lacking.retain(|recording| !copied.contains(&recording.id));
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    let text = format!(
+        "{} has {} that neither this cluster nor {} has. Copy the whole archive there, or run `heddle archive restore \
+         {}` first; pass --force to leave them behind",
+        old.settings.url,
+        counted(lacking.len(), "recording"),
+        new.settings.url,
+        old.settings.url
+    );
+    Err(coded(USAGE, text))
+}

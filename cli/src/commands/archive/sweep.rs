@@ -1,0 +1,99 @@
+//! `heddle archive sweep`, and the report on what a sweep or a backup left alone.
+
+use super::{measure, open_cluster};
+use crate::args::Format;
+use crate::cluster::Cluster;
+use crate::exit::{OK, UNEXPECTED};
+use crate::output::{self, counted, grouped, plain};
+use anyhow::Result;
+use heddle_archive::sweep::{Options, Swept, sweep};
+use serde_json::{Value, json};
+
+/// A warning names at most this many items. `-o json` has all of them.
+const NAMED_MAX: usize = 10;
+
+pub(super) async fn run(cluster: &Cluster, options: Options, format: Format) -> Result<u8> {
+    let (swept, code) = sweep_and_report(cluster, options).await?;
+    let mut value = json!({ "entries": swept.entries, "objects": swept.objects, "bytes": swept.bytes });
+    add_kept(&mut value, &swept);
+    match format {
+        Format::Json | Format::Yaml => output::value(format, &value)?,
+        _ => output::line(format!(
+            "{} {} {} and {}, {} bytes",
+            if options.is_dry_run { "would free" } else { "freed" },
+            swept.entries,
+            if swept.entries == 1 { "entry" } else { "entries" },
+            counted(swept.objects, "object"),
+            grouped(swept.bytes)
+        ))?,
+    }
+    Ok(code)
+}
+
+/// Sweeps the cluster's archive and prints the warnings. Returns the result and an exit code.
+pub(super) async fn sweep_and_report(cluster: &Cluster, options: Options) -> Result<(Swept, u8)> {
+    let (catalog, archive) = (cluster.catalog(), open_cluster(cluster).await?);
+    let swept = sweep(&catalog, &archive, options).await?;
+    if !options.is_dry_run {
+        measure(&catalog, &archive).await?;
+    }
+    let restore = format!("heddle archive restore {}", archive.settings.url);
+    warn(&swept, &restore, "run `heddle archive verify -l name`, or delete the damaged recordings");
+    let code = if swept.refusal.is_none() && swept.damage.is_empty() { OK } else { UNEXPECTED };
+    Ok((swept, code))
+}
+
+/// Prints what was not deleted, and why. `restore` is the command that brings unreferenced recordings back, and
+/// `repair` says what to do about damage.
+pub fn warn(swept: &Swept, restore: &str, repair: &str) {
+    if !swept.unreferenced_recordings.is_empty() {
+        let names = swept.unreferenced_recordings.iter().map(|recording| {
+            let hold = if recording.is_held { ", under legal hold" } else { "" };
+            format!("{} ({}{hold})", plain(&recording.name), recording.id.short())
+        });
+        output::say(format_args!(
+            "heddle: kept {} that this cluster does not have and has no record of deleting: {}. To get them back, run \
+             `{restore}`. To delete those that this cluster wrote and that have no legal hold, pass --remove-unreferenced",
+            counted(names.len(), "recording"),
+            first_few(names)
+        ));
+    }
+    if !swept.unreferenced_objects.is_empty() {
+        output::say(format_args!(
+            "heddle: kept {} ({} bytes) that no entry refers to. An interrupted upload leaves such objects, and so does \
+             a lost entry. To delete them, pass --remove-unreferenced",
+            counted(swept.unreferenced_objects.len(), "object"),
+            grouped(swept.unreferenced_objects.iter().map(|object| object.bytes).sum())
+        ));
+    }
+    if !swept.foreign.is_empty() {
+        let (count, names) =
+            (counted(swept.foreign.len(), "item"), swept.foreign.iter().map(|name| plain(name)));
+        output::say(format_args!("heddle: ignored {count} that Heddle did not write: {}", first_few(names)));
+    }
+    if let Some(refusal) = &swept.refusal {
+        output::say(format_args!(
+            "heddle: some unneeded objects remain, because deleting was refused: {refusal}"
+        ));
+    }
+    for damage in &swept.damage {
+        output::say(format_args!("heddle: {damage}; {repair}"));
+    }
+}
+
+/// Adds what was not deleted to a command's JSON output.
+pub fn add_kept(value: &mut Value, swept: &Swept) {
+    let recordings = swept.unreferenced_recordings.iter();
+    value["unreferenced_recordings"] = recordings
+        .map(|kept| json!({ "id": kept.id, "name": kept.name, "legal_hold": kept.is_held }))
+        .collect();
+    value["unreferenced_objects"] =
+        swept.unreferenced_objects.iter().map(|object| object.name.to_string()).collect();
+    value["foreign"] = json!(swept.foreign);
+    value["deletion_refused"] = swept.refusal.is_some().into();
+}
+
+fn first_few(names: impl ExactSizeIterator<Item = String>) -> String {
+    let more = if names.len() > NAMED_MAX { ", ..." } else { "" };
+    names.take(NAMED_MAX).collect::<Vec<_>>().join(", ") + more
+}

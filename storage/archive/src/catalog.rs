@@ -1,0 +1,89 @@
+//! The cluster's side of an archive operation: the store's rows and the coordinator's notes.
+
+use crate::settings::{Archive, BACKUP_NOTES, NOTE, Settings};
+use anyhow::{Context, Result};
+use heddle_link::boxed;
+use heddle_link::channel::Channel;
+use heddle_proto::archive::{DELETED_NOTES, Deletion, HoldRelease, RELEASED_NOTES};
+use heddle_proto::v1::coordinator_client::CoordinatorClient;
+use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Clients for one cluster.
+#[derive(Clone)]
+pub struct Catalog {
+    /// The store, which has the recordings.
+    pub store: StoreClient,
+    /// The coordinator, which has the notes.
+    pub coordinator: CoordinatorClient<Channel>,
+}
+
+impl Catalog {
+    /// Returns the settings of the cluster's archive, if it has one.
+    pub async fn settings(&self) -> Result<Option<Settings>> {
+        self.note(NOTE).await
+    }
+
+    /// Opens the cluster's archive.
+    pub async fn archive(&self) -> Result<Archive> {
+        let note = self.notes(NOTE).await?.into_iter().next();
+        Archive::open(
+            &note.context("the cluster has no archive; set one with `heddle archive set URL`")?.value,
+        )
+    }
+
+    /// Returns the settings of all backups that this cluster has made.
+    pub async fn backups(&self) -> Result<Vec<Settings>> {
+        self.notes(BACKUP_NOTES).await?.iter().map(parse).collect()
+    }
+
+    /// Returns the store's record that a recording was deleted.
+    pub async fn deletion(&self, id: RecordingId) -> Result<Option<Deletion>> {
+        self.note(&format!("{DELETED_NOTES}{id}")).await
+    }
+
+    /// Returns the time at which a recording's legal hold was last removed, or zero.
+    pub async fn hold_released_unix_ms(&self, id: RecordingId) -> Result<u64> {
+        let release: Option<HoldRelease> = self.note(&format!("{RELEASED_NOTES}{id}")).await?;
+        Ok(release.map_or(0, |release| release.at_unix_ms))
+    }
+
+    /// Reads a note that holds JSON.
+    pub async fn note<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
+        self.notes(key).await?.iter().find(|note| note.key == key).map(parse).transpose()
+    }
+
+    /// Writes a note that holds JSON.
+    pub async fn set_note(&self, key: &str, value: &impl Serialize) -> Result<()> {
+        self.set_raw_note(key.into(), serde_json::to_vec(value)?).await
+    }
+
+    /// Writes a note.
+    #[boxed]
+    pub async fn set_raw_note(&self, key: String, value: Vec<u8>) -> Result<()> {
+        self.coordinator.clone().note(v1::NoteRequest { key, value: value.into() }).await?;
+        Ok(())
+    }
+
+    /// Returns all notes whose keys start with `prefix`.
+    #[boxed]
+    pub async fn notes(&self, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
+        let mut all: Vec<v1::NoteRequest> = vec![];
+        loop {
+            let after = all.last().map(|note| note.key.clone()).unwrap_or_default();
+            let request = v1::NotesRequest { prefix: prefix.into(), after };
+            let reply = self.coordinator.clone().notes(request).await?.into_inner();
+            let is_last = !reply.more || reply.notes.is_empty();
+            all.extend(reply.notes);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+}
+
+fn parse<T: DeserializeOwned>(note: &v1::NoteRequest) -> Result<T> {
+    serde_json::from_slice(&note.value).with_context(|| format!("read the note {}", note.key))
+}

@@ -1,0 +1,124 @@
+//! The only module that deletes objects from an archive or a backup.
+//!
+//! An object is deleted only if all of these hold:
+//!
+//! 1. Its name has exactly Heddle's form. The type [`Name`] guarantees this.
+//! 2. This cluster owns the archive. [`data`] and [`replaced_notes`] check this immediately before they delete.
+//! 3. The caller has [`Evidence`] that the object is unnecessary. A missing row in the store is not evidence.
+//!
+//! [`marker`] is the exception to the last two rules. It accepts only locks and probes, which hold no data.
+
+use crate::bucket::Bucket;
+use crate::fence::{ROUND_TIME, Turn, end_round};
+use crate::names::Name;
+use crate::request::{Failure, failure_of};
+use crate::settings::Archive;
+use anyhow::{Context, Result, ensure};
+use heddle_store::StoreClient;
+use std::collections::HashSet;
+use tokio::time::{Instant, timeout_at};
+
+/// The maximum number of objects that one round deletes.
+const ROUND_OBJECTS: usize = 100;
+const TOO_SLOW: &str = "the object store responds too slowly to delete safely; try again";
+
+/// The argument that [`Bucket::delete`] requires. Its private field keeps other modules from calling that function.
+pub(crate) struct Permit(());
+
+/// The reason why an object is no longer needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// The store or the deletion log has a record that the object's recording was deleted.
+    RecordedDeletion,
+    /// Another object has the same contents, or a newer version of them, and was read back intact.
+    VerifiedReplacement,
+    /// Nothing refers to the object, and the operator passed `--remove-unreferenced`.
+    OperatorRequest,
+}
+
+/// The result of [`data`].
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    pub deleted: HashSet<Name>,
+    /// The first error, if the bucket refused a deletion.
+    pub refusal: Option<String>,
+}
+
+/// Deletes entries, data objects and records of the deletion log, in the given order.
+///
+/// If `store` is given, objects that its rows refer to are skipped: a push may have started to use them after the
+/// caller made its decision.
+pub(crate) async fn data(
+    turn: &Turn<'_>,
+    store: Option<&StoreClient>,
+    unneeded: &[(Name, Evidence)],
+) -> Result<Outcome> {
+    let bucket = turn.archive.bucket.clone().with_rate_limit(None);
+    let mut outcome = Outcome::default();
+    for batch in unneeded.chunks(ROUND_OBJECTS) {
+        // The module `fence` explains why the announcement comes before the checks.
+        let (round, deadline) = (rand::random(), Instant::now() + ROUND_TIME);
+        bucket.create(&Name::Round(round), turn.archive.settings.owner.clone().into()).await?;
+        let in_use = match check(turn, store, batch).await {
+            Ok(in_use) => in_use,
+            Err(error) => return end_round(&bucket, round).await.and(Err(error)),
+        };
+        let deleted_before = outcome.deleted.len();
+        for (name, evidence) in batch {
+            if name.object().is_some_and(|object| in_use.contains(&object)) {
+                continue;
+            }
+            ensure!(Instant::now() < deadline, TOO_SLOW);
+            tracing::debug!(%name, ?evidence, "deleting");
+            match timeout_at(deadline, bucket.delete(name, Permit(()))).await.context(TOO_SLOW)? {
+                Ok(()) => drop(outcome.deleted.insert(name.clone())),
+                Err(error) if failure_of(&error) == Some(Failure::Refused) => {
+                    outcome.refusal.get_or_insert_with(|| format!("{error:#}"));
+                }
+                // The request may still take effect, so the round stays announced until it times out.
+                Err(error) => return Err(error),
+            }
+        }
+        end_round(&bucket, round).await?;
+        if outcome.refusal.is_some() && outcome.deleted.len() == deleted_before {
+            break;
+        }
+    }
+    Ok(outcome)
+}
+
+/// Checks that this process may still delete, and returns the objects of the batch that the store refers to.
+async fn check(turn: &Turn<'_>, store: Option<&StoreClient>, batch: &[(Name, Evidence)]) -> Result<Vec<u64>> {
+    turn.ensure_held().await?;
+    let objects: Vec<u64> = batch.iter().filter_map(|(name, _)| name.object()).collect();
+    match store {
+        Some(store) => Ok(store.named_objects(&objects).await?),
+        None => Ok(vec![]),
+    }
+}
+
+/// Deletes old notes after their replacement was written and checked. Stops quietly if the bucket refuses.
+pub(crate) async fn replaced_notes(archive: &Archive, names: &[Name]) -> Result<()> {
+    archive.ensure_ours().await?;
+    for name in names {
+        assert!(matches!(name, Name::Notes { .. }), "{name} does not hold notes");
+        if !unless_refused(archive.bucket.delete(name, Permit(())).await)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a lock or a probe. Returns false if the bucket refuses.
+pub(crate) async fn marker(bucket: &Bucket, name: &Name) -> Result<bool> {
+    let is_marker = matches!(name, Name::Turn(_) | Name::Round(_) | Name::EndedRound(_) | Name::Probe(_));
+    assert!(is_marker, "{name} is not a marker");
+    unless_refused(bucket.delete(name, Permit(())).await)
+}
+
+fn unless_refused(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if failure_of(&error) == Some(Failure::Refused) => Ok(false),
+        result => result.map(|()| true),
+    }
+}

@@ -1,0 +1,73 @@
+//! The deletion log: what a sweep has decided to delete and may not have finished deleting.
+//!
+//! A sweep writes a record before it deletes anything, and removes the record when nothing in it is left. The record
+//! is the evidence for a later sweep if this one crashes, if the bucket refuses deletions, or if an object must stay
+//! for a while because another recording is compacted against it. It also keeps a restore from bringing back a
+//! recording whose data is already partly deleted.
+
+use crate::bucket::Bucket;
+use crate::format::{object_name, object_number};
+use crate::names::{DELETIONS, EntryName, Name};
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One record of the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The name and `archived_unix_ms` of the last entry of each deleted recording. The time distinguishes it from a
+    /// later entry of the same name, which a recording gets if it is imported and archived again.
+    pub entries: BTreeMap<String, u64>,
+    /// The names of objects that deleted or replaced entries referred to.
+    pub objects: BTreeSet<String>,
+}
+
+impl Record {
+    pub(crate) fn object_numbers(&self) -> impl Iterator<Item = u64> {
+        self.objects.iter().filter_map(|name| object_number(name))
+    }
+
+    pub(crate) fn add_object(&mut self, object: u64) {
+        self.objects.insert(object_name(object));
+    }
+}
+
+/// All records of an archive.
+#[derive(Debug, Default)]
+pub struct DeletionLog {
+    pub(crate) records: Vec<(Name, Record)>,
+}
+
+impl DeletionLog {
+    /// Reads the log. A corrupt record is skipped, so that what it lists is kept.
+    pub async fn read(bucket: &Bucket) -> Result<DeletionLog> {
+        let mut records = vec![];
+        for listed in bucket.list(DELETIONS).await? {
+            let read = async { anyhow::Ok(serde_json::from_slice(&bucket.get_sealed(&listed.name).await?)?) };
+            match read.await {
+                Ok(record) => records.push((listed.name, record)),
+                Err(error) => {
+                    let damage = bucket.damage(error).await?;
+                    tracing::warn!("skipping a record of the deletion log: {damage}");
+                }
+            }
+        }
+        Ok(DeletionLog { records })
+    }
+
+    /// Returns whether this entry is the last one of a deleted recording.
+    pub fn has_entry(&self, name: &EntryName, archived_unix_ms: u64) -> bool {
+        let name = name.to_string();
+        self.records.iter().any(|(_, record)| record.entries.get(&name) == Some(&archived_unix_ms))
+    }
+
+    /// Adds a record, unless it is empty.
+    pub(crate) async fn append(&mut self, bucket: &Bucket, record: Record) -> Result<()> {
+        if record != Record::default() {
+            let name = Name::Deletions(rand::random());
+            bucket.create_sealed(&name, &serde_json::to_vec(&record)?).await?;
+            self.records.push((name, record));
+        }
+        Ok(())
+    }
+}

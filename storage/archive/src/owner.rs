@@ -1,0 +1,163 @@
+//! Decides which cluster owns an archive. Only the owner writes to it and deletes from it.
+//!
+//! The object with the highest epoch in `owners/` names the owner. It is the oldest object of most archives, so a
+//! lifecycle rule expires it first. A cluster restores it if the other objects show that it was the last writer.
+
+use crate::bucket::Bucket;
+use crate::fence::{claim, highest};
+use crate::names::{EntryName, Name, OWNERS};
+use crate::settings::{Archive, Settings};
+use crate::{entries, notes};
+use anyhow::{Result, bail};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Whether a cluster may change an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ownership {
+    /// The newest owner object names this cluster.
+    Ours,
+    /// This cluster's owner object is missing, but this cluster was the last one to write.
+    OursUnmarked,
+    /// Another cluster is the owner.
+    Fenced,
+    /// The location has no owner and no recordings.
+    Empty,
+}
+
+#[derive(Serialize, Deserialize)]
+struct OwnerObject {
+    owner: String,
+}
+
+/// Returns the highest epoch and its owner. The owner is empty if the object is corrupt.
+pub async fn newest(bucket: &Bucket) -> Result<Option<(u64, String)>> {
+    let epoch = highest(bucket, OWNERS).await?;
+    if epoch == 0 {
+        return Ok(None);
+    }
+    let parse = |bytes: Bytes| serde_json::from_slice::<OwnerObject>(&bytes).ok();
+    match bucket.get_checked(&Name::Owner(epoch), parse).await {
+        Ok(object) => Ok(Some((epoch, object.owner))),
+        Err(error) => bucket.damage(error).await.map(|_| Some((epoch, String::new()))),
+    }
+}
+
+impl Archive {
+    /// Makes this cluster the owner, in a new epoch. The previous owner can no longer write or delete.
+    pub async fn claim(self) -> Result<Archive> {
+        let epoch = claim(&self.bucket, OWNERS, Name::Owner, self.owner_object()).await?;
+        Ok(Archive { settings: Settings { epoch, ..self.settings }, ..self })
+    }
+
+    /// Determines whether this cluster is the owner. Writes nothing.
+    pub async fn ownership(&self) -> Result<Ownership> {
+        let newest = newest(&self.bucket).await?;
+        match &newest {
+            Some((_, owner)) if *owner == self.settings.owner => return Ok(Ownership::Ours),
+            Some((epoch, _)) if *epoch > self.settings.epoch => return Ok(Ownership::Fenced),
+            Some((epoch, owner)) if *epoch == self.settings.epoch && !owner.is_empty() => {
+                return Ok(Ownership::Fenced);
+            }
+            _ => {}
+        }
+        Ok(match self.was_last_writer().await? {
+            Some(true) => Ownership::OursUnmarked,
+            None if newest.is_none() => Ownership::Empty,
+            _ => Ownership::Fenced,
+        })
+    }
+
+    /// Fails unless this cluster is the owner. Restores a lost owner object.
+    pub async fn ensure_ours(&self) -> Result<()> {
+        if self.check_ours().await? == Ownership::OursUnmarked {
+            tracing::warn!(
+                "the owner object of {} was lost and is written again; check that no lifecycle rule expires objects there",
+                self.settings.url
+            );
+            let epoch = self.settings.epoch.max(highest(&self.bucket, OWNERS).await? + 1);
+            // If another cluster claims this epoch at the same time, one of the two requests fails.
+            self.bucket.create(&Name::Owner(epoch), self.owner_object()).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless this cluster is the owner. Writes nothing.
+    pub(crate) async fn check_ours(&self) -> Result<Ownership> {
+        let url = &self.settings.url;
+        match self.ownership().await? {
+            Ownership::Fenced => bail!(
+                "another cluster has taken the archive at {url} over, so this cluster cannot change it; to reverse \
+                 that, run `heddle archive restore {url} --take-back`"
+            ),
+            Ownership::Empty => bail!(
+                "{url} contains no archive; check that it is the right bucket or that its disk is mounted, or run \
+                 `heddle archive set {url}` to start a new archive there"
+            ),
+            ours => Ok(ours),
+        }
+    }
+
+    /// Returns whether this cluster wrote last, or `None` if there are no entries and no notes.
+    ///
+    /// A takeover writes new notes and then a newer entry for each recording, so either reveals it.
+    async fn was_last_writer(&self) -> Result<Option<bool>> {
+        let ours = &self.settings.owner;
+        let notes_are_ours = notes::current(&self.bucket).await?.map(|(_, owner)| owner == *ours);
+        let names = entries::all(&self.bucket).await?;
+        if names.is_empty() {
+            return Ok(notes_are_ours);
+        }
+        let is_superseded = |generations: &[EntryName]| {
+            let has_ours = generations.iter().any(|name| name.owner == *ours);
+            has_ours && generations.last().is_some_and(|newest| newest.owner != *ours)
+        };
+        let has_written = notes_are_ours.unwrap_or_else(|| names.iter().any(|name| name.owner == *ours));
+        Ok(Some(has_written && !names.chunk_by(|a, b| a.recording == b.recording).any(is_superseded)))
+    }
+
+    fn owner_object(&self) -> Bytes {
+        let object = OwnerObject { owner: self.settings.owner.clone() };
+        serde_json::to_vec(&object).expect("the object has only string keys").into()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::settings::tests::{archive, take_over};
+
+    async fn write_notes(archive: &Archive) {
+        notes::write(archive, notes::next_number(archive).await.unwrap(), &[]).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn another_cluster_with_the_same_epoch_is_not_the_owner() {
+        let ((one, _first), (other, _second)) = (archive().await, archive().await);
+        assert_eq!(one.settings.epoch, other.settings.epoch);
+        let swapped = Archive { bucket: other.bucket, ..one };
+        assert_eq!(swapped.ownership().await.unwrap(), Ownership::Fenced);
+    }
+
+    #[tokio::test]
+    async fn only_the_last_writer_restores_a_lost_owner_object() {
+        let (old, dir) = archive().await;
+        write_notes(&old).await;
+        let new = take_over(&old).await;
+        write_notes(&new).await;
+        std::fs::remove_dir_all(dir.path().join(OWNERS)).unwrap();
+        assert_eq!(old.ownership().await.unwrap(), Ownership::Fenced);
+        assert_eq!(new.ownership().await.unwrap(), Ownership::OursUnmarked);
+        new.ensure_ours().await.unwrap();
+        assert_eq!(newest(&new.bucket).await.unwrap(), Some((2, new.settings.owner)));
+    }
+
+    #[tokio::test]
+    async fn an_empty_mount_point_is_not_claimed() {
+        let (archive, dir) = archive().await;
+        std::fs::remove_dir_all(dir.path().join(OWNERS)).unwrap();
+        assert!(archive.ensure_ours().await.unwrap_err().to_string().contains("contains no archive"));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,265 @@
+//! Decides which entries a sweep deletes.
+
+use super::{Options, Sweep, Swept, Target, Unreferenced};
+use crate::bucket::Listed;
+use crate::catalog::Catalog;
+use crate::delete::Evidence;
+use crate::deletion_log::DeletionLog;
+use crate::entries;
+use crate::format::{Described, Entry, object_number};
+use crate::names::{EntryName, Name};
+use crate::objects::Objects;
+use crate::settings::Archive;
+use anyhow::Result;
+use heddle_proto::archive::{Deletion, Extent};
+use heddle_proto::manifest::HOLD;
+use heddle_proto::{RecordingId, v1};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+/// The fields of an entry that a sweep keeps in memory.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Summary {
+    name: String,
+    archived_unix_ms: u64,
+    is_held: bool,
+    extent: Extent,
+    objects: BTreeSet<u64>,
+}
+
+/// An entry in the bucket.
+pub(super) struct Stored {
+    pub name: EntryName,
+    /// Whether the entry is old enough to be deleted.
+    is_eligible: bool,
+    /// The summary, or a description of the entry's damage.
+    pub summary: Result<Summary, String>,
+}
+
+/// All entries, sorted into those that stay and those that go.
+#[derive(Default)]
+pub(super) struct Entries {
+    pub kept: Vec<Stored>,
+    /// The objects that kept entries refer to.
+    pub kept_objects: HashSet<u64>,
+    /// The entries to delete, the oldest of each recording first.
+    pub retired: Vec<(Stored, Evidence)>,
+    /// The last entry of each deleted recording, with its `archived_unix_ms`.
+    pub deleted: HashMap<EntryName, u64>,
+}
+
+impl Summary {
+    fn of(entry: &Entry) -> Summary {
+        let Described { name, labels } = Described::of(entry.manifest.as_bytes());
+        Summary {
+            name,
+            archived_unix_ms: entry.archived_unix_ms,
+            is_held: labels.contains_key(HOLD),
+            extent: entry.extent(),
+            objects: entry.objects(),
+        }
+    }
+
+    /// Returns whether the user who caused `deletion` deleted what this entry describes.
+    fn is_covered_by(&self, deletion: &Deletion, hold_released_unix_ms: u64) -> bool {
+        let is_held = self.is_held && hold_released_unix_ms < self.archived_unix_ms;
+        let was_known = deletion.archived_unix_ms == self.archived_unix_ms;
+        // A later entry belongs to a recording that was imported or restored again.
+        let is_later = !was_known && self.archived_unix_ms > deletion.at_unix_ms;
+        !is_held && !is_later && !deletion.extent.is_part_of(self.extent)
+    }
+}
+
+impl Stored {
+    pub(super) fn objects(&self) -> impl Iterator<Item = u64> {
+        self.summary.iter().flat_map(|summary| summary.objects.iter().copied())
+    }
+
+    fn archived_unix_ms(&self) -> u64 {
+        self.summary.as_ref().map_or(0, |summary| summary.archived_unix_ms)
+    }
+}
+
+/// Returns whether a recording that the store lacks has a recorded deletion. `entry` is its newest one in the archive.
+pub async fn is_deleted(
+    catalog: &Catalog,
+    archive: &Archive,
+    log: &DeletionLog,
+    name: &EntryName,
+    entry: &Entry,
+) -> Result<bool> {
+    let sweep = Sweep { catalog, archive, target: Target::Archive, options: Options::default() };
+    let newest = Stored { name: name.clone(), is_eligible: true, summary: Ok(Summary::of(entry)) };
+    Ok(sweep.evidence_of_deletion(&newest, log).await?.is_some())
+}
+
+impl Sweep<'_> {
+    /// Reads all entries and decides for each whether it stays. `present` are the data objects that exist.
+    pub(super) async fn sort_entries(
+        &self,
+        listed: &[Listed],
+        present: &HashSet<u64>,
+        log: &DeletionLog,
+        swept: &mut Swept,
+    ) -> Result<Entries> {
+        // A backup drops the entries of deleted recordings at once, so that a restore does not bring them back.
+        let is_eligible =
+            |entry: &&Listed| self.target == Target::Backup || entry.age >= self.options.grace_period;
+        let eligible: HashSet<&Name> = listed.iter().filter(is_eligible).map(|entry| &entry.name).collect();
+        let mut recordings: BTreeMap<RecordingId, Vec<Stored>> = BTreeMap::new();
+        entries::read(&self.archive.bucket, entries::names(listed), |name, entry| {
+            let (is_eligible, summary) =
+                (eligible.contains(&Name::Entry(name.clone())), entry.map(|entry| Summary::of(&entry)));
+            recordings.entry(name.recording).or_default().push(Stored { name, is_eligible, summary });
+        })
+        .await?;
+        let mut rows = HashMap::new();
+        for row in self.catalog.store.list().await? {
+            rows.insert(RecordingId::from_slice(&row.recording)?, row);
+        }
+
+        let mut entries = Entries::default();
+        for (id, mut generations) in recordings {
+            generations.sort_by(|a, b| a.name.cmp(&b.name));
+            let Some(newest) = generations.last() else { continue };
+            let (retired, evidence) = match rows.get(&id) {
+                Some(row) => (
+                    self.count_replaced(&generations, row, present, swept).await?,
+                    Evidence::VerifiedReplacement,
+                ),
+                None if !newest.is_eligible => (0, Evidence::RecordedDeletion),
+                None => match self.evidence_of_deletion(newest, log).await? {
+                    Some(evidence) => {
+                        entries.deleted.insert(newest.name.clone(), newest.archived_unix_ms());
+                        (generations.len(), evidence)
+                    }
+                    None => {
+                        let Summary { name, is_held, .. } = newest.summary.clone().unwrap_or_default();
+                        swept.unreferenced_recordings.push(Unreferenced { id, name, is_held });
+                        (0, Evidence::RecordedDeletion)
+                    }
+                },
+            };
+            entries.kept.extend(generations.split_off(retired));
+            entries.retired.extend(generations.into_iter().map(|entry| (entry, evidence)));
+        }
+        entries.kept_objects = entries.kept.iter().flat_map(Stored::objects).collect();
+        Ok(entries)
+    }
+
+    /// Looks for evidence that a recording without a row was deleted. `newest` is its newest entry.
+    async fn evidence_of_deletion(&self, newest: &Stored, log: &DeletionLog) -> Result<Option<Evidence>> {
+        if log.has_entry(&newest.name, newest.archived_unix_ms()) {
+            return Ok(Some(Evidence::RecordedDeletion));
+        }
+        let (id, is_ours) = (newest.name.recording, newest.name.owner == self.archive.settings.owner);
+        let is_recorded = match (self.catalog.deletion(id).await?, &newest.summary) {
+            (None, _) => false,
+            // Another cluster has archived the recording after this one did, and has not deleted it.
+            (Some(deletion), _) if self.target == Target::Archive && !is_ours && deletion.generation > 0 => {
+                false
+            }
+            (Some(deletion), Ok(summary)) => {
+                let released =
+                    if summary.is_held { self.catalog.hold_released_unix_ms(id).await? } else { 0 };
+                summary.is_covered_by(&deletion, released)
+            }
+            (Some(deletion), Err(_)) => {
+                self.target == Target::Archive && deletion.generation == newest.name.generation
+            }
+        };
+        if is_recorded {
+            return Ok(Some(Evidence::RecordedDeletion));
+        }
+        let is_removable = is_ours && newest.summary.as_ref().is_ok_and(|summary| !summary.is_held);
+        Ok((self.options.removes_unreferenced && is_removable).then_some(Evidence::OperatorRequest))
+    }
+
+    /// Returns how many of a recording's oldest entries are replaced by its current one.
+    async fn count_replaced(
+        &self,
+        generations: &[Stored],
+        row: &v1::RecordingRow,
+        present: &HashSet<u64>,
+        swept: &mut Swept,
+    ) -> Result<usize> {
+        let is_current = |entry: &Stored| {
+            let is_known = |archived: &v1::ArchivedRow| archived.generation == entry.name.generation;
+            entry.name.owner == self.archive.settings.owner
+                && (self.target == Target::Backup || row.archived.as_ref().is_some_and(is_known))
+        };
+        let Some(index) = generations.iter().rposition(is_current) else { return Ok(0) };
+        let Ok(current) = &generations[index].summary else { return Ok(0) };
+        let is_replaceable = |older: &&Stored| {
+            older.is_eligible
+                && !older.summary.as_ref().is_ok_and(|older| current.extent.is_part_of(older.extent))
+        };
+        let older: Vec<&Stored> = generations[..index].iter().take_while(is_replaceable).collect();
+        if older.is_empty() || !current.objects.iter().all(|object| present.contains(object)) {
+            return Ok(0);
+        }
+        // Objects that all these entries share stay in any case. The others are read to verify the replacement.
+        let is_shared = |object: &u64| {
+            older
+                .iter()
+                .all(|entry| entry.summary.as_ref().is_ok_and(|summary| summary.objects.contains(object)))
+        };
+        let new_objects: HashSet<u64> =
+            current.objects.iter().copied().filter(|object| !is_shared(object)).collect();
+        if !new_objects.is_empty()
+            && let Err(error) = self.read_parts(&generations[index].name, &new_objects).await
+        {
+            let damage = self.archive.bucket.damage(error).await?;
+            let id = generations[index].name.recording.short();
+            swept.damage.push(format!("recording {id} is damaged ({damage}); its older entries are kept"));
+            return Ok(0);
+        }
+        Ok(older.len())
+    }
+
+    /// Reads and checks the parts of an entry that are in these objects.
+    async fn read_parts(&self, name: &EntryName, objects: &HashSet<u64>) -> Result<()> {
+        let bucket = &self.archive.bucket;
+        let (entry, reader) = (entries::one(bucket, name).await?, Objects::new(bucket.clone()));
+        let is_wanted = |object: &str| object_number(object).is_some_and(|number| objects.contains(&number));
+        if entry.log.iter().any(|part| is_wanted(&part.object)) {
+            reader.check_log(&entry).await?;
+        }
+        for part in entry.packs_in_stored_order().into_iter().filter(|part| is_wanted(&part.object)) {
+            reader.pack(part).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deletion_covers_only_what_the_user_deleted() {
+        let whole = Extent { events: 100, snapshots: 2, is_truncated: false };
+        let part = Extent { events: 40, snapshots: 0, is_truncated: true };
+        // The entry was written at time 20. Columns: held, deleted at, entry known to the store, hold released at.
+        for (case, is_held, at_unix_ms, archived_unix_ms, released, extent, expected) in [
+            ("an ordinary deletion", false, 30, 20, 0, whole, true),
+            ("a backup's entry", false, 30, 0, 0, whole, true),
+            ("a replica whose clock is slow", false, 10, 20, 0, whole, true),
+            ("imported again after the deletion", false, 10, 5, 0, whole, false),
+            ("the remainder of an interrupted restore", false, 30, 0, 0, part, false),
+            ("a hold that a rollback made the cluster forget", true, 30, 5, 0, whole, false),
+            ("a hold that was set again after its release", true, 30, 5, 15, whole, false),
+            ("a hold that was released", true, 30, 0, 25, whole, true),
+            ("a hold whose release was not recorded", true, 30, 20, 0, whole, false),
+        ] {
+            let entry = Summary { archived_unix_ms: 20, is_held, extent: whole, ..Summary::default() };
+            let deletion = Deletion {
+                recording: RecordingId::default(),
+                at_unix_ms,
+                generation: 1,
+                archived_unix_ms,
+                extent,
+            };
+            assert_eq!(entry.is_covered_by(&deletion, released), expected, "{case}");
+        }
+    }
+}
