@@ -1,4 +1,4 @@
-//! `heddle audit`: some of many recordings are verified and replayed, those first that were proved the longest ago.
+//! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
 
 use super::archive::steps;
 use super::batch::client::Entry;
@@ -10,9 +10,12 @@ use crate::args::{Audit, Format, Sample};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK};
 use anyhow::Result;
-use heddle_proto::archive::ArchiveStep;
+use heddle_proto::RecordingId;
+use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
 use heddle_proto::wire::JobKind;
 use serde_json::Value;
+use std::collections::HashMap;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 impl Sample {
     /// How many that is of so many: one at least.
@@ -34,14 +37,20 @@ async fn once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> 
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
     let mut rows: Vec<Value> = selected.iter().map(recording_row).collect();
     add_judged(cluster, &mut rows).await?;
-    let proved = rows.iter().map(|row| row["proved_unix_ms"].as_u64().unwrap_or(0));
-    let mut by_age: Vec<(u64, Recording)> = proved.zip(selected).collect();
-    by_age.sort_by_key(|(proved, _)| *proved);
+    // A recording that cannot be verified goes to the back of the queue too, or it would be chosen in every round.
+    let attempts = last_attempts(cluster).await?;
+    let last_checked = |(row, recording): (&Value, Recording)| {
+        let verified = row["proved_unix_ms"].as_u64().unwrap_or(0);
+        (verified.max(attempts.get(&recording.id()).copied().unwrap_or(0)), recording)
+    };
+    let mut by_age: Vec<(u64, Recording)> = rows.iter().zip(selected).map(last_checked).collect();
+    by_age.sort_by_key(|(checked, _)| *checked);
     by_age.truncate(command.sample.of(by_age.len()));
     let sample: Vec<Recording> = by_age.into_iter().map(|(_, recording)| recording).collect();
     if command.dry_run {
         return recordings::would(&sample, "replayed", format);
     }
+    record_attempts(cluster, &sample).await?;
     // A replay may read from the replicas' disks or memory, and reads no snapshot in its middle.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
     let (what, verify) = (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.share));
@@ -55,6 +64,22 @@ async fn once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> 
         batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format)
             .await?;
     Ok(if replayed == OK { verified } else { replayed })
+}
+
+/// Returns the time at which an audit last chose each recording.
+async fn last_attempts(cluster: &Cluster) -> Result<HashMap<RecordingId, u64>> {
+    let notes = cluster.catalog().notes(AUDITED_NOTES).await?;
+    let attempts = notes.iter().filter_map(|note| serde_json::from_slice::<AuditAttempt>(&note.value).ok());
+    Ok(attempts.map(|attempt| (attempt.recording, attempt.at_unix_ms)).collect())
+}
+
+async fn record_attempts(cluster: &Cluster, sample: &[Recording]) -> Result<()> {
+    let at_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    for recording in sample.iter().map(Recording::id) {
+        let attempt = AuditAttempt { recording, at_unix_ms };
+        cluster.catalog().set_note(&format!("{AUDITED_NOTES}{recording}"), &attempt).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
