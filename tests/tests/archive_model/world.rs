@@ -1,0 +1,163 @@
+//! The processes of the model test: a cluster, the commands that run against it, and the object store.
+
+use heddle_archive::Bucket;
+use heddle_cli::cluster::Cluster;
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_proto::v1;
+use heddle_tests::google::{Crash, Google};
+use heddle_tests::objects::ObjectStore;
+use heddle_tests::stores::Stores;
+use heddle_tests::{Embedded, Said, program, run, three_replicas, until};
+use rustix::process::Pid;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
+
+/// The URLs of the archive and the backup, and the prefixes of their keys.
+pub const ARCHIVE_URL: &str = "gs://heddle/archive";
+pub const BACKUP_URL: &str = "gs://heddle/backup";
+pub const ARCHIVE: &str = "archive/";
+pub const BACKUP: &str = "backup/";
+
+pub struct World {
+    pub google: Google,
+    pub client: Cluster,
+    /// The next command crashes after this many requests.
+    pub crash_after: Option<u32>,
+    /// What has happened so far. It is printed if the test fails.
+    pub log: Vec<String>,
+    cluster: Option<LocalCluster>,
+    objects: ObjectStore,
+    dir: TempDir,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.log.join("\n"));
+        }
+    }
+}
+
+impl World {
+    pub async fn start() -> World {
+        let ((objects, google), dir) = (ObjectStore::google(), TempDir::new().unwrap());
+        // No grace period protects any object.
+        google.state().modified = "2020-01-01T00:00:00Z".into();
+        let (cluster, client) = start_cluster(dir.path().join("cluster"), &objects).await;
+        World { google, client, crash_after: None, log: vec![], cluster: Some(cluster), objects, dir }
+    }
+
+    pub async fn stop(&mut self) {
+        self.cluster.take().unwrap().stop().await;
+    }
+
+    async fn restart(&mut self) {
+        let (cluster, client) = start_cluster(self.path("cluster"), &self.objects).await;
+        (self.cluster, self.client) = (Some(cluster), client);
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Stops the cluster, copies its data directory from one name to another, and starts it again.
+    pub async fn restart_with_copy(&mut self, from: &str, to: &str) {
+        self.stop().await;
+        Stores::copy(&self.path(from), &self.path(to));
+        self.restart().await;
+    }
+
+    pub async fn replace_cluster(&mut self) {
+        self.stop().await;
+        std::fs::remove_dir_all(self.path("cluster")).unwrap();
+        self.restart().await;
+    }
+
+    /// Runs a command. Returns `None` if it crashed.
+    pub async fn heddle(&mut self, arguments: &[&str]) -> Option<Said> {
+        let Some(requests_left) = self.crash_after.take() else {
+            return Some(self.heddle_without_crash(arguments));
+        };
+        let mut child = {
+            let mut state = self.google.state();
+            let child =
+                self.command(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+            state.crash = Some(Crash { requests_left, process: Some(Pid::from_child(&child)) });
+            child
+        };
+        // The lock keeps the mock from killing a process id that has been reused.
+        until("the command to end", async || {
+            let mut state = self.google.state();
+            child.try_wait().unwrap().map(|_| state.crash.as_mut().unwrap().process = None)
+        })
+        .await;
+        until("the node to finish its jobs", async || {
+            let reply = self.client.coordinator.clone().batches(v1::BatchesRequest::default()).await.ok()?;
+            reply.into_inner().batches.iter().all(|batch| batch.state != "running").then_some(())
+        })
+        .await;
+        let output = child.wait_with_output().unwrap();
+        let mut state = self.google.state();
+        if state.crash.take().unwrap().requests_left > 0 {
+            let text = |bytes| String::from_utf8(bytes).unwrap();
+            return Some(Said {
+                code: output.status.code().unwrap(),
+                out: text(output.stdout),
+                err: text(output.stderr),
+            });
+        }
+        // This stands for the 40 s after which the announcement of a crashed round of deletions times out.
+        state.objects.retain(|key, bytes| !key.contains("/rounds/") || bytes.starts_with(b"foreign"));
+        self.log.push(format!("  {} crashed at request {requests_left}", arguments.join(" ")));
+        None
+    }
+
+    pub fn heddle_without_crash(&mut self, arguments: &[&str]) -> Said {
+        self.run(self.command(arguments), arguments)
+    }
+
+    /// Runs a command in another cluster.
+    pub fn heddle_in(&mut self, other: &Embedded, arguments: &[&str]) -> Said {
+        let mut command = other.command();
+        command.args(arguments).envs(self.objects.environment.iter().cloned());
+        self.log.push("  in another cluster:".into());
+        self.run(command, arguments)
+    }
+
+    fn run(&mut self, mut command: Command, arguments: &[&str]) -> Said {
+        let said = tokio::task::block_in_place(|| run(&mut command, b""));
+        let output = format!("{}{}", said.out, said.err).replace('\n', "\n      ");
+        self.log.push(format!("  {}: exit {}\n      {}", arguments.join(" "), said.code, output.trim_end()));
+        said
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program());
+        command.arg("--cluster").arg(self.path("cluster")).args(arguments).stdin(Stdio::null());
+        command.envs(self.objects.environment.iter().cloned());
+        command
+    }
+
+    /// Copies the objects below a prefix into a directory, where the test can read them without credentials or caches.
+    pub fn download(&self, prefix: &str) -> (Bucket, TempDir) {
+        let dir = TempDir::new().unwrap();
+        for (key, bytes) in &self.google.state().objects {
+            if let Some(name) = key.strip_prefix(prefix) {
+                let path = dir.path().join(name);
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                std::fs::write(path, bytes).unwrap();
+            }
+        }
+        (Bucket::open(&format!("file:{}", dir.path().display())).unwrap(), dir)
+    }
+}
+
+async fn start_cluster(dir: PathBuf, objects: &ObjectStore) -> (LocalCluster, Cluster) {
+    let environment =
+        ["replica-1", "node-1"].map(|name| (name.to_string(), objects.environment.clone())).into();
+    // With a program that is not QEMU, the node does not spend time on probing the installed ones.
+    let qemu = vec!["/bin/false".into()];
+    let config = LocalConfig { replicas: 1, nodes: 1, shards: 1, environment, qemu, ..three_replicas(&dir) };
+    (LocalCluster::start(config).await.unwrap(), Cluster::in_dir(&dir).unwrap())
+}
