@@ -21,6 +21,8 @@ const LAST_CHECKPOINT_RATIO: u64 = 4;
 
 /// The interval, in ticks, between checks for space that can be reclaimed.
 const RECLAIM_TICKS: u64 = 100;
+/// The same on a full disk, where recorders give up after a few seconds.
+const RECLAIM_TICKS_WHEN_FULL: u64 = 10;
 
 /// The state that is kept between checks for reclaimable space.
 #[derive(Debug, Default)]
@@ -63,7 +65,8 @@ impl Core {
                 || (self.leaving.is_some() && !hands_over);
             releases_pool = self.reclaiming.is_quiet && self.segments.has_pooled_files();
             self.reclaiming.current_segment = self.newest_segment;
-            self.reclaiming.next_check = self.now + RECLAIM_TICKS;
+            self.reclaiming.next_check =
+                self.now + if self.is_full { RECLAIM_TICKS_WHEN_FULL } else { RECLAIM_TICKS };
         }
         let is_regular = !self.is_full && (self.since_checkpoint >= due || is_last);
         let follows_move = self.is_moved && (!self.is_full || self.budget().fits_checkpoint());

@@ -106,23 +106,23 @@ impl Journal {
 
     /// Prepares the next segment for frames of `bytes` bytes, from the reserve if necessary.
     pub(super) fn prepare_next(&mut self, bytes: usize) -> Result<(), Error> {
-        let regular = self.join_next().and_then(|()| {
-            if matches!(self.next, Next::None) {
-                self.next = Next::Ready(self.segments.prepare(self.number + 1)?);
-            }
-            Ok(())
-        });
+        match self.join_next() {
+            Ok(()) if matches!(self.next, Next::Ready(_)) => return Ok(()),
+            // The background attempt may have failed before space was freed.
+            Ok(()) | Err(Error::Full { .. }) => {}
+            Err(error) => return Err(error),
+        }
         let (length, floor) = self.segments.short_segment();
         // An eighth is left for the segment's header and first frame.
         let fits = (bytes + BLOCK) as u64 <= length - length / 8;
-        match regular {
-            Err(Error::Full { .. }) if fits => {
-                self.is_refused = true;
-                self.next = Next::Ready(self.segments.prepare_sized(self.number + 1, length, floor)?);
-                Ok(())
-            }
+        let regular = self.segments.prepare(self.number + 1);
+        self.is_refused = matches!(regular, Err(Error::Full { .. }));
+        let file = match regular {
+            Err(Error::Full { .. }) if fits => self.segments.prepare_sized(self.number + 1, length, floor),
             prepared => prepared,
-        }
+        };
+        self.next = Next::Ready(file?);
+        Ok(())
     }
 
     /// Continues in a new segment if [`Segments::close_early`] asked for it and there is space.

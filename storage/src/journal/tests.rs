@@ -57,6 +57,18 @@ fn what_was_appended_is_there_after_reopening_over_many_segments() {
 }
 
 #[test]
+fn tries_the_next_segment_again_after_a_failed_background_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, mut journal) = reopen(dir.path()).unwrap();
+    let full = Error::Full { path: dir.path().into(), needed: SEGMENT };
+    (journal.next, journal.is_refused) = (Next::Coming(std::thread::spawn(|| Err(full))), true);
+    journal.segments().close_early(1);
+    journal.mark().unwrap();
+    assert_eq!(journal.segments().current(), 2);
+    assert!(!journal.is_refused);
+}
+
+#[test]
 fn few_segments_are_open_however_many_there_are() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
