@@ -1,11 +1,12 @@
 //! The replicas' way to the archive: they know which objects they need, and nothing of where these are.
 
 use anyhow::{Context, Result};
+use heddle_archive::history::History;
 use heddle_archive::names::Name;
 use heddle_archive::objects::Objects;
 use heddle_archive::owner::Ownership;
 use heddle_archive::probe::read_first_byte;
-use heddle_proto::v1;
+use heddle_proto::{RecordingId, v1};
 use heddle_storage::{Archive, Probing, Reading};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -42,20 +43,31 @@ impl Cold {
         Ok(opened)
     }
 
-    async fn state(&self, settings: &[u8], objects: &[String]) -> Result<&'static str> {
+    async fn answer(
+        &self,
+        settings: &[u8],
+        request: &v1::ProbeArchiveRequest,
+    ) -> Result<v1::ProbeArchiveReply> {
         let archive = &self.opened(settings)?.archive;
-        if objects.is_empty() {
-            return Ok(match archive.ownership().await? {
-                Ownership::Ours | Ownership::OursUnmarked => "ok",
-                Ownership::Fenced => "fenced",
-                Ownership::Empty => "missing",
-            });
-        }
-        for name in objects {
+        let mut reply = v1::ProbeArchiveReply { state: "ok".into(), ..Default::default() };
+        for name in &request.objects {
             let name = Name::parse(name).with_context(|| format!("{name:?} is not the name of an object"))?;
             read_first_byte(&archive.bucket, &name).await?;
         }
-        Ok("ok")
+        if !request.recording.is_empty() {
+            let history =
+                History::read(&archive.bucket, RecordingId::from_slice(&request.recording)?).await?;
+            reply.has_entry = history.newest_name().is_some();
+            reply.has_hold = history.current().is_some_and(|(_, entry)| entry.hold().is_some());
+        }
+        if request.objects.is_empty() && !reply.has_entry {
+            match archive.ownership().await? {
+                Ownership::Ours | Ownership::OursUnmarked => {}
+                Ownership::Fenced => reply.state = "fenced".into(),
+                Ownership::Empty => reply.state = "missing".into(),
+            }
+        }
+        Ok(reply)
     }
 }
 
@@ -71,14 +83,13 @@ impl Archive for Cold {
         self.open().iter().for_each(|(_, opened)| opened.objects.forget(object));
     }
 
-    fn probe<'a>(&'a self, settings: &'a [u8], objects: &'a [String]) -> Probing<'a> {
+    fn probe<'a>(&'a self, settings: &'a [u8], request: &'a v1::ProbeArchiveRequest) -> Probing<'a> {
         Box::pin(async move {
-            match self.state(settings, objects).await {
-                Ok(state) => v1::ProbeArchiveReply { state: state.into(), error: String::new() },
-                Err(error) => {
-                    v1::ProbeArchiveReply { state: "unreachable".into(), error: format!("{error:#}") }
-                }
-            }
+            self.answer(settings, request).await.unwrap_or_else(|error| v1::ProbeArchiveReply {
+                state: "unreachable".into(),
+                error: format!("{error:#}"),
+                ..Default::default()
+            })
         })
     }
 }

@@ -9,7 +9,7 @@ use crate::qemu::builds::QemuBuild;
 use anyhow::{Context, Result};
 use heddle_archive::push::push;
 use heddle_archive::verify::verify;
-use heddle_archive::{Archive, Bucket, Catalog};
+use heddle_archive::{Archive, Catalog};
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
 use heddle_proto::archive::{ArchiveStep, Archived};
@@ -52,12 +52,7 @@ pub async fn run(means: &Means, id: RecordingId, step: ArchiveStep) -> Result<Ar
             Ok(Archived { generation, bytes, moved_bytes: bytes, ..Archived::default() })
         }
         ArchiveStep::Verify => {
-            // A backup may be in a directory of another machine.
-            let open = |settings: heddle_archive::Settings| {
-                Some(Archive { bucket: Bucket::open(&settings.url).ok()?, settings })
-            };
-            let backups: Vec<Archive> = catalog.backups().await?.into_iter().filter_map(open).collect();
-            verify(catalog, &catalog.archive().await?, &backups, id).await
+            verify(catalog, &catalog.archive().await?, &catalog.reachable_backups().await?, id).await
         }
     }
 }

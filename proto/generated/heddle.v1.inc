@@ -415,18 +415,29 @@ pub struct ArchiveObjectsReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeArchiveRequest {
-    /// names of up to 16 objects to read; if empty, the replica checks who owns the archive
+    /// With neither field, the replica checks which cluster owns the archive.
+    ///
+    /// names of up to 16 objects to read
     #[prost(string, repeated, tag = "1")]
     pub objects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// a recording whose entry to read
+    #[prost(bytes = "bytes", tag = "2")]
+    pub recording: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeArchiveReply {
-    /// ok | fenced | missing | unreachable
+    /// ok | fenced | missing | unreachable | none (the cluster has no archive)
     #[prost(string, tag = "1")]
     pub state: ::prost::alloc::string::String,
     /// set if the state is unreachable
     #[prost(string, tag = "2")]
     pub error: ::prost::alloc::string::String,
+    /// the archive has the recording
+    #[prost(bool, tag = "3")]
+    pub has_entry: bool,
+    /// its current entry has a legal hold
+    #[prost(bool, tag = "4")]
+    pub has_hold: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaAcquireRequest {

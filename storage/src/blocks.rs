@@ -141,8 +141,18 @@ impl StoreService {
         if data.is_none() && of.is_none() {
             data = self.packed_anywhere(&hash).await?;
         }
-        let data = data.ok_or_else(|| Status::not_found(format!("no block {hash}")))?;
-        Ok(v1::Block { hash: hash.to_vec().into(), data })
+        if let Some(data) = data {
+            return Ok(v1::Block { hash: hash.to_vec().into(), data });
+        }
+        // A pack that cannot be read looks like one that does not have the block.
+        let mut hint = "";
+        if let Some(id) = of
+            && let Ok(shard) = self.shard_of(id, false).await
+            && self.archived_row(shard, id)?.is_some_and(|archived| archived.shelved)
+        {
+            hint = "; the recording is in the archive, so check `heddle get archives` and `heddle archive verify`";
+        }
+        Err(Status::not_found(format!("no block {hash}{hint}")))
     }
 
     async fn look_for(

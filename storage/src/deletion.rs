@@ -14,7 +14,7 @@ use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use serde::Serialize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// The rows that exist if the cluster has an archive or a backup start with one of these.
 const SETTINGS: [&str; 2] = [crate::mend::SETTINGS, "note/archive/backup/"];
@@ -63,7 +63,14 @@ impl StoreService {
             row.archived.as_ref().map_or((0, 0), |archived| (archived.generation, archived.unix_ms));
         let (at_unix_ms, extent) = (now_unix_ms(), Extent::of_row(&row));
         let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
-        self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await
+        match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
+            // Deleting is the way out of a full disk. Without the record, sweeps keep the recording and report it.
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                tracing::warn!("{}", status.message());
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Records that a recording's legal hold was removed.
@@ -86,10 +93,8 @@ impl StoreService {
         let puts = vec![v1::MetaRow { key: format!("note/{note}"), value }];
         match self.peers.with_patience(WRITE_TIMEOUT).meta_write(epoch, puts, vec![]).await {
             Ok(()) => Ok(()),
-            // Deleting is the way out of a full disk. Without the record, sweeps keep the recording and report it.
             Err(StoreError::Full(_)) => {
-                tracing::warn!("the store is too full to write {note}");
-                Ok(())
+                Err(Status::resource_exhausted(format!("the store is too full to write {note}")))
             }
             // This includes a change of coordinator. The client tries again.
             Err(error) => Err(Status::unavailable(format!("write {note}: {error}"))),

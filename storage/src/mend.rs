@@ -30,8 +30,8 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
     /// Bytes of this object came wrongly: nothing of it that is in memory counts any more.
     fn forget(&self, object: u64);
 
-    /// Reads the start of each object, bypassing any cache. Without objects, checks who owns the archive.
-    fn probe<'a>(&'a self, settings: &'a [u8], objects: &'a [String]) -> Probing<'a>;
+    /// Answers a probe by reading from the archive, bypassing any cache.
+    fn probe<'a>(&'a self, settings: &'a [u8], request: &'a v1::ProbeArchiveRequest) -> Probing<'a>;
 }
 
 /// The pending result of [`Archive::probe`].

@@ -476,7 +476,7 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::ProbeArchiveRequest>,
     ) -> Result<Response<v1::ProbeArchiveReply>, Status> {
-        self.probe_archive_here(request.into_inner()).await.map(Response::new)
+        self.probe_archive_here(&Caller::of(&request), request.into_inner()).await.map(Response::new)
     }
 
     async fn get_blocks(

@@ -3,9 +3,11 @@
 use crate::command::Command;
 use crate::journal::Location;
 use crate::levels::{ARCHIVE, not_yet};
+use crate::mend::SETTINGS;
 use crate::schema::{ArchivedRow, BlockRow, Key, OWNED_BLOCKS, RecordingRow, RecordingState, chunks_of};
 use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
 use bytes::{Bytes, BytesMut};
+use heddle_link::caller::Caller;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::placement::block_shard;
 use heddle_store::wire::PIN_MAX;
@@ -164,16 +166,29 @@ impl StoreService {
 
     pub(crate) async fn probe_archive_here(
         &self,
+        caller: &Caller,
         request: v1::ProbeArchiveRequest,
     ) -> Result<v1::ProbeArchiveReply, Status> {
         if request.objects.len() > PROBED_MAX {
             return Err(Status::invalid_argument(format!("a probe names at most {PROBED_MAX} objects")));
         }
+        match request.recording.is_empty() || !request.objects.is_empty() {
+            // The archive as a whole has no labels, so this refuses label-scoped callers.
+            true => caller.may(&Default::default())?,
+            false => self.allow(caller, recording_id(&request.recording)?).await?,
+        }
         // The settings may have changed a moment ago.
         self.read_index(0).await?;
+        if self.catalog.meta(SETTINGS).map_err(internal)?.is_empty() {
+            return Ok(v1::ProbeArchiveReply { state: "none".into(), ..Default::default() });
+        }
         Ok(match self.reader.archive() {
-            Ok((archive, settings)) => archive.probe(&settings, &request.objects).await,
-            Err(error) => v1::ProbeArchiveReply { state: "unreachable".into(), error: error.to_string() },
+            Ok((archive, settings)) => archive.probe(&settings, &request).await,
+            Err(error) => v1::ProbeArchiveReply {
+                state: "unreachable".into(),
+                error: error.to_string(),
+                ..Default::default()
+            },
         })
     }
 

@@ -185,15 +185,17 @@ async fn a_new_cluster_takes_an_archive_over() {
 
     let new = Processes::start(1, 3000).await;
     archive(&new, &objects, &["set", &objects.url]).await.expect(2);
-    // A first try finds no log. What it leaves is cut, and must not take the recording's place.
+    // A first try finds no log, and leaves nothing behind that could pass for the recording.
     let (data, away) = (objects.dir.path().join("archive/data"), objects.dir.path().join("away"));
     std::fs::rename(&data, &away).unwrap();
     archive(&new, &objects, &["restore", &objects.url]).await.expect(1);
     std::fs::rename(&away, &data).unwrap();
-    heddle_tests::until("the rest to be cut", async || {
-        new.row("loom").await.filter(|row| row.state == "cut")
-    })
-    .await;
+    assert!(new.row("loom").await.is_none());
+    // A restore that is killed does leave a remainder. It must not take the recording's place in the archive.
+    let (row, store) = (old.row("loom").await.unwrap(), &new.client.store);
+    let id = heddle_proto::RecordingId::from_slice(&row.recording).unwrap();
+    let epoch = store.open(id, b"killed", &row.manifest, false).await.unwrap().epoch;
+    store.seal(id, epoch, 0, heddle_proto::Hash::ZERO, true).await.unwrap();
     assert!(archive(&new, &objects, &["push", "loom"]).await.expect(1).out.contains("only part of it"));
     archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
     let row = new.heddle(&["get", "recordings", "loom", "-o", "json"]).await.expect(0).json();

@@ -2,95 +2,23 @@
 //! `archive_model.rs` tests that no sequence of these loses data. These tests check what each one reports.
 #![allow(clippy::unwrap_used)]
 
+#[path = "archive_operations/recovery.rs"]
+mod recovery;
+#[path = "archive_operations/site.rs"]
+mod site;
+
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
-use heddle_tests::{Embedded, Said, program, run, three_replicas};
-use serde_json::{Value, json};
+use heddle_tests::{Embedded, program, three_replicas};
+use serde_json::json;
+use site::{Site, assert_says, files};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
-
-/// An embedded cluster, and a directory for its archive and backups.
-struct Site {
-    cluster: Embedded,
-    dir: TempDir,
-    environment: Vec<(String, String)>,
-}
-
-impl Site {
-    fn new(recordings: &[&str]) -> Site {
-        let site = Site { cluster: Embedded::default(), dir: TempDir::new().unwrap(), environment: vec![] };
-        recordings.iter().for_each(|name| site.record(name));
-        site
-    }
-
-    /// Creates a site whose recordings are in the archive `DIR/archive` only.
-    fn archived(recordings: &[&str]) -> Site {
-        let site = Site::new(recordings);
-        site.heddle("archive set file:DIR/archive").expect(0);
-        site.heddle("archive push -l name").expect(0);
-        site
-    }
-
-    fn record(&self, name: &str) {
-        self.cluster.heddle(&["record", "builtin", "--name", name, "--until", "round 0"]).expect(0);
-    }
-
-    /// Runs a command line in which `DIR` stands for the site's directory.
-    fn heddle(&self, line: &str) -> Said {
-        self.heddle_in(&self.cluster, line)
-    }
-
-    fn heddle_in(&self, cluster: &Embedded, line: &str) -> Said {
-        let line = line.replace("DIR", self.dir.path().to_str().unwrap());
-        run(cluster.command().args(line.split(' ')).envs(self.environment.iter().cloned()), b"")
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    fn state(&self) -> Value {
-        self.heddle("get archives -o json").expect(0).json()[0]["state"].take()
-    }
-
-    /// Returns the file that holds a recording's log in an archive or a backup.
-    fn log_object(&self, folder: &str, name: &str) -> PathBuf {
-        let id = self.heddle(&format!("describe recording {name} -o json")).expect(0).json()["id"].take();
-        let entries = files(&self.path(folder).join("recordings").join(id.as_str().unwrap()));
-        let line = entries.values().last().unwrap().lines().next().unwrap().unwrap();
-        let entry: Value = serde_json::from_str(&line).unwrap();
-        self.path(folder).join("data").join(entry["log"][0]["object"].as_str().unwrap())
-    }
-}
-
-/// Returns the contents of all files below a directory.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut all = BTreeMap::new();
-    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        match path.is_dir() {
-            true => all.extend(files(&path)),
-            false => drop(all.insert(path.clone(), fs::read(path).unwrap())),
-        }
-    }
-    all
-}
-
-#[track_caller]
-fn assert_says(said: Said, code: i32, text: &str) {
-    let said = said.expect(code);
-    assert!(
-        said.out.contains(text) || said.err.contains(text),
-        "expected {text:?}: {} {}",
-        said.out,
-        said.err
-    );
-}
 
 #[test]
 fn archive_moves_to_a_complete_copy_only() {
@@ -125,9 +53,17 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     site.heddle_in(&drill, "restore DIR/archive -l name=woof").expect(4);
     assert_eq!(site.heddle_in(&drill, "get recordings -o name").expect(0).out.trim(), "weft");
     assert!(files(&site.path("archive")) == before, "the drill changed the archive");
+    assert_says(
+        site.heddle_in(&drill, "backup DIR/archive --take-over"),
+        2,
+        "is the archive of another cluster",
+    );
     assert_eq!(site.state(), "ok");
 
-    site.heddle_in(&drill, "archive restore file:DIR/archive").expect(0);
+    // Cleaning up after the drill is not a deletion of the archived recording.
+    site.heddle_in(&drill, "backup DIR/drill-backup").expect(0);
+    site.heddle_in(&drill, "delete recording weft").expect(0);
+    assert_says(site.heddle_in(&drill, "archive restore file:DIR/archive"), 0, "restored 2 of 2");
     site.heddle_in(&drill, "label warp legal-hold=case-7 team=kernel").expect(0);
     site.heddle_in(&drill, "archive sweep --older-than 0s").expect(0);
     assert_eq!(site.state(), "fenced");
@@ -244,6 +180,8 @@ fn backup_disks_rotate_at_one_mount_point() {
     let site = Site::new(&["warp"]);
     fs::create_dir_all(site.path("mnt/notes/2024")).unwrap();
     fs::write(site.path("mnt/notes/2024/thesis.txt"), "mine").unwrap();
+    fs::create_dir_all(site.path("mnt/turns")).unwrap();
+    fs::write(site.path("mnt/turns/20240101"), "the rota for January").unwrap();
     site.heddle("backup DIR/mnt").expect(0);
     fs::rename(site.path("mnt"), site.path("first")).unwrap();
     assert_eq!(site.heddle("backup DIR/mnt -o json").expect(0).json()["new"], 1);
@@ -253,6 +191,7 @@ fn backup_disks_rotate_at_one_mount_point() {
         assert_eq!(site.heddle(&format!("backup DIR/{folder} -o json")).expect(0).json()["new"], 0);
     }
     assert_eq!(fs::read(site.path("mnt/notes/2024/thesis.txt")).unwrap(), b"mine");
+    assert!(site.path("mnt/turns/20240101").exists());
 
     let other = Embedded::default();
     assert_says(site.heddle_in(&other, "backup DIR/mnt"), 2, "--take-over");
@@ -281,7 +220,7 @@ fn locked_bucket_takes_pushes_and_keeps_deleted_recordings() {
     assert_says(
         site.heddle_in(&other, "restore gs://heddle/archive --include-deleted"),
         0,
-        "restored 2 of 2",
+        "restored 1 of 1",
     );
 
     google.state().refuses_deletes = false;

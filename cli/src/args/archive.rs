@@ -79,8 +79,8 @@ pub struct Set {
     /// Maximum size of the archive, such as 2T; 0 for no limit. Recordings that do not fit stay on the replicas' disks.
     #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
     pub quota: Option<u64>,
-    /// Move the archive even if the new location lacks data or the replicas cannot read it. The affected recordings
-    /// cannot be read afterwards.
+    /// Switch even if the location lacks data or the replicas cannot read it, for example because the archive is lost.
+    /// Missing data is restored from backups where possible.
     #[arg(long)]
     pub force: bool,
 }
@@ -100,8 +100,9 @@ pub struct Apply {
     /// Compact the archive afterwards.
     #[arg(long)]
     pub compact: bool,
-    /// Delete them once they are so old, here and in the archive: 2y. Those with the label legal-hold stay.
-    #[arg(long, value_name = "TIME", value_parser = numbers::time, required_unless_present_any = ["after", "room"])]
+    /// Delete recordings older than this from the cluster and the archive, unless they are under legal hold: 180d, 2y.
+    /// The unit m means minutes, not months.
+    #[arg(long, value_name = "TIME", value_parser = numbers::retention, required_unless_present_any = ["after", "room"])]
     pub keep: Option<Duration>,
     /// Again and again, after so long: 1h.
     #[arg(long, value_name = "TIME", value_parser = numbers::time)]

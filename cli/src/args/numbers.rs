@@ -55,6 +55,14 @@ pub fn time(text: &str) -> Result<Duration, String> {
     seconds.map(Duration::from_secs).ok_or_else(|| format!("{text:?} is not a time like 90s, 30m, 1h or 7d"))
 }
 
+/// A retention period. A small number without a unit is refused, because a user who writes 30 does not mean seconds.
+pub fn retention(text: &str) -> Result<Duration, String> {
+    match text.parse::<u64>() {
+        Ok(1..3600) => Err(format!("{text} has no unit: write {text}d for days, or {text}s for seconds")),
+        _ => time(text),
+    }
+}
+
 /// How much of a guest is kept. A small letter is a time, as in 10m; a large one counts instructions, as in 10M.
 /// 10MB is a size.
 pub fn length(text: &str) -> Result<Length, String> {
@@ -169,6 +177,15 @@ mod tests {
         assert_eq!(length("10M"), Ok(Length::Instructions(10_000_000)));
         assert_eq!(length("2G"), Ok(Length::Instructions(2_000_000_000)));
         assert!(["", "10", "0s", "0M", "1.5h", "m", "10min", "5k"].iter().all(|bad| length(bad).is_err()));
+    }
+
+    #[test]
+    fn short_retention_periods_need_a_unit() {
+        assert!(retention("30").is_err_and(|error| error.contains("30d")));
+        assert_eq!(
+            ["30s", "86400"].map(retention),
+            [30, 86_400].map(|seconds| Ok(Duration::from_secs(seconds)))
+        );
     }
 
     #[test]

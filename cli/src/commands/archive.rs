@@ -30,8 +30,8 @@ const BYTES_NOTE: &str = "archive/bytes";
 
 /// An unreferenced object that is newer than this may belong to a running upload.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(3600);
-/// How long `get archives` waits for a replica to check the archive.
-const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `get archives` and `label` wait for a replica to check the archive.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a subcommand of `heddle archive`.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
@@ -118,22 +118,21 @@ async fn measure(catalog: &Catalog, archive: &Archive) -> Result<u64> {
     catalog.set_note(BYTES_NOTE, &bytes).await.map(|()| bytes)
 }
 
-/// Asks a replica whether this cluster still owns its archive. Replicas have credentials, and this machine may not.
-async fn state(cluster: &Cluster) -> Result<v1::ProbeArchiveReply> {
+/// Asks a replica about the archive. Replicas have its credentials, and this machine may not.
+async fn probe(cluster: &Cluster, request: v1::ProbeArchiveRequest) -> Result<v1::ProbeArchiveReply> {
     for address in cluster.store.addresses() {
-        let request = v1::ProbeArchiveRequest::default();
-        if let Some(reply) = cluster.store.probe_archive(&address, request, STATE_TIMEOUT).await? {
+        if let Some(reply) = cluster.store.probe_archive(&address, request.clone(), PROBE_TIMEOUT).await? {
             return Ok(reply);
         }
     }
-    Ok(v1::ProbeArchiveReply { state: "unknown".into(), error: String::new() })
+    Ok(v1::ProbeArchiveReply { state: "unknown".into(), ..Default::default() })
 }
 
 /// Returns the row of `heddle get archives`, if the cluster has an archive.
 pub async fn rows(cluster: &Cluster) -> Result<Vec<Value>> {
     let catalog = cluster.catalog();
     let Some(settings) = catalog.settings().await.map_err(readable)? else { return Ok(vec![]) };
-    let state = state(cluster).await?;
+    let state = probe(cluster, v1::ProbeArchiveRequest::default()).await?;
     let rows = cluster.store.list().await?;
     let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
     let is_behind = |(row, archived): &(&v1::RecordingRow, &v1::ArchivedRow)| {

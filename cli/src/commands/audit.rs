@@ -1,6 +1,6 @@
 //! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
 
-use super::archive::steps;
+use super::archive::{readable, steps};
 use super::batch::client::Entry;
 use super::batch::{self, Wanted, with_events};
 use super::get::{add_judged, recording_row};
@@ -9,6 +9,7 @@ use super::rounds::rounds;
 use crate::args::{Audit, Format, Sample};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK};
+use crate::output;
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
@@ -50,7 +51,13 @@ async fn once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> 
     if command.dry_run {
         return recordings::would(&sample, "replayed", format);
     }
-    record_attempts(cluster, &sample).await?;
+    // A coordinator of release 0.5.0, or a full store, refuses this. The audit is still worth running.
+    if let Err(error) = record_attempts(cluster, &sample).await {
+        output::say(format_args!(
+            "heddle: the next audit may choose the same recordings: {:#}",
+            readable(error)
+        ));
+    }
     // A replay may read from the replicas' disks or memory, and reads no snapshot in its middle.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
     let (what, verify) = (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.share));

@@ -39,6 +39,14 @@ fn url_of(place: &str) -> Result<String> {
     if place.contains("://") || place.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme)) {
         return Ok(place.into());
     }
+    // A shell did not expand the `~`, or the user means another host, as in scp.
+    let first = place.split('/').next().unwrap_or_default();
+    if (first == "~" || first.ends_with(':')) && !std::path::Path::new(first).exists() {
+        return Err(coded(
+            USAGE,
+            format!("{place} is neither a directory of this machine nor the URL of a bucket"),
+        ));
+    }
     let path = std::path::absolute(place).with_context(|| format!("{place:?} is not a directory"))?;
     Ok(format!("file:{}", path.display()))
 }
@@ -50,7 +58,7 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
     let bucket = open(url)?;
     if let Some(archive) = catalog.settings().await?
         && (location::is_same(&archive.url, url)
-            || owner::newest(&bucket).await?.is_some_and(|(_, owner)| owner == archive.owner))
+            || owner::newest(&bucket).await?.is_some_and(|newest| newest.owner == archive.owner))
     {
         let text =
             format!("{url} is the cluster's archive, or a copy of it; a backup needs a location of its own");
@@ -58,7 +66,7 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
     }
     let mut known = catalog.backups().await?;
     known.sort_by_key(|settings| !location::is_same(&settings.url, url));
-    let unused = Settings { owner: new_owner(), ..Settings::default() };
+    let unused = Settings { owner: new_owner(), is_backup: true, ..Settings::default() };
     let as_owner = |settings: &Settings| Archive {
         bucket: bucket.clone(),
         settings: Settings { url: url.into(), ..settings.clone() },
@@ -71,13 +79,9 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
         }
     }
     let archive = found.clone().unwrap_or_else(|| as_owner(known.first().unwrap_or(&unused)));
-    if found.is_none() && !takes_over && archive.ownership().await? != Ownership::Empty {
+    if found.is_none() {
         let was_ours = known.first().is_some_and(|settings| location::is_same(&settings.url, url));
-        let text = format!(
-            "{url} holds the backup or archive of another cluster, and nothing was changed there. Choose an empty \
-             location, or pass --take-over to continue that backup with this cluster"
-        );
-        return Err(coded(if was_ours { UNEXPECTED } else { USAGE }, text));
+        check_new_location(&archive, was_ours, takes_over).await?;
     }
     // The cluster records its name first. After a crash it must recognise the owner object that it wrote.
     let Settings { owner, .. } = &archive.settings;
@@ -89,6 +93,41 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
             .await?;
     }
     if found.is_some() { Ok(archive) } else { archive.claim().await }
+}
+
+/// Checks that this cluster may start a backup at a location, and tells the user that it does. `was_ours` is set if the
+/// cluster has made a backup at this URL before.
+async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool) -> Result<()> {
+    let (url, code) = (&archive.settings.url, if was_ours { UNEXPECTED } else { USAGE });
+    if archive.ownership().await? == Ownership::Empty {
+        if was_ours {
+            output::say(format_args!(
+                "heddle: the previous backup is not at {url}, so a new one is started; is the right disk mounted?"
+            ));
+        }
+        return Ok(());
+    }
+    let kind = match owner::newest(&archive.bucket).await?.and_then(|owner| owner.is_backup) {
+        Some(false) => {
+            return Err(coded(
+                code,
+                format!("{url} is the archive of another cluster; choose an empty location"),
+            ));
+        }
+        Some(true) => "the backup",
+        None => "the backup or the archive",
+    };
+    if !takes_over {
+        let text = format!(
+            "{url} holds {kind} of another cluster, and nothing was changed there. Choose an empty location. If that \
+             cluster is gone and this is its backup, pass --take-over to continue it"
+        );
+        return Err(coded(code, text));
+    }
+    output::say(format_args!(
+        "heddle: taking over {kind} at {url}; its previous owner can no longer write there"
+    ));
+    Ok(())
 }
 
 /// Returns the recordings that have ended, after storing the QEMUs that made them if those are installed here.

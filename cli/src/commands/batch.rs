@@ -18,7 +18,7 @@ use crate::serve::asked_to_stop;
 use anyhow::Result;
 use client::{Entry, Following};
 use heddle_proto::selector::Selector;
-use heddle_proto::wire::{BatchState, JobKind};
+use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use result::{Done, Excuse, What};
@@ -90,7 +90,17 @@ pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, fo
 
 /// Those that somebody has run: others are guests alone, or emulators.
 pub fn with_events(mut selected: Vec<Recording>, selector: &Selector) -> Result<Vec<Recording>> {
-    selected.retain(|recording| recording.row.committed_events > 0);
+    let is_empty = |recording: &Recording| recording.row.committed_events == 0;
+    for recording in
+        selected.iter().filter(|recording| is_empty(recording) && recording.row.state == RecordingState::Cut)
+    {
+        let name = output::plain(&recording.manifest.name);
+        output::say(format_args!(
+            "heddle: skipping {name} ({}), which was interrupted before its first event",
+            recording.id().short()
+        ));
+    }
+    selected.retain(|recording| !is_empty(recording));
     match selected.is_empty() {
         true => Err(coded(NOTHING, format!("no recording that is selected by {selector} has events"))),
         false => Ok(selected),

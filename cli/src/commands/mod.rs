@@ -182,13 +182,16 @@ async fn up(command: Up) -> Result<u8> {
         environment: BTreeMap::new(),
     })
     .await?;
+    let mut is_complete = true;
     if let Some(url) = &command.restore {
-        archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false)
-            .await
-            .map_err(archive::readable)?;
+        let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
+        is_complete = restored.map_err(archive::readable)? == OK;
     }
     println!("{}", serde_json::to_string_pretty(&cluster.file())?);
     output::say(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
+    if !is_complete {
+        output::say(format_args!("heddle: the restore is incomplete; see the errors above"));
+    }
     loop {
         tokio::select! {
             () = serve::asked_to_stop() => break,

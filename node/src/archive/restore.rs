@@ -5,15 +5,18 @@ use crate::blocks::BlockCache;
 use crate::delivery::again::Again;
 use anyhow::{Context, Result};
 use heddle_archive::format::{Entry, PackPart, labels_of, object_number, rechained, revision_of};
+use heddle_archive::history::History;
 use heddle_archive::objects::Objects;
 use heddle_archive::push::push;
 use heddle_archive::verify::verify_and_supersede;
 use heddle_archive::{Archive, Catalog, holds};
 use heddle_link::boxed;
+use heddle_proto::archive::{HoldRelease, RELEASED_NOTES};
 use heddle_proto::manifest::HOLD;
 use heddle_proto::wire::RecordingState;
-use heddle_proto::{Hash, Manifest, v1};
+use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
+use serde_json::Value;
 use std::collections::HashSet;
 
 /// Where a restored recording's data will be.
@@ -25,9 +28,11 @@ enum Residence {
     Archive,
 }
 
-/// Copies a recording to the replicas' disks, unless the store already has all of it.
-pub async fn copy(catalog: &Catalog, objects: &Objects, entry: &Entry) -> Result<()> {
-    store_entry(catalog, objects, entry, Residence::Replicas).await
+/// Copies a recording to the replicas' disks. Returns false if the store already has all of it. `entry` is the current
+/// one of `history`.
+pub async fn copy(catalog: &Catalog, objects: &Objects, history: &History, entry: &Entry) -> Result<bool> {
+    let is_new = store_entry(catalog, objects, entry, Residence::Replicas).await?;
+    holds::reinstate_from(catalog, history).await.map(|()| is_new)
 }
 
 #[boxed]
@@ -36,39 +41,62 @@ async fn store_entry(
     objects: &Objects,
     entry: &Entry,
     residence: Residence,
-) -> Result<()> {
-    let (store, id) = (&catalog.store, entry.recording);
-    let label = |set, remove| store.label(v1::LabelRequest { recording: id.to_vec().into(), set, remove });
-    let mut hold = None;
+) -> Result<bool> {
+    let (store, id, mut manifest) = (&catalog.store, entry.recording, entry.manifest.clone());
     match store.get(id).await {
         Ok(row) if entry.exceeds(&row) => {
-            // The store does not delete a held recording. The hold moves to the complete copy.
-            hold = labels_of(&row.manifest).remove(HOLD);
-            if hold.is_some() {
-                label([].into(), vec![HOLD.into()]).await?;
+            // The cluster's part may be all that is left, so it goes only if the source is intact.
+            objects.check(entry).await?;
+            if let Some(hold) = labels_of(&row.manifest).remove(HOLD).filter(|_| entry.hold().is_none()) {
+                let mut fields: Value = serde_json::from_str(&manifest)?;
+                fields["labels"][HOLD] = hold.into();
+                manifest = fields.to_string();
             }
-            store.delete(id).await.context("delete the incomplete copy in the cluster")?;
+            discard(catalog, id).await.context("delete the incomplete copy in the cluster")?;
         }
-        Ok(row) if row.state != RecordingState::Recording => {
-            return holds::reinstate(catalog, &row, entry).await;
-        }
+        Ok(row) if row.state != RecordingState::Recording => return Ok(false),
         Ok(_) | Err(StoreError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
     let token = Hash::of(&entry.encode()).0[..16].to_vec();
-    let mut writer = Again::open(store, &catalog.coordinator, id, &token, entry.manifest.as_bytes()).await?;
-    copy_packs(store, objects, entry, residence).await?;
-    let mut log = objects.log(entry);
-    while let Some(chunks) = log.next().await? {
-        for chunk in chunks {
-            writer.add(rechained(&chunk, writer.last())?).await?;
+    let mut writer = Again::open(store, &catalog.coordinator, id, &token, manifest.as_bytes()).await?;
+    let transfer = async {
+        copy_packs(store, objects, entry, residence).await?;
+        let mut log = objects.log(entry);
+        while let Some(chunks) = log.next().await? {
+            for chunk in chunks {
+                writer.add(rechained(&chunk, writer.last())?).await?;
+            }
         }
+        anyhow::Ok(())
+    };
+    if let Err(error) = transfer.await {
+        // A remainder would pass for a short recording. After a failure of the store, the next attempt resumes with it.
+        if error.downcast_ref::<StoreError>().is_none() {
+            let opened = store.open(id, &token, manifest.as_bytes(), false).await?;
+            store
+                .seal(id, opened.epoch, opened.committed_events, Hash::from_slice(&opened.last_chunk)?, true)
+                .await?;
+            discard(catalog, id).await?;
+        }
+        return Err(error);
     }
-    writer.seal(&entry.snapshots, entry.events, entry.state == RecordingState::Cut).await?;
-    if let Some(hold) = hold {
-        label([(HOLD.into(), hold)].into(), vec![]).await?;
+    writer.seal(&entry.snapshots, entry.events, entry.state == RecordingState::Cut).await.map(|()| true)
+}
+
+/// Deletes an incomplete copy of a recording from the store, even if it has a legal hold.
+async fn discard(catalog: &Catalog, id: RecordingId) -> Result<()> {
+    if labels_of(&catalog.store.get(id).await?.manifest).contains_key(HOLD) {
+        // No user has released the hold, so the store's record of the last release is put back.
+        let release = HoldRelease { recording: id, at_unix_ms: catalog.hold_released_unix_ms(id).await? };
+        let remove = vec![HOLD.into()];
+        catalog
+            .store
+            .label(v1::LabelRequest { recording: id.to_vec().into(), remove, ..Default::default() })
+            .await?;
+        catalog.set_note(&format!("{RELEASED_NOTES}{id}"), &release).await?;
     }
-    Ok(())
+    Ok(catalog.store.delete(id).await?)
 }
 
 async fn copy_packs(
@@ -94,22 +122,26 @@ async fn copy_packs(
 }
 
 /// Makes a recording of the archive this cluster's: stores it if necessary, and writes an entry that the store knows
-/// of. `entry` is the recording's newest one.
+/// of. `entry` is the current one of `history`.
 #[boxed]
-pub async fn adopt(catalog: &Catalog, archive: &Archive, objects: &Objects, entry: &Entry) -> Result<()> {
+pub async fn adopt(
+    catalog: &Catalog,
+    archive: &Archive,
+    objects: &Objects,
+    history: &History,
+    entry: &Entry,
+) -> Result<()> {
     let (store, id) = (&catalog.store, entry.recording);
-    if let Ok(row) = store.get(id).await
-        && let Some(archived) = &row.archived
-        && archived.revision == revision_of(&row).0[..]
-        && archived.unix_ms < entry.archived_unix_ms
-    {
-        take_labels(store, &row, entry).await?;
+    if !store_entry(catalog, objects, entry, Residence::Archive).await? {
+        take_labels(store, &store.get(id).await?, entry).await?;
     }
-    store_entry(catalog, objects, entry, Residence::Archive).await?;
+    holds::reinstate_from(catalog, history).await?;
     let row = store.get(id).await?;
     if row.archived.is_some() {
         // The cluster was rolled back or fenced, so its rows may refer to objects that have been swept since.
-        return verify_and_supersede(catalog, archive, id).await.map(drop);
+        return verify_and_supersede(catalog, archive, &catalog.reachable_backups().await?, id)
+            .await
+            .map(drop);
     }
     pack(store, &BlockCache::new(store.clone()), &row, Manifest::decode(&row.manifest)?).await?;
     // The packs stay where they are. Only the store has to learn their places.
@@ -132,13 +164,17 @@ pub async fn adopt(catalog: &Catalog, archive: &Archive, objects: &Objects, entr
     push(catalog, archive, id, false).await.map(drop)
 }
 
-/// Gives a recording the labels of a newer entry. A legal hold is never removed this way.
+/// Gives a recording the labels of a newer entry, except the legal hold.
+///
+/// If the row has changed since it was archived, a label that the entry lacks may be the newer one, so it is kept.
 async fn take_labels(store: &StoreClient, row: &v1::RecordingRow, entry: &Entry) -> Result<()> {
     let (mut old, mut new) = (labels_of(&row.manifest), labels_of(entry.manifest.as_bytes()));
     old.remove(HOLD);
     new.remove(HOLD);
-    if old != new {
-        let remove = old.into_keys().filter(|key| !new.contains_key(key)).collect();
+    if old != new && entry.is_newer_than(row) {
+        let is_unchanged =
+            row.archived.as_ref().is_some_and(|archived| archived.revision == revision_of(row).0[..]);
+        let remove = old.into_keys().filter(|key| is_unchanged && !new.contains_key(key)).collect();
         store
             .label(v1::LabelRequest {
                 recording: row.recording.clone(),

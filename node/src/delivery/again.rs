@@ -32,7 +32,9 @@ impl Again<'_> {
         manifest: &[u8],
     ) -> Result<Again<'a>> {
         let opened = match store.open(id, token, manifest, false).await {
-            Err(StoreError::Fenced(_)) => bail!("it is being recorded in this store"),
+            Err(StoreError::Fenced(_)) => bail!(
+                "it is being recorded, restored or imported in this store; if that was interrupted, try again in a minute"
+            ),
             opened => opened?,
         };
         let _life = SignsOfLife::show(coordinator, id, opened.epoch, || {});

@@ -170,7 +170,7 @@ pub fn needed(path: &str) -> &'static [Role] {
 }
 
 /// Methods that tell of all recordings, or change something for all.
-const OF_ALL: [&str; 10] = [
+const OF_ALL: [&str; 9] = [
     "/Scrub",
     "/MetaScan",
     "/SetMember",
@@ -180,7 +180,6 @@ const OF_ALL: [&str; 10] = [
     "/SetArchived",
     "/Shelve",
     "/ArchiveObjects",
-    "/ProbeArchive",
 ];
 
 /// Whether what is answered there heeds the labels that a caller is limited to, or tells nothing of recordings.

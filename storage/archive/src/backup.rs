@@ -33,6 +33,8 @@ pub struct Backup<'a> {
 struct RecordingCopy {
     entry: Entry,
     has_intact_log: bool,
+    /// Whether this cluster wrote the entry.
+    is_ours: bool,
 }
 
 /// The result of backing up one recording.
@@ -53,19 +55,19 @@ impl<'a> Backup<'a> {
         let (mut read, mut damage) = (vec![], HashMap::new());
         entries::read(bucket, names, |name, entry| match entry {
             Ok(entry) if log.has_entry(&name, entry.archived_unix_ms) => {}
-            Ok(entry) => read.push(entry),
+            Ok(entry) => read.push((entry, name.owner == archive.settings.owner)),
             Err(error) => drop(damage.insert(name.recording, error)),
         })
         .await?;
         // In the order of writing, so that verification reads each object about once.
-        read.sort_by_key(|entry| entry.archived_unix_ms);
+        read.sort_by_key(|(entry, _)| entry.archived_unix_ms);
         let (copies, packs) = (HashMap::new(), HashMap::new());
         let mut backup = Backup { catalog, archive, turn, generations, copies, packs, damage };
         backup.check(read, verifies).await?;
         Ok(backup)
     }
 
-    async fn check(&mut self, entries: Vec<Entry>, verifies: bool) -> Result<()> {
+    async fn check(&mut self, entries: Vec<(Entry, bool)>, verifies: bool) -> Result<()> {
         let bucket = &self.archive.bucket;
         let mut lengths = HashMap::new();
         lengths.extend(bucket.list(DATA).await?.iter().map(|object| (object.name.object(), object.bytes)));
@@ -77,7 +79,7 @@ impl<'a> Backup<'a> {
             is_there.then_some(()).ok_or_else(|| format!("object {object} is missing or truncated"))
         };
         let (reader, mut checked) = (Objects::new(bucket.clone()), HashMap::new());
-        for entry in entries {
+        for (entry, is_ours) in entries {
             let mut log =
                 entry.log.iter().try_for_each(|part| check_length(&part.object, part.from, part.bytes));
             if verifies
@@ -102,7 +104,8 @@ impl<'a> Backup<'a> {
                 all = all.and(checked[part].clone());
             }
             self.damage.extend(all.err().map(|damage| (entry.recording, damage)));
-            self.copies.insert(entry.recording, RecordingCopy { entry, has_intact_log: log.is_ok() });
+            self.copies
+                .insert(entry.recording, RecordingCopy { entry, has_intact_log: log.is_ok(), is_ours });
         }
         Ok(())
     }
@@ -117,13 +120,19 @@ impl<'a> Backup<'a> {
     pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<Added> {
         let (store, id) = (&self.catalog.store, RecordingId::from_slice(&row.recording)?);
         let mut is_current = self.has(row);
-        if let Some(RecordingCopy { entry, .. }) = self.copies.get(&id) {
+        if let Some(RecordingCopy { entry, is_ours, .. }) = self.copies.get(&id) {
             ensure!(
                 !entry.exceeds(row),
                 "the cluster has only part of it, and the backup has all of it; run `heddle restore {}`",
                 self.archive.settings.url
             );
-            // A hold that was removed and set again needs an entry that is newer than the removal.
+            // Only this cluster's own entries are ever deleted, so one of a previous owner is written again.
+            is_current &= *is_ours;
+            // A recording that was deleted and restored needs an entry that is newer than the deletion. The same goes for
+            // a hold that was removed and set again.
+            if is_current && let Some(deletion) = self.catalog.deletion(id).await? {
+                is_current = deletion.at_unix_ms < entry.archived_unix_ms;
+            }
             if is_current && entry.hold().is_some() {
                 is_current = self.catalog.hold_released_unix_ms(id).await? < entry.archived_unix_ms;
             }
@@ -160,7 +169,7 @@ impl<'a> Backup<'a> {
         self.turn.ensure_held().await?;
         bucket.create_sealed(&own_entry(self.archive, id, *generation).into(), &entry.encode()).await?;
         self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
-        self.copies.insert(id, RecordingCopy { entry, has_intact_log: true });
+        self.copies.insert(id, RecordingCopy { entry, has_intact_log: true, is_ours: true });
         Ok(Added { bytes, is_repaired: self.damage.remove(&id).is_some() })
     }
 

@@ -212,6 +212,15 @@ impl Bucket {
         Ok(format!("{error:#}"))
     }
 
+    /// Like [`Bucket::damage`], for callers that would go on without the object. A persistent server error is not taken
+    /// for damage, because the object may be readable again in a minute.
+    pub(crate) async fn certain_damage(&self, error: anyhow::Error) -> Result<String> {
+        match failure_of(&error) {
+            Some(Failure::Other) => Err(error),
+            _ => self.damage(error).await,
+        }
+    }
+
     async fn throttle(&self, bytes: Bytes) -> Bytes {
         if let Some(rate) = self.bytes_per_second {
             rate::wait(bytes.len(), rate).await;
@@ -225,5 +234,10 @@ async fn blocking<T: Send + 'static>(
     operation: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
 ) -> Result<T, RequestError> {
     let directory = directory.clone();
-    Ok(tokio::task::spawn_blocking(move || operation(&directory)).await.map_err(io::Error::other)??)
+    let operation = move || {
+        let with_root =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", directory.root.display()));
+        operation(&directory).map_err(with_root)
+    };
+    Ok(tokio::task::spawn_blocking(operation).await.map_err(io::Error::other)??)
 }

@@ -1,5 +1,6 @@
 //! The cluster's side of an archive operation: the store's rows and the coordinator's notes.
 
+use crate::bucket::Bucket;
 use crate::settings::{Archive, BACKUP_NOTES, NOTE, Settings};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
@@ -36,7 +37,15 @@ impl Catalog {
 
     /// Returns the settings of all backups that this cluster has made.
     pub async fn backups(&self) -> Result<Vec<Settings>> {
+        // Release 0.5.0 did not store `is_backup`.
+        let parse = |note| Ok(Settings { is_backup: true, ..parse(note)? });
         self.notes(BACKUP_NOTES).await?.iter().map(parse).collect()
+    }
+
+    /// Opens the backups, except those in directories that this machine does not have.
+    pub async fn reachable_backups(&self) -> Result<Vec<Archive>> {
+        let open = |settings: Settings| Some(Archive { bucket: Bucket::open(&settings.url).ok()?, settings });
+        Ok(self.backups().await?.into_iter().filter_map(open).collect())
     }
 
     /// Returns the store's record that a recording was deleted.

@@ -55,7 +55,9 @@ pub(crate) async fn data(
 ) -> Result<Outcome> {
     let bucket = turn.archive.bucket.clone().with_rate_limit(None);
     let mut outcome = Outcome::default();
-    for batch in unneeded.chunks(ROUND_OBJECTS) {
+    let mut rest = unneeded;
+    while !rest.is_empty() {
+        let batch = &rest[..rest.len().min(ROUND_OBJECTS)];
         // The module `fence` explains why the announcement comes before the checks.
         let (round, deadline) = (rand::random(), Instant::now() + ROUND_TIME);
         bucket.create(&Name::Round(round), turn.archive.settings.owner.clone().into()).await?;
@@ -64,7 +66,12 @@ pub(crate) async fn data(
             Err(error) => return end_round(&bucket, round).await.and(Err(error)),
         };
         let deleted_before = outcome.deleted.len();
-        for (name, evidence) in batch {
+        for (index, (name, evidence)) in batch.iter().enumerate() {
+            // On a slow service the rest goes into the next round, so that no request runs into the deadline.
+            if index > 0 && Instant::now() + ROUND_TIME / 2 > deadline {
+                break;
+            }
+            rest = &rest[1..];
             if name.object().is_some_and(|object| in_use.contains(&object)) {
                 continue;
             }

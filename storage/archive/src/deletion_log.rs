@@ -47,7 +47,7 @@ impl DeletionLog {
             match read.await {
                 Ok(record) => records.push((listed.name, record)),
                 Err(error) => {
-                    let damage = bucket.damage(error).await?;
+                    let damage = bucket.certain_damage(error).await?;
                     tracing::warn!("skipping a record of the deletion log: {damage}");
                 }
             }

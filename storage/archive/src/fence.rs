@@ -13,6 +13,7 @@
 use crate::bucket::Bucket;
 use crate::delete;
 use crate::names::{ENDED_ROUNDS, Name, ROUNDS, TURNS};
+use crate::request::{Failure, failure_of};
 use crate::settings::Archive;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use tokio::time::Instant;
 pub(crate) const ROUND_TIME: Duration = Duration::from_secs(20);
 /// A round that stays announced for this long has lost its process, and its last request has had time to arrive.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(40);
+const ENDED: &str = "ended";
 const POLL: Duration = Duration::from_millis(100);
 
 /// The lock that a sweep, compaction or backup needs to delete. Taking it revokes it from the previous holder.
@@ -35,7 +37,7 @@ pub(crate) struct Turn<'a> {
 impl Turn<'_> {
     pub(crate) async fn take(archive: &Archive) -> Result<Turn<'_>> {
         archive.ensure_ours().await?;
-        let (bucket, nonce) = (&archive.bucket, rand::random::<u64>().to_string());
+        let (bucket, nonce) = (&archive.bucket, format!("{:020}", rand::random::<u64>()));
         let number = claim(bucket, TURNS, Name::Turn, nonce.into()).await?;
         remove_old_markers(bucket, number).await?;
         Ok(Turn { archive, number })
@@ -61,11 +63,21 @@ async fn remove_old_markers(bucket: &Bucket, turn: u64) -> Result<()> {
         old.extend([Name::Round(round), Name::EndedRound(round)]);
     }
     for name in &old {
-        if !delete::marker(bucket, name).await? {
+        if is_our_marker(bucket, name).await? && !delete::marker(bucket, name).await? {
             break;
         }
     }
     Ok(())
+}
+
+/// Returns whether a marker exists and has the contents that Heddle writes: a number, an owner's name or "ended". A
+/// user's file can have the name of a marker by accident, for example `turns/20240101`.
+async fn is_our_marker(bucket: &Bucket, name: &Name) -> Result<bool> {
+    let text = match bucket.get_range(name, 0, 32).await {
+        Err(error) if failure_of(&error) == Some(Failure::Missing) => return Ok(false),
+        result => result?,
+    };
+    Ok(text == ENDED || (10..=20).contains(&text.len()) && text.iter().all(u8::is_ascii_hexdigit))
 }
 
 /// Returns the highest epoch or turn in a folder, or zero if it is empty.
@@ -92,7 +104,7 @@ pub(crate) async fn claim(bucket: &Bucket, folder: &str, name: fn(u64) -> Name, 
 
 pub(crate) async fn end_round(bucket: &Bucket, round: u64) -> Result<()> {
     if !delete::marker(bucket, &Name::Round(round)).await? {
-        bucket.create(&Name::EndedRound(round), "ended".into()).await?;
+        bucket.create(&Name::EndedRound(round), ENDED.into()).await?;
     }
     Ok(())
 }
@@ -120,7 +132,7 @@ async fn wait_at_most(bucket: &Bucket, timeout: Duration) -> Result<()> {
         if ended.contains(&round) {
             continue;
         }
-        while bucket.has(&listed.name).await? && !bucket.has(&Name::EndedRound(round)).await? {
+        while is_our_marker(bucket, &listed.name).await? && !bucket.has(&Name::EndedRound(round)).await? {
             match Instant::now() < deadline {
                 true => tokio::time::sleep(POLL).await,
                 false => end_round(bucket, round).await?,
@@ -135,6 +147,7 @@ async fn wait_at_most(bucket: &Bucket, timeout: Duration) -> Result<()> {
 mod tests {
     use super::*;
     use crate::delete::Evidence;
+    use crate::names::new_owner;
     use crate::settings::tests::{archive, take_over};
 
     #[tokio::test]
@@ -156,12 +169,12 @@ mod tests {
     #[tokio::test]
     async fn takeover_waits_for_a_round_until_it_ends_or_times_out() {
         let (archive, _dir) = archive().await;
-        archive.bucket.create(&Name::Round(1), "owner".into()).await.unwrap();
+        archive.bucket.create(&Name::Round(1), new_owner().into()).await.unwrap();
         let mut takeover = std::pin::pin!(take_over(&archive));
         assert!(tokio::time::timeout(5 * POLL, &mut takeover).await.is_err(), "the takeover did not wait");
         archive.bucket.create(&Name::EndedRound(1), "ended".into()).await.unwrap();
         let archive = takeover.await;
-        archive.bucket.create(&Name::Round(2), "crashed".into()).await.unwrap();
+        archive.bucket.create(&Name::Round(2), new_owner().into()).await.unwrap();
         wait_at_most(&archive.bucket, POLL).await.unwrap();
         assert!(!archive.bucket.has(&Name::Round(2)).await.unwrap());
         Turn::take(&archive).await.unwrap();

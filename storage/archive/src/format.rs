@@ -113,6 +113,17 @@ impl Entry {
         packs
     }
 
+    /// Returns whether this is the entry that the store's row refers to.
+    pub fn is_known_to(&self, row: &v1::RecordingRow) -> bool {
+        row.archived.as_ref().is_some_and(|archived| archived.unix_ms == self.archived_unix_ms)
+    }
+
+    /// Returns whether this entry was written after the last one that the store knows of, by this cluster before a
+    /// rollback or by another cluster.
+    pub fn is_newer_than(&self, row: &v1::RecordingRow) -> bool {
+        row.archived.as_ref().is_none_or(|archived| archived.unix_ms < self.archived_unix_ms)
+    }
+
     pub(crate) fn extent(&self) -> Extent {
         let is_truncated = self.state == RecordingState::Cut;
         Extent { events: self.events, snapshots: self.snapshots.len() as u64, is_truncated }
@@ -163,13 +174,16 @@ pub fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
 /// The fields that every version of a manifest has.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Described {
+pub struct Described {
+    /// The recording's name.
     pub name: String,
+    /// The recording's labels.
     pub labels: BTreeMap<String, String>,
 }
 
 impl Described {
-    pub(crate) fn of(manifest: &[u8]) -> Described {
+    /// Reads the fields from a manifest. They are empty if it is corrupt.
+    pub fn of(manifest: &[u8]) -> Described {
         serde_json::from_slice(manifest).unwrap_or_default()
     }
 }

@@ -5,7 +5,7 @@
 //! | [`location`], [`bucket`], [`names`], [`format`], [`dense`] | where objects are, and what they contain |
 //! | [`settings`], [`owner`] | which archive a cluster uses, and which cluster may change it |
 //! | [`push`], [`backup`], [`notes`], [`holds`] | writing |
-//! | [`objects`], [`entries`], [`verify`], [`relocate`] | reading, checking and repairing |
+//! | [`objects`], [`entries`], [`history`], [`verify`], [`relocate`] | reading, checking and repairing |
 //! | [`compact`], [`sweep`], [`deletion_log`] | deciding which objects are no longer needed |
 //! | `delete`, `fence` | deleting them; no other module can delete an object |
 #![forbid(unsafe_code)]
@@ -22,6 +22,7 @@ pub mod dense;
 pub mod entries;
 mod fence;
 pub mod format;
+pub mod history;
 pub mod holds;
 pub mod location;
 pub mod names;

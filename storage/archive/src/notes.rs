@@ -2,7 +2,7 @@
 //!
 //! Each object in `notes/` holds all notes, and the one with the highest number is current.
 
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, Listed};
 use crate::delete;
 use crate::format::now_unix_ms;
 use crate::names::{NOTES, Name};
@@ -20,17 +20,18 @@ pub async fn current(bucket: &Bucket) -> Result<Option<(u64, String)>> {
     })
 }
 
-/// Reads the notes that [`current`] identified. Returns `None`, with a warning, if they are corrupt.
-pub async fn read(bucket: &Bucket, (number, owner): (u64, String)) -> Result<Option<Vec<Note>>> {
-    let name = Name::Notes { number, owner };
-    match bucket.get_sealed(&name).await {
-        Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {name}")),
-        Err(error) => {
-            let damage = bucket.damage(error).await?;
-            tracing::warn!("results and accepted findings cannot be restored: {damage}");
-            Ok(None)
+/// Reads the newest notes that are intact. The second value describes the damage of newer ones, if there are any.
+pub async fn read(bucket: &Bucket) -> Result<(Vec<Note>, Option<String>)> {
+    let mut damage = None;
+    for Listed { name, .. } in bucket.list(NOTES).await?.iter().rev() {
+        match bucket.get_sealed(name).await {
+            Ok(text) => {
+                return Ok((serde_json::from_slice(&text).with_context(|| format!("read {name}"))?, damage));
+            }
+            Err(error) => drop(damage.get_or_insert(bucket.certain_damage(error).await?)),
         }
     }
+    Ok((vec![], damage))
 }
 
 /// Returns the number for new notes. It is higher than the current one even if the clock was set back.

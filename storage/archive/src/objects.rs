@@ -140,6 +140,14 @@ impl Objects {
         pack.with_context(|| format!("pack {} in object {}", part.pack.short(), part.object))
     }
 
+    /// Reads and checks everything that an entry refers to.
+    pub async fn check(&self, entry: &Entry) -> Result<()> {
+        for part in entry.packs_in_stored_order() {
+            self.pack(part).await?;
+        }
+        self.check_log(entry).await
+    }
+
     /// Reads a whole log and checks its chunks.
     pub(crate) async fn check_log(&self, entry: &Entry) -> Result<()> {
         let mut log = self.log(entry);

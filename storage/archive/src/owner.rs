@@ -25,41 +25,55 @@ pub enum Ownership {
     Empty,
 }
 
-#[derive(Serialize, Deserialize)]
-struct OwnerObject {
-    owner: String,
+/// The contents of an object in `owners/`. Release 0.5.0 wrote only the owner's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owner {
+    /// The object's epoch, which is part of its name.
+    #[serde(skip)]
+    pub epoch: u64,
+    /// The owner's name. It is empty if the object is corrupt.
+    pub owner: String,
+    /// Whether the owner uses the location as a backup and not as its archive.
+    pub is_backup: Option<bool>,
+    /// The number of the notes that were current when the epoch started, or zero.
+    pub notes: Option<u64>,
 }
 
-/// Returns the highest epoch and its owner. The owner is empty if the object is corrupt.
-pub async fn newest(bucket: &Bucket) -> Result<Option<(u64, String)>> {
+/// Returns the owner of the highest epoch.
+pub async fn newest(bucket: &Bucket) -> Result<Option<Owner>> {
     let epoch = highest(bucket, OWNERS).await?;
     if epoch == 0 {
         return Ok(None);
     }
-    let parse = |bytes: Bytes| serde_json::from_slice::<OwnerObject>(&bytes).ok();
-    match bucket.get_checked(&Name::Owner(epoch), parse).await {
-        Ok(object) => Ok(Some((epoch, object.owner))),
-        Err(error) => bucket.damage(error).await.map(|_| Some((epoch, String::new()))),
-    }
+    let parse = |bytes: Bytes| serde_json::from_slice::<Owner>(&bytes).ok();
+    let owner = match bucket.get_checked(&Name::Owner(epoch), parse).await {
+        Ok(owner) => owner,
+        Err(error) => bucket.certain_damage(error).await.map(|_| Owner::default())?,
+    };
+    Ok(Some(Owner { epoch, ..owner }))
 }
 
 impl Archive {
     /// Makes this cluster the owner, in a new epoch. The previous owner can no longer write or delete.
     pub async fn claim(self) -> Result<Archive> {
-        let epoch = claim(&self.bucket, OWNERS, Name::Owner, self.owner_object()).await?;
+        let epoch = claim(&self.bucket, OWNERS, Name::Owner, self.owner_object().await?).await?;
         Ok(Archive { settings: Settings { epoch, ..self.settings }, ..self })
     }
 
     /// Determines whether this cluster is the owner. Writes nothing.
     pub async fn ownership(&self) -> Result<Ownership> {
         let newest = newest(&self.bucket).await?;
-        match &newest {
-            Some((_, owner)) if *owner == self.settings.owner => return Ok(Ownership::Ours),
-            Some((epoch, _)) if *epoch > self.settings.epoch => return Ok(Ownership::Fenced),
-            Some((epoch, owner)) if *epoch == self.settings.epoch && !owner.is_empty() => {
+        if let Some(Owner { epoch, owner, notes, .. }) = &newest {
+            if *owner == self.settings.owner {
+                // Later notes of another cluster reveal a takeover whose owner object was lost.
+                let started = notes.unwrap_or(if *epoch == 1 { 0 } else { u64::MAX });
+                let current = notes::current(&self.bucket).await?;
+                let is_taken = current.is_some_and(|(number, writer)| writer != *owner && number > started);
+                return Ok(if is_taken { Ownership::Fenced } else { Ownership::Ours });
+            }
+            if *epoch > self.settings.epoch || *epoch == self.settings.epoch && !owner.is_empty() {
                 return Ok(Ownership::Fenced);
             }
-            _ => {}
         }
         Ok(match self.was_last_writer().await? {
             Some(true) => Ownership::OursUnmarked,
@@ -76,8 +90,11 @@ impl Archive {
                 self.settings.url
             );
             let epoch = self.settings.epoch.max(highest(&self.bucket, OWNERS).await? + 1);
-            // If another cluster claims this epoch at the same time, one of the two requests fails.
-            self.bucket.create(&Name::Owner(epoch), self.owner_object()).await?;
+            // Another process of this cluster, or another cluster, may claim the epoch at the same time.
+            let created = self.bucket.create(&Name::Owner(epoch), self.owner_object().await?).await;
+            if self.check_ours().await? != Ownership::Ours {
+                created?;
+            }
         }
         Ok(())
     }
@@ -91,8 +108,8 @@ impl Archive {
                  that, run `heddle archive restore {url} --take-back`"
             ),
             Ownership::Empty => bail!(
-                "{url} contains no archive; check that it is the right bucket or that its disk is mounted, or run \
-                 `heddle archive set {url}` to start a new archive there"
+                "{url} contains no archive; check that it is the right bucket and that its disk is mounted. If \
+                 the archive is lost, `heddle archive set {url} --force` rebuilds it from the replicas and backups"
             ),
             ours => Ok(ours),
         }
@@ -116,9 +133,10 @@ impl Archive {
         Ok(Some(has_written && !names.chunk_by(|a, b| a.recording == b.recording).any(is_superseded)))
     }
 
-    fn owner_object(&self) -> Bytes {
-        let object = OwnerObject { owner: self.settings.owner.clone() };
-        serde_json::to_vec(&object).expect("the object has only string keys").into()
+    async fn owner_object(&self) -> Result<Bytes> {
+        let notes = Some(notes::current(&self.bucket).await?.map_or(0, |(number, _)| number));
+        let (owner, is_backup) = (self.settings.owner.clone(), Some(self.settings.is_backup));
+        Ok(serde_json::to_vec(&Owner { epoch: 0, owner, is_backup, notes })?.into())
     }
 }
 
@@ -150,7 +168,19 @@ mod tests {
         assert_eq!(old.ownership().await.unwrap(), Ownership::Fenced);
         assert_eq!(new.ownership().await.unwrap(), Ownership::OursUnmarked);
         new.ensure_ours().await.unwrap();
-        assert_eq!(newest(&new.bucket).await.unwrap(), Some((2, new.settings.owner)));
+        let restored = newest(&new.bucket).await.unwrap().unwrap();
+        assert_eq!((restored.epoch, restored.owner), (2, new.settings.owner));
+    }
+
+    #[tokio::test]
+    async fn losing_the_newest_owner_object_does_not_reverse_a_takeover() {
+        let (old, dir) = archive().await;
+        let new = take_over(&old).await;
+        write_notes(&new).await;
+        std::fs::remove_file(dir.path().join(Name::Owner(2).to_string())).unwrap();
+        assert_eq!(old.ownership().await.unwrap(), Ownership::Fenced);
+        assert_eq!(new.ownership().await.unwrap(), Ownership::OursUnmarked);
+        assert_eq!(old.claim().await.unwrap().ownership().await.unwrap(), Ownership::Ours);
     }
 
     #[tokio::test]

@@ -42,7 +42,8 @@ pub async fn replicas_can_read(store: &StoreClient, names: &[Name]) -> Result<()
     let objects: Vec<String> = names.iter().map(ToString::to_string).collect();
     let mut probes = JoinSet::new();
     for replica in store.replicas().await.into_iter().filter(|row| row.role != ReplicaRole::Unreachable) {
-        let (store, request) = (store.clone(), v1::ProbeArchiveRequest { objects: objects.clone() });
+        let (store, request) =
+            (store.clone(), v1::ProbeArchiveRequest { objects: objects.clone(), ..Default::default() });
         probes.spawn(async move {
             (store.probe_archive(&replica.address, request, REPLICA_TIMEOUT).await, replica)
         });
@@ -51,7 +52,7 @@ pub async fn replicas_can_read(store: &StoreClient, names: &[Name]) -> Result<()
     for (reply, replica) in probes.join_all().await {
         // A replica that has stopped in the meantime, or that runs release 0.5.0, gives no reply.
         let Some(reply) = reply? else { continue };
-        if !reply.error.is_empty() {
+        if reply.state != "ok" {
             bail!("the replica at {} cannot read the archive: {}", replica.address, reply.error);
         }
         confirmed += 1;

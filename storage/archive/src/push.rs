@@ -2,7 +2,8 @@
 
 use crate::catalog::Catalog;
 use crate::fence::wait_for_rounds;
-use crate::format::{Entry, PackPart, revision_of};
+use crate::format::{Entry, PackPart, labels_of, revision_of};
+use crate::history::History;
 use crate::names::Name;
 use crate::objects::Objects;
 use crate::settings::Archive;
@@ -12,6 +13,7 @@ use crate::write::{Damage, own_entry, write};
 use crate::{entries, holds, probe};
 use anyhow::{Context, Result};
 use heddle_proto::archive::Archived;
+use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
 use lru::LruCache;
 use std::collections::HashMap;
@@ -34,15 +36,20 @@ pub async fn push(
 ) -> Result<Archived> {
     let store = &catalog.store;
     archive.ensure_ours().await?;
-    holds::reinstate_from(catalog, archive, id).await?;
+    let history = History::read(&archive.bucket, id).await?;
+    holds::reinstate_from(catalog, &history).await?;
     let mut row = store.get(id).await?;
+    // After a rollback, an entry that the store does not know of can hide the row's hold from a restore.
+    let hold = labels_of(&row.manifest).remove(HOLD);
+    let mut has_wrong_hold = history.current().is_some_and(|(_, entry)| entry.hold() != hold);
     // A copy that was uploaded earlier may have been damaged since, and it is about to become the only one.
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
     let mut moved_bytes = 0;
     // This repeats if the labels change during the upload, so that a new legal hold cannot miss the archive.
     let mut done = loop {
-        if let Some(current) =
-            row.archived.as_ref().filter(|archived| archived.revision == revision_of(&row).0[..])
+        if !std::mem::take(&mut has_wrong_hold)
+            && let Some(current) =
+                row.archived.as_ref().filter(|archived| archived.revision == revision_of(&row).0[..])
         {
             break Archived {
                 generation: current.generation,
@@ -52,7 +59,8 @@ pub async fn push(
             };
         }
         let (before, _) = store.packs(id).await?;
-        let (written, entry) = write(&Source { store, id, copies: &[] }, archive, &Damage::default()).await?;
+        let (written, entry) =
+            write(catalog, &Source { store, id, copies: &[] }, archive, &Damage::default()).await?;
         moved_bytes += written.moved_bytes;
         needs_check = needs_check || !are_whole(archive, &entry, &before).await;
         row = store.get(id).await?;

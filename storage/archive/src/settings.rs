@@ -20,6 +20,9 @@ pub struct Settings {
     pub owner: String,
     /// The epoch in which this cluster became the owner. A takeover starts a higher one.
     pub epoch: u64,
+    /// Whether this is a backup and not the cluster's archive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_backup: bool,
     /// The rate limit of each node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,

@@ -150,9 +150,10 @@ impl Sweep<'_> {
         swept: &mut Swept,
     ) -> Result<Vec<(Name, Evidence)>> {
         if let Some(damage) = entries.kept.iter().find_map(|entry| entry.summary.as_ref().err()) {
-            swept
-                .damage
-                .push(format!("{damage}; no data is deleted, because this entry may refer to any of it"));
+            swept.damage.push(format!(
+                "{damage}; no data is deleted, because this entry may refer to any of it. If it cannot be \
+                 repaired or undeleted, remove the entry from the bucket yourself"
+            ));
             return Ok(vec![]);
         }
         let bucket = &self.archive.bucket;

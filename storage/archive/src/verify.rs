@@ -2,7 +2,9 @@
 
 use crate::catalog::Catalog;
 use crate::format::Entry;
+use crate::history::History;
 use crate::objects::Objects;
+use crate::owner::Ownership;
 use crate::settings::Archive;
 use crate::source::Source;
 use crate::write::{Damage, own_entry, part_of, write};
@@ -24,8 +26,13 @@ pub async fn verify(
 }
 
 /// Like [`verify`], but always writes a new entry. This supersedes entries that the store does not know of.
-pub async fn verify_and_supersede(catalog: &Catalog, archive: &Archive, id: RecordingId) -> Result<Archived> {
-    check_and_repair(catalog, archive, &[], id, true).await
+pub async fn verify_and_supersede(
+    catalog: &Catalog,
+    archive: &Archive,
+    backups: &[Archive],
+    id: RecordingId,
+) -> Result<Archived> {
+    check_and_repair(catalog, archive, backups, id, true).await
 }
 
 async fn check_and_repair(
@@ -65,14 +72,18 @@ async fn check_and_repair(
     let (generation, bytes) = (archived.generation, archived.bytes);
     let mut done = Archived { generation, bytes, ..Archived::default() };
     if always_writes || !faults.is_empty() || !entry_packs.iter().all(|part| parts.contains(part)) {
+        // An unmounted disk looks like total damage.
+        if archive.ownership().await? == Ownership::Empty {
+            archive.check_ours().await?;
+        }
         let repair = async {
             archive.ensure_ours().await?;
-            holds::reinstate_from(catalog, archive, id).await?;
+            holds::reinstate_from(catalog, &History::read(bucket, id).await?).await?;
             let readers: Vec<Objects> =
                 backups.iter().map(|backup| Objects::new(backup.bucket.clone())).collect();
             let places = backups.iter().zip(&readers).chain([(archive, &objects)]);
             let copies = copies(places.collect(), id).await;
-            write(&Source { store, id, copies: &copies }, archive, &damage).await
+            write(catalog, &Source { store, id, copies: &copies }, archive, &damage).await
         };
         (done, _) = repair.await.with_context(|| match faults.first() {
             Some(fault) => format!("it is damaged in the archive ({fault}) and cannot be repaired"),

@@ -3,8 +3,10 @@
 //! Every step can be repeated. The store learns of packs as they arrive, so an interrupted push continues where it
 //! stopped.
 
+use crate::catalog::Catalog;
 use crate::entries;
 use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, now_unix_ms, object_name, revision_of};
+use crate::history::History;
 use crate::names::EntryName;
 use crate::settings::Archive;
 use crate::source::Source;
@@ -29,6 +31,7 @@ pub(crate) struct Damage {
 
 /// Writes what the archive lacks, and a new entry.
 pub(crate) async fn write(
+    catalog: &Catalog,
     source: &Source<'_>,
     archive: &Archive,
     damage: &Damage,
@@ -37,23 +40,23 @@ pub(crate) async fn write(
     archive.ensure_ours().await?;
     // The listing comes before the row. If another writer adds an entry for a newer row in between, both choose the
     // same generation and this one fails. So an older row never supersedes a newer one.
-    let newest = entries::of_recording(&archive.bucket, id).await?.pop();
+    let history = History::read(&archive.bucket, id).await?;
     let read_unix_ms = now_unix_ms();
     let row = store.get(id).await?;
     ensure!(row.state != RecordingState::Recording, "it is still being recorded; end the recording first");
-    if let Some(newest) =
-        newest.as_ref().filter(|_| row.state == RecordingState::Cut && row.archived.is_none())
-    {
-        ensure!(
-            !entries::one(&archive.bucket, newest).await?.exceeds(&row),
-            "the cluster has only part of it, and the archive has all of it; run `heddle archive restore {}`",
-            archive.settings.url
-        );
-    }
+    ensure!(
+        !history.intact().any(|(_, entry)| row.archived.is_none() && entry.exceeds(&row)),
+        "the cluster has only part of it, and the archive has all of it; run `heddle archive restore {}`",
+        archive.settings.url
+    );
     let ((packs, of_packs), (log, of_log)) =
         tokio::try_join!(write_packs(source, archive, damage), write_log(source, archive, damage, &row))?;
-    let newest = newest.map_or(0, |name| name.generation);
-    let generation = newest.max(row.archived.as_ref().map_or(0, |archived| archived.generation)) + 1;
+    let known = match &row.archived {
+        Some(archived) => archived.generation,
+        // If the recording was deleted and imported again, its old entries must not outrank the new ones after an undelete.
+        None => catalog.deletion(id).await?.map_or(0, |deletion| deletion.generation),
+    };
+    let generation = known.max(history.newest_name().map_or(0, |name| name.generation)) + 1;
     let entry = entry_of(&row, read_unix_ms, packs, log)?;
     // Another cluster may have taken the archive over during the upload.
     archive.ensure_ours().await?;

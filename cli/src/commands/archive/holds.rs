@@ -1,14 +1,17 @@
 //! Updates the archive after a legal hold was set or removed, so that the change survives the loss of the cluster.
 
+use super::probe;
 use crate::args::Share;
 use crate::cluster::Cluster;
 use crate::commands::batch::{self, client};
 use crate::commands::get::away;
 use crate::commands::recordings::Recording;
+use crate::output;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::revision_of;
 use heddle_archive::push::push;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
+use heddle_proto::manifest::HOLD;
 use heddle_proto::wire::JobKind;
 use heddle_proto::{RecordingId, v1};
 use std::time::Duration;
@@ -39,13 +42,32 @@ pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()
     Ok(())
 }
 
+/// Returns the recordings whose entries need to be written again.
 async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recording>> {
-    let mut outdated = vec![];
+    let (mut outdated, mut can_probe) = (vec![], true);
     for id in ids {
-        let row = cluster.store.get(*id).await?;
-        if row.archived.as_ref().is_some_and(|archived| archived.revision[..] != revision_of(&row).0[..]) {
-            outdated.push(Recording::of(row)?);
+        let recording = Recording::of(cluster.store.get(*id).await?)?;
+        let row = &recording.row;
+        let mut is_outdated =
+            row.archived.as_ref().is_some_and(|archived| archived.revision[..] != revision_of(row).0[..]);
+        // After a rollback or a restore from a backup, the archive can have entries that the row does not know of.
+        if !is_outdated && can_probe {
+            let reply =
+                probe(cluster, v1::ProbeArchiveRequest { recording: id.to_vec().into(), objects: vec![] })
+                    .await?;
+            is_outdated = match reply.has_entry {
+                true => reply.has_hold != recording.manifest.labels.contains_key(HOLD),
+                false => row.archived.is_some() && reply.state != "unknown",
+            };
+            can_probe = reply.state == "ok" || row.archived.is_some();
+            if reply.state == "unreachable" && !is_outdated {
+                output::say(format_args!(
+                    "heddle: could not check whether the archive has these recordings: {}",
+                    reply.error
+                ));
+            }
         }
+        outdated.extend(is_outdated.then_some(recording));
     }
     Ok(outdated)
 }

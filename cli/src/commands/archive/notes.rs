@@ -1,5 +1,6 @@
 //! Copies results and accepted findings between the cluster and an archive or a backup.
 
+use crate::output;
 use anyhow::Result;
 use heddle_archive::notes::{self, Note};
 use heddle_archive::{Archive, Bucket, Catalog};
@@ -24,16 +25,22 @@ pub async fn of_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     Ok(all)
 }
 
-/// Adds the notes in a bucket that the cluster does not have. The cluster's own notes are newer.
-pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<()> {
-    let Some(current) = notes::current(bucket).await? else { return Ok(()) };
+/// Adds the notes in a bucket that the cluster does not have; the cluster's own notes are newer. Returns false, after a
+/// warning, if the bucket's newest notes are damaged.
+pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
+    let (notes, damage) = notes::read(bucket).await?;
     let known: HashSet<String> = of_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
-    for (key, value) in notes::read(bucket, current).await?.unwrap_or_default() {
+    for (key, value) in notes {
         if !known.contains(&key) && PREFIXES.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
             catalog.set_raw_note(key, value).await?;
         }
     }
-    Ok(())
+    if let Some(damage) = &damage {
+        output::say(format_args!(
+            "heddle: the latest results and accepted findings are not restored: {damage}"
+        ));
+    }
+    Ok(damage.is_none())
 }
 
 /// Imports notes that this cluster wrote and has forgotten, because it was restored from an older copy. Otherwise the
@@ -62,12 +69,13 @@ pub async fn save(catalog: &Catalog, archive: &Archive, all: &[Note]) -> Result<
     notes::write(archive, number, all).await
 }
 
-/// Brings the notes in the cluster's archive up to date, after importing any that the cluster has not seen.
-pub async fn update_archive(catalog: &Catalog, archive: &Archive) -> Result<()> {
+/// Brings the notes in the cluster's archive up to date, after importing any that the cluster has not seen. Returns
+/// false if those were damaged.
+pub async fn update_archive(catalog: &Catalog, archive: &Archive) -> Result<bool> {
     archive.ensure_ours().await?;
-    match notes::current(&archive.bucket).await? {
+    let is_complete = match notes::current(&archive.bucket).await? {
         Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket).await?,
-        _ => import_forgotten(catalog, archive).await?,
-    }
-    save(catalog, archive, &of_cluster(catalog).await?).await
+        _ => import_forgotten(catalog, archive).await.map(|()| true)?,
+    };
+    save(catalog, archive, &of_cluster(catalog).await?).await.map(|()| is_complete)
 }

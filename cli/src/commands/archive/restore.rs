@@ -6,14 +6,15 @@ use crate::cluster::Cluster;
 use crate::commands::get::{recording_row, value_of};
 use crate::commands::recordings::Recording;
 use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
-use crate::output::{self, counted};
+use crate::output::{self, counted, plain};
 use crate::progress::Progress;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use heddle_archive::deletion_log::DeletionLog;
-use heddle_archive::format::{Entry, labels_of};
+use heddle_archive::format::{Described, Entry, labels_of};
+use heddle_archive::history::History;
 use heddle_archive::names::{EntryName, OWNERS, new_owner};
 use heddle_archive::objects::Objects;
-use heddle_archive::owner::Ownership;
+use heddle_archive::owner::{self, Ownership};
 use heddle_archive::settings::NOTE;
 use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Bucket, Settings, entries, location, sweep};
@@ -24,29 +25,53 @@ use heddle_proto::{RecordingId, v1};
 use serde_json::json;
 use std::collections::HashMap;
 
-/// The number of recordings that a restore stored, and failed to store.
+/// What a restore did with one recording.
+enum Outcome {
+    Restored,
+    /// The cluster already has it.
+    Present,
+    Deleted,
+}
+
+/// What a restore did with all recordings.
 #[derive(Default)]
 struct Counts {
     restored: u64,
+    present: u64,
+    deleted: u64,
     failed: u64,
+    /// Whether labels, results or findings may have been lost.
+    is_incomplete: bool,
 }
 
 impl Counts {
-    fn fail(&mut self, id: RecordingId, error: &anyhow::Error) {
-        self.failed += 1;
-        output::say(format_args!("heddle: {} is not restored: {error:#}", id.short()));
+    fn add(&mut self, what: &str, outcome: Result<Outcome>) {
+        match outcome {
+            Ok(Outcome::Restored) => self.restored += 1,
+            Ok(Outcome::Present) => self.present += 1,
+            Ok(Outcome::Deleted) => self.deleted += 1,
+            Err(error) => {
+                self.failed += 1;
+                output::say(format_args!("heddle: {what} is not restored: {error:#}"));
+            }
+        }
     }
 
     fn summary(&self, url: &str) -> String {
-        format!(
-            "restored {} of {} from {url}",
-            self.restored,
-            counted(self.restored + self.failed, "recording")
-        )
+        let all = counted(self.restored + self.failed, "recording");
+        let mut text = format!("restored {} of {all} from {url}", self.restored);
+        if self.present > 0 {
+            text +=
+                &format!("; skipped {} that the cluster already has, without checking them", self.present);
+        }
+        if self.deleted > 0 {
+            text += &format!("; skipped {} that a user deleted", self.deleted);
+        }
+        text
     }
 
     fn exit_code(&self) -> u8 {
-        if self.failed == 0 { OK } else { UNEXPECTED }
+        if self.failed == 0 && !self.is_incomplete { OK } else { UNEXPECTED }
     }
 }
 
@@ -63,7 +88,7 @@ async fn source(url: &str) -> Result<Bucket> {
 pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result<u8> {
     let catalog = &cluster.catalog();
     let archive = claim(cluster, url, takes_back).await?;
-    notes::update_archive(catalog, &archive).await?;
+    let has_notes = notes::update_archive(catalog, &archive).await?;
 
     // The generation of the entry that the store knows of, for each recording that it has.
     let mut known = HashMap::new();
@@ -81,21 +106,19 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
         name.owner != archive.settings.owner || known.get(&name.recording) != Some(&Some(name.generation))
     });
     let objects = Objects::new(archive.bucket.clone());
-    let mut counts = restore_each(&archive.bucket, &names, async |name, entry| {
-        if !known.contains_key(&name.recording)
-            && sweep::is_deleted(catalog, &archive, &log, name, entry).await?
+    let mut counts = restore_each(&archive.bucket, &names, async |history, name, entry| {
+        if !known.contains_key(&name.recording) && sweep::is_deleted(catalog, &archive, &log, history).await?
         {
-            return Ok(false);
+            return Ok(Outcome::Deleted);
         }
-        adopt(catalog, &archive, &objects, entry).await.map(|()| true)
+        adopt(catalog, &archive, &objects, history, entry).await.map(|()| Outcome::Restored)
     })
     .await;
+    counts.is_incomplete |= !has_notes;
     // These were deleted from the archive by another owner, or before this cluster was rolled back.
+    let backups = catalog.reachable_backups().await?;
     for (id, _) in without_entry.into_iter().filter(|(_, generation)| generation.is_some()) {
-        match verify(catalog, &archive, &[], id).await {
-            Ok(_) => counts.restored += 1,
-            Err(error) => counts.fail(id, &error),
-        }
+        counts.add(&id.short(), verify(catalog, &archive, &backups, id).await.map(|_| Outcome::Restored));
     }
     measure(catalog, &archive).await?;
     eprintln!("{}", counts.summary(url));
@@ -108,9 +131,13 @@ async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive
     let settings = match catalog.settings().await? {
         None => Settings { url: url.into(), owner: new_owner(), ..Settings::default() },
         Some(settings) if location::is_same(&settings.url, url) => {
-            let archive = Archive { bucket: bucket.clone(), settings };
+            let mut archive = Archive { bucket: bucket.clone(), settings };
             if !takes_back || archive.ownership().await? != Ownership::Fenced {
-                return archive.ensure_ours().await.map(|()| archive);
+                archive.ensure_ours().await?;
+                // After a rollback, the cluster may not remember its latest epoch.
+                let epoch = owner::newest(&bucket).await?.map_or(0, |owner| owner.epoch);
+                archive.settings.epoch = archive.settings.epoch.max(epoch);
+                return catalog.set_note(NOTE, &archive.settings).await.map(|()| archive);
             }
             archive.settings
         }
@@ -133,29 +160,30 @@ async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive
 pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: Format) -> Result<u8> {
     let (catalog, bucket) = (&cluster.catalog(), source(url).await?);
     let mut names = entries::newest(&bucket).await?;
+    let mut has_notes = true;
     match &command.selector {
         Some(selector) => names = select(&bucket, names, selector).await?,
-        None => notes::import(catalog, &bucket).await?,
+        None => has_notes = notes::import(catalog, &bucket).await?,
     }
     let (objects, log) = (Objects::new(bucket.clone()), DeletionLog::read(&bucket).await?);
-    let mut deleted = 0;
-    let counts = restore_each(&bucket, &names, async |name, entry| {
+    let mut counts = restore_each(&bucket, &names, async |history, name, entry| {
         if !command.include_deleted && log.has_entry(name, entry.archived_unix_ms) {
-            deleted += 1;
-            return Ok(false);
+            return Ok(Outcome::Deleted);
         }
-        copy(catalog, &objects, entry).await.map(|()| true)
+        Ok(if copy(catalog, &objects, history, entry).await? { Outcome::Restored } else { Outcome::Present })
     })
     .await;
-    if deleted > 0 {
-        let deleted = counted(deleted, "deleted recording");
+    counts.is_incomplete |= !has_notes;
+    if counts.deleted > 0 {
         output::say(format_args!(
-            "heddle: skipped {deleted}; pass --include-deleted to restore what is left of them"
+            "heddle: to restore what is left of deleted recordings, pass --include-deleted"
         ));
     }
     match format {
         Format::Json | Format::Yaml => {
-            output::value(format, &json!({ "recordings": counts.restored, "failed": counts.failed }))?;
+            let Counts { restored, present, deleted, failed, .. } = counts;
+            let value = json!({ "recordings": restored + present, "already_present": present, "deleted": deleted, "failed": failed });
+            output::value(format, &value)?;
         }
         _ => output::line(counts.summary(url))?,
     }
@@ -194,30 +222,45 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
     Ok(selected)
 }
 
-/// Reads each entry and calls `restore`, which returns false if it skipped the recording.
+/// Calls `restore` with the history and the current entry of each recording.
 async fn restore_each(
     bucket: &Bucket,
     names: &[EntryName],
-    mut restore: impl AsyncFnMut(&EntryName, &Entry) -> Result<bool>,
+    mut restore: impl AsyncFnMut(&History, &EntryName, &Entry) -> Result<Outcome>,
 ) -> Counts {
     let (total, mut counts, mut failures) = (names.len() as u64, Counts::default(), vec![]);
-    let mut restore = async |name| restore(name, &entries::one(bucket, name).await?).await;
+    let mut is_incomplete = false;
+    // Returns a description of the recording for messages, and the outcome.
+    let mut restore = async |id: RecordingId| {
+        let mut what = id.short();
+        let outcome = async {
+            let history = History::read(bucket, id).await?;
+            let damage = history.damage().unwrap_or("its entry is missing");
+            let (name, entry) = history.current().with_context(|| damage.to_string())?;
+            what = format!("{} ({what})", plain(&Described::of(entry.manifest.as_bytes()).name));
+            let outcome = restore(&history, name, entry).await?;
+            if history.damage().is_some() && matches!(outcome, Outcome::Restored) {
+                is_incomplete = true;
+                output::say(format_args!("heddle: {what} is restored from an older entry, so check its labels and legal hold: {damage}"));
+            }
+            anyhow::Ok(outcome)
+        }
+        .await;
+        (what, outcome)
+    };
     let mut progress = Progress::new("restoring", total);
     for (number, name) in (1..).zip(names) {
-        match restore(name).await {
-            Ok(is_restored) => counts.restored += u64::from(is_restored),
-            Err(error) => failures.push((name, error, counts.restored)),
+        match restore(name.recording).await {
+            (what, Err(error)) => failures.push((name.recording, what, error, counts.restored)),
+            (what, outcome) => counts.add(&what, outcome),
         }
         progress.at(number, &format!("{number} of {total}{}", progress.left(number)));
     }
     drop(progress);
     let restored = counts.restored;
-    for (name, error, restored_before) in failures {
+    for (id, what, error, restored_before) in failures {
         // A recording that was restored later may have brought an intact copy of a shared pack.
-        match if restored_before < restored { restore(name).await } else { Err(error) } {
-            Ok(is_restored) => counts.restored += u64::from(is_restored),
-            Err(error) => counts.fail(name.recording, &error),
-        }
+        counts.add(&what, if restored_before < restored { restore(id).await.1 } else { Err(error) });
     }
-    counts
+    Counts { is_incomplete, ..counts }
 }

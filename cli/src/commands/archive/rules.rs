@@ -11,7 +11,8 @@ use crate::exit::{INTERRUPTED, NOTHING, OK, code_of};
 use crate::output::{self, grouped, plain};
 use anyhow::Result;
 use heddle_archive::compact::LEVEL;
-use heddle_archive::format::revision_of;
+use heddle_archive::format::{labels_of, revision_of};
+use heddle_archive::history::History;
 use heddle_archive::holds;
 use heddle_archive::sweep::Options;
 use heddle_node::qemu::brought::EMULATOR;
@@ -23,12 +24,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Once, or again and again until Ctrl-C.
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
     open_cluster(cluster).await?;
+    if command.keep.is_some_and(|keep| command.after.is_some_and(|after| keep < after)) {
+        output::say(format_args!(
+            "heddle: --keep is shorter than --after, so recordings are deleted before they are archived"
+        ));
+    }
     rounds(command.every, async || once(cluster, &command, format).await).await
 }
 
 async fn once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
     let (ripe, expired) = choose(cluster, command).await?;
-    let old = without_lost_holds(cluster, expired, command.dry_run).await?;
+    let old = without_lost_labels(cluster, expired, command.dry_run).await?;
     if command.dry_run {
         let costs = Cost::of_each(&cluster.store, ripe.iter().chain(&old)).await?;
         let (of_ripe, of_old) = costs.split_at(ripe.len());
@@ -58,27 +64,43 @@ async fn once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> 
     }
 }
 
-/// Leaves out the recordings that are under legal hold in the archive, although the cluster has lost the hold.
-async fn without_lost_holds(
+/// Leaves out the recordings whose archived labels the cluster has lost, because it was restored from an older copy.
+async fn without_lost_labels(
     cluster: &Cluster,
     expired: Vec<Recording>,
     is_dry_run: bool,
 ) -> Result<Vec<Recording>> {
-    let (catalog, archive, mut unheld) = (cluster.catalog(), open_cluster(cluster).await?, vec![]);
+    let (catalog, archive, mut deletable) = (cluster.catalog(), open_cluster(cluster).await?, vec![]);
     for recording in expired {
-        if !holds::is_lost(&catalog, &archive, &recording.row).await? {
-            unheld.push(recording);
-        } else if !is_dry_run {
-            holds::reinstate_from(&catalog, &archive, recording.id()).await?;
+        let (history, row) = (History::read(&archive.bucket, recording.id()).await?, &recording.row);
+        if let Some(entry) = history.held()
+            && holds::lost_hold(&catalog, row, entry).await?.is_some()
+        {
+            if !is_dry_run {
+                holds::reinstate(&catalog, row, entry).await?;
+            }
+        } else if history.current().is_some_and(|(_, entry)| {
+            entry.is_newer_than(row) && labels_of(entry.manifest.as_bytes()) != recording.manifest.labels
+        }) {
+            output::say(format_args!(
+                "heddle: {} is not deleted, because the archive has other labels for it; run `heddle archive restore {}`",
+                plain(&recording.manifest.name),
+                archive.settings.url
+            ));
+        } else {
+            deletable.push(recording);
         }
     }
-    Ok(unheld)
+    Ok(deletable)
 }
 
 /// The recordings to archive, and those to delete.
 async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
     let selected = match recordings::selected(cluster, &command.selector).await {
-        Err(error) if code_of(&error) == NOTHING => vec![],
+        Err(error) if code_of(&error) == NOTHING => {
+            output::say(format_args!("heddle: {error:#}"));
+            vec![]
+        }
         selected => selected?,
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -46,7 +46,7 @@ pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Resu
         return Ok(OK);
     }
     if ownership == Ownership::Fenced {
-        check_foreign_archive(&archive, command.force).await?;
+        check_foreign_archive(catalog, &archive, command.force).await?;
     }
     check_permissions(&archive).await?;
     match current {
@@ -63,8 +63,15 @@ pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Resu
 }
 
 /// Refuses a location that holds another cluster's recordings.
-async fn check_foreign_archive(archive: &Archive, force: bool) -> Result<()> {
+async fn check_foreign_archive(catalog: &Catalog, archive: &Archive, force: bool) -> Result<()> {
     let (url, names) = (&archive.settings.url, entries::all(&archive.bucket).await?);
+    let owner = owner::newest(&archive.bucket).await?.unwrap_or_default().owner;
+    if catalog.backups().await?.iter().any(|backup| backup.owner == owner) {
+        return Err(coded(
+            USAGE,
+            format!("{url} is a backup of this cluster; the archive needs a location of its own"),
+        ));
+    }
     if names.is_empty() {
         output::say(format_args!(
             "heddle: {url} was another cluster's empty archive; that cluster can no longer use it"
@@ -97,7 +104,7 @@ async fn check_permissions(archive: &Archive) -> Result<()> {
 }
 
 async fn replicas_can_read(catalog: &Catalog, archive: &Archive) -> Result<()> {
-    let epoch = owner::newest(&archive.bucket).await?.map_or(archive.settings.epoch, |(epoch, _)| epoch);
+    let epoch = owner::newest(&archive.bucket).await?.map_or(archive.settings.epoch, |owner| owner.epoch);
     probe::replicas_can_read(&catalog.store, &[Name::Owner(epoch)]).await
 }
 
@@ -172,7 +179,7 @@ async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
     lacking.truncate(NAMED_MAX);
     let text = format!(
         "{} lacks data of {count} that the replicas do not have ({}). Copy the whole archive there, or run `heddle \
-         archive pull` first; pass --force if that data is lost",
+         archive pull` first. If the old archive is lost, pass --force: Heddle then restores what it can from backups",
         new.settings.url,
         lacking.join(", ")
     );

@@ -25,6 +25,11 @@ pub(super) async fn run(cluster: &Cluster, of: Archived, step: ArchiveStep, form
     };
     if !matches!(step, ArchiveStep::Push { .. }) && of.many.selector.is_some() {
         selected.retain(|recording| recording.row.archived.is_some());
+        if selected.is_empty() {
+            output::say(format_args!(
+                "heddle: none of the selected recordings is archived, so there is nothing to do"
+            ));
+        }
     }
     if !of.many.dry_run {
         return with_all(cluster, selected, selected_by, (step, &of.many.share), format).await;

@@ -15,9 +15,10 @@ use anyhow::Result;
 use bytes::Bytes;
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::{ChunkHeader, Hash, RecordingId};
+use rand::seq::SliceRandom;
 use std::collections::{HashMap, HashSet};
 
-/// One sweep examines at most this many objects, newest first, because it has to download them.
+/// One sweep examines at most this many objects, chosen at random, because it has to download them.
 const EXAMINED_MAX: usize = 64;
 
 /// What an object holds.
@@ -30,10 +31,9 @@ enum Contents {
 impl Sweep<'_> {
     /// Returns those of the objects that hold nothing which would be lost with them.
     pub(super) async fn duplicates(&self, orphans: &[&Listed], entries: &Entries) -> Result<HashSet<Name>> {
-        let mut orphans = orphans.to_vec();
-        orphans.sort_by_key(|orphan| orphan.age);
+        let chosen: Vec<&&Listed> = orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
         let (bucket, mut examined) = (&self.archive.bucket, vec![]);
-        for orphan in orphans.into_iter().take(EXAMINED_MAX) {
+        for orphan in chosen {
             // An object that cannot be read is simply not known to be a duplicate.
             if let Ok(Some(contents)) = self.contents(&orphan.name).await {
                 examined.push((&orphan.name, contents));
@@ -83,11 +83,10 @@ impl Sweep<'_> {
 
     /// Returns whether an object starts like one that Heddle writes.
     pub(super) async fn has_our_format(&self, name: &Name) -> Result<bool> {
-        if matches!(name, Name::Temporary(..)) {
-            return Ok(true);
-        }
         let magic = self.archive.bucket.get_range(name, 0, 4).await?;
-        Ok(matches!(&magic[..], b"HDLP" | b"HDLC" | b"HDLD"))
+        // An interrupted upload leaves an empty file, or the start of data or of an entry.
+        let is_upload = matches!(name, Name::Temporary(..)) && matches!(&magic[..], b"" | b"{\"ve");
+        Ok(is_upload || matches!(&magic[..], b"HDLP" | b"HDLC" | b"HDLD"))
     }
 
     async fn contents(&self, name: &Name) -> Result<Option<Contents>> {

@@ -7,6 +7,7 @@ use crate::delete::Evidence;
 use crate::deletion_log::DeletionLog;
 use crate::entries;
 use crate::format::{Described, Entry, object_number};
+use crate::history::History;
 use crate::names::{EntryName, Name};
 use crate::objects::Objects;
 use crate::settings::Archive;
@@ -79,17 +80,20 @@ impl Stored {
     }
 }
 
-/// Returns whether a recording that the store lacks has a recorded deletion. `entry` is its newest one in the archive.
+/// Returns whether a recording that the store lacks has a recorded deletion.
 pub async fn is_deleted(
     catalog: &Catalog,
     archive: &Archive,
     log: &DeletionLog,
-    name: &EntryName,
-    entry: &Entry,
+    history: &History,
 ) -> Result<bool> {
     let sweep = Sweep { catalog, archive, target: Target::Archive, options: Options::default() };
-    let newest = Stored { name: name.clone(), is_eligible: true, summary: Ok(Summary::of(entry)) };
-    Ok(sweep.evidence_of_deletion(&newest, log).await?.is_some())
+    let stored = |(name, entry): (&EntryName, &Entry)| Stored {
+        name: name.clone(),
+        is_eligible: true,
+        summary: Ok(Summary::of(entry)),
+    };
+    Ok(sweep.evidence_of_deletion(&Vec::from_iter(history.intact().map(stored)), log).await?.is_some())
 }
 
 impl Sweep<'_> {
@@ -117,6 +121,10 @@ impl Sweep<'_> {
             rows.insert(RecordingId::from_slice(&row.recording)?, row);
         }
 
+        if self.target == Target::Archive {
+            self.report_lost_entries(&rows, &recordings, swept).await?;
+        }
+
         let mut entries = Entries::default();
         for (id, mut generations) in recordings {
             generations.sort_by(|a, b| a.name.cmp(&b.name));
@@ -127,13 +135,17 @@ impl Sweep<'_> {
                     Evidence::VerifiedReplacement,
                 ),
                 None if !newest.is_eligible => (0, Evidence::RecordedDeletion),
-                None => match self.evidence_of_deletion(newest, log).await? {
+                None => match self.evidence_of_deletion(&generations, log).await? {
                     Some(evidence) => {
                         entries.deleted.insert(newest.name.clone(), newest.archived_unix_ms());
                         (generations.len(), evidence)
                     }
                     None => {
-                        let Summary { name, is_held, .. } = newest.summary.clone().unwrap_or_default();
+                        let Summary { name, is_held, .. } = generations
+                            .iter()
+                            .rev()
+                            .find_map(|entry| entry.summary.clone().ok())
+                            .unwrap_or_default();
                         swept.unreferenced_recordings.push(Unreferenced { id, name, is_held });
                         (0, Evidence::RecordedDeletion)
                     }
@@ -146,32 +158,56 @@ impl Sweep<'_> {
         Ok(entries)
     }
 
-    /// Looks for evidence that a recording without a row was deleted. `newest` is its newest entry.
-    async fn evidence_of_deletion(&self, newest: &Stored, log: &DeletionLog) -> Result<Option<Evidence>> {
-        if log.has_entry(&newest.name, newest.archived_unix_ms()) {
+    /// Looks for evidence that a recording without a row was deleted. `generations` are its entries, oldest first.
+    async fn evidence_of_deletion(
+        &self,
+        generations: &[Stored],
+        log: &DeletionLog,
+    ) -> Result<Option<Evidence>> {
+        let Some(newest) = generations.last() else { return Ok(None) };
+        let intact = generations.iter().filter_map(|entry| entry.summary.as_ref().ok());
+        // The evidence must cover the last entry by generation and by time; `History::held` explains why.
+        let latest = intact.clone().max_by_key(|summary| summary.archived_unix_ms);
+        let last: Vec<&Summary> = latest.into_iter().chain(intact.clone().next_back()).collect();
+        let is_latest = latest.is_none_or(|latest| latest.archived_unix_ms == newest.archived_unix_ms());
+        if is_latest && log.has_entry(&newest.name, newest.archived_unix_ms()) {
             return Ok(Some(Evidence::RecordedDeletion));
         }
-        let (id, is_ours) = (newest.name.recording, newest.name.owner == self.archive.settings.owner);
-        let is_recorded = match (self.catalog.deletion(id).await?, &newest.summary) {
-            (None, _) => false,
-            // Another cluster has archived the recording after this one did, and has not deleted it.
-            (Some(deletion), _) if self.target == Target::Archive && !is_ours && deletion.generation > 0 => {
-                false
-            }
-            (Some(deletion), Ok(summary)) => {
-                let released =
-                    if summary.is_held { self.catalog.hold_released_unix_ms(id).await? } else { 0 };
-                summary.is_covered_by(&deletion, released)
-            }
-            (Some(deletion), Err(_)) => {
-                self.target == Target::Archive && deletion.generation == newest.name.generation
-            }
-        };
-        if is_recorded {
-            return Ok(Some(Evidence::RecordedDeletion));
+        // If another cluster wrote the entry, then a user of this one has only deleted a copy, as in a restore drill.
+        if newest.name.owner != self.archive.settings.owner {
+            return Ok(None);
         }
-        let is_removable = is_ours && newest.summary.as_ref().is_ok_and(|summary| !summary.is_held);
+        let (id, is_held) = (newest.name.recording, last.iter().any(|summary| summary.is_held));
+        if let Some(deletion) = self.catalog.deletion(id).await? {
+            let released = if is_held { self.catalog.hold_released_unix_ms(id).await? } else { 0 };
+            // A damaged entry cannot be compared, so the deleted copy must have been a complete one.
+            let covers_damaged =
+                newest.summary.is_ok() || !deletion.extent.is_truncated || deletion.generation > 0;
+            if covers_damaged && last.iter().all(|summary| summary.is_covered_by(&deletion, released)) {
+                return Ok(Some(Evidence::RecordedDeletion));
+            }
+        }
+        let is_removable = newest.summary.is_ok() && !is_held;
         Ok((self.options.removes_unreferenced && is_removable).then_some(Evidence::OperatorRequest))
+    }
+
+    /// Reports the recordings that the store has archived and that have no entry.
+    async fn report_lost_entries(
+        &self,
+        rows: &HashMap<RecordingId, v1::RecordingRow>,
+        listed: &BTreeMap<RecordingId, Vec<Stored>>,
+        swept: &mut Swept,
+    ) -> Result<()> {
+        for (id, row) in rows.iter().filter(|(id, row)| row.archived.is_some() && !listed.contains_key(id)) {
+            // A push may have finished after the listing.
+            if entries::of_recording(&self.archive.bucket, *id).await?.is_empty() {
+                let name = Described::of(&row.manifest).name;
+                swept
+                    .damage
+                    .push(format!("recording {name:?} ({}) is damaged: its entry is missing", id.short()));
+            }
+        }
+        Ok(())
     }
 
     /// Returns how many of a recording's oldest entries are replaced by its current one.

@@ -144,6 +144,7 @@ impl StoreClient {
             Err(_) => Ok(Some(v1::ProbeArchiveReply {
                 state: "unreachable".into(),
                 error: format!("no response within {} s", timeout.as_secs()),
+                ..Default::default()
             })),
         }
     }

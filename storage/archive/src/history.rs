@@ -1,0 +1,55 @@
+//! All entries of one recording, for decisions that must not depend on a single one being intact.
+
+use crate::bucket::Bucket;
+use crate::entries;
+use crate::format::Entry;
+use crate::names::EntryName;
+use anyhow::Result;
+use heddle_proto::RecordingId;
+
+/// The entries of a recording, oldest generation first. A damaged one has a description of its damage.
+pub struct History(Vec<(EntryName, Result<Entry, String>)>);
+
+impl History {
+    /// Lists and reads the entries.
+    pub async fn read(bucket: &Bucket, id: RecordingId) -> Result<History> {
+        let mut all = vec![];
+        for name in entries::of_recording(bucket, id).await? {
+            let entry = match entries::one(bucket, &name).await {
+                Ok(entry) => Ok(entry),
+                Err(error) => Err(bucket.certain_damage(error).await?),
+            };
+            all.push((name, entry));
+        }
+        Ok(History(all))
+    }
+
+    /// Returns the name with the highest generation, even if that entry is damaged.
+    pub fn newest_name(&self) -> Option<&EntryName> {
+        self.0.last().map(|(name, _)| name)
+    }
+
+    /// Describes the damage of the newest entry, if it is damaged.
+    pub fn damage(&self) -> Option<&str> {
+        self.0.last()?.1.as_ref().err().map(String::as_str)
+    }
+
+    /// Returns the intact entry with the highest generation.
+    pub fn current(&self) -> Option<(&EntryName, &Entry)> {
+        self.intact().next_back()
+    }
+
+    /// Returns an entry whose legal hold no later entry removes.
+    ///
+    /// Generations and times can disagree: a recording that was deleted and archived again may restart at generation 1,
+    /// and its old entries may be undeleted. A hold that is the latest by either order counts.
+    pub fn held(&self) -> Option<&Entry> {
+        let latest = self.intact().max_by_key(|(_, entry)| entry.archived_unix_ms);
+        latest.into_iter().chain(self.current()).map(|(_, entry)| entry).find(|entry| entry.hold().is_some())
+    }
+
+    /// Returns the intact entries, oldest generation first.
+    pub(crate) fn intact(&self) -> impl DoubleEndedIterator<Item = (&EntryName, &Entry)> {
+        self.0.iter().filter_map(|(name, entry)| Some((name, entry.as_ref().ok()?)))
+    }
+}
