@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied};
 use crate::output::{self, grouped, plain, quoted};
 use crate::process::write_for_user;
-use crate::replacement::Replacement;
+use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::Result;
 use heddle_node::container::Container;
 use heddle_node::given;
@@ -33,6 +33,7 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
         if command.dry_run {
             return recordings::would(&selected, "exported", format);
         }
+        remove_abandoned(dir);
         for recording in &selected {
             export_into(cluster, dir, recording).await?;
         }
@@ -58,9 +59,10 @@ async fn export_into(cluster: &Cluster, dir: &Path, recording: &Recording) -> Re
     let path = dir.join(format!("{name}-{}.heddle", recording.id().short()));
     let refused = |error: std::io::Error| coded(USAGE, format!("write {}: {error}", path.display()));
     std::fs::create_dir_all(dir).map_err(refused)?;
-    let replacement = Replacement::begin(&path).map_err(refused)?;
+    let replacement = Replacement::by_rename(&path).map_err(refused)?;
     let file = replacement.file().try_clone().map_err(refused)?;
     transfer::export(&cluster.store, recording.id(), BufWriter::new(file)).await?;
+    replacement.inherit_permissions().map_err(refused)?;
     replacement.commit().map_err(refused)?;
     eprintln!("exported {}", path.display());
     Ok(())
