@@ -42,7 +42,7 @@ pub(crate) struct Tokens {
 pub(crate) struct Problems {
     /// Invalid files or lines. They prevent a process from starting.
     pub files: Vec<LinkError>,
-    /// Invalid grants. They admit no token, and the other grants still apply.
+    /// Invalid grants. They admit no token, and do not prevent a process from starting.
     pub grants: Vec<LinkError>,
 }
 
@@ -175,20 +175,25 @@ impl Issuer {
         };
         let mut grants = vec![];
         for (number, entry) in (1..).zip(&entries) {
-            match Grant::parse(entry) {
-                Ok(grant) => grants.push(grant),
-                Err(what) => {
-                    let what = format!("grant {number} of {name} is disabled: {what}");
-                    problems.grants.push(invalid(dir, ISSUERS, what));
-                    let claims =
-                        entry["claims"].as_object().filter(|claims| restricts_subject(claims)).cloned();
-                    grants.extend(claims.map(|claims| Grant {
-                        claims,
-                        roles: BTreeSet::new(),
-                        only: Only::new(),
-                    }));
+            let what = match Grant::parse(entry) {
+                Ok(Some(grant)) => {
+                    grants.push(grant);
+                    continue;
                 }
-            }
+                Ok(None) => {
+                    "it would admit every token of the issuer; add \"claims\" that identify the owner, \
+                             or confirm it with \"any_subject\": true"
+                        .to_string()
+                }
+                Err(what) => {
+                    // Without readable claims, the grant may have been meant for any token.
+                    let claims = entry["claims"].as_object().cloned().unwrap_or_default();
+                    grants.push(Grant { claims, roles: BTreeSet::new(), only: Only::new() });
+                    format!("{what}; tokens that it may be meant for are refused")
+                }
+            };
+            let what = format!("grant {number} of {name} is disabled: {what}");
+            problems.grants.push(invalid(dir, ISSUERS, what));
         }
         Issuer { name, audience, keys_file, keys, grants }
     }
@@ -203,20 +208,15 @@ impl Issuer {
 }
 
 impl Grant {
-    fn parse(entry: &Value) -> Result<Grant, String> {
+    /// Returns `None` for a well-formed grant that lacks only the `any_subject` confirmation.
+    fn parse(entry: &Value) -> Result<Option<Grant>, String> {
         let entry = GrantEntry::deserialize(entry).map_err(|error| error.to_string())?;
-        if !restricts_subject(&entry.claims) && !entry.any_subject {
-            return Err(
-                "it would admit every token of the issuer; add \"claims\" other than iss and aud, or \
-                        confirm it with \"any_subject\": true"
-                    .into(),
-            );
-        }
         if entry.roles.is_empty() {
             return Err("it has no roles".into());
         }
         let roles = entry.roles.iter().map(|role| role.parse()).collect::<Result<_, _>>()?;
-        Ok(Grant { claims: entry.claims, roles, only: entry.only })
+        let is_confirmed = entry.any_subject || restricts_subject(&entry.claims);
+        Ok(is_confirmed.then_some(Grant { claims: entry.claims, roles, only: entry.only }))
     }
 }
 
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_grant_admits_nobody_and_leaves_the_others_working() {
+    fn an_invalid_grant_refuses_the_tokens_that_it_may_be_meant_for() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, other) = (json!({ "repository": "acme/kernel" }), json!({ "repository": "acme/other" }));
         for (first, errors, expected) in [
@@ -330,6 +330,12 @@ mod tests {
             (json!({ "claims": ours, "roles": ["boss"] }), 1, None),
             (json!({ "claims": ours, "roles": [] }), 1, None),
             (json!({ "claims": ours, "roles": ["admin"], "olny": {} }), 1, None),
+            (json!({ "claim": ours, "roles": ["reader"] }), 1, None),
+            (json!({ "claims": "acme/kernel", "roles": ["reader"] }), 1, None),
+            (json!({ "any_subject": true, "roles": ["boss"] }), 1, None),
+            (json!({ "any_subject": "yes", "roles": ["reader"] }), 1, None),
+            (json!({ "roles": ["boss"] }), 1, None),
+            (json!("reader"), 1, None),
         ] {
             let token = write_issuer(dir.path(), &json!([first, { "claims": ours, "roles": ["reader"] }]));
             let (tokens, problems) = read(dir.path());
