@@ -18,6 +18,8 @@ pub const MANIFEST_VERSION_OLDEST: u32 = 2;
 
 /// A recording with this label is not deleted, whoever asks.
 pub const HOLD: &str = "legal-hold";
+/// The label that names the emulator which a recording without events holds.
+pub const EMULATOR: &str = "emulator";
 
 /// What was recorded, on what, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

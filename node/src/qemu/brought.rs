@@ -4,8 +4,9 @@
 //!
 //! A build's name depends only on its program, but hosts may have different loadable modules installed for it. The
 //! store can therefore hold several copies of one build. A host adds a copy if it has a module that no stored copy has,
-//! and a node combines the copies. Each copy lists the paths of its modules in its manifest's `arguments`, since it has
-//! no command line. Copies stored by release 0.5.0 list none, and lack all device modules.
+//! and a node combines the copies. Any recorder can store a copy, so the oldest one is the base and later ones only add
+//! missing files. Each copy lists the paths of its modules in its manifest's `arguments`, since it has no command line.
+//! Copies stored by release 0.5.0 list none, and lack all device modules.
 
 use crate::blocks::{BlockCache, put_image};
 use crate::builtin::record::store_empty;
@@ -15,13 +16,12 @@ use crate::qemu::room::write_start;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;
-use heddle_proto::manifest::MANIFEST_VERSION;
+use heddle_proto::manifest::{Image, MANIFEST_VERSION};
 use heddle_proto::qemu::{BROUGHT, QemuSpec};
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{EmulatorSpec, Hash, Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -29,8 +29,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// The label that names the emulator which a recording without events holds.
-pub const EMULATOR: &str = "emulator";
+pub use heddle_proto::manifest::EMULATOR;
+
 /// Emulators that stay unpacked. One that is removed while it runs has its files open.
 const UNPACKED_MAX: usize = 8;
 
@@ -61,6 +61,8 @@ fn pack_with(build: QemuBuild, modules: BTreeSet<PathBuf>) -> Result<Packed> {
     let files: BTreeMap<PathBuf, &PathBuf> =
         files.iter().map(|path| (modules::normalize(path), path)).collect();
     let mut archive = tar::Builder::new(vec![]);
+    // Equal files must give an equal archive, whatever their owners and modification times.
+    archive.mode(tar::HeaderMode::Deterministic);
     for (name, path) in files {
         let name =
             name.strip_prefix("/").with_context(|| format!("{} is not an absolute path", path.display()))?;
@@ -75,40 +77,36 @@ impl Packed {
         format!("{BROUGHT}{}", self.build.name)
     }
 
-    /// Stores the emulator, unless the stored copies already have all of its modules.
+    /// Stores the emulator, unless copies with these labels already have all of its modules. An identical copy gets the
+    /// labels instead. No other copy does, because labels decide whether nodes run it.
     #[boxed]
     pub async fn store(self, store: &StoreClient, labels: BTreeMap<String, String>) -> Result<()> {
         let name = self.name();
-        let copies = without_redundant(named(store, &name).await?);
-        if is_covered(&self.modules, &copies) {
-            // A label that was forgotten is added.
-            for copy in copies {
-                if labels.iter().any(|(key, value)| copy.labels.get(key) != Some(value)) {
-                    let set = labels.clone().into_iter().collect();
-                    store
-                        .label(v1::LabelRequest { recording: copy.id.to_vec().into(), set, remove: vec![] })
-                        .await?;
-                }
-            }
+        let (labelled, others): (Vec<_>, Vec<_>) = named(store, &name)
+            .await?
+            .into_iter()
+            .partition(|copy| labels.iter().all(|(key, value)| copy.labels.get(key) == Some(value)));
+        if is_covered(&self.modules, &labelled) {
+            return Ok(());
+        }
+        let hash = Hash::of(&self.tar);
+        let is_identical = |copy: &&Manifest| {
+            copy.build == self.build.name
+                && copy.qemu().is_some_and(|spec| {
+                    matches!(&spec.files[..], [tar] if tar.hash == hash)
+                        && *spec == self.spec(spec.files.clone())
+                })
+        };
+        if let Some(copy) = others.iter().find(is_identical) {
+            let set = labels.into_iter().collect();
+            store.label(v1::LabelRequest { recording: copy.id.to_vec().into(), set, remove: vec![] }).await?;
             return Ok(());
         }
         let id = RecordingId(rand::random());
-        let image = put_image(store, id, "emulator.tar", &self.tar.into()).await?;
+        let mut spec = self.spec(vec![]);
+        spec.files.push(put_image(store, id, "emulator.tar", &self.tar.into()).await?);
         let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let build = self.build;
-        let spec = QemuSpec {
-            version: build.version.clone(),
-            program: build.binary.display().to_string(),
-            machine_type: String::new(),
-            arguments: self.modules.iter().map(|module| module.display().to_string()).collect(),
-            files: vec![image],
-            firmware: vec![],
-            disks: vec![],
-            state: None,
-            icount: String::new(),
-            roles: build.roles(),
-            memory_bytes: 0,
-        };
         let own = [(EMULATOR.to_string(), name.clone())];
         let manifest = Manifest {
             version: MANIFEST_VERSION,
@@ -121,6 +119,22 @@ impl Packed {
             is_tail: false,
         };
         store_empty(store, &manifest).await
+    }
+
+    fn spec(&self, files: Vec<Image>) -> QemuSpec {
+        QemuSpec {
+            version: self.build.version.clone(),
+            program: self.build.binary.display().to_string(),
+            machine_type: String::new(),
+            arguments: self.modules.iter().map(|module| module.display().to_string()).collect(),
+            files,
+            firmware: vec![],
+            disks: vec![],
+            state: None,
+            icount: String::new(),
+            roles: self.build.roles(),
+            memory_bytes: 0,
+        }
     }
 }
 
@@ -140,7 +154,7 @@ pub async fn keep(store: &StoreClient, builds: &[QemuBuild], name: &str) -> Resu
             let binary = build.binary.clone();
             let packed =
                 tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, modules)).await??;
-            // Nodes select emulators by label, and must be allowed to run the copy that supersedes this one.
+            // Nodes select emulators by label, and must be allowed to run the copy that completes the oldest one.
             let labels = copies.first().map(|copy| copy.labels.clone()).unwrap_or_default();
             packed.store(store, labels).await?;
             copies = without_redundant(named(store, &label).await?);
@@ -162,9 +176,9 @@ fn is_covered(modules: &BTreeSet<PathBuf>, copies: &[Manifest]) -> bool {
         && modules.iter().filter_map(|module| module.file_name()).all(|name| stored.contains(name))
 }
 
-/// Returns the copy with the most modules, followed by each copy that adds a module.
+/// Returns the oldest copy, followed by each later copy that adds a module.
 fn without_redundant(mut copies: Vec<Manifest>) -> Vec<Manifest> {
-    copies.sort_by_key(|copy| (Reverse(module_names(copy).count()), copy.created_unix_ms, copy.id));
+    copies.sort_by_key(|copy| (copy.created_unix_ms, copy.id));
     let mut needed: Vec<Manifest> = vec![];
     for copy in copies {
         if !is_covered(&module_names(&copy).map(PathBuf::from).collect(), &needed) {
@@ -178,7 +192,7 @@ fn without_redundant(mut copies: Vec<Manifest>) -> Vec<Manifest> {
 async fn named(store: &StoreClient, name: &str) -> Result<Vec<Manifest>> {
     let labels = [(EMULATOR.to_string(), name.to_string())].into();
     let rows = store.find(v1::ListRequest { labels, ..Default::default() }).await?;
-    let sealed = rows.iter().filter(|row| row.state != RecordingState::Recording);
+    let sealed = rows.iter().filter(|row| row.state == RecordingState::Sealed && row.committed_events == 0);
     let manifests = sealed.filter_map(|row| Manifest::decode(&row.manifest).ok());
     Ok(manifests.filter(|manifest| manifest.labels.get(EMULATOR).is_some_and(|its| its == name)).collect())
 }
@@ -232,12 +246,14 @@ impl Brought {
             return Ok(known.build.clone());
         }
         let (build, spec) = (first.build.clone(), first.qemu().context("it is no QEMU")?.clone());
+        let modules = copies.iter().filter_map(Manifest::qemu).flat_map(|spec| &spec.arguments);
+        let modules: Vec<PathBuf> = modules.map(PathBuf::from).collect();
         let mut tars = vec![];
         for copy in &copies {
             let tar = copy.qemu().and_then(|spec| spec.files.first()).context("it has no files")?;
             tars.push(blocks.reading(copy.id).image(tar).await.context("fetch the emulator")?);
         }
-        let done = tokio::task::spawn_blocking(move || unpack(&build, &spec, &tars)).await??;
+        let done = tokio::task::spawn_blocking(move || unpack(&build, &spec, &modules, &tars)).await??;
         let build = done.build.clone();
         if unpacked.len() >= UNPACKED_MAX
             && let Some(oldest) =
@@ -250,17 +266,15 @@ impl Brought {
     }
 }
 
-/// Unpacks the copies of an emulator. Files of an earlier copy replace those of a later one.
-fn unpack(name: &str, spec: &QemuSpec, tars: &[impl AsRef<[u8]>]) -> Result<Unpacked> {
+/// Unpacks the copies of an emulator, oldest first. `modules` lists the modules of all of them in the same order.
+fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[u8]>]) -> Result<Unpacked> {
     let dir = Temporary::new("heddle-emulator-").context("make a directory for the emulator")?;
     let files = dir.path().join("files");
     for dir in [&files, &dir.path().join("root")] {
         std::fs::create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
     }
-    // Nothing in it leads out of the directory: the library sees to that.
-    for tar in tars.iter().rev() {
-        tar::Archive::new(tar.as_ref()).unpack(&files).context("unpack the emulator")?;
-    }
+    let module_dir = modules.first().and_then(|module| module.parent());
+    merge(&files, tars, modules, module_dir).context("unpack the emulator")?;
     // Its name has the beginning of the program's hash.
     let program = files.join(spec.program.trim_start_matches('/'));
     let is_file = std::fs::symlink_metadata(&program).is_ok_and(|found| found.is_file());
@@ -268,8 +282,79 @@ fn unpack(name: &str, spec: &QemuSpec, tars: &[impl AsRef<[u8]>]) -> Result<Unpa
     let hash = Hash::of(&std::fs::read(&program).context("read the emulator")?).to_string();
     let said = name.rsplit('-').next().unwrap_or_default();
     ensure!(said.len() >= 12 && hash.starts_with(said), "{name} is another program than its name says");
-    let module_dir = spec.arguments.first().and_then(|module| Path::new(module).parent());
     let start = write_start(dir.path(), &spec.program, module_dir)?;
     let build = QemuBuild::brought(name, spec, start)?;
     Ok(Unpacked { build, at: Instant::now(), _dir: dir })
+}
+
+/// Extracts the regular files of the first archive into `root`, and adds the missing files of each later one.
+///
+/// A later archive must not change which libraries the loader picks. It therefore adds no file whose name is already
+/// used in any directory, and nothing in `/etc`. Its modules go into `module_dir`, where QEMU looks for them.
+fn merge(
+    root: &Path,
+    tars: &[impl AsRef<[u8]>],
+    modules: &[PathBuf],
+    module_dir: Option<&Path>,
+) -> Result<()> {
+    let mut earlier_names = BTreeSet::new();
+    for (number, tar) in tars.iter().enumerate() {
+        let mut names = vec![];
+        for entry in tar::Archive::new(tar.as_ref()).entries()? {
+            let mut entry = entry?;
+            let mut path = Path::new("/").join(entry.path()?);
+            let kind = entry.header().entry_type();
+            let Some(name) = path.file_name().map(OsStr::to_os_string) else { continue };
+            if let Some(dir) = module_dir.filter(|_| number > 0 && modules.contains(&path)) {
+                path = Path::new("/").join(dir).join(&name);
+            }
+            // With no links and no `..`, the path cannot lead out of `root`.
+            let path = modules::normalize(&path);
+            let is_override = number > 0 && (earlier_names.contains(&name) || path.starts_with("/etc"));
+            if is_override || !(kind.is_file() || kind.is_gnu_sparse()) {
+                continue;
+            }
+            let target = root.join(path.strip_prefix("/")?);
+            std::fs::create_dir_all(target.parent().unwrap_or(root))?;
+            entry.unpack(&target)?;
+            names.push(name);
+        }
+        earlier_names.extend(names);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn archive(paths: &[&str], text: &str) -> Vec<u8> {
+        let mut archive = tar::Builder::new(vec![]);
+        for path in paths {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o644);
+            archive.append_data(&mut header, path, text.as_bytes()).unwrap();
+        }
+        archive.into_inner().unwrap()
+    }
+
+    #[test]
+    fn a_later_copy_only_adds_missing_files() {
+        let root = tempfile::tempdir().unwrap();
+        let later = ["lib/libc.so", "lib/tls/libc.so", "etc/ld.so.preload", "lib/libnew.so", "opt/hw-b.so"];
+        let tars = [archive(&["lib/libc.so", "qemu/hw-a.so"], "base"), archive(&later, "later")];
+        let modules = ["/qemu/hw-a.so", "/opt/hw-b.so"].map(PathBuf::from);
+        merge(root.path(), &tars, &modules, Some(Path::new("/qemu"))).unwrap();
+        for (path, expected) in [
+            ("lib/libc.so", Some("base")),
+            ("lib/tls/libc.so", None),
+            ("etc/ld.so.preload", None),
+            ("lib/libnew.so", Some("later")),
+            ("qemu/hw-b.so", Some("later")),
+        ] {
+            assert_eq!(std::fs::read_to_string(root.path().join(path)).ok().as_deref(), expected, "{path}");
+        }
+    }
 }

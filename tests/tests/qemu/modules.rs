@@ -3,9 +3,9 @@
 use super::{Files, X86};
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_node::qemu::brought::{has_rooms, keep};
+use heddle_node::qemu::brought::{has_rooms, keep, pack};
 use heddle_node::qemu::builds::QemuBuild;
-use heddle_proto::v1;
+use heddle_proto::{Manifest, v1};
 use heddle_tests::{program, run, skip, three_replicas};
 use std::path::Path;
 use std::process::Command;
@@ -74,12 +74,22 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     // The node has unpacked the first copy by now. The second copy inherits the label that the node selects.
     install(&prefix, &QXL);
     let both = keep().await;
-    assert_eq!((both.len(), both[1]), (2, first[0]));
+    assert_eq!((both.len(), both[0]), (2, first[0]));
     assert_eq!(heddle(&["replay", "gpu", "-o", "json"]).expect(0).json()["verdict"], "match");
 
     // A host with no new module adds nothing.
     install(&prefix, &[TCG]);
     assert_eq!(keep().await, both);
     assert_eq!(store.list().await.unwrap().len(), 3);
+
+    // A label goes only to a copy with the same contents: first a new one, then the same one again.
+    for key in ["first", "second"] {
+        pack(&binary).unwrap().store(&store, [(key.into(), "yes".into())].into()).await.unwrap();
+        let rows = store.list().await.unwrap();
+        let manifests = rows.iter().map(|row| Manifest::decode(&row.manifest).unwrap());
+        let labelled: Vec<_> = manifests.filter(|copy| copy.labels.contains_key(key)).collect();
+        assert_eq!((rows.len(), labelled.len()), (4, 1));
+        assert!(!both.contains(&labelled[0].id));
+    }
     cluster.stop().await;
 }
