@@ -146,11 +146,20 @@ async fn each_user_gets_the_documented_access() {
             .expect(0);
     }
     scoped_user_sees_only_its_own_results(&users);
+    replayer_cannot_set_reserved_labels(&users);
     every_command(&users);
     audit_log_names_users_and_label_changes(&users);
     invalid_credentials_are_named(&users).await;
     expired_component_is_not_ready(&users, &cluster.file().replicas[0]).await;
     cluster.stop().await;
+}
+
+fn replayer_cannot_set_reserved_labels(users: &Users) {
+    for key in ["legal-hold", "emulator", "template"] {
+        let said = users.run("replayer", &format!("rerun guest --fail-on round --label {key}=x"));
+        let expected = format!("the label {key} needs the role recorder");
+        assert!(said.code != 0 && said.err.contains(&expected), "{}", said.err);
+    }
 }
 
 fn scoped_user_sees_only_its_own_results(users: &Users) {

@@ -9,7 +9,8 @@ use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::telemetry;
 use heddle_proto::archive::ArchiveStep;
-use heddle_proto::run::GuestPlan;
+use heddle_proto::manifest::{EMULATOR, HOLD};
+use heddle_proto::run::{GuestPlan, TEMPLATE};
 use heddle_proto::v1::coordinator_server::Coordinator as Service;
 use heddle_proto::wire::{BatchState, JobKind, JobState};
 use heddle_proto::{RecordingId, v1};
@@ -63,6 +64,11 @@ fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
     };
     if !needed.iter().any(|role| caller.has(*role)) {
         return Err(Status::permission_denied(format!("this needs the role {}", needed[0])));
+    }
+    // These labels change how the cluster treats a recording.
+    let reserved = [HOLD, EMULATOR, TEMPLATE].into_iter().find(|key| guest.labels.contains_key(*key));
+    if let Some(key) = reserved.filter(|_| !caller.has(Role::Recorder)) {
+        return Err(Status::permission_denied(format!("the label {key} needs the role {}", Role::Recorder)));
     }
     let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
     match caller.only().into_iter().flatten().all(is_within) {
