@@ -11,8 +11,6 @@ use heddle_qemu::recorded;
 use heddle_replay_engine::page_tree::BlockSource;
 use std::fs::File;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Once;
-use std::time::Duration;
 
 /// Where QEMU looks for firmware first.
 const FIRMWARE: &str = "firmware";
@@ -54,38 +52,9 @@ fn check_base(path: &Path, format: &str) -> Result<()> {
     }
 }
 
-/// Removes what killed replays of 0.4.0 left: its directories were not locked, but a QEMU stood in
-/// each, soon after it was made.
-fn sweep_former() {
-    const PREFIX: &str = "heddle-qemu-";
-    const SOON: Duration = Duration::from_secs(3600);
-    let links = |dir: &Path| {
-        let processes = std::fs::read_dir(dir).into_iter().flatten().flatten();
-        processes.filter_map(|process| std::fs::read_link(process.path().join("cwd")).ok()).collect()
-    };
-    let used: Vec<PathBuf> = links(Path::new("/proc"));
-    // Links resolved, as processes' directories are.
-    let Ok(temporary) = std::fs::canonicalize(std::env::temp_dir()) else { return };
-    for entry in std::fs::read_dir(temporary).into_iter().flatten().flatten() {
-        let is_old = || {
-            let modified = entry.metadata().and_then(|found| found.modified());
-            modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > SOON))
-        };
-        let name = entry.file_name();
-        let drawn = name.to_str().and_then(|name| name.strip_prefix(PREFIX)).unwrap_or_default();
-        let is_former = drawn.len() == 6 && drawn.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        if is_former && is_old() && !used.contains(&entry.path()) {
-            // Another user's stays.
-            let _ = std::fs::remove_dir_all(entry.path());
-        }
-    }
-}
-
 impl Scratch {
     /// An empty directory, with places for the files that `spec` names.
     fn new(spec: &QemuSpec) -> Result<Scratch> {
-        static FORMER: Once = Once::new();
-        FORMER.call_once(sweep_former);
         let dir = Temporary::new("heddle-run-").context("make a scratch directory")?;
         let path = |kind: &str, number: usize| dir.path().join(format!("{kind}{number}"));
         let disks = 0..spec.disks.len();
