@@ -5,6 +5,7 @@
 use crate::args::{Certificate, Token};
 use crate::exit::{USAGE, coded};
 use crate::process::open_to_readers;
+use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::{Context, Result};
 use heddle_link::access::{ONLY, Role};
 use heddle_link::caller::Only;
@@ -13,12 +14,13 @@ use heddle_link::tokens;
 use heddle_proto::Hash;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PublicKeyData,
 };
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use time::{Duration, OffsetDateTime};
+use x509_parser::pem::Pem;
+use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo, X509Certificate};
 
 /// The authority's private key, beside its certificate.
 const AUTHORITY_KEY: &str = "ca-key.pem";
@@ -33,6 +35,7 @@ pub fn run(command: &Certificate) -> Result<()> {
         labels(&command.only)?.iter().map(|(key, value)| format!("{ONLY}{key}={value}")).collect();
     let authority = &command.authority;
     let name = command.name.clone().unwrap_or_else(|| default_name(&command.out));
+    refuse_foreign_files(authority, &command.out)?;
     issue_to(authority, &command.out, &name, &command.hosts, &command.roles, &only, command.days)?;
     if is_client(&command.roles) {
         let roles: Vec<String> = command.roles.iter().map(ToString::to_string).collect();
@@ -94,7 +97,49 @@ fn issue_to(
     make_dir(out)?;
     write(&out.join(KEY), &key.serialize_pem(), true)?;
     write(&out.join(CERTIFICATE), &certificate.pem(), false)?;
+    // A bundle may list other authorities as well, for example during a rotation.
+    if read(&out.join(AUTHORITY)).is_ok_and(|bundle| bundle.contains(authority_pem.trim())) {
+        return Ok(());
+    }
     write(&out.join(AUTHORITY), &authority_pem, false)
+}
+
+/// Fails if issuing into `out` would overwrite anything but earlier credentials of the same authority.
+fn refuse_foreign_files(authority: &Path, out: &Path) -> Result<()> {
+    let key_path = authority.join(AUTHORITY_KEY);
+    let signer = if key_path.exists() { read_key(&key_path)?.subject_public_key_info() } else { vec![] };
+    let text = |path: &Path| read(path).unwrap_or_default();
+    let (certificate, bundle) = (text(&out.join(CERTIFICATE)), text(&out.join(AUTHORITY)));
+    let authority_pem = text(&authority.join(AUTHORITY));
+
+    let is_our_certificate = SubjectPublicKeyInfo::from_der(&signer).is_ok_and(|(_, signer)| {
+        is_certificate(&certificate, |found| found.verify_signature(Some(&signer)).is_ok())
+    });
+    let is_our_key = read_key(&out.join(KEY)).is_ok_and(|key| {
+        is_certificate(&certificate, |found| found.public_key().raw == key.subject_public_key_info())
+    });
+    let is_our_authority = is_certificate(&bundle, |found| found.public_key().raw == signer)
+        || (!authority_pem.is_empty() && bundle.contains(authority_pem.trim()));
+    for (name, is_ours) in
+        [(CERTIFICATE, is_our_certificate), (KEY, is_our_key), (AUTHORITY, is_our_authority)]
+    {
+        let path = out.join(name);
+        if !is_ours && path.metadata().is_ok_and(|found| found.len() > 0) {
+            let (path, authority) = (path.display(), authority.display());
+            let text = format!(
+                "{path} does not come from the authority in {authority}, and would be overwritten: move it away, \
+                 or use another directory"
+            );
+            return Err(coded(USAGE, text));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `text` holds exactly one certificate, and that certificate passes `check`.
+fn is_certificate(text: &str, check: impl Fn(&X509Certificate) -> bool) -> bool {
+    let blocks: Vec<_> = Pem::iter_from_buffer(text.as_bytes()).take(2).collect();
+    matches!(&blocks[..], [Ok(pem)] if pem.parse_x509().is_ok_and(|found| check(&found)))
 }
 
 /// `heddle token`: makes a token, and has the parts know it.
@@ -201,15 +246,14 @@ fn make_dir(dir: &Path) -> Result<()> {
 
 /// Writes a file that is whole at its name; a secret one for its owner's eyes alone.
 fn write(path: &Path, text: &str, is_secret: bool) -> Result<()> {
-    let part = path.with_extension("part");
-    let _left = std::fs::remove_file(&part);
-    let written = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part);
-    let written = written.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
-    written.with_context(|| format!("write {}", part.display()))?;
+    let context = || format!("write {}", path.display());
+    remove_abandoned(&path.with_file_name("."));
+    let replacement = Replacement::by_rename(path).with_context(context)?;
+    replacement.file().write_all(text.as_bytes()).with_context(context)?;
     if !is_secret {
-        open_to_readers(&part, 0o666)?;
+        open_to_readers(replacement.path(), 0o666)?;
     }
-    std::fs::rename(&part, path).with_context(|| format!("write {}", path.display()))
+    replacement.commit().with_context(context)
 }
 
 #[cfg(test)]
@@ -239,5 +283,30 @@ mod tests {
         issue(&authority, &part, &hosts, &[], 1).unwrap();
         assert_eq!(std::fs::read(&key).unwrap(), whole);
         assert_eq!(std::fs::read(&path).unwrap(), std::fs::read(part.join(AUTHORITY)).unwrap());
+    }
+
+    #[test]
+    fn renews_only_credentials_of_the_same_authority() {
+        let dir = tempfile::tempdir().unwrap();
+        let [ca, other_ca, ours, other] =
+            ["ca", "other-ca", "ours", "other"].map(|name| dir.path().join(name));
+        issue(&ca, &ours, &[], &[], 1).unwrap();
+        issue(&other_ca, &other, &[], &[], 1).unwrap();
+        assert!(refuse_foreign_files(&dir.path().join("new"), &ours).is_err());
+        for name in [KEY, CERTIFICATE, AUTHORITY] {
+            refuse_foreign_files(&ca, &ours).unwrap();
+            std::fs::copy(other.join(name), ours.join(name)).unwrap();
+            let error = refuse_foreign_files(&ca, &ours).unwrap_err().to_string();
+            assert!(error.contains(name), "{error}");
+            issue(&ca, &ours, &[], &[], 1).unwrap();
+        }
+
+        let bundle = read(&other.join(AUTHORITY)).unwrap() + &read(&ca.join(AUTHORITY)).unwrap();
+        std::fs::write(ours.join(AUTHORITY), &bundle).unwrap();
+        std::fs::write(ours.join("key.part"), "a user's").unwrap();
+        refuse_foreign_files(&ca, &ours).unwrap();
+        issue(&ca, &ours, &[], &[], 1).unwrap();
+        assert_eq!(read(&ours.join(AUTHORITY)).unwrap(), bundle);
+        assert!(ours.join("key.part").exists());
     }
 }
