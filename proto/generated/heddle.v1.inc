@@ -1514,7 +1514,10 @@ pub mod log_store_server {
         ) -> std::result::Result<
             tonic::Response<super::ProbeArchiveReply>,
             tonic::Status,
-        >;
+        > {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement ProbeArchive"))
+        }
         /// The coordinator's rows. Refused if the epoch is not the newest.
         async fn meta_acquire(
             &self,

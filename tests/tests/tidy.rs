@@ -125,6 +125,23 @@ fn every_file_says_what_it_is_and_leaves_nothing_open() {
     }
 }
 
+/// Methods that were added to a released service, by their Rust and gRPC names.
+const ADDED_METHODS: [(&str, &str); 1] = [("probe_archive", "ProbeArchive")];
+
+/// Gives each of [`ADDED_METHODS`] a default body, so that existing implementations of the server traits still compile.
+/// The generator's `generate_default_stubs` cannot be used, because it removes the associated stream types.
+fn with_default_bodies(mut code: String) -> String {
+    for (method, name) in ADDED_METHODS {
+        // The client's method is `pub`, so this matches only the trait's.
+        let start = code.find(&format!("  async fn {method}(")).unwrap();
+        let end = start + code[start..].find(';').unwrap();
+        let error = format!("tonic::Status::unimplemented(\"this server does not implement {name}\")");
+        let body = format!(" {{\n            let _ = request;\n            Err({error})\n        }}");
+        code.replace_range(end..=end, &body);
+    }
+    code
+}
+
 /// `HEDDLE_UPDATE=1` puts what the `.proto` files make in the place of what is kept.
 #[test]
 fn the_grpc_code_is_what_the_proto_files_make() {
@@ -134,6 +151,8 @@ fn the_grpc_code_is_what_the_proto_files_make() {
     let descriptors = protox::compile(files, [&source]).unwrap();
     std::fs::write(made.path().join("heddle.fds"), descriptors.encode_to_vec()).unwrap();
     tonic_prost_build::configure().bytes(".").out_dir(made.path()).compile_fds(descriptors).unwrap();
+    let code = made.path().join("heddle.v1.rs");
+    std::fs::write(&code, with_default_bodies(std::fs::read_to_string(&code).unwrap())).unwrap();
     for (new, old) in [("heddle.fds", "heddle.fds"), ("heddle.v1.rs", "heddle.v1.inc")] {
         let (new, old) = (made.path().join(new), kept.join(old));
         if std::env::var_os("HEDDLE_UPDATE").is_some() {
