@@ -2,8 +2,10 @@
 //! client are compiled once.
 
 use crate::access::Peer;
+use crate::tls::{PeerCertificate, PeerMonitor};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -14,7 +16,6 @@ use tonic::transport::server::Connected;
 pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connection.
-#[derive(Debug)]
 pub(crate) enum Io {
     Tcp(TcpStream),
     Unix(UnixStream),
@@ -22,7 +23,16 @@ pub(crate) enum Io {
         stream: Box<TlsStream<TcpStream>>,
         /// The number of written bytes still to discard, because the handshake has already sent the preface.
         preface_left: usize,
+        /// Fails reads once the peer's certificate is no longer valid, which closes the connection.
+        monitor: Option<PeerMonitor>,
     },
+}
+
+/// What a server knows about the connection that a request arrived on.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub peer: Peer,
+    pub certificate: Option<Arc<PeerCertificate>>,
 }
 
 impl Io {
@@ -62,7 +72,14 @@ macro_rules! of_any {
 }
 
 impl AsyncRead for Io {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Io::Tls { monitor: Some(monitor), .. } = &mut *self {
+            monitor.check_if_due(cx)?;
+        }
         of_any!(self, stream => stream.poll_read(cx, buf))
     }
 }
@@ -104,15 +121,18 @@ impl AsyncWrite for Io {
 }
 
 impl Connected for Io {
-    type ConnectInfo = Peer;
+    type ConnectInfo = Connection;
 
-    fn connect_info(&self) -> Peer {
+    fn connect_info(&self) -> Connection {
         match self {
             // Who reaches a socket or an open port is let in by whoever made it.
-            Io::Tcp(_) | Io::Unix(_) => Peer::Trusted,
-            Io::Tls { stream, .. } => match stream.get_ref().1.peer_certificates() {
-                Some([first, ..]) => Peer::of(first),
-                _ => Peer::Nobody,
+            Io::Tcp(_) | Io::Unix(_) => Connection { peer: Peer::Trusted, certificate: None },
+            Io::Tls { stream, monitor, .. } => Connection {
+                peer: match stream.get_ref().1.peer_certificates() {
+                    Some([first, ..]) => Peer::of(first),
+                    _ => Peer::Nobody,
+                },
+                certificate: monitor.as_ref().map(|monitor| monitor.certificate.clone()),
             },
         }
     }

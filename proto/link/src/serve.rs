@@ -2,7 +2,7 @@
 
 use crate::access::{Peer, check};
 use crate::caller::Caller;
-use crate::io::Io;
+use crate::io::{Connection, Io};
 use crate::tls::Credentials;
 use crate::{audit, boxed, loopback, telemetry};
 use axum::extract::Request;
@@ -150,8 +150,7 @@ async fn serve_as(
     }
 }
 
-/// Returns a component's readiness. With an invalid certificate it is never ready: its open connections still
-/// work, but no new one can be made.
+/// Returns a component's readiness. With an invalid certificate it is never ready, because its peers reject it.
 fn with_certificate(ready: &watch::Receiver<Ready>) -> Ready {
     Credentials::ours().map_or(Ok(()), Credentials::check_certificate)?;
     ready.borrow().clone()
@@ -163,10 +162,10 @@ async fn admit(mut request: Request, next: Next) -> Response {
     let path = uri.path();
     let peer = who(&request);
     let caller = peer.as_ref().map_or_else(|_| Caller::default(), Caller::new);
-    let admitted = match &peer {
+    let admitted = check_certificate(&request).and_then(|()| match &peer {
         Ok(peer) => check(peer, path),
         Err(why) => Err(Status::unauthenticated(why)),
-    };
+    });
     let is_admitted = admitted.is_ok();
     let answer = match admitted {
         Ok(()) => {
@@ -183,10 +182,20 @@ async fn admit(mut request: Request, next: Next) -> Response {
     answer
 }
 
+/// Refuses a call if the certificate of its connection is no longer valid. The status is transient, because the
+/// connection is about to close and the caller may have a renewed certificate for the next one.
+fn check_certificate(request: &Request) -> Result<(), Status> {
+    let connection = request.extensions().get::<Connection>();
+    let Some(certificate) = connection.and_then(|connection| connection.certificate.as_ref()) else {
+        return Ok(());
+    };
+    certificate.check().map_err(|rejected| Status::unavailable(rejected.to_string()))
+}
+
 /// Who makes a request: a token counts for more than the connection's certificate. One that is good for nothing is
 /// refused with the reason.
 fn who(request: &Request) -> Result<Peer, String> {
-    let peer = request.extensions().get::<Peer>().unwrap_or(&Peer::Nobody);
+    let peer = request.extensions().get::<Connection>().map_or(&Peer::Nobody, |connection| &connection.peer);
     let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     match (shown.and_then(|shown| shown.strip_prefix("Bearer ")), Credentials::ours()) {
         (Some(token), Some(ours)) if *peer != Peer::Trusted => ours.whose(token.trim()),

@@ -2,15 +2,17 @@
 //!
 //! A process is one part of one cluster, so it has one set of credentials for all its connections: named
 //! once at its start, used by every `https://` address and every TCP listener from then on. Server names
-//! are checked against the certificate's, as HTTPS does. The files are looked at again now and then: the
-//! next connection has what they hold then. Who only calls may show a token in place of a certificate.
+//! are checked against the certificate's, as HTTPS does. The files are reloaded periodically, and
+//! apply to open connections too. Who only calls may show a token in place of a certificate.
 
 mod files;
 mod handshake;
+mod peer;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use handshake::CertificateRejected;
+pub(crate) use peer::{PeerCertificate, PeerMonitor};
 
 use crate::access::Peer;
 use crate::tokens::Tokens;
@@ -44,7 +46,7 @@ const LOOK_SOON: Duration = Duration::from_millis(500);
 /// A part's credentials.
 pub struct Credentials {
     dir: PathBuf,
-    loaded: Mutex<Loaded>,
+    loaded: Arc<Mutex<Loaded>>,
 }
 
 struct Loaded {
@@ -77,7 +79,7 @@ impl Credentials {
         let (tokens, looked) = (Arc::new(tokens), Instant::now());
         let mut loaded = Loaded { files, configs, tokens, versions, errors: vec![], looked };
         loaded.report(&problems.grants);
-        Ok(Credentials { dir: dir.to_path_buf(), loaded: Mutex::new(loaded) })
+        Ok(Credentials { dir: dir.to_path_buf(), loaded: Arc::new(Mutex::new(loaded)) })
     }
 
     /// Makes them this process's own. The first ones stay.
@@ -88,6 +90,11 @@ impl Credentials {
     /// Those that this process has.
     pub fn ours() -> Option<&'static Credentials> {
         OURS.get()
+    }
+
+    /// Returns another handle to the same credentials.
+    fn share(&self) -> Credentials {
+        Credentials { dir: self.dir.clone(), loaded: self.loaded.clone() }
     }
 
     fn now(&self) -> MutexGuard<'_, Loaded> {

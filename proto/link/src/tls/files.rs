@@ -15,6 +15,7 @@ use tokio_rustls::rustls::pki_types::{
 };
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 use tonic::codegen::http::HeaderValue;
@@ -52,6 +53,13 @@ pub(super) struct Configs {
     pub validity: Option<Validity>,
     /// Whether a CRL lists this process's certificate.
     pub is_revoked: bool,
+    pub verifiers: Arc<Verifiers>,
+}
+
+/// Verifies the certificates of peers against the CAs and CRLs.
+pub(super) struct Verifiers {
+    pub clients: Arc<dyn ClientCertVerifier>,
+    pub servers: Arc<WebPkiServerVerifier>,
 }
 
 impl Files {
@@ -88,10 +96,12 @@ impl Files {
             .allow_unauthenticated()
             .build()
             .map_err(|error| invalid(dir, REVOKED, error))?;
+        let servers = server_verifier(dir, &self.authorities, &self.revocations)?;
+        let verifiers = Arc::new(Verifiers { clients: clients.clone(), servers: servers.clone() });
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| invalid(dir, CERTIFICATE, error))?
-            .with_webpki_verifier(server_verifier(dir, &self.authorities, &self.revocations)?);
+            .with_webpki_verifier(servers);
         let finish = |mut client: ClientConfig| {
             client.alpn_protocols = vec![b"h2".to_vec()];
             Arc::new(client)
@@ -100,7 +110,14 @@ impl Files {
             Identity::Certificate { key, validity } => (key, validity),
             Identity::Token(token) => {
                 let (client, token) = (finish(client.with_no_client_auth()), Some(token.clone()));
-                return Ok(Configs { client, server: None, token, validity: None, is_revoked: false });
+                return Ok(Configs {
+                    client,
+                    server: None,
+                    token,
+                    validity: None,
+                    is_revoked: false,
+                    verifiers,
+                });
             }
         };
         let verified = clients.verify_client_cert(&key.cert[0], &key.cert[1..], UnixTime::now());
@@ -120,6 +137,7 @@ impl Files {
             token: None,
             validity: Some(validity.clone()),
             is_revoked: matches!(verified, Err(Error::InvalidCertificate(CertificateError::Revoked))),
+            verifiers,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The TLS handshake of a client and of a server, with errors that name the certificate and what is wrong with it.
 
-use super::{CERTIFICATE, Credentials};
+use super::{CERTIFICATE, Credentials, PeerMonitor};
 use crate::io::{HTTP2_PREFACE, Io};
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -16,10 +16,10 @@ use x509_parser::time::ASN1Time;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const UNTRUSTED: &str = "is not signed by a trusted certificate authority";
 
-/// A handshake failed because one side rejected the other's certificate.
+/// One side of a connection rejected the other's certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct CertificateRejected(String);
+pub(crate) struct CertificateRejected(pub(super) String);
 
 impl CertificateRejected {
     /// Finds the rejection among the causes of an error.
@@ -33,17 +33,24 @@ impl Credentials {
     /// Performs the client's handshake, and waits until the server has accepted the connection.
     pub(crate) async fn connect(&self, stream: TcpStream, host: &str, port: u16) -> io::Result<Io> {
         let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
+        let peer = format!("the server {host}:{port}");
         let connecting = async {
-            let mut stream = TlsConnector::from(self.client()).connect(name, stream).await?;
+            let mut stream = TlsConnector::from(self.client()).connect(name.clone(), stream).await?;
             // In TLS 1.3 the client finishes before the server has checked its certificate, and the HTTP/2
             // library would report the server's alert as a closed connection. Send the preface here and wait
             // for the reply, which is either the server's settings or the alert.
             let sent = async { stream.write_all(HTTP2_PREFACE).await.and(stream.flush().await) }.await;
             // The alert is more informative than a write error that it caused.
             stream.fill_buf().await?;
-            sent.map(|()| Io::Tls { stream: Box::new(stream.into()), preface_left: HTTP2_PREFACE.len() })
+            let monitor =
+                PeerMonitor::new(self, stream.get_ref().1.peer_certificates(), Some(name), peer.clone());
+            sent.map(|()| Io::Tls {
+                stream: Box::new(stream.into()),
+                preface_left: HTTP2_PREFACE.len(),
+                monitor,
+            })
         };
-        connecting.await.map_err(|error| match self.explain(&error, &format!("the server {host}:{port}")) {
+        connecting.await.map_err(|error| match self.explain(&error, &peer) {
             Some(rejected) => io::Error::other(rejected),
             None => error,
         })
@@ -54,7 +61,10 @@ impl Credentials {
         let config = self.server().ok_or_else(|| io::Error::other("this process has no certificate"))?;
         let peer = format!("the client {}", stream.peer_addr()?);
         match TlsAcceptor::from(config).accept(stream).await {
-            Ok(stream) => Ok(Io::Tls { stream: Box::new(stream.into()), preface_left: 0 }),
+            Ok(stream) => {
+                let monitor = PeerMonitor::new(self, stream.get_ref().1.peer_certificates(), None, peer);
+                Ok(Io::Tls { stream: Box::new(stream.into()), preface_left: 0, monitor })
+            }
             Err(error) => {
                 let Some(rejected) = self.explain(&error, &peer) else { return Err(error) };
                 warn(&rejected);
@@ -95,7 +105,7 @@ impl Credentials {
 }
 
 /// Completes the sentence "the certificate ...".
-fn describe(error: &CertificateError) -> String {
+pub(super) fn describe(error: &CertificateError) -> String {
     let date = |time: &UnixTime| {
         let date = ASN1Time::from_timestamp(time.as_secs() as i64);
         date.map_or_else(|_| format!("Unix time {}", time.as_secs()), |date| date.to_string())

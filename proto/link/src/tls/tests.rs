@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::access::Role;
-use crate::io::HTTP2_PREFACE;
+use crate::io::{HTTP2_PREFACE, Io};
 use crate::tokens::{self, ISSUERS, TOKENS};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, IsCa, KeyIdMethod,
@@ -13,6 +13,7 @@ use std::ops::Range;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::rustls::pki_types::UnixTime;
 
 /// Validity periods, in years.
 const VALID: Range<i32> = 2000..2200;
@@ -117,6 +118,67 @@ async fn both_sides_name_the_fault_of_a_certificate() {
             "{client}"
         );
         assert!(server.contains(&own), "{server}");
+    }
+}
+
+/// Returns the client's and the server's end of an idle connection.
+async fn open(client: &Credentials, server: &Credentials) -> [Io; 2] {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let accepting = async {
+        let mut io = server.accept(listener.accept().await.unwrap().0).await.unwrap();
+        io.read_exact(&mut [0; HTTP2_PREFACE.len()]).await.unwrap();
+        io.write_u8(7).await.unwrap();
+        io
+    };
+    let (connected, accepted) = tokio::join!(client.connect(stream, "localhost", 1), accepting);
+    let mut connected = connected.unwrap();
+    connected.read_u8().await.unwrap();
+    [connected, accepted]
+}
+
+fn peer_certificate(io: &Io) -> &PeerCertificate {
+    let Io::Tls { monitor: Some(monitor), .. } = io else { panic!("the peer has no certificate") };
+    &monitor.certificate
+}
+
+#[tokio::test]
+async fn both_ends_close_a_connection_whose_peer_is_no_longer_trusted() {
+    let (ca, next_ca) = (Authority::new("ca"), Authority::new("next"));
+    for (file, text, fault) in [
+        (REVOKED, ca.crl(2, &[1]), "has been revoked"),
+        (AUTHORITY, next_ca.0.pem(), "is not signed by a trusted"),
+    ] {
+        let dir = ca.issue(1, VALID);
+        let credentials = load(&dir);
+        let mut ends = open(&credentials, &credentials).await;
+
+        // Changes that do not affect the peer leave the connection open.
+        write(&dir, AUTHORITY, &(ca.0.pem() + &next_ca.0.pem()));
+        write(&dir, REVOKED, &ca.crl(1, &[2]));
+        drop(credentials.as_of(Duration::ZERO));
+        assert!(ends.iter().all(|end| peer_certificate(end).check().is_ok()));
+
+        write(&dir, file, &text);
+        drop(credentials.as_of(Duration::ZERO));
+        for end in &mut ends {
+            assert!(peer_certificate(end).check().unwrap_err().to_string().contains(fault));
+            let read = tokio::time::timeout(Duration::from_secs(30), end.read_u8()).await.unwrap();
+            assert!(read.unwrap_err().to_string().contains(fault));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_cached_verification_ends_when_the_certificate_expires() {
+    let dir = Authority::new("ca").issue(1, VALID);
+    let credentials = load(&dir);
+    let expiry = date_time_ymd(VALID.end, 1, 1).unix_timestamp() as u64;
+    let at = |secs| UnixTime::since_unix_epoch(Duration::from_secs(secs));
+    for end in open(&credentials, &credentials).await {
+        peer_certificate(&end).check_at(at(expiry)).unwrap();
+        let error = peer_certificate(&end).check_at(at(expiry + 1)).unwrap_err().to_string();
+        assert!(error.contains("expired on Jan  1 00:00:00 2200"), "{error}");
     }
 }
 
