@@ -386,7 +386,10 @@ pub fn follow_parent(with_parent: bool) -> Result<()> {
     Ok(())
 }
 
-/// Ends at Ctrl-C or a polite kill.
+/// Waits for SIGINT or SIGTERM.
+///
+/// After the first call these signals no longer kill the process, and one that arrives while no such future exists
+/// is lost. A loop must therefore create the future once, before it starts.
 pub async fn asked_to_stop() {
     use tokio::signal::unix::{SignalKind, signal};
     match signal(SignalKind::terminate()) {

@@ -192,9 +192,10 @@ async fn up(command: Up) -> Result<u8> {
     if !is_complete {
         output::say(format_args!("heddle: the restore is incomplete; see the errors above"));
     }
+    let mut stop = std::pin::pin!(serve::asked_to_stop());
     loop {
         tokio::select! {
-            () = serve::asked_to_stop() => break,
+            () = &mut stop => break,
             () = tokio::time::sleep(std::time::Duration::from_millis(500)) => {
                 if let Some((name, why)) = cluster.ended() {
                     output::say(format_args!("heddle: {why}\nheddle: {name} is started again"));
