@@ -8,7 +8,7 @@ use crate::qemu::builds::QemuBuild;
 use crate::qemu::record::{Planned, QemuRequest};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use heddle_proto::manifest::{Device, Image};
+use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::run::{GuestPlan, TEMPLATE, slot_of};
 use heddle_proto::{Manifest, RecordingId};
@@ -37,7 +37,7 @@ impl Given<'_> {
     }
 
     fn labels(&self, manifest: &Manifest) -> BTreeMap<String, String> {
-        let mut labels = manifest.labels.clone();
+        let mut labels = inherited(manifest.labels.clone());
         labels.extend(self.plan.labels.clone());
         labels.insert(JOB.into(), self.job.into());
         labels.remove(TEMPLATE);
@@ -66,6 +66,15 @@ impl Given<'_> {
         let image = self.plan.with.iter().rfind(is_meant).map_or(image, |(_, image)| image);
         blocks.image(image).await
     }
+}
+
+/// Returns the labels that a new recording inherits. A legal hold protects only the recording it was set on, unless
+/// that is a template, whose labels the user gave for the new recordings.
+fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    if !labels.contains_key(TEMPLATE) {
+        labels.remove(HOLD);
+    }
+    labels
 }
 
 /// The built-in machine's.
@@ -183,6 +192,13 @@ fn icount(options: &str, shift: impl Fn(u32) -> u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rerun_does_not_inherit_a_legal_hold() {
+        let labels = |keys: &[&str]| keys.iter().map(|key| (key.to_string(), "true".to_string())).collect();
+        assert_eq!(inherited(labels(&["suite", HOLD])), labels(&["suite"]));
+        assert_eq!(inherited(labels(&[TEMPLATE, HOLD])), labels(&[TEMPLATE, HOLD]));
+    }
 
     #[test]
     fn only_a_number_is_another_shift() {
