@@ -17,6 +17,7 @@ use std::path::Path;
 pub const TOKENS: &str = "tokens";
 /// Issuers of signed tokens.
 pub const ISSUERS: &str = "issuers.json";
+const EXPIRED: &str = "the token has expired";
 /// How a signed token may be signed: with a key that only its issuer has.
 const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::RS256,
@@ -128,7 +129,8 @@ impl Tokens {
         }
         let unknown = || "the token is not known here".to_string();
         let header = decode_header(token).map_err(|_| unknown())?;
-        let mut why = unknown();
+        // An old token often outlives the key that signed it, and its holder needs a new one either way.
+        let mut why = if claims_past_expiry(token) { EXPIRED.into() } else { unknown() };
         for issuer in self.issuers.iter().filter(|_| ALGORITHMS.contains(&header.alg)) {
             let mut rules = Validation::new(header.alg);
             rules.set_issuer(&[&issuer.name]);
@@ -141,7 +143,8 @@ impl Tokens {
                 match decode::<Map<String, Value>>(token, &key, &rules) {
                     Ok(token) => return issuer.grant(&token.claims),
                     Err(error) => match error.kind() {
-                        ErrorKind::ExpiredSignature => why = "the token has expired".into(),
+                        ErrorKind::ExpiredSignature => why = EXPIRED.into(),
+                        ErrorKind::ImmatureSignature => why = "the token is not valid yet".into(),
                         ErrorKind::InvalidAudience => {
                             why = format!("the token is not for the audience {:?}", issuer.audience);
                         }
@@ -152,6 +155,15 @@ impl Tokens {
         }
         Err(why)
     }
+}
+
+/// Returns whether a token's `exp` claim has passed. The signature is not verified, so the result may only explain
+/// a refusal.
+fn claims_past_expiry(token: &str) -> bool {
+    let mut rules = Validation::default();
+    rules.insecure_disable_signature_validation();
+    decode::<Value>(token, &DecodingKey::from_secret(&[]), &rules)
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::ExpiredSignature))
 }
 
 impl Issuer {
@@ -421,7 +433,8 @@ mod tests {
             (&ours, json!({ "groups": "staff", "exp": now - 600 }), "the token has expired"),
             (&ours, json!({ "groups": "staff", "aud": "others" }), "not for the audience \"heddle\""),
             (&ours, json!({ "groups": "staff", "iss": "https://other.example" }), "not known"),
-            (&ours, json!({ "groups": "staff", "nbf": now + 600 }), "not known"),
+            (&ours, json!({ "groups": "staff", "nbf": now + 600 }), "the token is not valid yet"),
+            (&other, json!({ "groups": "staff", "exp": now - 600 }), "the token has expired"),
             (&other, json!({ "groups": "staff" }), "not known"),
         ] {
             let said = tokens.peer(&token(key, change)).unwrap_err();
