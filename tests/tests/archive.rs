@@ -157,7 +157,10 @@ async fn a_request_that_hangs_is_made_again() {
     // With 3, an upload hangs for longer than refusals are borne.
     objects.environment.push(("HEDDLE_ARCHIVE_TIMEOUT".into(), count(1, 3).to_string()));
     let p = with_recording(&objects, "loom").await;
+    // For about 20 s after its start, SeaweedFS delays every write but the first. The setup needs the default timeout.
+    let timeout = objects.environment.pop();
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
+    objects.environment.extend(timeout);
     let steps = [
         ("PUT", Hang::AtOnce, "archive push loom"),
         ("GET", Hang::AtOnce, "replay loom"),
