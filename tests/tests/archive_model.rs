@@ -130,7 +130,7 @@ fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_sequence_of_commands_and_accidents_loses_a_recording() {
     let first = seed();
-    for seed in (0..count(2, 40)).map(|run| first.wrapping_add(run)) {
+    for seed in (0..count(1, 40)).map(|run| first.wrapping_add(run)) {
         eprintln!("HEDDLE_SEED={seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let steps = plan(&mut random, 50);
