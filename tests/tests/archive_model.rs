@@ -52,6 +52,8 @@ enum Step {
     RollBack,
     UndeleteOne,
     UndeleteAll,
+    /// Undeletes the plain objects of the newest recording one at a time, and compacts after each.
+    UndeleteEachAndCompact,
     LoseObject,
     AddForeignFiles,
     /// The backup's location holds the backup of another cluster.
@@ -66,7 +68,7 @@ use Step::*;
 
 /// Sequences that put an accident before the commands that it endangers. Every run has each of them once.
 const EPISODES: [&[Step]; 10] = [
-    &[AllowDeletes, RecordInTwoParts, Compact, UndeleteAll, Compact],
+    &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
     &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
     &[Record, Push, Hold, TakeOver, Expire, Sweep],
     &[Record, Push, CopyCluster, Hold, Backup, RollBack, Expire, Delete, Sweep, Backup, Resync],
@@ -167,6 +169,7 @@ impl Model {
             RollBack => self.roll_back().await,
             UndeleteOne => self.undelete(1),
             UndeleteAll => self.undelete(usize::MAX),
+            UndeleteEachAndCompact => self.undelete_each_and_compact().await,
             LoseObject => self.lose_object().await,
             AddForeignFiles => self.add_foreign_files(),
             SwapBackupDisk => self.swap_backup_disk().await,

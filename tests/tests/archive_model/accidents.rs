@@ -2,6 +2,7 @@
 
 use crate::model::Model;
 use crate::world::{ARCHIVE, ARCHIVE_URL, BACKUP, BACKUP_URL};
+use heddle_archive::names::Name;
 use heddle_archive::objects::Objects;
 use heddle_tests::Embedded;
 use rand::seq::IteratorRandom;
@@ -68,6 +69,20 @@ impl Model {
         for key in keys.choose_multiple(&mut self.random, count.min(state.deleted.len())) {
             let bytes = state.deleted.remove(&key).unwrap();
             state.objects.entry(key).or_insert(bytes);
+        }
+    }
+
+    pub async fn undelete_each_and_compact(&mut self) {
+        let (archive, _dir) = self.world.download(ARCHIVE);
+        let Some(recording) = self.in_archive.last().map(|index| &self.recordings[*index]) else { return };
+        let Ok(entry) = recording.read_from_bucket(&archive, &Objects::new(archive.clone())).await else {
+            return;
+        };
+        for key in entry.objects().into_iter().map(|object| format!("{ARCHIVE}{}", Name::Data(object))) {
+            let Some(bytes) = self.world.google.state().deleted.remove(&key) else { continue };
+            self.world.google.state().objects.insert(key, bytes);
+            self.clean_up(&["archive", "compact", "--level", "1"]).await;
+            self.check().await;
         }
     }
 
