@@ -60,6 +60,10 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     );
     assert_eq!(site.state(), "ok");
 
+    site.heddle("label warp suite=nightly").expect(0);
+    site.heddle("archive push warp").expect(0);
+    site.heddle("label warp suite=release").expect(0);
+
     // Cleaning up after the drill is not a deletion of the archived recording.
     site.heddle_in(&drill, "backup DIR/drill-backup").expect(0);
     site.heddle_in(&drill, "delete recording weft").expect(0);
@@ -69,10 +73,14 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     assert_eq!(site.state(), "fenced");
     assert_says(site.heddle("label weft legal-hold=case-8"), 1, "not in the archive");
     assert_says(site.heddle("archive restore file:DIR/archive"), 1, "--take-back");
-    assert_says(site.heddle("archive restore file:DIR/archive --take-back"), 0, "restored 2 of 2");
+    // The sweep has removed the entry that would show which side changed the label "suite".
+    assert_says(site.heddle("archive restore file:DIR/archive --take-back"), 1, "set the right value");
+    site.heddle("archive push warp").expect(0);
+    site.heddle("archive restore file:DIR/archive").expect(0);
     assert_eq!(site.state(), "ok");
     let labels = site.heddle("get recordings warp -o json").expect(0).json()["labels"].take();
     assert_eq!((&labels["legal-hold"], &labels["team"]), (&json!("case-7"), &json!("kernel")));
+    assert_eq!(labels["suite"], "release", "the change that was not pushed must survive");
     site.heddle("replay -l name").expect(0);
 }
 

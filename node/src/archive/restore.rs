@@ -3,7 +3,7 @@
 use super::pack;
 use crate::blocks::BlockCache;
 use crate::delivery::again::Again;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use heddle_archive::format::{Entry, PackPart, labels_of, object_number, rechained, revision_of};
 use heddle_archive::history::History;
 use heddle_archive::objects::Objects;
@@ -17,7 +17,7 @@ use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
 use serde_json::Value;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 /// Where a restored recording's data will be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,8 @@ async fn store_entry(
     };
     if let Err(error) = transfer.await {
         // A remainder would pass for a short recording. After a failure of the store, the next attempt resumes with it.
-        if error.downcast_ref::<StoreError>().is_none() {
+        // It also stays if it is the only place that has the recording's legal hold.
+        if error.downcast_ref::<StoreError>().is_none() && manifest == entry.manifest {
             let opened = store.open(id, &token, manifest.as_bytes(), false).await?;
             store
                 .seal(id, opened.epoch, opened.committed_events, Hash::from_slice(&opened.last_chunk)?, true)
@@ -132,10 +133,12 @@ pub async fn adopt(
     entry: &Entry,
 ) -> Result<()> {
     let (store, id) = (&catalog.store, entry.recording);
-    if !store_entry(catalog, objects, entry, Residence::Archive).await? {
-        take_labels(store, &store.get(id).await?, entry).await?;
-    }
+    let is_new = store_entry(catalog, objects, entry, Residence::Archive).await?;
+    let before = store.get(id).await?;
     holds::reinstate_from(catalog, history).await?;
+    if !is_new && entry.is_newer_than(&before) {
+        take_labels(store, &before, history, entry).await?;
+    }
     let row = store.get(id).await?;
     if row.archived.is_some() {
         // The cluster was rolled back or fenced, so its rows may refer to objects that have been swept since.
@@ -164,24 +167,44 @@ pub async fn adopt(
     push(catalog, archive, id, false).await.map(drop)
 }
 
-/// Gives a recording the labels of a newer entry, except the legal hold.
-///
-/// If the row has changed since it was archived, a label that the entry lacks may be the newer one, so it is kept.
-async fn take_labels(store: &StoreClient, row: &v1::RecordingRow, entry: &Entry) -> Result<()> {
-    let (mut old, mut new) = (labels_of(&row.manifest), labels_of(entry.manifest.as_bytes()));
-    old.remove(HOLD);
-    new.remove(HOLD);
-    if old != new && entry.is_newer_than(row) {
-        let is_unchanged =
-            row.archived.as_ref().is_some_and(|archived| archived.revision == revision_of(row).0[..]);
-        let remove = old.into_keys().filter(|key| is_unchanged && !new.contains_key(key)).collect();
-        store
-            .label(v1::LabelRequest {
-                recording: row.recording.clone(),
-                set: new.into_iter().collect(),
-                remove,
-            })
-            .await?;
+/// Applies the label changes of a newer entry to a recording, except to its legal hold. Fails if the cluster and the
+/// archive have both changed a label, because retention rules select by label and a wrong guess could delete the recording.
+async fn take_labels(
+    store: &StoreClient,
+    row: &v1::RecordingRow,
+    history: &History,
+    entry: &Entry,
+) -> Result<()> {
+    let (ours, theirs) = (labels_of(&row.manifest), labels_of(entry.manifest.as_bytes()));
+    // The labels as this cluster last archived them, if they are known.
+    let has_archived =
+        |revision: Hash| row.archived.as_ref().is_some_and(|archived| archived.revision == revision.0[..]);
+    let archived = history.intact().find(|(_, entry)| has_archived(entry.revision));
+    let base = archived.map(|(_, entry)| labels_of(entry.manifest.as_bytes()));
+    let base = base.or_else(|| has_archived(revision_of(row)).then(|| ours.clone())).unwrap_or_default();
+    let mut change = v1::LabelRequest { recording: row.recording.clone(), ..Default::default() };
+    let mut conflicts = vec![];
+    for key in ours.keys().chain(theirs.keys()).filter(|key| *key != HOLD).collect::<BTreeSet<_>>() {
+        let (our, their, old) = (ours.get(key), theirs.get(key), base.get(key));
+        match their {
+            _ if their == our || their == old => {}
+            Some(value) if our == old => drop(change.set.insert(key.clone(), value.clone())),
+            None if our == old => change.remove.push(key.clone()),
+            _ => conflicts.push(format!(
+                "its label {key:?} is {:?} in the cluster and {:?} in the archive",
+                our.map_or("", String::as_str),
+                their.map_or("", String::as_str)
+            )),
+        }
     }
+    if !change.set.is_empty() || !change.remove.is_empty() {
+        store.label(change).await?;
+    }
+    ensure!(
+        conflicts.is_empty(),
+        "{}; set the right value with `heddle label`, then run `heddle archive push {}`",
+        conflicts.join(", and "),
+        entry.recording.short()
+    );
     Ok(())
 }

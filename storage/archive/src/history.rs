@@ -2,10 +2,10 @@
 
 use crate::bucket::Bucket;
 use crate::entries;
-use crate::format::Entry;
+use crate::format::{Entry, labels_of};
 use crate::names::EntryName;
 use anyhow::Result;
-use heddle_proto::RecordingId;
+use heddle_proto::{RecordingId, v1};
 
 /// The entries of a recording, oldest generation first. A damaged one has a description of its damage.
 pub struct History(Vec<(EntryName, Result<Entry, String>)>);
@@ -39,6 +39,19 @@ impl History {
         self.intact().next_back()
     }
 
+    /// Returns whether the archive may have labels that `row` lacks, because the cluster was restored from an older copy.
+    pub fn has_other_labels(&self, row: &v1::RecordingRow) -> bool {
+        match self.0.last() {
+            None => false,
+            Some((name, Err(_))) => {
+                row.archived.as_ref().is_none_or(|archived| archived.generation < name.generation)
+            }
+            Some((_, Ok(entry))) => {
+                entry.is_newer_than(row) && labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest)
+            }
+        }
+    }
+
     /// Returns an entry whose legal hold no later entry removes.
     ///
     /// Generations and times can disagree: a recording that was deleted and archived again may restart at generation 1,
@@ -49,7 +62,7 @@ impl History {
     }
 
     /// Returns the intact entries, oldest generation first.
-    pub(crate) fn intact(&self) -> impl DoubleEndedIterator<Item = (&EntryName, &Entry)> {
+    pub fn intact(&self) -> impl DoubleEndedIterator<Item = (&EntryName, &Entry)> {
         self.0.iter().filter_map(|(name, entry)| Some((name, entry.as_ref().ok()?)))
     }
 }

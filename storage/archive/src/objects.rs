@@ -116,7 +116,10 @@ impl Objects {
         }
         // A cached head may belong to a compacted object that has been replaced since.
         self.clear(object);
-        let error = errors.into_iter().min_by_key(|error| failure_of(error) == Some(Failure::Missing));
+        // The absence of one form is normal. Any other error, such as a missing base, explains more.
+        let is_absent =
+            |error: &anyhow::Error| failure_of(error) == Some(Failure::Missing) && error.chain().count() <= 2;
+        let error = errors.into_iter().min_by_key(is_absent);
         Err(error.expect("both forms have failed"))
     }
 

@@ -152,7 +152,7 @@ impl Sweep<'_> {
         if let Some(damage) = entries.kept.iter().find_map(|entry| entry.summary.as_ref().err()) {
             swept.damage.push(format!(
                 "{damage}; no data is deleted, because this entry may refer to any of it. If it cannot be \
-                 repaired or undeleted, remove the entry from the bucket yourself"
+                 repaired, pass --remove-unreferenced if its recording was deleted, or else remove the entry yourself"
             ));
             return Ok(vec![]);
         }

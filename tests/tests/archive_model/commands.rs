@@ -142,10 +142,26 @@ impl Model {
             Some(said) => said,
             None => self.world.heddle_without_crash(&arguments),
         };
-        let is_promised = |index: &usize| !self.deleted.contains(index) && !self.damaged.contains(index);
         for line in said.err.lines().filter(|line| line.contains("is not restored")) {
-            let mut promised = (0..self.recordings.len()).filter(is_promised);
-            assert!(!promised.any(|index| line.contains(&self.recordings[index].id.short())), "{line}");
+            let index =
+                self.recordings.iter().position(|recording| line.contains(&recording.id.short())).unwrap();
+            if line.contains("set the right value") {
+                // Both sides have changed a label. The operator keeps the cluster's value.
+                self.world.heddle_without_crash(&[
+                    "archive",
+                    "push",
+                    &self.recordings[index].name,
+                    "--keep-here",
+                ]);
+            } else {
+                assert!(!self.in_archive.contains(&index) || self.damaged.contains(&index), "{line}");
+            }
+        }
+        // This includes recordings whose push crashed after it had written the entry.
+        for index in (0..self.recordings.len()).filter(|index| !self.deleted.contains(index)) {
+            let id = self.recordings[index].id;
+            let is_archived = self.world.client.store.get(id).await.is_ok_and(|row| row.archived.is_some());
+            self.in_archive.extend((is_archived && !said.err.contains(&id.short())).then_some(index));
         }
         assert!(said.err.contains("restored "), "the restore did not finish");
         self.in_cluster.extend(&self.in_archive - &self.damaged);

@@ -39,9 +39,19 @@ fn labels_and_holds_survive_a_rollback_to_before_the_push() {
     site.heddle("archive push warp").expect(0);
     site.roll_back();
     assert_says(site.heddle("archive apply -l suite=nightly --keep 0s"), 0, "warp is not deleted");
+    assert_says(
+        site.heddle("archive restore file:DIR/archive"),
+        1,
+        r#""nightly" in the cluster and "release" in"#,
+    );
+    assert_eq!(site.restored_labels()["suite"], "release");
+    site.heddle("label warp suite=release").expect(0);
     site.heddle("archive restore file:DIR/archive").expect(0);
-    assert_eq!(site.heddle("get recordings -l suite=release -o name").expect(0).out.trim(), "warp");
     site.roll_back();
+    fs::rename(site.path("archive"), site.path("unmounted")).unwrap();
+    fs::create_dir(site.path("archive")).unwrap();
+    assert_says(site.heddle("label warp legal-hold=case-7"), 1, "is its disk mounted?");
+    fs::rename(site.path("unmounted"), site.path("archive")).unwrap();
     site.heddle("label warp legal-hold=case-7").expect(0);
     assert_eq!(site.restored_labels()["legal-hold"], "case-7");
 }
@@ -86,11 +96,16 @@ fn a_corrupt_newest_entry_falls_back_to_an_older_one() {
     assert_eq!(site.heddle_in(&new, "get recordings -l legal-hold -o name").expect(0).out.trim(), "warp");
     site.heddle_in(&new, "archive sweep --older-than 0s").expect(0);
 
-    // A corrupt entry of a deleted recording does not block the cleanup of a backup.
+    // A corrupt entry of a deleted recording blocks the cleanup of a backup until the operator gives it up.
     fs::write(site.newest_entry("backup"), "corrupt").unwrap();
     site.heddle("label warp legal-hold-").expect(1);
     site.heddle("delete recording warp").expect(0);
-    site.heddle("backup DIR/backup").expect(0);
+    assert_says(
+        site.heddle("backup DIR/backup"),
+        1,
+        "pass --remove-unreferenced if its recording was deleted",
+    );
+    site.heddle("backup DIR/backup --remove-unreferenced").expect(0);
     assert!(files(&site.path("backup/recordings")).is_empty());
 }
 
@@ -114,4 +129,17 @@ fn corrupt_notes_fail_a_restore() {
         fs::write(path, "corrupt").unwrap();
     }
     assert_says(site.heddle_in(&Embedded::default(), "restore DIR/archive"), 1, "findings are not restored");
+}
+
+#[test]
+fn a_damaged_entry_that_the_cluster_does_not_know_of_may_have_a_hold() {
+    let site = Site::archived(&["warp"]);
+    site.copy_cluster();
+    site.heddle("label warp legal-hold=case-7").expect(0);
+    site.roll_back();
+    fs::write(site.newest_entry("archive"), "corrupt").unwrap();
+    assert_says(site.heddle("archive apply -l name --keep 0s"), 0, "warp is not deleted");
+    site.heddle("delete recording warp").expect(0);
+    let swept = site.heddle("archive sweep --older-than 0s -o json").expect(1).json();
+    assert_eq!((swept["entries"].as_u64(), swept["objects"].as_u64()), (Some(0), Some(0)));
 }

@@ -6,7 +6,6 @@ use crate::cluster::Cluster;
 use crate::commands::batch::{self, client};
 use crate::commands::get::away;
 use crate::commands::recordings::Recording;
-use crate::output;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::revision_of;
 use heddle_archive::push::push;
@@ -59,13 +58,9 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
                 true => reply.has_hold != recording.manifest.labels.contains_key(HOLD),
                 false => row.archived.is_some() && reply.state != "unknown",
             };
-            can_probe = reply.state == "ok" || row.archived.is_some();
-            if reply.state == "unreachable" && !is_outdated {
-                output::say(format_args!(
-                    "heddle: could not check whether the archive has these recordings: {}",
-                    reply.error
-                ));
-            }
+            can_probe = !["none", "unknown"].contains(&reply.state.as_str());
+            ensure!(reply.state != "unreachable", "a replica cannot read the archive: {}", reply.error);
+            ensure!(reply.state != "missing", "the archive's location is empty; is its disk mounted?");
         }
         outdated.extend(is_outdated.then_some(recording));
     }

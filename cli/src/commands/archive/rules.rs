@@ -11,7 +11,7 @@ use crate::exit::{INTERRUPTED, NOTHING, OK, code_of};
 use crate::output::{self, grouped, plain};
 use anyhow::Result;
 use heddle_archive::compact::LEVEL;
-use heddle_archive::format::{labels_of, revision_of};
+use heddle_archive::format::revision_of;
 use heddle_archive::history::History;
 use heddle_archive::holds;
 use heddle_archive::sweep::Options;
@@ -79,11 +79,9 @@ async fn without_lost_labels(
             if !is_dry_run {
                 holds::reinstate(&catalog, row, entry).await?;
             }
-        } else if history.current().is_some_and(|(_, entry)| {
-            entry.is_newer_than(row) && labels_of(entry.manifest.as_bytes()) != recording.manifest.labels
-        }) {
+        } else if history.has_other_labels(row) {
             output::say(format_args!(
-                "heddle: {} is not deleted, because the archive has other labels for it; run `heddle archive restore {}`",
+                "heddle: {} is not deleted, because the archive has a newer entry for it; run `heddle archive restore {}`",
                 plain(&recording.manifest.name),
                 archive.settings.url
             ));

@@ -180,9 +180,10 @@ impl Sweep<'_> {
         let (id, is_held) = (newest.name.recording, last.iter().any(|summary| summary.is_held));
         if let Some(deletion) = self.catalog.deletion(id).await? {
             let released = if is_held { self.catalog.hold_released_unix_ms(id).await? } else { 0 };
-            // A damaged entry cannot be compared, so the deleted copy must have been a complete one.
-            let covers_damaged =
-                newest.summary.is_ok() || !deletion.extent.is_truncated || deletion.generation > 0;
+            // A damaged entry may have a legal hold, unless the store knew of it.
+            let covers_damaged = newest.summary.is_ok()
+                || self.options.removes_unreferenced
+                || self.target == Target::Archive && deletion.generation >= newest.name.generation;
             if covers_damaged && last.iter().all(|summary| summary.is_covered_by(&deletion, released)) {
                 return Ok(Some(Evidence::RecordedDeletion));
             }

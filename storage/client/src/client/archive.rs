@@ -139,6 +139,12 @@ impl StoreClient {
             Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
             Ok(Err(status)) => match StoreError::from(status) {
                 StoreError::Unavailable(_) => Ok(None),
+                // Release 0.5.0 refuses a method that it does not know, in one of these two ways.
+                StoreError::Denied(why)
+                    if why.contains("the role part") || why.contains("of all recordings") =>
+                {
+                    Ok(None)
+                }
                 error => Err(error),
             },
             Err(_) => Ok(Some(v1::ProbeArchiveReply {
