@@ -44,7 +44,12 @@ pub async fn push(
     let mut has_wrong_hold = history.current().is_some_and(|(_, entry)| entry.hold() != hold);
     // A copy that was uploaded earlier may have been damaged since, and it is about to become the only one.
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
-    let mut moved_bytes = 0;
+    let (mut moved_bytes, mut mended) = (0, 0);
+    if row.archived.is_some() && !history.intact().any(|(_, entry)| entry.is_known_to(&row)) {
+        // The entry that the row refers to is lost or was swept, and its log may be too. A repair writes a new one.
+        mended = verify(catalog, archive, &[], id).await?.mended;
+        (row, needs_check, has_wrong_hold) = (store.get(id).await?, false, false);
+    }
     // This repeats if the labels change during the upload, so that a new legal hold cannot miss the archive.
     let mut done = loop {
         if !std::mem::take(&mut has_wrong_hold)
@@ -81,7 +86,7 @@ pub async fn push(
             .context("it is archived, but stays on the replicas' disks")?;
         store.shelve(id, false).await?;
     }
-    Ok(done)
+    Ok(Archived { mended: mended + done.mended, ..done })
 }
 
 /// Returns the names of an entry and its objects, or `None` if any of them is missing.
