@@ -422,7 +422,18 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     catches_up().await;
     assert!(dir.join("notes.txt").exists());
 
-    // The old directory is refused too, but it holds a recording.
+    // The old directory stays a valid member until the new one votes in its place.
+    until("the old member to be removed from every shard", async || {
+        let rows = client.replicas().await;
+        let is_replaced = |row: &v1::ReplicaRow| {
+            !row.shards.is_empty()
+                && row.shards.iter().all(|shard| shard.voters.len() == 3 && !shard.voters.contains(&2))
+        };
+        (rows.len() == 3 && rows.iter().all(is_replaced)).then_some(())
+    })
+    .await;
+
+    // Then it is refused too, but it holds a recording.
     stores.stop(2).await;
     Stores::copy(&old, &dir);
     stores.start(2, &["--replace"]);
