@@ -299,16 +299,7 @@ fn group(all: Vec<Bad>) -> Vec<Finding> {
 }
 
 pub async fn notes(coordinator: &CoordinatorClient<Channel>, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-    let (mut all, mut after) = (vec![], String::new());
-    loop {
-        let request = v1::NotesRequest { prefix: prefix.into(), after };
-        let reply = coordinator.clone().notes(request).await.map_err(away)?.into_inner();
-        all.extend(reply.notes);
-        match all.last() {
-            Some(last) if reply.more => after = last.key.clone(),
-            _ => return Ok(all),
-        }
-    }
+    heddle_archive::catalog::read_notes(coordinator, prefix).await.map_err(super::archive::readable)
 }
 
 async fn note(

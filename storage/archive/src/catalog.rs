@@ -77,18 +77,26 @@ impl Catalog {
     }
 
     /// Returns all notes whose keys start with `prefix`.
-    #[boxed]
     pub async fn notes(&self, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-        let mut all: Vec<v1::NoteRequest> = vec![];
-        loop {
-            let after = all.last().map(|note| note.key.clone()).unwrap_or_default();
-            let request = v1::NotesRequest { prefix: prefix.into(), after };
-            let reply = self.coordinator.clone().notes(request).await?.into_inner();
-            let is_last = !reply.more || reply.notes.is_empty();
-            all.extend(reply.notes);
-            if is_last {
-                return Ok(all);
-            }
+        read_notes(&self.coordinator, prefix).await
+    }
+}
+
+/// Returns all of the coordinator's notes whose keys start with `prefix`. An error is the coordinator's gRPC status.
+#[boxed]
+pub async fn read_notes(
+    coordinator: &CoordinatorClient<Channel>,
+    prefix: &str,
+) -> Result<Vec<v1::NoteRequest>> {
+    let mut all: Vec<v1::NoteRequest> = vec![];
+    loop {
+        let after = all.last().map(|note| note.key.clone()).unwrap_or_default();
+        let request = v1::NotesRequest { prefix: prefix.into(), after };
+        let reply = coordinator.clone().notes(request).await?.into_inner();
+        let is_last = !reply.more || reply.notes.is_empty();
+        all.extend(reply.notes);
+        if is_last {
+            return Ok(all);
         }
     }
 }
