@@ -17,7 +17,7 @@ use crate::exit::{OK, USAGE, coded};
 use crate::output::{self, counted};
 use crate::progress::Progress;
 use anyhow::Result;
-use heddle_archive::format::revision_of;
+use heddle_archive::format::is_current;
 use heddle_archive::sweep::Options;
 use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_proto::archive::ArchiveStep;
@@ -135,15 +135,12 @@ pub async fn rows(cluster: &Cluster) -> Result<Vec<Value>> {
     let state = probe(cluster, v1::ProbeArchiveRequest::default()).await?;
     let rows = cluster.store.list().await?;
     let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
-    let is_behind = |(row, archived): &(&v1::RecordingRow, &v1::ArchivedRow)| {
-        archived.revision[..] != revision_of(row).0[..]
-    };
     Ok(vec![json!({
         "name": settings.url,
         "state": state.state,
         "error": Some(state.error).filter(|error| !error.is_empty()),
         "recordings": archived().count(),
-        "behind": archived().filter(is_behind).count(),
+        "behind": archived().filter(|(row, _)| !is_current(row)).count(),
         "shelved": archived().filter(|(_, archived)| archived.shelved).count(),
         "bytes": catalog.note::<u64>(BYTES_NOTE).await.map_err(readable)?,
         "not_archived": rows.iter().filter(|row| row.archived.is_none()).count(),
@@ -162,7 +159,7 @@ pub fn of_recording(recording: &Recording) -> Value {
             "generation": archived.generation,
             "bytes": archived.bytes,
             "unix_ms": archived.unix_ms,
-            "is_current": archived.revision[..] == revision_of(&recording.row).0[..],
+            "is_current": is_current(&recording.row),
             "is_here": !archived.shelved,
         }),
     }

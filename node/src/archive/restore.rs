@@ -4,7 +4,7 @@ use super::pack;
 use crate::blocks::BlockCache;
 use crate::delivery::again::Again;
 use anyhow::{Context, Result, ensure};
-use heddle_archive::format::{Entry, PackPart, labels_of, object_number, rechained, revision_of};
+use heddle_archive::format::{Entry, PackPart, is_current, labels_of, object_number, rechained};
 use heddle_archive::history::History;
 use heddle_archive::objects::Objects;
 use heddle_archive::push::push;
@@ -181,7 +181,7 @@ async fn take_labels(
         |revision: Hash| row.archived.as_ref().is_some_and(|archived| archived.revision == revision.0[..]);
     let archived = history.intact().find(|(_, entry)| has_archived(entry.revision));
     let base = archived.map(|(_, entry)| labels_of(entry.manifest.as_bytes()));
-    let base = base.or_else(|| has_archived(revision_of(row)).then(|| ours.clone())).unwrap_or_default();
+    let base = base.or_else(|| is_current(row).then(|| ours.clone())).unwrap_or_default();
     let mut change = v1::LabelRequest { recording: row.recording.clone(), ..Default::default() };
     let mut conflicts = vec![];
     for key in ours.keys().chain(theirs.keys()).filter(|key| *key != HOLD).collect::<BTreeSet<_>>() {

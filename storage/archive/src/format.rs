@@ -216,6 +216,11 @@ pub fn revision_of(row: &v1::RecordingRow) -> Hash {
     Hash::of(&all)
 }
 
+/// Returns whether a recording is archived and has not changed since.
+pub fn is_current(row: &v1::RecordingRow) -> bool {
+    row.archived.as_ref().is_some_and(|archived| archived.revision[..] == revision_of(row).0[..])
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -2,7 +2,7 @@
 
 use crate::catalog::Catalog;
 use crate::fence::wait_for_rounds;
-use crate::format::{Entry, PackPart, labels_of, revision_of};
+use crate::format::{Entry, PackPart, is_current, labels_of};
 use crate::history::History;
 use crate::names::Name;
 use crate::objects::Objects;
@@ -53,8 +53,7 @@ pub async fn push(
     // This repeats if the labels change during the upload, so that a new legal hold cannot miss the archive.
     let mut done = loop {
         if !std::mem::take(&mut has_wrong_hold)
-            && let Some(current) =
-                row.archived.as_ref().filter(|archived| archived.revision == revision_of(&row).0[..])
+            && let Some(current) = row.archived.as_ref().filter(|_| is_current(&row))
         {
             break Archived {
                 generation: current.generation,

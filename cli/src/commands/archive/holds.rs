@@ -7,7 +7,7 @@ use crate::commands::batch::{self, client};
 use crate::commands::get::away;
 use crate::commands::recordings::Recording;
 use anyhow::{Context, Result, ensure};
-use heddle_archive::format::revision_of;
+use heddle_archive::format::is_current;
 use heddle_archive::push::push;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
 use heddle_proto::manifest::HOLD;
@@ -47,8 +47,7 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
     for id in ids {
         let recording = Recording::of(cluster.store.get(*id).await?)?;
         let row = &recording.row;
-        let mut is_outdated =
-            row.archived.as_ref().is_some_and(|archived| archived.revision[..] != revision_of(row).0[..]);
+        let mut is_outdated = row.archived.is_some() && !is_current(row);
         // After a rollback or a restore from a backup, the archive can have entries that the row does not know of.
         if !is_outdated && can_probe {
             let reply =

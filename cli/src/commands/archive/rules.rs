@@ -11,7 +11,7 @@ use crate::exit::{INTERRUPTED, NOTHING, OK, code_of};
 use crate::output::{self, grouped, plain};
 use anyhow::Result;
 use heddle_archive::compact::LEVEL;
-use heddle_archive::format::revision_of;
+use heddle_archive::format::is_current;
 use heddle_archive::history::History;
 use heddle_archive::holds;
 use heddle_archive::sweep::Options;
@@ -114,9 +114,7 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
     let (old, mut ripe): (Vec<_>, Vec<_>) =
         selected.into_iter().partition(|recording| is_older(recording, command.keep) && !stays(recording));
     ripe.retain(|Recording { row, .. }| {
-        !row.archived
-            .as_ref()
-            .is_some_and(|there| there.shelved && there.revision[..] == revision_of(row).0[..])
+        !row.archived.as_ref().is_some_and(|there| there.shelved && is_current(row))
     });
     let mut young = ripe.iter().filter(|recording| !is_older(recording, command.after)).count();
     if let Some(room) = command.room {
