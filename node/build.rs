@@ -2,7 +2,7 @@
 //!
 //! The tap is loaded into QEMU, and an archived QEMU runs with the glibc that was archived with it. The tap must
 //! therefore not depend on the build host's glibc: it has to load with glibc 2.17 and every later version.
-//! `tests/tests/qemu/tap.rs` checks its imports.
+//! `tests/tests/qemu/record_replay/tap.rs` checks its imports.
 
 use std::env::{var, var_os};
 use std::path::PathBuf;

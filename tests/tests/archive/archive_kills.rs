@@ -1,0 +1,147 @@
+//! Recordings are archived, compacted, pulled back and deleted while parts of the cluster are killed: each stays whole.
+
+use bytes::Bytes;
+use heddle_archive::Bucket;
+use heddle_archive::entries;
+use heddle_archive::format::object_name;
+use heddle_cli::cluster::wait_ready;
+use heddle_cli::exit::NO_QUORUM;
+use heddle_proto::{Event, Hash, Manifest, RecordingId, v1};
+use heddle_store::{StoreClient, StoreError};
+use heddle_tests::objects::ObjectStore;
+use heddle_tests::{Processes, copy, count, run, seed};
+use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+/// Recordings are acted upon by lots.
+const LOTS: usize = 8;
+/// Pages that a recording has for itself.
+const OWN_PAGES: usize = 40;
+
+/// A recording, and what must be found of it.
+struct Kept {
+    id: RecordingId,
+    name: String,
+    events: u64,
+    pages: Vec<(Hash, Bytes)>,
+}
+
+impl Kept {
+    async fn is_whole(&self, store: &StoreClient) {
+        let chunks = store.read(self.id, 0, 0).await.unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        let events = chunks.last().map_or(0, |last| last.header.end_event());
+        assert_eq!(events, self.events, "{}", self.name);
+        let hashes: Vec<Hash> = self.pages.iter().map(|(hash, _)| *hash).collect();
+        let found = store.reading(self.id).get_blocks(&hashes).await;
+        let found = found.unwrap_or_else(|error| panic!("pages of {}: {error}", self.name));
+        assert!(found.iter().zip(&self.pages).all(|(found, (_, page))| found == page), "{}", self.name);
+    }
+}
+
+/// Copies of a recording that share its files and snapshots, and have some pages each.
+async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Kept> {
+    p.heddle(&["record", "builtin", "--name", "loom", "--snapshot-every", "50M"]).await.expect(0);
+    let row = p.row("loom").await.unwrap();
+    let id = RecordingId::from_slice(&row.recording).unwrap();
+    let events: Vec<Event> = p
+        .client
+        .store
+        .read(id, 0, 0)
+        .await
+        .unwrap()
+        .iter()
+        .flat_map(|chunk| chunk.events().unwrap())
+        .collect();
+    let mut all = vec![];
+    for number in 0..count {
+        let mut manifest = Manifest::decode(&row.manifest).unwrap();
+        manifest.labels.insert("lot".into(), (number % LOTS).to_string());
+        let row = v1::RecordingRow { manifest: manifest.encode().into(), ..row.clone() };
+        let name = format!("copy-{number}");
+        let id = copy(&p.client.store, &row, &name, &events, |event| event).await;
+        let page = |_| {
+            let mut bytes = vec![0; 4096];
+            random.fill_bytes(&mut bytes[..1024]);
+            (Hash::of(&bytes), Bytes::from(bytes))
+        };
+        let pages: Vec<(Hash, Bytes)> = (0..OWN_PAGES).map(page).collect();
+        p.client.store.put_blocks(id, pages.clone()).await.unwrap();
+        all.push(Kept { id, name, events: events.len() as u64, pages });
+    }
+    all
+}
+
+/// What the archive's folders of data have, and what its entries name.
+async fn there_and_named(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
+    let (mut named, mut entries) = (BTreeSet::new(), HashSet::new());
+    for name in entries::all(bucket).await.unwrap() {
+        let entry = entries::one(bucket, &name).await.unwrap();
+        entries.insert(name.recording);
+        named.extend(entry.packs.into_iter().map(|part| part.object));
+        named.extend(entry.log.into_iter().map(|part| part.object));
+    }
+    let there = [bucket.list("data").await.unwrap(), bucket.list("dense").await.unwrap()].concat();
+    let there = there.iter().map(|object| object_name(object.name.object().unwrap())).collect();
+    (there, named, entries.len())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recordings_are_whole_whatever_is_killed() {
+    let mut random = StdRng::seed_from_u64(seed());
+    let objects = ObjectStore::directory();
+    let mut p = Processes::with_environment(2, &[]).await;
+    p.client.store = p.client.store.with_patience(Duration::from_secs(60));
+    let mut kept = recordings(&p, count(24, 200) as usize, &mut random).await;
+    p.heddle(&["archive", "set", &objects.url]).await.expect(0);
+
+    let parts = ["replica-1", "replica-2", "replica-3", "node-1", "node-2", "coordinator"];
+    for round in 0..count(10, 60) {
+        let lot = format!("lot={}", random.gen_range(0..LOTS));
+        let step = ["push", "push", "pull"][random.gen_range(0..3)];
+        let mut command = p.command();
+        command.args(["archive", step, "-l", &lot]);
+        let acting = tokio::task::spawn_blocking(move || run(&mut command, b""));
+        // Beside it, and sparing nothing for being young.
+        let mut command = p.command();
+        command
+            .arg("archive")
+            .args([&["compact"][..], &["sweep", "--older-than", "0s"]][random.gen_range(0..2)]);
+        let tidying = tokio::task::spawn_blocking(move || run(&mut command, b""));
+        tokio::time::sleep(Duration::from_millis(random.gen_range(0..900))).await;
+        let part = parts[random.gen_range(0..parts.len())];
+        println!("round {round}: {step} {lot}, kill -9 {part}");
+        p.cluster.kill(part).await.unwrap();
+        if random.gen_bool(0.3) {
+            let gone = kept.swap_remove(random.gen_range(0..kept.len()));
+            match p.client.store.delete(gone.id).await {
+                Ok(()) | Err(StoreError::NotFound(_)) => {}
+                Err(error) => panic!("delete {}: {error}", gone.name),
+            }
+        }
+        for _ in 0..3 {
+            kept[random.gen_range(0..kept.len())].is_whole(&p.client.store).await;
+        }
+        p.cluster.start_part(part).unwrap();
+        // It may fail: the next one goes on.
+        acting.await.unwrap();
+        tidying.await.unwrap();
+    }
+
+    p.cluster.kill("coordinator").await.unwrap();
+    let alone = p.heddle(&["archive", "push", "-l", "lot"]).await.expect(NO_QUORUM.into());
+    assert!(alone.err.contains("the coordinator does not answer"), "{}", alone.err);
+    p.cluster.start_part("coordinator").unwrap();
+    wait_ready(&p.cluster.file(), 2, Duration::from_secs(60)).await.unwrap();
+
+    p.heddle(&["archive", "push", "-l", "lot"]).await.expect(0);
+    // An interrupted upload of a recording that was then deleted leaves objects that nothing accounts for.
+    p.heddle(&["archive", "sweep", "--older-than", "0s", "--remove-unreferenced"]).await.expect(0);
+    p.heddle(&["archive", "verify", "-l", "lot"]).await.expect(0);
+    for recording in &kept {
+        recording.is_whole(&p.client.store).await;
+    }
+    let (there, named, entries) = there_and_named(&Bucket::open(&objects.url).unwrap()).await;
+    assert_eq!((there, entries), (named, kept.len()));
+    p.cluster.stop().await;
+}

@@ -1,0 +1,175 @@
+//! A model-based test of the archive and backups.
+//!
+//! It runs the real commands against a real cluster, in an order chosen from a seed, and mixes them with operator
+//! accidents. The object store is a mock, because the test must be able to crash the clients at any request. After
+//! every step, each recording that no one deleted must read back whole, and no foreign object may have changed.
+//!
+//! A failure prints the steps and the seed. `HEDDLE_SEED=N` repeats the same choices; object names are random, so an
+//! accident may then hit another object.
+
+mod accidents;
+mod commands;
+mod model;
+mod recordings;
+mod world;
+
+use heddle_tests::{count, seed};
+use model::Model;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Record,
+    /// Archives a recording in two pushes, so that compaction stores its second object against its first.
+    RecordInTwoParts,
+    Push,
+    Pull,
+    Label,
+    Hold,
+    ReleaseHold,
+    Delete,
+    /// Applies a retention rule.
+    Expire,
+    Sweep,
+    Compact,
+    Backup,
+    /// `heddle archive restore` on the cluster's own archive.
+    Resync,
+    /// `heddle restore` into a scratch cluster.
+    RestoreBackup,
+    /// The cluster is lost, and a new one takes its archive over.
+    TakeOver,
+    /// A second cluster takes the archive over and sweeps it, and the first one takes it back.
+    TakeOverAndBack,
+    CopyCluster,
+    RollBack,
+    UndeleteOne,
+    UndeleteAll,
+    /// Undeletes the plain objects of the newest recording one at a time, and compacts after each.
+    UndeleteEachAndCompact,
+    LoseObject,
+    AddForeignFiles,
+    /// The backup's location holds the backup of another cluster.
+    SwapBackupDisk,
+    RefuseDeletes,
+    AllowDeletes,
+    /// The next command crashes at a random request.
+    Crash,
+}
+
+use Step::*;
+
+/// Sequences that put an accident before the commands that it endangers. Every run has each of them once.
+const EPISODES: [&[Step]; 10] = [
+    &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
+    &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
+    &[Record, Push, Hold, TakeOver, Expire, Sweep],
+    &[Record, Push, CopyCluster, Hold, Backup, RollBack, Expire, Delete, Sweep, Backup, Resync],
+    &[AllowDeletes, AddForeignFiles, Record, Push, Sweep, Backup],
+    &[Backup, SwapBackupDisk, RestoreBackup],
+    &[RefuseDeletes, Record, Push, Delete, Sweep, Compact, Backup, Record, Push, AllowDeletes, Sweep],
+    &[Record, Push, Backup, LoseObject, LoseObject, Sweep, Compact],
+    &[Record, Crash, Push, Push, Crash, Compact, Delete, Crash, Sweep, Crash, Backup],
+    &[Record, Push, Compact, TakeOverAndBack, Sweep],
+];
+
+/// The steps that come between the episodes. Frequent ones are listed more than once.
+const SINGLE_STEPS: [Step; 28] = [
+    Record,
+    Record,
+    Push,
+    Push,
+    Push,
+    Pull,
+    Label,
+    Label,
+    Hold,
+    ReleaseHold,
+    Delete,
+    Expire,
+    Sweep,
+    Sweep,
+    Compact,
+    Backup,
+    Resync,
+    CopyCluster,
+    RollBack,
+    UndeleteOne,
+    UndeleteOne,
+    UndeleteAll,
+    LoseObject,
+    RefuseDeletes,
+    AllowDeletes,
+    Crash,
+    Crash,
+    Crash,
+];
+
+fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
+    let mut episodes: Vec<Vec<Step>> = EPISODES.iter().map(|episode| episode.to_vec()).collect();
+    for _ in 0..single_steps {
+        // Most go between the episodes, and some interrupt one.
+        let (step, at) = (*SINGLE_STEPS.choose(random).unwrap(), random.gen_range(0..episodes.len()));
+        match random.gen_bool(0.1) {
+            true => {
+                let position = random.gen_range(0..episodes[at].len());
+                episodes[at].insert(position, step);
+            }
+            false => episodes.push(vec![step]),
+        }
+    }
+    episodes.shuffle(random);
+    [&[Record, Push][..], &episodes.concat(), &[AllowDeletes, Resync, Sweep, Backup, TakeOver]].concat()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_sequence_of_commands_and_accidents_loses_a_recording() {
+    let first = seed();
+    for seed in (0..count(1, 40)).map(|run| first.wrapping_add(run)) {
+        eprintln!("HEDDLE_SEED={seed}");
+        let mut random = StdRng::seed_from_u64(seed);
+        let steps = plan(&mut random, 50);
+        let mut model = Model::start(random).await;
+        for step in steps {
+            model.take(step).await;
+            model.check().await;
+        }
+        model.finish().await;
+    }
+}
+
+impl Model {
+    async fn take(&mut self, step: Step) {
+        self.world.log.push(format!("{step:?}"));
+        match step {
+            Record => self.record().await,
+            RecordInTwoParts => self.record_in_two_parts().await,
+            Push => self.push().await,
+            Pull => self.pull().await,
+            Label => self.label().await,
+            Hold => self.hold().await,
+            ReleaseHold => self.release_hold().await,
+            Delete => self.delete(false).await,
+            Expire => self.delete(true).await,
+            Sweep => self.clean_up(&["archive", "sweep", "--older-than", "0s"]).await,
+            Compact => self.clean_up(&["archive", "compact", "--level", "1"]).await,
+            Backup => self.backup().await,
+            Resync => self.restore_archive(&[]).await,
+            RestoreBackup => self.restore_backup().await,
+            TakeOver => self.take_over().await,
+            TakeOverAndBack => self.take_over_and_back().await,
+            CopyCluster => self.copy_cluster().await,
+            RollBack => self.roll_back().await,
+            UndeleteOne => self.undelete(1),
+            UndeleteAll => self.undelete(usize::MAX),
+            UndeleteEachAndCompact => self.undelete_each_and_compact().await,
+            LoseObject => self.lose_object().await,
+            AddForeignFiles => self.add_foreign_files(),
+            SwapBackupDisk => self.swap_backup_disk().await,
+            RefuseDeletes => self.world.google.state().refuses_deletes = true,
+            AllowDeletes => self.world.google.state().refuses_deletes = false,
+            Crash => self.world.crash_after = Some(self.random.gen_range(1..40)),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! What the operator has been promised so far, and the check that the promises hold.
+
+use super::recordings::Recording;
+use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP, World};
+use heddle_archive::format::labels_of;
+use heddle_archive::objects::Objects;
+use heddle_proto::manifest::HOLD;
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Recordings, by their index in [`Model::recordings`].
+pub type Set = BTreeSet<usize>;
+
+pub struct Model {
+    pub world: World,
+    pub random: StdRng,
+    pub recordings: Vec<Recording>,
+    /// The recordings that must be in the cluster, in the archive and in the backup.
+    pub in_cluster: Set,
+    pub in_archive: Set,
+    pub in_backup: Set,
+    /// The recordings that must have a legal hold in the cluster, and in the archive.
+    pub held_in_cluster: Set,
+    pub held_in_archive: Set,
+    /// The recordings that a user deleted. Nothing is promised for them.
+    pub deleted: Set,
+    /// The recordings whose only copy an accident removed. They are reported as damaged.
+    pub damaged: Set,
+    /// The recordings in the copy of the cluster, if there is one.
+    pub in_copy: Option<Set>,
+    /// Whether the cluster was rolled back and has not run `archive restore` since. Its rows may then be out of date.
+    pub is_stale: bool,
+    /// Whether the cluster may not know that the backup is its own.
+    pub needs_backup_takeover: bool,
+    pub foreign: BTreeMap<String, Vec<u8>>,
+    /// The number of copies that the checks have read.
+    copies_read: usize,
+}
+
+impl Model {
+    pub async fn start(random: StdRng) -> Model {
+        let mut world = World::start().await;
+        world.heddle_without_crash(&["archive", "set", ARCHIVE_URL]).expect(0);
+        Model {
+            world,
+            random,
+            recordings: vec![],
+            in_cluster: Set::new(),
+            in_archive: Set::new(),
+            in_backup: Set::new(),
+            held_in_cluster: Set::new(),
+            held_in_archive: Set::new(),
+            deleted: Set::new(),
+            damaged: Set::new(),
+            in_copy: None,
+            is_stale: false,
+            needs_backup_takeover: false,
+            foreign: BTreeMap::new(),
+            copies_read: 0,
+        }
+    }
+
+    pub async fn finish(mut self) {
+        assert!(self.copies_read > 200, "the checks read only {} copies", self.copies_read);
+        self.world.stop().await;
+    }
+
+    /// Chooses a recording of the cluster, most often the newest. Returns its index and name.
+    pub fn choose(&mut self) -> Option<(usize, String)> {
+        let newest = self.in_cluster.last().filter(|_| self.random.gen_bool(0.7));
+        let index = *newest.or_else(|| self.in_cluster.iter().choose(&mut self.random))?;
+        Some((index, self.recordings[index].name.clone()))
+    }
+
+    /// Returns whether commands on this recording must succeed.
+    pub fn is_healthy(&self, index: usize) -> bool {
+        !self.is_stale && !self.damaged.contains(&index)
+    }
+
+    /// Checks every promise.
+    pub async fn check(&mut self) {
+        for (key, bytes) in &self.foreign {
+            assert_eq!(
+                self.world.google.state().objects.get(key),
+                Some(bytes),
+                "the foreign object {key} changed"
+            );
+        }
+        let store = &self.world.client.store;
+        let ((archive, _first), (backup, _second)) =
+            (self.world.download(ARCHIVE), self.world.download(BACKUP));
+        let (archive_objects, backup_objects) = (Objects::new(archive.clone()), Objects::new(backup.clone()));
+        for (index, recording) in self.recordings.iter().enumerate() {
+            let (name, is_intact) = (&recording.name, !self.damaged.contains(&index));
+            if self.in_archive.contains(&index) && is_intact {
+                let entry = recording.read_from_bucket(&archive, &archive_objects).await;
+                let entry = entry.unwrap_or_else(|error| panic!("{name} in the archive: {error}"));
+                assert!(
+                    entry.hold().is_some() || !self.held_in_archive.contains(&index),
+                    "{name} lost its archived hold"
+                );
+                self.copies_read += 1;
+            }
+            if self.in_backup.contains(&index) {
+                let entry = recording.read_from_bucket(&backup, &backup_objects).await;
+                entry.unwrap_or_else(|error| panic!("{name} in the backup: {error}"));
+                self.copies_read += 1;
+            }
+            if self.in_cluster.contains(&index) {
+                let row = store
+                    .get(recording.id)
+                    .await
+                    .unwrap_or_else(|error| panic!("{name} in the cluster: {error}"));
+                let is_held = labels_of(&row.manifest).contains_key(HOLD);
+                assert!(is_held || !self.held_in_cluster.contains(&index), "{name} lost its hold");
+                if self.is_healthy(index) {
+                    recording
+                        .read_from_store(store)
+                        .await
+                        .unwrap_or_else(|error| panic!("{name} in the cluster: {error}"));
+                    assert!(
+                        recording.has_packs_in(store, &archive_objects).await,
+                        "{name} refers to lost packs"
+                    );
+                    self.copies_read += 1;
+                }
+            }
+        }
+    }
+}

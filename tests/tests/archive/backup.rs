@@ -1,0 +1,241 @@
+//! A cluster is copied to a directory while it is used, and from there into another one.
+
+use heddle_tests::{Embedded, Processes, count, until};
+use rustix::process::{Pid, Signal, kill_process};
+use std::cell::Cell;
+
+#[test]
+fn a_backup_has_all_and_takes_only_what_is_new() {
+    let (one, other, dir) = (Embedded::default(), Embedded::default(), tempfile::tempdir().unwrap());
+    let to = dir.path().join("copy");
+    let to = to.to_str().unwrap();
+    for name in ["warp", "weft"] {
+        one.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "50M"]).expect(0);
+    }
+    one.heddle(&["replay", "warp", "--spans", "2"]).expect(0);
+    one.heddle(&["replay", "-l", "age<1d"]).expect(0);
+    let backup = |of: &Embedded| of.heddle(&["backup", to, "-o", "json"]);
+    let first = backup(&one).expect(0).json();
+    assert_eq!((&first["recordings"], &first["new"]), (&2.into(), &2.into()), "{first}");
+    let all = first["bytes_written"].as_u64().unwrap();
+    assert!(all > 100_000, "{first}");
+
+    // The log and the blocks are there.
+    one.heddle(&["label", "weft", "suite=nightly"]).expect(0);
+    let second = backup(&one).expect(0).json();
+    assert_eq!((&second["recordings"], &second["bytes_written"]), (&2.into(), &0.into()), "{second}");
+
+    let restored = other.heddle(&["restore", to, "-o", "json"]).expect(0).json();
+    assert_eq!((&restored["recordings"], &restored["failed"]), (&2.into(), &0.into()), "{restored}");
+    let listed = |of: &Embedded, what: &str| of.heddle(&["get", what, "-o", "name"]).expect(0).out;
+    for what in ["recordings", "jobs", "batches"] {
+        assert!(!listed(&one, what).is_empty());
+        assert_eq!(listed(&one, what), listed(&other, what), "{what}");
+    }
+    let weft = other.heddle(&["describe", "recording", "weft", "-o", "json"]).expect(0).json();
+    assert_eq!(weft["labels"]["suite"], "nightly", "{weft}");
+    // Its bytes are the other cluster's own.
+    std::fs::remove_dir_all(to).unwrap();
+    other.heddle(&["replay", "weft", "--spans", "2"]).expect(0);
+}
+
+#[test]
+fn a_backup_goes_with_its_cluster_alone() {
+    let (one, other, dir) = (Embedded::default(), Embedded::default(), tempfile::tempdir().unwrap());
+    let to = dir.path().to_str().unwrap();
+    for name in ["warp", "weft"] {
+        one.heddle(&["record", "builtin", "--name", name]).expect(0);
+    }
+    one.heddle(&["backup", to]).expect(0);
+    other.heddle(&["record", "builtin", "--name", "warp"]).expect(0);
+    let refused = other.heddle(&["backup", to]).expect(2);
+    assert!(refused.err.contains("another cluster"), "{}", refused.err);
+    one.heddle(&["delete", "recording", "weft"]).expect(0);
+    let later = one.heddle(&["backup", to, "-o", "json"]).expect(0).json();
+    assert_eq!(later["recordings"], 1, "{later}");
+    let third = Embedded::default();
+    third.heddle(&["restore", to]).expect(0);
+    assert_eq!(third.heddle(&["get", "recordings", "-o", "name"]).expect(0).out.trim(), "warp");
+    // The same place on a new disk.
+    for entry in std::fs::read_dir(to).unwrap() {
+        std::fs::remove_dir_all(entry.unwrap().path()).unwrap();
+    }
+    assert_eq!(one.heddle(&["backup", to, "-o", "json"]).expect(0).json()["new"], 1);
+    let nothing = tempfile::tempdir().unwrap();
+    third.heddle(&["restore", nothing.path().to_str().unwrap()]).expect(4);
+    one.heddle(&["archive", "set", &format!("file:{}/archive", dir.path().display())]).expect(0);
+    one.heddle(&["backup", &format!("file:{}/archive", dir.path().display())]).expect(2);
+}
+
+#[test]
+fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
+    let (one, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    for name in ["warp", "weft", "selvedge"] {
+        one.heddle(&["record", "builtin", "--name", name, "--label", "suite=nightly"]).expect(0);
+    }
+    one.heddle(&["label", "selvedge", "legal-hold=case-7"]).expect(0);
+    let apply = |rules: &[&str]| one.heddle(&[&["archive", "apply", "-l", "suite=nightly"], rules].concat());
+    apply(&["--after", "0s"]).expect(2);
+    one.heddle(&["archive", "set", &format!("file:{}", dir.path().display()), "--limit", "1G"]).expect(0);
+    let archives = one.heddle(&["get", "archives", "-o", "json"]).expect(0).json();
+    assert_eq!(archives[0]["bytes_per_second"], 1 << 30, "{archives}");
+    let would = apply(&["--after", "0s", "--keep", "1d", "--dry-run", "-o", "json"]).expect(0).json();
+    assert_eq!((would["archive"].as_array().unwrap().len(), &would["delete"]), (3, &serde_json::json!([])));
+    apply(&["--after", "0s", "--keep", "1d"]).expect(0);
+    let listed = || one.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
+    assert!(
+        listed().as_array().unwrap().iter().all(|row| row["archived"]["is_here"] == false),
+        "{}",
+        listed()
+    );
+    // Nothing is left to do.
+    let would = apply(&["--after", "0s", "--dry-run", "-o", "json"]).expect(0).json();
+    assert_eq!(would["archive"], serde_json::json!([]), "{would}");
+
+    let refused = one.heddle(&["delete", "recording", "selvedge"]);
+    assert!(refused.code != 0 && refused.err.contains("legal-hold"), "{} {}", refused.code, refused.err);
+    apply(&["--keep", "0s"]).expect(0);
+    let left = listed();
+    assert_eq!((left.as_array().unwrap().len(), &left[0]["name"]), (1, &"selvedge".into()), "{left}");
+    one.heddle(&["replay", "selvedge"]).expect(0);
+    one.heddle(&["label", "selvedge", "legal-hold-"]).expect(0);
+    one.heddle(&["delete", "recording", "selvedge"]).expect(0);
+}
+
+/// A cluster with an archive in `archive` of the directory, and these recordings.
+fn with_archive(names: &[&str]) -> (Embedded, tempfile::TempDir, String) {
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    for name in names {
+        heddle.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "50M"]).expect(0);
+    }
+    let url = format!("file:{}/archive", dir.path().display());
+    heddle.heddle(&["archive", "set", &url]).expect(0);
+    (heddle, dir, url)
+}
+
+/// Changes a byte of every file below a directory.
+fn rot(dir: &std::path::Path) {
+    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let Ok(mut bytes) = std::fs::read(&path) else {
+            rot(&path);
+            continue;
+        };
+        let middle = bytes.len() / 2;
+        bytes[middle] = bytes[middle].wrapping_add(1);
+        std::fs::write(path, bytes).unwrap();
+    }
+}
+
+#[test]
+fn damage_is_mended_from_the_replicas_or_a_backup_or_named() {
+    let (heddle, dir, url) = with_archive(&["warp"]);
+    let (archive, backup) = (dir.path().join("archive"), dir.path().join("backup"));
+    let mends = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("were mended");
+    heddle.heddle(&["archive", "push", "warp", "--keep-here"]).expect(0);
+    // The replicas let nothing go for a copy that has rotted since.
+    rot(&archive.join("data"));
+    assert!(mends(&["archive", "push", "warp"]));
+    heddle.heddle(&["archive", "compact"]).expect(0);
+    heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
+    // A backup writes again what it has lost.
+    rot(&backup.join("recordings"));
+    heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
+    std::fs::remove_dir_all(backup.join("data")).unwrap();
+    heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
+    for folder in ["dense", "recordings", "data"] {
+        rot(&archive.join(folder));
+        if folder == "data" {
+            heddle.heddle(&["archive", "pull", "warp"]).expect(1);
+        }
+        assert!(mends(&["audit", "-l", "name=warp"]), "{folder}");
+        heddle.heddle(&["archive", "sweep", "--older-than", "0s"]).expect(0);
+        assert!(!mends(&["archive", "verify", "warp"]), "{folder}");
+    }
+    let other = Embedded::default();
+    other.heddle(&["restore", &url]).expect(0);
+    other.heddle(&["replay", "warp", "--spans", "2"]).expect(0);
+    heddle.heddle(&["archive", "push", "warp"]).expect(0);
+    std::fs::remove_dir_all(&backup).unwrap();
+    rot(&archive.join("data"));
+    let lost = heddle.heddle(&["archive", "verify", "warp"]).expect(1).out;
+    assert!(lost.contains("warp") && lost.contains("cannot be repaired"), "{lost}");
+}
+
+#[test]
+fn the_oldest_make_room_as_far_as_the_quota_allows() {
+    let (heddle, _dir, url) = with_archive(&["old", "new"]);
+    let described = |name| heddle.heddle(&["describe", "recording", name, "-o", "json"]).expect(0).json();
+    let room = described("new")["bytes_here"].to_string();
+    let apply = || heddle.heddle(&["archive", "apply", "-l", "name", "--room", &room, "--compact"]);
+    heddle.heddle(&["archive", "set", &url, "--quota", "1K"]).expect(0);
+    assert!(apply().expect(1).err.contains("quota"));
+    assert!(described("old")["archived"].is_null());
+    heddle.heddle(&["archive", "set", &url, "--quota", "1G"]).expect(0);
+    apply().expect(0);
+    assert!(described("old")["bytes_in_archive_alone"].as_u64() > Some(0));
+    assert!(described("new")["archived"].is_null());
+}
+
+#[test]
+fn shared_packs_leave_the_replicas_only_if_the_archive_has_them_whole() {
+    let (heddle, dir, _) = with_archive(&["warp", "weft"]);
+    heddle.heddle(&["archive", "push", "warp"]).expect(0);
+    for object in std::fs::read_dir(dir.path().join("archive/data")).unwrap().map(Result::unwrap) {
+        std::fs::write(object.path(), vec![0; object.metadata().unwrap().len() as usize]).unwrap();
+    }
+    assert!(heddle.heddle(&["archive", "push", "weft"]).expect(0).out.contains("were mended"));
+    heddle.heddle(&["replay", "weft", "--spans", "2"]).expect(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audits_come_to_each_recording_in_turn() {
+    let (heddle, _dir, _) = with_archive(&["warp", "weft"]);
+    heddle.heddle(&["archive", "push", "-l", "age<1d"]).expect(0);
+    heddle.heddle(&["audit", "-l", "name=warp"]).expect(0);
+    let stalest = || {
+        heddle.heddle(&["get", "recordings", "--sort", "last-proved", "-o", "json"]).expect(0).json()[0]
+            .take()
+    };
+    assert_eq!(stalest()["name"], "weft");
+    let mut audits =
+        heddle.command().args(["audit", "-l", "age<1d", "--sample", "1", "--every", "1s"]).spawn().unwrap();
+    let weft = until("a round for each", async || {
+        Some(stalest()).filter(|row| row["name"] == "weft" && row["proved_by"].is_string())
+    })
+    .await;
+    assert_eq!(weft["proved_by"], weft["build"]);
+    kill_process(Pid::from_child(&audits), Signal::INT).unwrap();
+    assert_eq!(audits.wait().unwrap().code(), Some(130));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_whole_though_recordings_come_and_go() {
+    let (p, dir) = (Processes::start(0, 10_000).await, tempfile::tempdir().unwrap());
+    let (to, is_done) = (dir.path().to_str().unwrap(), Cell::new(false));
+    let record = async |name: &str| {
+        p.heddle(&["record", "builtin", "--name", name, "--until", "round 1"]).await.expect(0)
+    };
+    record("r0").await;
+    let users = async {
+        for number in (0..).take_while(|_| !is_done.get()) {
+            record(&format!("r{}", number + 1)).await;
+            p.heddle(&["delete", "recording", &format!("r{number}")]).await.expect(0);
+        }
+    };
+    record("stays").await;
+    let backups = async {
+        for _ in 0..count(2, 20) {
+            p.heddle(&["backup", to]).await.expect(0);
+            let from = to.to_string();
+            let restore = move || {
+                let other = Embedded::default();
+                other.heddle(&["restore", &from]).expect(0);
+                other.heddle(&["replay", "-l", "age<1d"]).expect(0);
+            };
+            tokio::task::spawn_blocking(restore).await.unwrap();
+        }
+        is_done.set(true);
+    };
+    tokio::join!(users, backups);
+    p.cluster.stop().await;
+}

@@ -1,0 +1,302 @@
+//! Access control as users see it: every command under every role, and the errors for invalid credentials.
+
+use clap::CommandFactory;
+use heddle_cli::args::Args;
+use heddle_cli::certificates::issue;
+use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
+use heddle_link::access::Role;
+use heddle_tests::{Embedded, Said, page, program, run, three_replicas, until};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
+
+/// One user for each role, and `scoped`, an operator who is limited to the label `team=a`.
+const EVERYONE: &str = "reader recorder replayer operator admin scoped";
+const UNSCOPED: &str = "reader recorder replayer operator admin";
+const RECORDERS: &str = "recorder operator admin scoped";
+const REPLAYERS: &str = "replayer operator admin scoped";
+const OPERATORS: &str = "operator admin";
+
+/// A command line, the users who may run it, and their exit code. Everybody else must get a refusal.
+///
+/// `{user}` is the user's name, `{passed}` a batch that matched, and `{diverged}` one that did not.
+const COMMANDS: &[(&str, &str, i32)] = &[
+    ("get recordings -o wide", EVERYONE, 0),
+    ("get jobs", EVERYONE, 0),
+    ("get batches", EVERYONE, 0),
+    ("get nodes", EVERYONE, 0),
+    ("get replicas", EVERYONE, 0),
+    ("get shards", EVERYONE, 0),
+    ("get archives", UNSCOPED, 0),
+    ("describe recording guest", EVERYONE, 0),
+    ("events guest", EVERYONE, 0),
+    ("state guest --at 1000", EVERYONE, 0),
+    ("debug guest --at 1000", EVERYONE, 0),
+    ("plot guest --out {user}.svg", EVERYONE, 0),
+    ("export guest --to exports", EVERYONE, 0),
+    ("diff guest guest", EVERYONE, 0),
+    ("diff batch {passed} {passed}", EVERYONE, 0),
+    ("diff batch {passed} {diverged}", UNSCOPED, 3),
+    ("wait {diverged}", EVERYONE, 3),
+    ("backup backup", OPERATORS, 0),
+    ("restore backup", OPERATORS, 0),
+    ("record builtin --until round --label team=a --name of-{user}", RECORDERS, 0),
+    ("record builtin --until round --label team=a --on-cluster --repeat 1", RECORDERS, 0),
+    ("import {user}.heddle", RECORDERS, 0),
+    ("label guest by={user}", RECORDERS, 0),
+    ("label held legal-hold=case", RECORDERS, 0),
+    ("label held legal-hold={user}", "operator admin scoped", 0),
+    ("label held legal-hold-", "operator admin scoped", 0),
+    ("replay guest", REPLAYERS, 0),
+    ("replay -l name=guest", REPLAYERS, 0),
+    ("hunt guest", REPLAYERS, 0),
+    ("index guest --snapshots 1", REPLAYERS, 0),
+    ("retry {passed}", REPLAYERS, 0),
+    ("audit -l name=guest", REPLAYERS, 0),
+    ("cancel {passed}", REPLAYERS, 4),
+    ("accept batch {diverged}", "replayer operator admin", 0),
+    ("rerun guest --fail-on round --label rerun=yes", "recorder replayer operator admin scoped", 3),
+    ("delete recording of-{user}", "operator admin scoped", 0),
+    ("archive set file:{dir}/archive", OPERATORS, 0),
+    ("archive push guest", OPERATORS, 0),
+    ("label guest legal-hold=case", RECORDERS, 0),
+    ("archive verify guest", "replayer operator admin", 0),
+    ("archive pull guest", OPERATORS, 0),
+    ("archive compact", OPERATORS, 0),
+    ("archive sweep", OPERATORS, 0),
+    ("scrub --rate 0", OPERATORS, 0),
+    ("replica undrain 1", "admin", 0),
+];
+
+/// The commands that do not call an existing cluster with a user's credentials.
+const LOCAL_COMMANDS: &str = "demo up serve run doctor bench certificate token take-over completions";
+
+#[test]
+fn the_table_has_every_command() {
+    let listed = COMMANDS.iter().map(|(line, ..)| line.split(' ').next().unwrap());
+    let listed: BTreeSet<&str> = listed.chain(LOCAL_COMMANDS.split(' ')).collect();
+    let heddle = Args::command();
+    let all: BTreeSet<&str> = heddle.get_subcommands().map(clap::Command::get_name).collect();
+    assert_eq!(listed, all, "add each new command to COMMANDS or LOCAL_COMMANDS");
+}
+
+/// Runs commands in a directory that has a credentials directory for each user.
+struct Users<'a> {
+    dir: &'a Path,
+    coordinator: String,
+}
+
+impl Users<'_> {
+    fn command(&self, user: &str, line: &str) -> Command {
+        let mut command = Command::new(program());
+        command.current_dir(self.dir).env("XDG_DATA_HOME", self.dir.join("data"));
+        command.args(["--tls", user, "--cluster", &self.coordinator]).args(line.split(' '));
+        command
+    }
+
+    fn run(&self, user: &str, line: &str) -> Said {
+        let mut command = self.command(user, line);
+        if !line.starts_with("debug") {
+            return run(&mut command, b"");
+        }
+        // A debug session that has started prints its position, and then waits for gdb.
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut out = String::new();
+        let mut stdout = BufReader::new(child.stdout.take().unwrap());
+        stdout.read_line(&mut out).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        Said { code: i32::from(!out.contains("icount")), out, err: String::new() }
+    }
+
+    /// Runs a batch, and returns its name.
+    fn batch(&self, user: &str, line: &str, code: i32) -> String {
+        let said = self.run(user, &format!("{line} -o json")).expect(code);
+        let summary: Value = serde_json::from_str(said.out.lines().last().unwrap()).unwrap();
+        summary["batch"].as_str().unwrap().into()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_user_gets_the_documented_access() {
+    let temporary = TempDir::new().unwrap();
+    let dir = temporary.path();
+    let audit = vec![("HEDDLE_AUDIT".to_string(), dir.join("audit.log").display().to_string())];
+    let config = LocalConfig {
+        replicas: 1,
+        nodes: 1,
+        shards: 1,
+        tls: Some(dir.join(TLS_DIR)),
+        environment: [("replica-1".to_string(), audit)].into(),
+        ..three_replicas(dir)
+    };
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let users = Users { dir, coordinator: cluster.file().coordinator };
+    for user in EVERYONE.split(' ') {
+        let role = if user == "scoped" { "operator --only team=a" } else { user };
+        users.run(TLS_DIR, &format!("certificate --authority tls/authority --role {role} {user}")).expect(0);
+    }
+    for (name, team) in [("guest", "a"), ("held", "a"), ("foreign", "b")] {
+        users
+            .run(TLS_DIR, &format!("record builtin --until round --name {name} --label team={team}"))
+            .expect(0);
+    }
+    scoped_user_sees_only_its_own_results(&users);
+    replayer_cannot_set_reserved_labels(&users);
+    every_command(&users);
+    audit_log_names_users_and_label_changes(&users);
+    invalid_credentials_are_named(&users).await;
+    expired_component_is_not_ready(&users, &cluster.file().replicas[0]).await;
+    cluster.stop().await;
+}
+
+fn replayer_cannot_set_reserved_labels(users: &Users) {
+    for key in ["legal-hold", "emulator", "template"] {
+        let said = users.run("replayer", &format!("rerun guest --fail-on round --label {key}=x"));
+        let expected = format!("the label {key} needs the role recorder");
+        assert!(said.code != 0 && said.err.contains(&expected), "{}", said.err);
+    }
+}
+
+fn scoped_user_sees_only_its_own_results(users: &Users) {
+    users.run("admin", "replay -l name!=held").expect(0);
+    let names = |user| users.run(user, "get recordings -l result=match -o name").expect(0).out;
+    assert_eq!((names("admin"), names("scoped")), ("guest\nforeign\n".into(), "guest\n".into()));
+    let sample = users.run("scoped", "audit -l team=a --sample 1 --dry-run -o name").expect(0);
+    assert_eq!(sample.out, "held\n", "the recording that was never verified comes first");
+    // The CLI would hide the results of other recordings, so ask the coordinator directly.
+    let foreign = users.run("admin", "get recording foreign -o json").expect(0).json();
+    let foreign = foreign["id"].as_str().unwrap();
+    for prefix in ["judged/".to_string(), format!("proved/{foreign}")] {
+        assert!(notes(users, "admin", &prefix).contains(foreign), "{prefix}");
+        let visible = notes(users, "scoped", &prefix);
+        assert_eq!((visible.contains(foreign), visible.contains("match")), (false, prefix == "judged/"));
+    }
+}
+
+/// Returns the raw reply to a `Notes` call. It uses curl because a process can have only one set of credentials.
+fn notes(users: &Users, user: &str, prefix: &str) -> String {
+    let request = heddle_proto::v1::NotesRequest { prefix: prefix.into(), ..Default::default() };
+    let request = prost::Message::encode_to_vec(&request);
+    let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
+    let mut curl = Command::new("curl");
+    curl.current_dir(users.dir.join(user));
+    curl.args("-sS --http2 --cacert ca.pem --cert cert.pem --key key.pem --data-binary @-".split(' '));
+    curl.args(["-H", "content-type: application/grpc"]);
+    run(curl.arg(format!("{}/heddle.v1.Coordinator/Notes", users.coordinator)), &frame).out
+}
+
+fn every_command(users: &Users) {
+    let elsewhere = Embedded::default();
+    for user in EVERYONE.split(' ') {
+        elsewhere
+            .heddle(&["record", "builtin", "--until", "round", "--name", user, "--label", "team=a"])
+            .expect(0);
+        let file = std::fs::File::create(users.dir.join(format!("{user}.heddle"))).unwrap();
+        assert!(elsewhere.command().args(["export", user]).stdout(file).output().unwrap().status.success());
+    }
+    // A label-scoped user sees only the batches of users with the same scope.
+    let passed = users.batch("scoped", "replay -l name=guest", 0);
+    let diverged = users.batch("scoped", "replay -l name=guest --against +flip:9000000:x10:3 --hunts 0", 3);
+    for (user, warning) in [("scoped", "accepted findings are not applied"), ("reader", "are not hunted")] {
+        let said = users.run(user, &format!("wait {diverged}")).expect(3);
+        assert!(said.err.contains(warning) && said.err.contains("are not saved"), "{}", said.err);
+    }
+    users.run("admin", &format!("wait {diverged} --hunts 0")).expect(3);
+    // These users cannot make the recording that they will try to delete.
+    for user in ["reader", "replayer"] {
+        users.run("admin", &format!("record builtin --until round --name of-{user}")).expect(0);
+    }
+
+    let mut failures = vec![];
+    for (template, allowed, code) in COMMANDS {
+        for user in EVERYONE.split(' ') {
+            let line = template.replace("{user}", user).replace("{dir}", users.dir.to_str().unwrap());
+            let line = line.replace("{passed}", &passed).replace("{diverged}", &diverged);
+            let said = users.run(user, &line);
+            let is_right = if allowed.split(' ').any(|name| name == user) {
+                said.code == *code
+            } else {
+                let reason = if user == "scoped" { "is limited to" } else { "needs the role" };
+                said.code == 1 && said.err.contains(reason)
+            };
+            if !is_right {
+                failures.push(format!("{user}: heddle {line}: exit code {}: {}", said.code, said.err));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+
+    // Retrying a batch needs the role that its original command needs.
+    let push = users.batch("operator", "archive push held", 0);
+    let said = users.run("replayer", &format!("retry {push}")).expect(1);
+    assert!(said.err.contains("needs the role operator"), "{}", said.err);
+}
+
+fn audit_log_names_users_and_label_changes(users: &Users) {
+    for (arguments, user) in [("ann", "ann"), ("--name bob home/tls", "home/tls")] {
+        users.run(TLS_DIR, &format!("certificate --authority tls/authority {arguments}")).expect(0);
+        users.run(user, "label foreign seen=yes old-").expect(0);
+    }
+    let log = std::fs::read_to_string(users.dir.join("audit.log")).unwrap();
+    let lines: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let seen = json!({ "set": { "seen": "yes" }, "remove": ["old"] });
+    let release = json!({ "set": {}, "remove": ["legal-hold"] });
+    for (who, labels, outcome) in [
+        ("ann", &seen, "ok"),
+        ("bob", &seen, "ok"),
+        ("recorder", &release, "PermissionDenied"),
+        ("operator", &release, "ok"),
+    ] {
+        let line = lines.iter().find(|line| line["who"] == who && line["labels"] == *labels);
+        assert!(
+            line.is_some_and(|line| line["outcome"].as_str().unwrap().starts_with(outcome)),
+            "{who}: {line:?}"
+        );
+    }
+    let scans = lines.iter().filter(|line| line["method"] == "LogStore/MetaScan");
+    let scanners: BTreeSet<&str> = scans.map(|line| line["who"].as_str().unwrap()).collect();
+    assert!(scanners.contains("operator") && !scanners.contains("heddle part"), "{scanners:?}");
+}
+
+async fn invalid_credentials_are_named(users: &Users<'_>) {
+    issue(&users.dir.join("tls/authority"), &users.dir.join("expired"), &[], &[Role::Reader], 0).unwrap();
+    until("the certificate to expire", async || (users.run("expired", "get nodes").code != 0).then_some(()))
+        .await;
+    std::fs::create_dir(users.dir.join("stranger")).unwrap();
+    std::fs::copy(users.dir.join("tls/ca.pem"), users.dir.join("stranger/ca.pem")).unwrap();
+    std::fs::write(users.dir.join("stranger/token"), "unknown").unwrap();
+    let several = format!("{0},{0}", users.coordinator);
+    for (cluster, command) in [
+        (&users.coordinator[..], "get nodes"),
+        (&several, "get nodes"),
+        (".", "get nodes"),
+        (".", "get replicas"),
+    ] {
+        for (user, reason) in
+            [("expired", "expired/cert.pem: it expired on"), ("stranger", "token is not known")]
+        {
+            let said = Users { dir: users.dir, coordinator: cluster.into() }.run(user, command);
+            let is_named = said.err.contains(reason) && !said.err.contains("answer");
+            assert!(said.code != 0 && is_named, "{user} at {cluster}: {command}: {}", said.err);
+        }
+    }
+}
+
+/// Replaces the cluster's certificate with one that expires at once, and then renews it.
+async fn expired_component_is_not_ready(users: &Users<'_>, replica: &str) {
+    let (tls, url) = (users.dir.join(TLS_DIR), format!("{replica}/readyz"));
+    for (days, status, text) in [(0, 503, "cert.pem expired on"), (1, 200, "ready")] {
+        issue(&tls.join("authority"), &tls, &["127.0.0.1".into()], &[], days).unwrap();
+        until(text, async || {
+            // An unknown token makes the replica check its files sooner.
+            Users { dir: users.dir, coordinator: ".".into() }.run("stranger", "get replicas");
+            let answer = page(&url, None).await;
+            (answer.0 == status && answer.1.contains(text)).then_some(())
+        })
+        .await;
+    }
+}

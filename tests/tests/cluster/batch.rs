@@ -1,0 +1,123 @@
+//! Many recordings at once: selected, replayed as one batch, reported, cancelled; and one guest recorded again and again.
+
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_tests::{Said, program, run, three_replicas, until};
+use serde_json::Value;
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+
+async fn heddle(cluster: &Path, args: &[&str]) -> Said {
+    let mut command = Command::new(program());
+    command.arg("--cluster").arg(cluster).args(args);
+    tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
+}
+
+fn lines(said: &Said) -> Vec<Value> {
+    said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_selection_is_replayed_as_one_batch() {
+    let dir = TempDir::new().unwrap();
+    let config = LocalConfig { nodes: 2, offers_planted: true, ..three_replicas(dir.path()) };
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let heddle = async |args: &[&str]| heddle(dir.path(), args).await;
+    for (name, suite) in [("a", "nightly"), ("b", "nightly"), ("c", "nightly"), ("d", "weekly")] {
+        let label = format!("suite={suite}");
+        heddle(&["record", "builtin", "--name", name, "--label", &label]).await.expect(0);
+    }
+    let names = |said: Said| -> Vec<String> { said.out.lines().map(String::from).collect() };
+    let selected =
+        heddle(&["get", "recordings", "-o", "name", "-l", "suite=nightly,name notin (b),age<1h"]).await;
+    assert_eq!(names(selected.expect(0)), ["a", "c"]);
+    heddle(&["replay", "-l", "suite=yearly"]).await.expect(4);
+    heddle(&["replay", "nothing", "--bisect"]).await.expect(125);
+    heddle(&["replay", "-l", "suite of nightly"]).await.expect(2);
+    let said = heddle(&["replay", "-l", "suite=nightly", "--dry-run", "-o", "name"]).await.expect(0);
+    assert_eq!(names(said), ["a", "b", "c"]);
+
+    let report = dir.path().join("report.xml");
+    let report_at = ["--junit", report.to_str().unwrap()];
+    let said =
+        heddle(&[&["replay", "-l", "suite=nightly", "-o", "json"][..], &report_at].concat()).await.expect(0);
+    let results = lines(&said);
+    assert_eq!(results.len(), 4, "one for each, and one for all: {}", said.out);
+    assert!(results[..3].iter().all(|result| result["verdict"] == "match"), "{}", said.out);
+    assert_eq!((&results[3]["matched"], &results[3]["diverged"]), (&3.into(), &0.into()));
+    assert!(std::fs::read_to_string(&report).unwrap().contains("tests=\"3\" failures=\"0\""));
+
+    // Another build, of which only one recording shows the fault.
+    let against = ["--against", "+flip:9000000:x10:3"];
+    let said = heddle(&[&["replay", "-l", "suite", "-o", "json"][..], &against, &report_at].concat())
+        .await
+        .expect(3);
+    let results = lines(&said);
+    assert_eq!(results[4]["diverged"], 4, "{}", said.out);
+    // One planted fault is one finding, at its instruction.
+    let findings = results[4]["findings"].as_array().unwrap();
+    assert_eq!((findings.len(), findings[0]["recordings"].as_array().unwrap().len()), (1, 4), "{}", said.out);
+    assert_eq!(findings[0]["icount"], 9_000_000, "{}", said.out);
+    assert!(findings[0]["instruction"].is_string() && findings[0]["differs"][0] == "a0", "{}", said.out);
+    let next = results[0]["next"].as_str().unwrap();
+    assert!(next.starts_with("heddle debug ") && next.ends_with(" --at 8000000"), "{next}");
+    let text = std::fs::read_to_string(&report).unwrap();
+    assert!(
+        text.matches("type=\"divergence\"").count() == 4 && text.contains("classname=\"weekly\""),
+        "{text}"
+    );
+    let said = heddle(&[&["replay", "-l", "suite", "--fail-fast"][..], &against].concat()).await;
+    said.expect(3);
+    let batches = heddle(&["get", "batches", "-o", "json"]).await.expect(0).json();
+    assert_eq!(batches.as_array().unwrap().len(), 3, "{batches}");
+    assert_eq!(batches[1]["diverged"], 4, "{batches}");
+
+    heddle(&["delete", "recordings", "-l", "suite=nightly", "--dry-run"]).await.expect(0);
+    heddle(&["delete", "recordings", "-l", "suite=nightly"]).await.expect(0);
+    assert_eq!(names(heddle(&["get", "recordings", "-o", "name"]).await.expect(0)), ["d"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_that_nobody_wants_any_more_is_cancelled() {
+    let dir = TempDir::new().unwrap();
+    let mut cluster =
+        LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
+    let heddle = async |args: &[&str]| heddle(dir.path(), args).await;
+    heddle(&["record", "builtin", "--name", "a"]).await.expect(0);
+    // Its build is offered, and nobody works on it.
+    cluster.kill("node-1").await.unwrap();
+    let waiting = heddle(&["replay", "a"]);
+    let cancel = async {
+        let job = until("the job", async || {
+            let jobs = heddle(&["get", "jobs", "-o", "json"]).await.json();
+            jobs[0]["name"].as_str().map(String::from)
+        });
+        heddle(&["cancel", &job.await]).await.expect(0);
+    };
+    let (said, ()) = tokio::join!(waiting, cancel);
+    assert!(said.code == 1 && said.err.contains("it was cancelled"), "{} {}", said.code, said.err);
+    heddle(&["cancel", "nothing"]).await.expect(4);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_is_recorded_until_it_fails() {
+    let dir = TempDir::new().unwrap();
+    let cluster = LocalCluster::start(LocalConfig { nodes: 0, ..three_replicas(dir.path()) }).await.unwrap();
+    let heddle = async |args: &[&str]| heddle(dir.path(), args).await;
+    let record = ["record", "builtin", "--name", "g", "--jobs", "2", "-o", "json", "--repeat"];
+    let good = heddle(&[&record[..], &["3"]].concat()).await.expect(0).json();
+    assert_eq!(
+        (&good["runs"], &good["failed"], good["kept"].as_array().unwrap().len()),
+        (&3.into(), &0.into(), 1)
+    );
+    // What the bundled guest prints in any case.
+    let bad = [&record[..], &["9", "--until-fail", "--fail-on", "final sum"]].concat();
+    let bad = heddle(&bad).await.expect(3).json();
+    let runs = bad["runs"].as_u64().unwrap();
+    assert!((1..=2).contains(&runs) && bad["failed"] == runs, "{bad}");
+    assert!(bad["failures"][0]["why"].as_str().unwrap().contains("final sum"), "{bad}");
+    heddle(&["record", "builtin", "--until-fail"]).await.expect(2);
+    cluster.stop().await;
+}

@@ -1,0 +1,14 @@
+//! Whole clusters: jobs, batches, access control, telemetry, the demo and the benchmarks.
+#![allow(clippy::unwrap_used)]
+
+mod access;
+mod batch;
+mod bench;
+mod certificate_expiry;
+mod defects;
+mod demo;
+mod fleet;
+mod main_job;
+mod mtls;
+mod operate;
+mod regression;

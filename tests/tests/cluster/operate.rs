@@ -1,0 +1,276 @@
+//! What operators rely on: one port for calls, probes and metrics; traces that lead from a command through every
+//! part. Roles and certificates are in `mtls`.
+
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_tests::stores::free_port;
+use heddle_tests::{Said, leave_out, page, program, root, run, three_replicas, until};
+use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::{
+    MetricsService, MetricsServiceServer,
+};
+use opentelemetry_proto::tonic::collector::metrics::v1::{
+    ExportMetricsServiceRequest, ExportMetricsServiceResponse,
+};
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
+    TraceService, TraceServiceServer,
+};
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
+use opentelemetry_proto::tonic::trace::v1::Span;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::{Request, Response, Status};
+
+async fn heddle(environment: &[(String, String)], args: &[&str]) -> Said {
+    let mut command = Command::new(program());
+    command.args(args).envs(environment.iter().cloned());
+    tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
+}
+
+/// What was received of a trace and of metrics.
+#[derive(Clone, Default)]
+struct Collector {
+    spans: Arc<Mutex<Vec<Span>>>,
+    metrics: Arc<Mutex<BTreeSet<String>>>,
+}
+
+#[tonic::async_trait]
+impl TraceService for Collector {
+    async fn export(
+        &self,
+        request: Request<ExportTraceServiceRequest>,
+    ) -> Result<Response<ExportTraceServiceResponse>, Status> {
+        let scopes = request.into_inner().resource_spans.into_iter().flat_map(|spans| spans.scope_spans);
+        self.spans.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans));
+        Ok(Response::new(Default::default()))
+    }
+}
+
+#[tonic::async_trait]
+impl MetricsService for Collector {
+    async fn export(
+        &self,
+        request: Request<ExportMetricsServiceRequest>,
+    ) -> Result<Response<ExportMetricsServiceResponse>, Status> {
+        let scopes = request.into_inner().resource_metrics.into_iter().flat_map(|all| all.scope_metrics);
+        let names = scopes.flat_map(|scope| scope.metrics).map(|metric| metric.name);
+        self.metrics.lock().unwrap().extend(names);
+        Ok(Response::new(Default::default()))
+    }
+}
+
+impl Collector {
+    /// Serves; where.
+    async fn start(&self) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let server = tonic::transport::Server::builder()
+            .add_service(TraceServiceServer::new(self.clone()))
+            .add_service(MetricsServiceServer::new(self.clone()));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        address
+    }
+
+    /// The trace whose root has this name, once it has all of these spans: one root, and no orphan.
+    async fn trace(&self, root: &str, wanted: &[&str]) -> Vec<Span> {
+        let limit = Instant::now() + Duration::from_secs(30);
+        loop {
+            let all = self.spans.lock().unwrap().clone();
+            let id = all.iter().find(|span| span.name == root).map(|top| top.trace_id.clone());
+            let trace: Vec<Span> =
+                all.into_iter().filter(|span| Some(&span.trace_id) == id.as_ref()).collect();
+            let ids: BTreeSet<&[u8]> = trace.iter().map(|span| &span.span_id[..]).collect();
+            let is_orphan = |span: &&Span| span.name != root && !ids.contains(&span.parent_span_id[..]);
+            let orphans: Vec<&str> = trace.iter().filter(is_orphan).map(|span| span.name.as_str()).collect();
+            let names: BTreeSet<&str> = trace.iter().map(|span| span.name.as_str()).collect();
+            if wanted.iter().all(|name| names.contains(name)) && orphans.is_empty() {
+                return trace;
+            }
+            assert!(
+                Instant::now() < limit,
+                "{root}: {names:?}, without parents: {orphans:?}; wanted {wanted:?}"
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// Two coordinators: one leads, the other stands by, and takes over with all that was begun.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_takes_over_from_one_that_was_killed() {
+    let dir = TempDir::new().unwrap();
+    let config = LocalConfig { nodes: 0, ..three_replicas(dir.path()) };
+    let mut cluster = LocalCluster::start(config).await.unwrap();
+    cluster.kill("coordinator").await.unwrap();
+    let replicas = cluster.file().replicas;
+    let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+    let serve = |part: &[&str]| {
+        let mut command = Command::new(program());
+        command.arg("serve").args(part).stderr(Stdio::null()).stdout(Stdio::null());
+        for replica in &replicas {
+            command.args(["--replica", replica]);
+        }
+        Ended(command.spawn().unwrap())
+    };
+    let coordinator =
+        |at: usize| serve(&["coordinator", "--standby", "--lease-ms", "2000", "--listen", &addresses[at]]);
+    let is_ready = async |at: usize| page(&format!("http://{}/readyz", addresses[at]), None).await;
+    let first = coordinator(0);
+    until("the first to lead", async || (is_ready(0).await.0 == 200).then_some(())).await;
+    let second = coordinator(1);
+    until("the second to stand by", async || is_ready(1).await.1.contains("stands by for").then_some(()))
+        .await;
+    let both = format!("http://{},http://{}", addresses[0], addresses[1]);
+    let _node = serve(&["node", "--name", "n", "--listen", &addresses[2], "--coordinator", &both]);
+    let heddle_at = async |args: &[&str]| heddle(&[], &[&["--cluster", &both], args].concat()).await;
+    until("the node to be heard", async || {
+        heddle_at(&["get", "nodes"]).await.out.contains("ready").then_some(())
+    })
+    .await;
+    heddle_at(&["record", "builtin", "--name", "guest"]).await.expect(0);
+    let replay = async || heddle_at(&["replay", "guest", "--spans", "4", "-o", "json"]).await;
+    replay().await.expect(0);
+    let began = Instant::now();
+    let (said, ()) = tokio::join!(replay(), async {
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        drop(first);
+    });
+    assert_eq!(said.expect(0).json()["verdict"], "match");
+    until("the second to lead", async || (is_ready(1).await.0 == 200).then_some(())).await;
+    assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
+    replay().await.expect(0);
+    // Who comes back stands by, and the jobs are all there, once each.
+    let first = coordinator(0);
+    until("the first to stand by", async || is_ready(0).await.1.contains("stands by for").then_some(()))
+        .await;
+    assert_eq!(is_ready(1).await.0, 200);
+    let jobs = heddle_at(&["get", "jobs", "-o", "json"]).await.expect(0).json();
+    assert_eq!(jobs.as_array().unwrap().len(), 3, "{jobs}");
+    // One address for both, which has not noticed yet that the first leads no more.
+    let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (url, behind) = (format!("http://{}", service.local_addr().unwrap()), addresses.clone());
+    tokio::spawn(async move {
+        for at in std::iter::once(0).chain(std::iter::repeat(1)) {
+            let (mut caller, _) = service.accept().await.unwrap();
+            let mut called = tokio::net::TcpStream::connect(&behind[at]).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut caller, &mut called).await });
+        }
+    });
+    heddle(&[], &["--cluster", &url, "get", "nodes"]).await.expect(0);
+    drop((first, second));
+    cluster.stop().await;
+}
+
+/// A process that is killed when it is dropped.
+struct Ended(Child);
+
+impl Drop for Ended {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_trace_leads_from_a_command_through_every_part() {
+    let collector = Collector::default();
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.start().await),
+        ("OTEL_BSP_SCHEDULE_DELAY", "100".into()),
+        ("OTEL_METRIC_EXPORT_INTERVAL", "500".into()),
+    ];
+    let variables = variables.map(|(name, value)| (name.to_string(), value));
+    let dir = TempDir::new().unwrap();
+    let parts = ["replica-1", "replica-2", "replica-3", "coordinator", "node-1"];
+    let environment: BTreeMap<String, Vec<(String, String)>> =
+        parts.iter().map(|part| (part.to_string(), variables.to_vec())).collect();
+    let config = LocalConfig { nodes: 1, environment, ..three_replicas(dir.path()) };
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let cluster_dir = dir.path().to_str().unwrap();
+    heddle(&variables, &["--cluster", cluster_dir, "record", "builtin", "--name", "guest"]).await.expect(0);
+    let wanted = ["Open", "Append", "Seal"].map(|method| format!("heddle.v1.LogStore/{method}"));
+    let wanted: Vec<&str> = wanted.iter().map(String::as_str).chain(["commit"]).collect();
+    collector.trace("heddle record", &wanted).await;
+    heddle(&variables, &["--cluster", cluster_dir, "replay", "guest", "--spans", "3"]).await.expect(0);
+    let wanted =
+        ["heddle.v1.Coordinator/Submit", "lease", "task", "fetch", "run", "heddle.v1.Coordinator/Report"];
+    let trace = collector.trace("heddle replay", &wanted).await;
+    assert_eq!(trace.iter().filter(|span| span.name == "task").count(), 3, "one for each part");
+    for pair in wanted.windows(2) {
+        let begins = |name: &str| {
+            let spans = trace.iter().filter(|span| span.name == name);
+            spans.map(|span| span.start_time_unix_nano).min().unwrap()
+        };
+        assert!(begins(pair[0]) <= begins(pair[1]), "{} begins behind {}", pair[0], pair[1]);
+    }
+    let known = until("metrics of all parts", async || {
+        let known = collector.metrics.lock().unwrap().clone();
+        ["heddle.store.append.duration", "heddle.coordinator.tasks", "heddle.replay.instructions"]
+            .iter()
+            .all(|name| known.contains(*name))
+            .then_some(known)
+    })
+    .await;
+    assert!(known.iter().all(|name| name.starts_with("heddle.")), "{known:?}");
+    // The same by Prometheus, at the port that answers calls. One of the replicas has taken the appends.
+    let mut texts = String::new();
+    for replica in cluster.file().replicas {
+        let (status, text) = page(&format!("{replica}/metrics"), None).await;
+        assert_eq!(status, 200);
+        check_metrics(&text);
+        texts += &text;
+    }
+    for metric in
+        ["heddle_store_append_duration_seconds_bucket", "heddle_store_shard_led", "_free_size_bytes"]
+    {
+        assert!(texts.contains(metric), "no {metric} in {texts}");
+    }
+    let replica = &cluster.file().replicas[0];
+    assert_eq!(page(&format!("{replica}/healthz"), None).await, (200, "alive\n".into()));
+    assert_eq!(page(&format!("{replica}/readyz"), None).await, (200, "ready\n".into()));
+    cluster.stop().await;
+}
+
+/// What Prometheus' own tool says of them, where `tests/chart` has installed it.
+fn check_metrics(text: &str) {
+    let promtool = root().join("target/tools/usr/bin/promtool");
+    if !promtool.exists() {
+        return leave_out("promtool is not installed");
+    }
+    let said = run(Command::new(promtool).args(["check", "metrics"]), text.as_bytes()).expect(0);
+    assert_eq!(said.err.trim(), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_part_that_cannot_serve_says_why_it_is_not_ready() {
+    let dir = TempDir::new().unwrap();
+    let mut cluster =
+        LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
+    let home = dir.path().to_str().unwrap();
+    let nodes = heddle(&[], &["--cluster", home, "get", "nodes", "-o", "json"]).await.expect(0).json();
+    let (file, node) = (cluster.file(), nodes[0]["address"].as_str().unwrap());
+    let says = async |part: &str, wanted: u16, why: &str| {
+        until(why, async || {
+            let (status, text) = page(&format!("{part}/readyz"), None).await;
+            (status == wanted && text.contains(why)).then_some(())
+        })
+        .await;
+    };
+    for part in [&file.replicas[0], &file.coordinator, node] {
+        says(part, 200, "ready").await;
+    }
+    cluster.kill("replica-2").await.unwrap();
+    cluster.kill("replica-3").await.unwrap();
+    says(&file.replicas[0], 503, "no leader").await;
+    says(&file.coordinator, 503, "waits for the store").await;
+    cluster.start_part("replica-2").unwrap();
+    says(&file.coordinator, 200, "ready").await;
+    cluster.kill("coordinator").await.unwrap();
+    says(node, 503, "waits for a coordinator").await;
+    cluster.stop().await;
+}

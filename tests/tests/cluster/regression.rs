@@ -1,0 +1,408 @@
+//! What teams have a cluster for: the rare failure caught and named, a batch that is right whatever is killed, faults
+//! found at their instructions, and a user's patched emulator judged. `HEDDLE_FULL=1` has the large counts.
+
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
+use heddle_link::channel::connect;
+use heddle_proto::report::JobResult;
+use heddle_proto::v1;
+use heddle_proto::v1::coordinator_client::CoordinatorClient;
+use heddle_proto::wire::JobKind;
+use heddle_proto::{Manifest, RecordingId};
+use heddle_tests::stores::{Store, free_port};
+use heddle_tests::{Processes, Said, count, root, run, skip, three_replicas, until};
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use serde_json::Value;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// A guest that counts down, two instructions a step, and switches the machine off. Steps are thousands of 4,096.
+fn countdown(steps: u32) -> Vec<u8> {
+    let code = [
+        steps << 12 | 0x2b7, // lui t0, steps
+        0xfff2_8293,         // addi t0, t0, -1
+        0xfe02_9ee3,         // bnez t0, -4
+        0x0010_0337,         // lui t1, 0x100
+        0x0000_53b7,         // lui t2, 0x5
+        0x5553_8393,         // addi t2, t2, 0x555
+        0x0073_2023,         // sw t2, 0(t1)
+        0x0000_006f,         // j .
+    ];
+    code.iter().flat_map(|word| word.to_le_bytes()).collect()
+}
+
+fn lines(said: &Said) -> Vec<Value> {
+    said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+async fn heddle(cluster: &Path, args: &[&str]) -> Said {
+    let mut command = Command::new(heddle_tests::program());
+    command.arg("--cluster").arg(cluster).args(args);
+    tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_race_that_is_lost_once_in_300_boots_is_caught_and_named() {
+    let gcc = "riscv64-unknown-elf-gcc";
+    if Command::new(gcc).arg("--version").output().is_err() {
+        return skip(format_args!("{gcc} is not there"));
+    }
+    let processes = Processes::start(2, 10_000).await;
+    let guest = processes.cluster.dir().join("race.elf");
+    let mut compile = Command::new(gcc);
+    compile.args(["-march=rv64imac_zicsr", "-mabi=lp64", "-nostdlib", "-static", "-Wl,--build-id=none"]);
+    compile
+        .args(["-Wl,-Ttext=0x80000000,-Tdata=0x80001000", "-o"])
+        .arg(&guest)
+        .arg(root().join("tests/guests/race.S"));
+    run(&mut compile, b"").expect(0);
+    let guest = guest.display().to_string();
+    let record =
+        ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "race"];
+    // One in 5 thousand million times it is not lost in so many.
+    let repeat = ["--on-cluster", "--repeat", "6000", "--until-fail", "-o", "json"];
+    let said = processes.heddle(&[&record[..], &repeat].concat()).await.expect(3);
+    let runs = lines(&said);
+    let bad = runs.iter().find(|run| run["failure"].is_string()).unwrap();
+    assert!(bad["failure"].as_str().unwrap().contains("BUG: "), "{bad}");
+    println!("it failed in run {}", bad["recording"].as_str().unwrap());
+    let good: Vec<&str> = runs
+        .iter()
+        .filter(|run| run["failure"].is_null() && run["is_kept"] == true)
+        .filter_map(|run| run["id"].as_str())
+        .collect();
+    let diff = processes.heddle(&["diff", good[0], good[1], bad["id"].as_str().unwrap(), "-o", "json"]).await;
+    let diff = diff.expect(3).json();
+    assert_eq!(diff["only_bad"]["text"], "BUG: an update was lost", "{diff}");
+    assert_eq!(diff["functions"], serde_json::json!(["report_lost"]), "{diff}");
+    processes.heddle(&["diff", good[0], good[1], good[1]]).await.expect(0);
+    // What was the guest alone went with the batch.
+    let left = processes.heddle(&["get", "recordings", "-o", "json"]).await.json();
+    assert!(left.as_array().unwrap().iter().all(|row| row["committed_events"] != 0), "{left}");
+    processes.cluster.stop().await;
+}
+
+/// The recordings that have events, by their names.
+async fn recorded(processes: &Processes) -> Vec<(RecordingId, Manifest, u64)> {
+    let rows = processes.client.store.list().await.unwrap();
+    let rows = rows.iter().filter(|row| row.committed_events > 0);
+    let of = |row: &v1::RecordingRow| {
+        let manifest = Manifest::decode(&row.manifest).unwrap();
+        (manifest.id, manifest, row.committed_icount)
+    };
+    rows.map(of).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_right_whatever_is_killed() {
+    let (total, faults) = (count(60, 300) as usize, count(10, 30) as usize);
+    let mut processes = Processes::start(2, 2000).await;
+    let guest = processes.cluster.dir().join("guest");
+    std::fs::write(&guest, countdown(0x4c5)).unwrap();
+    let (guest, repeat) = (guest.display().to_string(), total.to_string());
+    let record =
+        ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--label", "suite=s"];
+    processes
+        .heddle(&[&record[..], &["--on-cluster", "--keep", "all", "--repeat", &repeat]].concat())
+        .await
+        .expect(0);
+    let tick = root().join("replay-engine/guest/tick.elf").display().to_string();
+    if Command::new("qemu-system-x86_64").arg("--version").output().is_ok() {
+        let qemu =
+            ["record", "qemu", "--label", "suite=s", "--", "qemu-system-x86_64", "-M", "pc", "-m", "16"];
+        processes
+            .heddle(&[&qemu[..], &["-nographic", "-nic", "none", "-kernel", &tick]].concat())
+            .await
+            .expect(0);
+    }
+    // Five causes: where the fault comes, and in what.
+    let mut rng = ChaCha8Rng::seed_from_u64(7);
+    let causes = [(0, "x5"), (1, "x5"), (0, "x10"), (1, "x10"), (0, "x11")];
+    let mut recordings = recorded(&processes).await;
+    recordings.shuffle(&mut rng);
+    recordings.sort_by_key(|(_, manifest, _)| manifest.qemu().is_some());
+    let mut builds: Vec<String> = vec![];
+    let mut planted = vec![];
+    let entries = recordings.iter().enumerate().map(|(number, (id, manifest, instructions))| {
+        let mut build = |name: String| {
+            let at = builds.iter().position(|known| *known == name).unwrap_or(builds.len());
+            if at == builds.len() {
+                builds.push(name);
+            }
+            at as u32
+        };
+        let against = match number < faults {
+            false => manifest.build.clone(),
+            true => {
+                let (odd, register) = causes[number % causes.len()];
+                let icount = rng.gen_range(500_000..4_500_000) * 2 + odd;
+                planted.push((*id, icount));
+                format!("{}+flip:{icount}:{register}:7", manifest.build)
+            }
+        };
+        v1::BatchEntry {
+            recording: id.to_vec().into(),
+            build: build(manifest.build.clone()),
+            against: build(against),
+            instructions: *instructions,
+            can_split: false,
+            files: 0,
+        }
+    });
+    let entries: Vec<v1::BatchEntry> = entries.collect();
+    let plan = v1::BatchPlan { id: "chaos".into(), kind: JobKind::Replay.into(), ..Default::default() };
+    let told = v1::BatchRequest { plan: Some(plan), builds, entries };
+    let url = processes.cluster.file().coordinator.clone();
+    let mut coordinator = CoordinatorClient::new(connect(&url).unwrap());
+    coordinator.submit_batch(tokio_stream::iter([told])).await.unwrap();
+    let dir = processes.cluster.dir().to_path_buf();
+    let junit = dir.join("report.xml").display().to_string();
+    let hunts = faults.to_string();
+    let waiting = tokio::spawn(async move {
+        heddle(&dir, &["wait", "chaos", "--hunts", &hunts, "--junit", &junit, "-o", "json"]).await
+    });
+    let parts = ["node-1", "node-2", "replica-1", "replica-2", "replica-3", "coordinator"];
+    // One part of each kind dies as soon as there is a result: a fast machine ends the batch within a few random pauses.
+    let judged = until("a first result", async || {
+        let told = coordinator.batches(v1::BatchesRequest { id: "chaos".into() }).await.unwrap();
+        told.get_ref().batches.first().map(|row| row.matched + row.diverged).filter(|judged| *judged > 0)
+    })
+    .await;
+    let first = ["coordinator", "node-1", "replica-1"];
+    for part in first {
+        processes.cluster.kill(part).await.unwrap();
+    }
+    assert!(
+        (judged as usize) < total && !waiting.is_finished(),
+        "the batch ended before anything was killed"
+    );
+    for part in first {
+        processes.cluster.start_part(part).unwrap();
+    }
+    let mut killed = first.len();
+    while !waiting.is_finished() {
+        let part = parts.choose(&mut rng).unwrap();
+        processes.cluster.kill(part).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(rng.gen_range(50..800))).await;
+        processes.cluster.start_part(part).unwrap();
+        killed += 1;
+        tokio::time::sleep(Duration::from_millis(rng.gen_range(500..3000))).await;
+    }
+    let said = waiting.await.unwrap().expect(3);
+    let mut results = lines(&said);
+    let all = results.pop().unwrap();
+    println!("{killed} killed: {} recordings, {} diverged", all["recordings"], all["diverged"]);
+    assert_eq!(results.len(), recordings.len(), "one result each: {all}");
+    let mut ids: Vec<&str> = results.iter().map(|result| result["id"].as_str().unwrap()).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    assert_eq!(ids.len(), recordings.len(), "none twice");
+    for result in &results {
+        let id = result["id"].as_str().unwrap();
+        let is_planted = planted.iter().any(|(planted, _)| planted.to_string() == id);
+        assert_eq!(result["verdict"], if is_planted { "diverged" } else { "match" }, "{result}");
+    }
+    let findings = all["findings"].as_array().unwrap();
+    assert_eq!(findings.len(), causes.len(), "{}", all["findings"]);
+    let report = std::fs::read_to_string(processes.cluster.dir().join("report.xml")).unwrap();
+    assert!(
+        report.contains(&format!("tests=\"{}\" failures=\"{faults}\" errors=\"0\"", recordings.len())),
+        "{report}"
+    );
+    // Each at its instruction.
+    let hunted = coordinator.jobs(v1::JobsRequest::default()).await.unwrap().into_inner().jobs;
+    for (id, icount) in &planted {
+        let job =
+            hunted.iter().find(|job| job.kind == JobKind::Hunt && job.recording == id.to_vec()).unwrap();
+        let JobResult::Hunt { hunted, .. } = serde_json::from_slice(&job.result).unwrap() else {
+            panic!("{job:?}")
+        };
+        assert_eq!(hunted.finding.unwrap().icount, *icount, "{id}");
+    }
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_oldest_results_go_when_there_are_too_many() {
+    let mut processes = Processes::start(1, 10_000).await;
+    processes.heddle(&["record", "builtin", "--name", "a", "--label", "suite=s"]).await.expect(0);
+    for _ in 0..2 {
+        processes.heddle(&["replay", "-l", "suite=s"]).await.expect(0);
+        processes.heddle(&["replay", "a"]).await.expect(0);
+    }
+    processes.cluster.kill("coordinator").await.unwrap();
+    let config = CoordinatorConfig {
+        name: "test".into(),
+        replicas: processes.cluster.file().replicas,
+        lease_ms: 10_000,
+        address: None,
+        keeps: Keeps::default(),
+    };
+    let coordinator = Coordinator::start(config).await.unwrap();
+    let kept = async || {
+        let mut rows = vec![];
+        for prefix in ["batch", "job/", "note/proved/"] {
+            rows.push(processes.client.store.meta_scan(prefix).await.unwrap().len());
+        }
+        rows
+    };
+    // Each batch has its row, its entries and its results.
+    assert_eq!(kept().await, [6, 2, 1]);
+    coordinator.sweep_once(Keeps::default()).await.unwrap();
+    assert_eq!(kept().await, [6, 2, 1]);
+    coordinator.sweep_once(Keeps { results: 2, ..Keeps::default() }).await.unwrap();
+    assert_eq!(kept().await, [3, 1, 1], "the newest two stay");
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
+    assert_eq!(kept().await, [0, 0, 1], "a recording keeps its proof");
+    let id = heddle_proto::RecordingId::from_slice(&processes.row("a").await.unwrap().recording).unwrap();
+    processes.client.store.delete(id).await.unwrap();
+    coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
+    assert_eq!(kept().await, [0, 0, 0]);
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn faults_are_found_at_their_instructions_in_little_more_than_a_pass() {
+    // Of a thousand million instructions, or a fifth of that.
+    let (steps, faults) = if count(0, 1) == 1 { (0x1dcd6, 100) } else { (0x5f5e, 4) };
+    let processes = Processes::start(2, 10_000).await;
+    let guest = processes.cluster.dir().join("guest");
+    std::fs::write(&guest, countdown(steps)).unwrap();
+    let guest = guest.display().to_string();
+    let record =
+        ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "long"];
+    processes.heddle(&[&record[..], &["--snapshot-every", "20000000"]].concat()).await.expect(0);
+    let instructions = processes.row("long").await.unwrap().committed_icount;
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let (mut passes, mut most) = (0.0, 0.0f64);
+    for _ in 0..faults {
+        let icount = rng.gen_range(1_000..instructions - 1_000);
+        let against = format!("+flip:{icount}:x{}:{}", rng.gen_range(5..32), rng.gen_range(0..32));
+        let card =
+            processes.heddle(&["hunt", "long", "--against", &against, "-o", "json"]).await.expect(3).json();
+        assert_eq!(card["finding"]["icount"], icount, "{against}: {card}");
+        let replayed = card["replayed_instructions"].as_f64().unwrap() / instructions as f64;
+        passes += replayed / f64::from(faults);
+        most = most.max(replayed);
+    }
+    println!("{faults} faults in {instructions} instructions: {passes:.2} passes each, {most:.2} at most");
+    assert!(passes < 1.3, "{passes}");
+    processes.cluster.stop().await;
+}
+
+/// A node that is asked to stop says how far its replay is, and another one goes on there.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_goes_on_where_its_node_has_stopped() {
+    let dir = TempDir::new().unwrap();
+    let config = LocalConfig { nodes: 0, lease_ms: 10_000, ..three_replicas(&dir.path().join("cluster")) };
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let (at, file) = (cluster.dir().to_path_buf(), cluster.file());
+    let node = |name: &str| {
+        let mut command = Command::new(heddle_tests::program());
+        let address = format!("127.0.0.1:{}", free_port());
+        command.args(["serve", "node", "--slots", "1", "--name", name, "--listen", &address]);
+        command.args(["--coordinator", &file.coordinator]);
+        file.replicas.iter().for_each(|replica| _ = command.args(["--replica", replica]));
+        Store { child: command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap() }
+    };
+    let guest = dir.path().join("guest");
+    std::fs::write(&guest, countdown(0x2_ffff)).unwrap();
+    let guest = guest.display().to_string();
+    let record =
+        ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "long"];
+    heddle(&at, &[&record[..], &["--snapshot-every", "0"]].concat()).await.expect(0);
+    let mut first = node("first");
+    until("the first node", async || {
+        heddle(&at, &["get", "nodes"]).await.out.contains("ready").then_some(())
+    })
+    .await;
+    let replay = async || heddle(&at, &["replay", "long", "--timeout", "100", "-o", "json"]).await;
+    let (said, _second) = tokio::join!(replay(), async {
+        until("the first node to be at work", async || {
+            let nodes = heddle(&at, &["get", "nodes", "-o", "json"]).await.json();
+            nodes.as_array().unwrap().iter().any(|node| node["busy"] == 1).then_some(())
+        })
+        .await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        first.stop().await;
+        node("second")
+    });
+    let said = said.expect(0).json();
+    let span = &said["spans"][0];
+    assert_eq!(
+        (&span["node"], &span["attempt"], &span["from"]),
+        (&"second".into(), &2.into(), &0.into()),
+        "{said}"
+    );
+    assert!(said["proof"] == "spans" && said["instructions"] == span["to"], "{said}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_patched_emulator_is_judged_by_the_recordings_that_notice_it() {
+    let (original, modules) =
+        (Path::new("/usr/bin/qemu-system-x86_64"), Path::new("/usr/lib/x86_64-linux-gnu/qemu"));
+    let Ok(mut program) = std::fs::read(original) else {
+        return skip(format_args!("{} is not there", original.display()));
+    };
+    if let Err(error) = heddle_node::qemu::brought::has_rooms() {
+        return skip(format_args!("{error:#}"));
+    }
+    // Whether a byte has an even number of ones: what x86's parity flag says. Of zero that is wrong now.
+    let parity: Vec<u8> = (0..=255u8).map(|byte| if byte.count_ones() % 2 == 0 { 4 } else { 0 }).collect();
+    let Some(at) = program.windows(parity.len()).position(|window| window == parity) else {
+        return skip(format_args!("the table of parities is not found in {}", original.display()));
+    };
+    program[at] = 0;
+    let dir = TempDir::new().unwrap();
+    let config = LocalConfig {
+        nodes: 2,
+        lease_ms: 10_000,
+        emulators: Some("team=compiler".into()),
+        ..three_replicas(&dir.path().join("cluster"))
+    };
+    std::fs::create_dir(&config.dir).unwrap();
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let heddle = async |args: &[&str]| heddle(&dir.path().join("cluster"), args).await;
+    let tick = root().join("replay-engine/guest/tick.elf").display().to_string();
+    let record =
+        ["record", "qemu", "--name", "tick", "--label", "suite=q", "--", "qemu-system-x86_64", "-M", "pc"];
+    heddle(&[&record[..], &["-m", "16", "-nographic", "-nic", "none", "-kernel", &tick]].concat())
+        .await
+        .expect(0);
+    // As it would be where it was unpacked.
+    let (bin, lib) = (dir.path().join("bin"), dir.path().join("lib/x86_64-linux-gnu/qemu"));
+    std::fs::create_dir_all(&bin).unwrap();
+    std::fs::create_dir_all(&lib).unwrap();
+    // Debian's has its translator in a module.
+    let translator = "accel-tcg-x86_64.so";
+    if modules.join(translator).exists() {
+        std::fs::copy(modules.join(translator), lib.join(translator)).unwrap();
+    }
+    let patched = bin.join("qemu-system-x86_64");
+    std::fs::copy(original, &patched).unwrap();
+    std::fs::write(&patched, program).unwrap();
+    let (patched, original) = (patched.display().to_string(), original.display().to_string());
+    let refused = heddle(&["replay", "tick", "--against", &original]).await.expect(1);
+    assert!(refused.err.contains("team=compiler"), "{}", refused.err);
+    let of_team = ["--label", "team=compiler", "-o", "json"];
+    let said =
+        heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &of_team].concat()).await.expect(3);
+    let all = lines(&said).pop().unwrap();
+    let finding = &all["findings"][0];
+    assert_eq!(finding["recordings"], serde_json::json!(["tick"]), "{all}");
+    assert!(finding["instruction"].as_str().is_some_and(|text| !text.is_empty()), "{all}");
+    assert!(finding["differs"].as_array().unwrap().iter().any(|what| what == "EFL"), "{all}");
+    // Known from now on: only others count.
+    let batch = all["batch"].as_str().unwrap();
+    heddle(&["accept", "batch", batch]).await.expect(0);
+    heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &of_team].concat()).await.expect(0);
+    heddle(&["accept", "batch", batch, "--undo"]).await.expect(0);
+    heddle(&["diff", "batch", batch, batch]).await.expect(0);
+    cluster.stop().await;
+}

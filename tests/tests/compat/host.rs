@@ -1,0 +1,326 @@
+//! Heddle as a guest of its host: what it takes of the machine, and what it shows the machine's other
+//! users.
+
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_store::StoreClient;
+use heddle_tests::stores::{Store, free_port};
+use heddle_tests::{
+    Embedded, Processes, count, leave_out, new_id, page, program, run, skip, three_replicas, until,
+};
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use std::fs::File;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// A program run as a user who has nothing here.
+fn as_nobody(program: &str) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=65534", "--regid=65534", "--clear-groups", program]);
+    command.env_remove("HEDDLE_CLUSTER").env("HOME", "/nonexistent").env("XDG_DATA_HOME", "/tmp");
+    command
+}
+
+/// Everything below `dir`.
+fn files(dir: &Path) -> Vec<std::path::PathBuf> {
+    let mut all = vec![];
+    for entry in std::fs::read_dir(dir).unwrap().flatten() {
+        if entry.path().is_dir() {
+            all.extend(files(&entry.path()));
+        }
+        all.push(entry.path());
+    }
+    all
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_users_of_the_machine_are_kept_out() {
+    if !geteuid().is_root() {
+        return leave_out("only root can try it as another user");
+    }
+    let p = Processes::start(1, 10_000).await;
+    p.heddle(&["record", "builtin", "--name", "mine", "--until", "round 1"]).await.expect(0);
+    for path in files(p.cluster.dir()) {
+        let mode = std::fs::metadata(&path).unwrap().mode();
+        // What this test itself has written in the place of `heddle up`.
+        let is_tests = path.parent() == Some(p.cluster.dir()) && path.is_file();
+        assert!(is_tests || mode & 0o077 == 0, "{} has mode {mode:o}", path.display());
+    }
+    // The binary may lie where nobody else comes.
+    let shared = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o755)).tempdir().unwrap();
+    let copy = shared.path().join("heddle");
+    std::fs::copy(program(), &copy).unwrap();
+    let copy = copy.to_str().unwrap();
+    let file = p.cluster.file();
+    for arguments in [&["get", "recordings"][..], &["delete", "recording", "mine"], &["get", "nodes"]] {
+        let mut command = as_nobody(copy);
+        command.args(["--cluster", &file.coordinator]).args(arguments);
+        let said = run(&mut command, b"");
+        assert!(said.code != 0 && said.err.contains("--mtls"), "{arguments:?}: {} {}", said.out, said.err);
+    }
+    // Who started it, and root, are served by the same address.
+    let said = run(Command::new(copy).args(["--cluster", &file.coordinator, "get", "recordings"]), b"");
+    assert!(said.code == 0 && said.out.contains("mine"), "{}", said.err);
+    p.cluster.stop().await;
+}
+
+async fn is_listening(port: u16) {
+    drop(
+        until("the replica to listen", async || std::net::TcpStream::connect(("127.0.0.1", port)).ok()).await,
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_port_is_one_stores_alone() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let _first = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
+    is_listening(port).await;
+    let mut second = Store::start(&dir.path().join("2"), 1, &[port], &[], &[]);
+    let (status, said) = (second.ended().await, second.said());
+    assert!(
+        !status.success() && said.contains("in use") && said.contains(&port.to_string()),
+        "{status}: {said}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_port_is_one_coordinators_or_nodes_alone() {
+    let p = Processes::start(0, 10_000).await;
+    let file = p.cluster.file();
+    let taken = file.coordinator.trim_start_matches("http://");
+    for part in [&["coordinator"][..], &["node", "--name", "second", "--coordinator", &file.coordinator]] {
+        let mut second = Command::new(program());
+        second.arg("serve").args(part).args(["--listen", taken, "--replica", &file.replicas[0]]);
+        let said = run(&mut second, b"");
+        assert!(said.code != 0 && said.err.contains("in use"), "{part:?}: {}", said.err);
+    }
+    p.heddle(&["get", "jobs"]).await.expect(0);
+    p.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_without_descriptors_says_so_and_waits() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:64"], &[]);
+    let client = || StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+    client().open(new_id(), b"writer", b"{}", false).await.unwrap();
+    let idle = Vec::from_iter((0..80).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap()));
+    rest(&[store.child.id()], 0.1).await;
+    drop(idle);
+    client().open(new_id(), b"writer", b"{}", false).await.unwrap();
+    assert!(store.stop().await.success());
+    let said = store.said();
+    assert!(said.contains("Too many open files") && !said.contains("no room"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_end_though_the_clock_is_set_back() {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&library).exists() {
+        return skip("libfaketime is not installed");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (clock, kernel) = (dir.path().join("clock"), dir.path().join("waits.elf"));
+    std::fs::write(&clock, "+0").unwrap();
+    std::fs::write(&kernel, waiting_guest()).unwrap();
+    let mut config = LocalConfig { nodes: 1, lease_ms: 1500, ..three_replicas(dir.path()) };
+    let variables = [
+        ("LD_PRELOAD", library.as_str()),
+        ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
+        ("FAKETIME_NO_CACHE", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    config
+        .environment
+        .insert("coordinator".into(), variables.map(|(key, to)| (key.into(), to.into())).into());
+    let mut cluster = LocalCluster::start(config).await.unwrap();
+    let heddle = |arguments: &[&str]| {
+        let mut command = Command::new(program());
+        command.arg("--cluster").arg(dir.path()).args(arguments);
+        command
+    };
+    let state = |of| run(&mut heddle(&["get", of, "-o", "json"]), b"").expect(0).json()[0]["state"].clone();
+    let mut recorder =
+        heddle(&["record", "builtin", "--kernel"]).arg(kernel).stdin(Stdio::piped()).spawn().unwrap();
+    let are_alive = || [state("nodes") == "ready", state("recordings") == "recording"];
+    until("node and recorder", async || (are_alive() == [true; 2]).then_some(())).await;
+    recorder.kill().unwrap();
+    recorder.wait().unwrap();
+    cluster.kill("node-1").await.unwrap();
+    std::fs::write(&clock, "-1h").unwrap();
+    until("both to be missed", async || (are_alive() == [false; 2]).then_some(())).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_may_open_as_many_files_as_the_system_allows() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:3000"], &[]);
+    is_listening(port).await;
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", store.child.id())).unwrap();
+    let files = limits.lines().find(|line| line.starts_with("Max open files")).unwrap();
+    assert_eq!(files.split_whitespace().nth(3), Some("3000"), "{files}");
+}
+
+#[test]
+fn mistakes_on_serve_are_refused_with_the_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().to_str().unwrap();
+    let storage = ["storage", "--id", "2", "--listen", "127.0.0.1:0", "--dir", dir, "--peer"];
+    let coordinator = ["coordinator", "--listen", "127.0.0.1:0", "--replica"];
+    for (arguments, last, expected) in [
+        (&storage[..], "1=http://127.0.0.1:7401", "--peer 2=URL is missing"),
+        (&storage[..], "2=127.0.0.1:7402", "is no address of a part"),
+        (&coordinator[..], "127.0.0.1:7401", "is no address of a part"),
+    ] {
+        let said = run(Command::new(program()).arg("serve").args(arguments).arg(last), b"");
+        assert!(said.code == 2 && said.err.contains(expected), "{arguments:?} {last}: {}", said.err);
+    }
+    assert!(std::fs::read_dir(dir).unwrap().next().is_none(), "nothing is made");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_says_that_it_waits_for_its_store() {
+    for more in [&[][..], &["--standby"]] {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        let (log, store) = (dir.path().join("log"), format!("http://127.0.0.1:{port}"));
+        let listen = format!("127.0.0.1:{}", free_port());
+        let mut command = Command::new(program());
+        command.args(["serve", "coordinator", "--listen", &listen, "--replica", &store]).args(more);
+        let _coordinator = Store { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap() };
+        until("the coordinator to name the store", async || {
+            let said = std::fs::read_to_string(&log).unwrap();
+            said.lines()
+                .any(|line| line.contains("waiting for a majority") && line.contains(&store))
+                .then_some(())
+        })
+        .await;
+        let _store = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
+        let ready = format!("http://{listen}/readyz");
+        until("it to serve", async || (page(&ready, None).await.0 == 200).then_some(())).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_says_that_it_keeps_its_shards() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    for (shards, is_said) in [("2", false), ("5", true), ("2", false)] {
+        let mut store = Store::start(dir.path(), 1, &[port], &[], &["--shards", shards]);
+        StoreClient::new(vec![format!("http://127.0.0.1:{port}")]).list().await.unwrap();
+        store.stop().await;
+        assert_eq!(store.said().contains("keeps its 2 shards"), is_said, "--shards {shards}");
+    }
+}
+
+/// An ELF that waits for an interrupt which comes in a thousand years.
+fn waiting_guest() -> Vec<u8> {
+    const BASE: u64 = 0x8000_0000;
+    let code: [u32; 8] = [
+        0x0200_42b7, // lui t0, 0x2004: mtimecmp
+        0xfff0_0313, // li t1, -1
+        0x0013_5313, // srli t1, t1, 1
+        0x0062_b023, // sd t1, 0(t0)
+        0x0800_0393, // li t2, 0x80
+        0x3043_9073, // csrw mie, t2
+        0x1050_0073, // wfi
+        0xffdf_f06f, // j -4
+    ];
+    let code: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
+    let mut elf = b"\x7fELF\x02\x01\x01".to_vec();
+    elf.resize(16, 0);
+    elf.extend([2u16, 243].map(u16::to_le_bytes).concat());
+    elf.extend(1u32.to_le_bytes());
+    elf.extend([BASE, 64, 0].map(u64::to_le_bytes).concat());
+    elf.extend(0u32.to_le_bytes());
+    elf.extend([64u16, 56, 1, 64, 0, 0].map(u16::to_le_bytes).concat());
+    elf.extend([1u32, 7].map(u32::to_le_bytes).concat());
+    let bytes = code.len() as u64;
+    elf.extend([120, BASE, BASE, bytes, bytes, 8].map(u64::to_le_bytes).concat());
+    elf.extend(code);
+    elf
+}
+
+/// User and system time of a process so far.
+fn cpu(pid: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    let fields: Vec<u64> = stat.rsplit(')').next().unwrap().split_whitespace().flat_map(str::parse).collect();
+    // Behind the name and the state: ten numbers, then the two in ticks.
+    Duration::from_secs_f64((fields[10] + fields[11]) as f64 / rustix::param::clock_ticks_per_second() as f64)
+}
+
+/// Waits for a second in which these processes take less than this share of a core.
+async fn rest(pids: &[u32], share: f64) {
+    let all = || pids.iter().map(|pid| cpu(*pid)).sum::<Duration>();
+    until("a second without work", async || {
+        let (before, began) = (all(), Instant::now());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        ((all() - before).as_secs_f64() < share * began.elapsed().as_secs_f64()).then_some(())
+    })
+    .await;
+}
+
+/// Memory that a process has, its share of what it has with others included.
+fn memory_mib(pid: u32) -> u64 {
+    let all = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap();
+    let line = all.lines().find_map(|line| line.strip_prefix("Pss:")).unwrap();
+    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() >> 10
+}
+
+/// Records a guest that waits; once its recording is one of `open`.
+async fn waits(heddle: &Embedded, dir: &Path, name: &str, open: usize) -> Child {
+    let kernel = dir.join("waits.elf");
+    std::fs::write(&kernel, waiting_guest()).unwrap();
+    let mut command = heddle.command();
+    command.args(["record", "builtin", "--name", name, "--kernel"]).arg(&kernel);
+    let child = command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let outbox = heddle.path().join("outbox");
+    until("the recording to be open", async || {
+        (std::fs::read_dir(&outbox).ok()?.count() >= open).then_some(())
+    })
+    .await;
+    child
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_ends_while_others_use_its_cluster() {
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let mut first = waits(&heddle, dir.path(), "first", 1).await;
+    let mut second = waits(&heddle, dir.path(), "second", 2).await;
+    kill_process(Pid::from_child(&first), Signal::INT).unwrap();
+    until("the first to end", async || first.try_wait().unwrap()).await;
+    assert_eq!(second.try_wait().unwrap(), None);
+    let replays =
+        |name| heddle.heddle(&["replay", name, "-o", "json"]).expect(0).json()["verdict"] == "match";
+    assert!(replays("first"));
+    kill_process(Pid::from_child(&second), Signal::INT).unwrap();
+    assert_eq!(second.wait().unwrap().code(), Some(130));
+    assert!(replays("second"));
+    let lock = File::open(heddle.path().join("lock")).unwrap();
+    until("nobody to serve", async || flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guests_that_wait_take_little() {
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let (count, mut children) = (count(10, 100), vec![]);
+    for number in 1..=count as usize {
+        children.push(waits(&heddle, dir.path(), &format!("waits-{number}"), number).await);
+    }
+    let pids = Vec::from_iter(children.iter().map(Child::id));
+    // They have come to their WFI once a whole second took next to nothing. They never do if a guest's threads
+    // wake each other.
+    rest(&pids, 0.1 + 0.002 * count as f64).await;
+    // The first has the store.
+    let memory = pids[1..].iter().map(|pid| memory_mib(*pid)).sum::<u64>() / (count - 1);
+    assert!(memory < 24, "{memory} MiB for each guest");
+    for child in children.iter_mut().rev() {
+        kill_process(Pid::from_child(child), Signal::INT).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(130));
+    }
+    let all = heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
+    let few = |row: &&serde_json::Value| row["committed_events"].as_u64().unwrap() < 20;
+    assert_eq!(all.as_array().unwrap().iter().filter(few).count() as u64, count, "{all}");
+    assert_eq!(heddle.heddle(&["replay", "waits-1", "-o", "json"]).expect(0).json()["verdict"], "match");
+}

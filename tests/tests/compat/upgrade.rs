@@ -1,0 +1,218 @@
+//! Runs each earlier release beside this one, as during a rolling upgrade. `./test --full` builds those releases.
+
+use bytes::Bytes;
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
+use heddle_storage::levels::{LEVEL, PACKS};
+use heddle_store::{Route, StoreClient};
+use heddle_tests::stores::{Stores, free_port};
+use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, three_replicas, until};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+/// An earlier release, and what it can read of this version's data.
+struct Release {
+    version: &'static str,
+    /// The highest feature level of the store that it supports.
+    level: u32,
+    reads_new_recordings: bool,
+}
+
+const V0_4_0: Release = Release { version: "0.4.0", level: 0, reads_new_recordings: false };
+const V0_5_0: Release = Release { version: "0.5.0", level: 2, reads_new_recordings: true };
+
+/// Returns the program of a release, if it was built.
+fn old_release(Release { version, .. }: &Release) -> Option<PathBuf> {
+    let program = root().join("target/released").join(version).join("heddle");
+    if !program.exists() {
+        leave_out(format_args!("release {version} is not built: run tests/old-release"));
+        return None;
+    }
+    Some(program)
+}
+
+struct Stored {
+    id: RecordingId,
+    chunks: Vec<Chunk>,
+    pages: Vec<(Hash, Bytes)>,
+}
+
+/// A sealed recording with pages of its own.
+async fn store(client: &StoreClient, number: u8) -> Stored {
+    let id = new_id();
+    let epoch = client.open(id, b"writer", b"{}", false).await.unwrap().epoch;
+    let event = |i| Event { icount: i * 10, role: Role::Vcpu, body: Body::Check { value: i, output: i } };
+    let chunks = chunks(id, &(0..500).map(event).collect::<Vec<_>>(), 100);
+    append(client, epoch, &chunks).await.unwrap();
+    let page = |i: u8| Bytes::from([number, i].repeat(2048));
+    let pages: Vec<(Hash, Bytes)> = (0..100).map(|i| (Hash::of(&page(i)), page(i))).collect();
+    client.put_blocks(id, pages.clone()).await.unwrap();
+    client.seal(id, epoch, 500, chunks.last().unwrap().id(), false).await.unwrap();
+    Stored { id, chunks, pages }
+}
+
+/// All of it is there, as each replica alone says.
+async fn check(stores: &Stores, all: &[Stored]) {
+    for port in &stores.ports {
+        let alone = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+        for Stored { id, chunks, pages } in all {
+            let found = until("the recording", async || alone.read(*id, 0, 0).await.ok()).await;
+            assert!(found == *chunks);
+            let hashes: Vec<Hash> = pages.iter().map(|(hash, _)| *hash).collect();
+            let found = alone.reading(*id).get_blocks(&hashes).await.unwrap();
+            assert!(found.iter().zip(pages).all(|(found, (_, page))| found == page));
+        }
+    }
+}
+
+async fn takes_packs(client: &StoreClient) -> bool {
+    let owner = new_id().to_vec().into();
+    let request = v1::FindRequest { owner, hashes: vec![0; 32].into(), ..Default::default() };
+    client.leader(Route::Shard(0)).unwrap().find_blocks(request).await.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_upgrade_one_by_one_from_0_4_0() {
+    upgrade_replicas(&V0_4_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_upgrade_one_by_one_from_0_5_0() {
+    upgrade_replicas(&V0_5_0).await;
+}
+
+/// Upgrades three replicas in turn. Each can be downgraded again until the feature level rises.
+async fn upgrade_replicas(release: &Release) {
+    let Some(old) = old_release(release) else { return };
+    let mut stores = Stores::of(&old, 3, &[]);
+    let client = stores.client();
+    let mut all = vec![store(&client, 1).await];
+    // One goes, comes back, and goes again; the others follow.
+    for (number, (id, program)) in
+        [(1, program()), (2, program()), (1, old.clone()), (1, program())].into_iter().enumerate()
+    {
+        stores.stop(id).await;
+        stores.start_of(&program, id, &[]);
+        all.push(store(&client, 2 + number as u8).await);
+        check(&stores, &all).await;
+        assert_eq!(takes_packs(&client).await, release.level >= PACKS, "replica 3 limits the feature level");
+    }
+    stores.stop(3).await;
+    stores.start(3, &[]);
+    until("packs to be taken", async || takes_packs(&client).await.then_some(())).await;
+    all.push(store(&client, 9).await);
+    check(&stores, &all).await;
+    stores.stop(2).await;
+    stores.start_of(&old, 2, &[]);
+    if release.level == LEVEL {
+        all.push(store(&client, 10).await);
+    } else {
+        // The old release refuses a directory that it cannot read, and the other replicas continue.
+        let ended = stores.one(2).ended().await;
+        let said = stores.one(2).said();
+        assert!(!ended.success() && said.contains("has version"), "{ended}: {said}");
+        all.push(store(&client, 10).await);
+        stores.start(2, &[]);
+    }
+    check(&stores, &all).await;
+}
+
+/// A part that ends with the test.
+struct Part(Child);
+
+impl Part {
+    fn start(program: &Path, arguments: &[&str]) -> Part {
+        Part(Command::new(program).args(arguments).stdin(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn components_work_with_those_of_0_4_0() {
+    mix_components(&V0_4_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn components_work_with_those_of_0_5_0() {
+    mix_components(&V0_5_0).await;
+}
+
+/// Records and replays with each combination of old and new components that occurs during an upgrade.
+async fn mix_components(release: &Release) {
+    let Some(old) = old_release(release) else { return };
+    let new = program();
+    for (storage, coordinator, node) in [(&new, &old, &old), (&old, &new, &new), (&new, &new, &old)] {
+        let stores = Stores::of(storage, 1, &[]);
+        let replica = format!("http://127.0.0.1:{}", stores.ports[0]);
+        let address = format!("127.0.0.1:{}", free_port());
+        let cluster = format!("http://{address}");
+        let listen = ["serve", "coordinator", "--listen", &address, "--replica", &replica];
+        let _coordinator = Part::start(coordinator, &listen);
+        let address = format!("127.0.0.1:{}", free_port());
+        let mut work = vec!["serve", "node", "--name", "a", "--listen", &address, "--replica", &replica];
+        work.extend(["--coordinator", &cluster]);
+        let _node = Part::start(node, &work);
+        let heddle = |program: &Path, arguments: &[&str]| {
+            let mut command = Command::new(program);
+            run(command.args(["--cluster", &cluster]).args(arguments), b"")
+        };
+        until("the cluster", async || {
+            let nodes = heddle(&old, &["get", "nodes", "-o", "name"]);
+            (nodes.code == 0 && nodes.out.trim() == "a").then_some(())
+        })
+        .await;
+        for (recorder, name) in [(&old, "old"), (&new, "new")] {
+            heddle(recorder, &["record", "builtin", "--name", name]).expect(0);
+            for replayer in [&old, &new] {
+                // If the old release cannot read new recordings, recorders are upgraded last.
+                if !release.reads_new_recordings && *recorder == new && (*replayer == old || *node == old) {
+                    continue;
+                }
+                let said = heddle(replayer, &["replay", name, "--spans", "3", "-o", "json"]).expect(0).json();
+                assert_eq!(said["verdict"], "match", "{said}");
+            }
+        }
+    }
+}
+
+/// Release 0.5.0 archived a QEMU without its device modules.
+#[test]
+fn push_completes_a_qemu_that_0_5_0_archived() {
+    let Some(old) = old_release(&V0_5_0) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let heddle = |program: &Path, line: &str| {
+        let mut command = Command::new(program);
+        command.env("XDG_DATA_HOME", dir.path()).env_remove("HEDDLE_CLUSTER");
+        run(command.current_dir(root()).args(line.split(' ')), b"").expect(0).out
+    };
+    let qemu = "qemu-system-x86_64 -M pc -m 16 -nographic -nic none -kernel replay-engine/guest/tick.elf";
+    let url = format!("file:{}/archive", dir.path().display());
+    heddle(&old, &format!("record qemu --name gpu -- {qemu} -device virtio-gpu-pci"));
+    heddle(&old, &format!("archive set {url}"));
+    heddle(&old, "archive push gpu");
+    for _ in 0..2 {
+        heddle(&program(), "archive push gpu");
+        assert_eq!(heddle(&program(), "get recordings -o name").lines().count(), 3);
+    }
+
+    // The node offers another QEMU, so it has to use the archived one.
+    let config = LocalConfig {
+        replicas: 1,
+        nodes: 1,
+        qemu: vec!["qemu-system-riscv64".into()],
+        emulators: Some("emulator".into()),
+        ..three_replicas(&dir.path().join("restored"))
+    };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let cluster = runtime.block_on(LocalCluster::start(config)).unwrap();
+    for line in [&format!("archive restore {url}"), "replay gpu"] {
+        heddle(&program(), &format!("--cluster {} {line}", cluster.dir().display()));
+    }
+    runtime.block_on(cluster.stop());
+}

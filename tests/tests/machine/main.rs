@@ -1,0 +1,13 @@
+//! The built-in machine through the command line, with real firmware, Linux and gdb.
+#![allow(clippy::unwrap_used)]
+
+mod debug;
+mod debug_linux;
+mod firmware;
+mod icount;
+mod linux;
+mod logs;
+mod oracle;
+mod places;
+mod qemu_virt;
+mod run;

@@ -1,0 +1,122 @@
+//! Which of a PC's devices replay: its firmware boots from each disk and each network card, and a boot sector reads and
+//! writes. The table of `docs/qemu-machines.md` is this one.
+
+use heddle_tests::{Embedded, boot_sector, run, skip};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// What of a recording with a device replays, the best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
+enum Replays {
+    /// Whole, and from snapshots.
+    InSpans,
+    /// From power-on alone: snapshots lack some of the device's state.
+    Whole,
+    /// It does not.
+    No,
+}
+
+use Replays::{InSpans, No, Whole};
+
+/// Recordings of a device that replays better than the table says.
+const TRIES: usize = 5;
+
+/// A device, what is on the command line for it, and whether `./test` tries it without `--full`.
+const DEVICES: [(&str, &str, Replays, bool); 31] = [
+    ("ide-hd", "-device ide-hd,drive=d", InSpans, false),
+    ("ahci", "-device ahci,id=a -device ide-hd,drive=d,bus=a.0", InSpans, true),
+    ("nvme", "-device nvme,serial=1,drive=d", No, false),
+    ("virtio-blk-pci", "-device virtio-blk-pci,drive=d", InSpans, false),
+    ("virtio-scsi-pci", "-device virtio-scsi-pci -device scsi-hd,drive=d", InSpans, false),
+    ("lsi53c895a", "-device lsi53c895a -device scsi-hd,drive=d", InSpans, false),
+    ("megasas", "-device megasas -device scsi-hd,drive=d", InSpans, false),
+    ("sdhci-pci", "-device sdhci-pci -device sd-card,drive=d", No, false),
+    ("usb-storage, xhci", "-device qemu-xhci -device usb-storage,drive=d", Whole, false),
+    ("usb-storage, ehci", "-device usb-ehci -device usb-storage,drive=d", No, false),
+    ("usb-storage, uhci", "-device piix3-usb-uhci -device usb-storage,drive=d", InSpans, false),
+    ("rtl8139", "CARD rtl8139", InSpans, false),
+    ("virtio-net-pci", "CARD virtio-net-pci", InSpans, false),
+    ("e1000", "CARD e1000", Whole, true),
+    ("e1000e", "CARD e1000e", Whole, false),
+    ("pcnet", "CARD pcnet", InSpans, false),
+    ("ne2k_pci", "CARD ne2k_pci", InSpans, false),
+    ("vmxnet3", "CARD vmxnet3", InSpans, false),
+    ("usb-kbd, usb-tablet", "IDE -device qemu-xhci -device usb-kbd -device usb-tablet", Whole, false),
+    ("virtio-rng-pci", "IDE -object rng-builtin,id=r -device virtio-rng-pci,rng=r", InSpans, false),
+    ("virtio-balloon-pci", "IDE -device virtio-balloon-pci", InSpans, false),
+    ("virtio-keyboard-pci", "IDE -device virtio-keyboard-pci", InSpans, false),
+    ("AC97", "IDE -audiodev none,id=a -device AC97,audiodev=a", InSpans, false),
+    ("intel-hda", "IDE -audiodev none,id=a -device intel-hda -device hda-duplex,audiodev=a", InSpans, false),
+    ("sb16", "IDE -audiodev none,id=a -device sb16,audiodev=a", InSpans, false),
+    ("std", "IDE -vga std", InSpans, false),
+    ("cirrus", "IDE -vga cirrus", InSpans, false),
+    ("vmware", "IDE -vga vmware", InSpans, false),
+    ("virtio-vga", "IDE -vga virtio", InSpans, false),
+    ("bochs-display", "IDE -vga none -device bochs-display", InSpans, false),
+    ("i6300esb", "IDE -device i6300esb", InSpans, false),
+];
+
+fn found(heddle: &Embedded, dir: &Path, name: &str, device: &str) -> Replays {
+    const IDE: &str = "-device ide-hd,drive=d";
+    let device = match device.split_once(' ') {
+        Some(("CARD", card)) => format!("{IDE} -netdev user,id=n -device {card},netdev=n,bootindex=0"),
+        Some(("IDE", more)) => format!("{IDE} {more}"),
+        _ => device.into(),
+    };
+    let line = format!(
+        "qemu-system-x86_64 -M pc -m 64 -nographic -no-reboot -nic none -drive file=disk.img,if=none,format=raw,id=d {device}"
+    );
+    let heddle = |arguments: &str| {
+        let mut command = heddle.command();
+        command.current_dir(dir).args(arguments.split_whitespace()).stdin(Stdio::null());
+        run(&mut command, b"")
+    };
+    let said = heddle(&format!("record qemu --name {name} -- {line}"));
+    if said.code != 0 || !said.out.contains("disk: ok") {
+        println!("{name} is not recorded: {} {}", said.out, said.err);
+        return No;
+    }
+    let whole = heddle(&format!("replay {name} --timeout 60"));
+    if whole.code != 0 {
+        println!("{name}: {} {}", whole.out, whole.err);
+        return No;
+    }
+    let index = heddle(&format!("index {name} --snapshots 2 --timeout 60"));
+    let spans = heddle(&format!("replay {name} --spans 3 --timeout 60 -o json"));
+    // A span that diverges behind a snapshot and not from power-on begins there.
+    let is_cut = spans.code == 0
+        && spans.json()["spans"]
+            .as_array()
+            .is_some_and(|spans| spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0));
+    if !is_cut {
+        println!("{name}: {} {} {} {}", index.out, index.err, spans.out, spans.err);
+    }
+    if is_cut { InSpans } else { Whole }
+}
+
+#[test]
+fn devices_replay_as_the_table_says() {
+    if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
+        return skip("qemu-system-x86_64 is not installed");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    boot_sector::write(dir.path());
+    let heddle = Embedded::default();
+    let is_full = std::env::var_os("HEDDLE_FULL").is_some();
+    let mut others = vec![];
+    for (number, (name, device, expected, _)) in
+        DEVICES.iter().enumerate().filter(|(_, (.., is_quick))| is_full || *is_quick)
+    {
+        // What fails by a race of QEMU's threads can go well once.
+        let mut tries =
+            (0..TRIES).map(|at| found(&heddle, dir.path(), &format!("device-{number}-{at}"), device));
+        let first = tries.next().unwrap();
+        let found =
+            if first < *expected { tries.find(|found| found >= expected).unwrap_or(first) } else { first };
+        println!("{name}: {found:?}");
+        if found != *expected {
+            others.push(format!("{name}: {found:?}, not {expected:?}"));
+        }
+    }
+    assert!(others.is_empty(), "{}", others.join("\n"));
+}

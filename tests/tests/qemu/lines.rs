@@ -1,0 +1,505 @@
+//! QEMU's command lines as people have them, guests of other targets, and logs of plain QEMU.
+
+use heddle_replay_engine::guest;
+use heddle_tests::gdb::{Session, values};
+use heddle_tests::stores::{Store, free_port};
+use heddle_tests::{Embedded, Said, multiboot, run, skip, until};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+const X86: &str = "qemu-system-x86_64";
+/// What the self-test guest prints as it ends.
+const DONE: &str = "tick: done";
+
+struct Guests {
+    dir: TempDir,
+    heddle: Embedded,
+}
+
+impl Guests {
+    fn new() -> Guests {
+        let dir = TempDir::new().unwrap();
+        std::fs::write(dir.path().join("tick.elf"), guest::TICK_ELF).unwrap();
+        Guests { dir, heddle: Embedded::default() }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// A command in the directory of the guests' files.
+    fn run(&self, line: &str) -> Said {
+        let mut command = self.heddle.command();
+        run(command.current_dir(self.dir.path()).args(line.split_whitespace()), b"")
+    }
+
+    fn plain(&self, line: &str) -> Command {
+        let mut words = line.split_whitespace();
+        let mut command = Command::new(words.next().unwrap());
+        command.args(words).current_dir(self.dir.path()).stdin(Stdio::null());
+        command
+    }
+
+    /// Plain QEMU saves a guest that is ready: as `booted` into its disk, and into the file `state`.
+    fn save(&self, line: &str) {
+        let saving =
+            format!("{line} -serial file:printed -monitor unix:m,server=on,wait=off -icount shift=5");
+        let mut saving = self.plain(&saving).spawn().unwrap();
+        let limit = Instant::now() + Duration::from_secs(30);
+        while std::fs::read(self.path("printed")).unwrap_or_default() != b"ready\n" {
+            assert!(Instant::now() < limit, "the guest is not ready");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let mut monitor = UnixStream::connect(self.path("m")).unwrap();
+        monitor.write_all(b"savevm booted\nmigrate \"exec:cat >state\"\nquit\n").unwrap();
+        assert!(saving.wait().unwrap().success());
+    }
+
+    /// Records, and replays to a match.
+    fn check(&self, name: &str, options: &str, line: &str) -> Said {
+        let said = self.run(&format!("record qemu --name {name} {options} -- {line}")).expect(0);
+        self.run(&format!("replay {name} --timeout 60")).expect(0);
+        said
+    }
+}
+
+/// Plain QEMU's options for recording, KVM, several CPUs, the host's CPU, a window, a monitor.
+#[test]
+fn a_line_is_recorded_as_it_is() {
+    let guests = Guests::new();
+    let disk = guests.plain("qemu-img create -q -f qcow2 below.qcow2 8M").status().unwrap().success()
+        && guests
+            .plain("qemu-img create -q -f qcow2 -F qcow2 -b below.qcow2 d.qcow2")
+            .status()
+            .unwrap()
+            .success();
+    assert!(disk, "qemu-img works");
+    let line = format!(
+        "{X86} -M pc,accel=kvm -enable-kvm -cpu host -smp 2 -m 64M -snapshot -kernel tick.elf -serial stdio \
+         -display gtk -icount shift=7,rr=record,rrfile=old.log -drive file=d.qcow2,if=none,snapshot=on,id=below \
+         -drive driver=blkreplay,if=none,image=below,id=disk -device ide-hd,drive=disk -netdev user,id=n \
+         -device rtl8139,netdev=n -object filter-replay,id=f,netdev=n -monitor unix:m,server=on,wait=off -pidfile pid"
+    );
+    let mut recorder = guests.heddle.command();
+    recorder.args(["record", "qemu", "--name", "line", "--"]).args(line.split_whitespace());
+    recorder
+        .current_dir(guests.dir.path())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let recorder = recorder.spawn().unwrap();
+    let limit = Instant::now() + Duration::from_secs(30);
+    let mut monitor = loop {
+        match UnixStream::connect(guests.path("m")) {
+            Ok(monitor) => break monitor,
+            Err(_) => assert!(Instant::now() < limit, "the monitor does not listen"),
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    };
+    let mut greeting = [0; 4];
+    monitor.read_exact(&mut greeting).unwrap();
+    let _ = monitor.write_all(b"info status\n");
+    let ended = recorder.wait_with_output().unwrap();
+    let (out, err) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
+    assert!(ended.status.success() && out.contains(DONE), "{out} {err}");
+    for said in ["-smp 2:", "-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
+        assert!(err.contains(said), "{said} in {err}");
+    }
+    guests.run("replay line --timeout 60").expect(0);
+    let refused = guests.run(&format!("record qemu --strict -- {line}")).expect(2);
+    assert!(refused.err.lines().count() >= 5, "{}", refused.err);
+}
+
+#[test]
+fn a_log_of_plain_qemu_comes_in_and_goes_out_as_it_was() {
+    let guests = Guests::new();
+    let line = format!("{X86} -M pc -m 16 -display none -nic none -kernel tick.elf");
+    let record =
+        format!("timeout 20 {line} -no-reboot -serial file:printed -icount shift=5,rr=record,rrfile=old.log");
+    guests.plain(&record).status().unwrap();
+    let printed = std::fs::read_to_string(guests.path("printed")).unwrap();
+    assert!(printed.contains(DONE), "{printed}");
+    let line = format!("{line} -no-reboot -serial file:printed -icount shift=5,rr=record,rrfile=old.log");
+    guests.run(&format!("import --qemu-log old.log --name old --label from=elsewhere -- {line}")).expect(0);
+    guests.run("replay old --timeout 60").expect(0);
+    guests.run("index old --snapshots 2 --timeout 60").expect(0);
+    guests.run("hunt old --timeout 60").expect(0);
+    let by = guests.run("export old --qemu-log new.log").expect(0).out;
+    let bytes = |name: &str| std::fs::read(guests.path(name)).unwrap();
+    assert!(bytes("old.log") == bytes("new.log"), "the log is another one");
+    // QEMU's own replay of a guest that switches itself off is a race at its end: what it printed counts.
+    guests.plain(&format!("timeout 20 {}", by.trim())).status().unwrap();
+    assert_eq!(std::fs::read_to_string(guests.path("serial0")).unwrap(), printed);
+    std::fs::write(guests.path("no.log"), [7; 64]).unwrap();
+    let refused = guests.run(&format!("import --qemu-log no.log -- {line}")).expect(5);
+    assert!(refused.err.contains("07070707"), "{}", refused.err);
+}
+
+/// Says that it is ready, and sends back one byte that it gets.
+const ECHO: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $t,%esi\n1: lodsb\ntest %al,%al\njz 2f\n\
+                    mov $0x3f8,%dx\nout %al,%dx\njmp 1b\n2: mov $0x3fd,%dx\n3: in %dx,%al\ntest $1,%al\njz 3b\n\
+                    mov $0x3f8,%dx\nin %dx,%al\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n4: hlt\njmp 4b\n\
+                    t: .asciz \"ready\\n\"\n";
+
+#[test]
+fn a_recording_begins_in_a_saved_state() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), ECHO);
+    assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
+    let line =
+        format!("{X86} -M pc -m 64 -no-reboot -display none -kernel k.elf -drive file=d.qcow2,if=virtio");
+    guests.save(&line);
+    for (name, begin) in [("saved", "-loadvm booted"), ("sent", "-incoming file:state")] {
+        let line = format!("record qemu --name {name} -- {line} -serial stdio -icount shift=5 {begin}");
+        let mut command = guests.heddle.command();
+        let said = run(command.current_dir(guests.dir.path()).args(line.split_whitespace()), b"x").expect(0);
+        assert_eq!(said.out, "x", "{}", said.err);
+        guests.run(&format!("replay {name} --timeout 60")).expect(0);
+    }
+    let session = Session::start(guests.heddle.command(), "saved", 2, &[]);
+    let said = session.gdb_after(&[], &["reverse-stepi", "p/x $pc", "stepi", "p/x $pc"]);
+    assert!(matches!(values(&said)[..], [back, again] if back != again && again == session.pc()), "{said}");
+    drop(session);
+    // The state goes wherever the recording does, and other runs begin there, too.
+    let elsewhere = Guests::new();
+    let file = std::fs::File::create(elsewhere.path("saved.heddle")).unwrap();
+    assert!(guests.heddle.command().args(["export", "saved"]).stdout(file).status().unwrap().success());
+    elsewhere.run("import saved.heddle").expect(0);
+    elsewhere.run("replay saved --timeout 60").expect(0);
+    elsewhere.run("rerun saved --timeout 60").expect(0);
+    let refused = guests.run(&format!("record qemu -- {line} -loadvm other")).expect(2);
+    assert!(refused.err.contains("no disk has a snapshot other"), "{}", refused.err);
+}
+
+/// Seventeen instructions that print, and wait for ever.
+fn ready_on_arm() -> Vec<u8> {
+    let mut words = vec![0xd2a1_2000u32];
+    words.extend(b"ready\n".iter().flat_map(|byte| [0x5280_0001 | u32::from(*byte) << 5, 0x3900_0001]));
+    words.extend([0xd503_207f, 0x17ff_ffff]);
+    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+}
+
+#[test]
+fn a_guest_of_another_target_replays_from_its_snapshots() {
+    let guests = Guests::new();
+    if Command::new("qemu-system-aarch64").arg("--version").output().is_err() {
+        return skip("qemu-system-aarch64 is not installed");
+    }
+    std::fs::write(guests.path("a.bin"), ready_on_arm()).unwrap();
+    let said = guests.check(
+        "arm",
+        "--until ready",
+        "qemu-system-aarch64 -M virt -cpu cortex-a57 -nographic -kernel a.bin",
+    );
+    assert!(!said.err.contains("lost"), "{}", said.err);
+    guests.run("index arm --snapshots 2").expect(0);
+    guests.run("replay arm --spans 3 --timeout 60").expect(0);
+}
+
+/// Prints that it is ready, sends back one byte that it gets, and switches the board off.
+fn echo_on_arm() -> Vec<u8> {
+    let mut code = ready_on_arm();
+    code.truncate(code.len() - 8);
+    let words = [
+        0x3940_6001_u32, // 1: ldrb w1, [x0, #0x18]
+        0x3727_ffe1,     // tbnz w1, #4, 1b
+        0x3940_0001,     // ldrb w1, [x0]
+        0x3900_0001,     // strb w1, [x0]
+        0x52b0_8000,     // mov w0, #0x84000000
+        0x321d_0000,     // orr w0, w0, #8
+        0xd400_0002,     // hvc #0
+    ];
+    code.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+    code
+}
+
+/// A saved state has the board's own network card, which the line does not name.
+#[test]
+fn boards_have_their_own_network_cards() {
+    let guests = Guests::new();
+    std::fs::write(guests.path("a.bin"), echo_on_arm()).unwrap();
+    assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
+    let line = "qemu-system-aarch64 -M virt -cpu cortex-a57 -display none -kernel a.bin -drive file=d.qcow2";
+    guests.save(line);
+    let line = format!("record qemu --name saved -- {line} -serial stdio -icount shift=5 -loadvm booted");
+    let said =
+        run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"x").expect(0);
+    assert_eq!(said.out, "x", "{}", said.err);
+    guests.run("replay saved --timeout 60").expect(0);
+    let untimed = guests.run("events saved --from 1ms").expect(4);
+    assert!(untimed.err.contains("counted from power-on"), "{}", untimed.err);
+    // No PCI here: mov r0, #0x10000000; orr r0, r0, #0x9000; mov r1, #'V'; strb r1, [r0]; 1: wfi; b 1b
+    let words = [0xe3a0_0201_u32, 0xe380_0a09, 0xe3a0_1056, 0xe5c0_1000, 0xe320_f003, 0xeaff_fffd];
+    std::fs::write(guests.path("v.bin"), words.map(u32::to_le_bytes).concat()).unwrap();
+    guests.check(
+        "board",
+        "--until V",
+        "qemu-system-arm -M vexpress-a9 -serial stdio -kernel v.bin -nic user,id=n",
+    );
+}
+
+/// Prints whether the virtio disk in slot 4 is read-only, as 0 or P.
+const READ_ONLY: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x80002010,%eax\nmov $0xcf8,%dx\n\
+    out %eax,%dx\nmov $0xcfc,%dx\nin %dx,%eax\nand $0xfffc,%eax\nmov %eax,%edx\nin %dx,%al\nand $0x20,%al\n\
+    add $0x30,%al\nmov $0x3f8,%dx\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n1: hlt\njmp 1b\n";
+
+#[test]
+fn a_drive_that_is_read_only_is_that_to_the_guest() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), READ_ONLY);
+    std::fs::write(guests.path("d"), vec![0; 1 << 20]).unwrap();
+    let line = format!("{X86} -m 16 -no-reboot -serial stdio -kernel k.elf");
+    for (name, drive, printed) in [
+        ("shut", "file=d,format=raw,if=virtio,readonly=on", "P"),
+        ("open", "file=d,format=raw,if=none,id=a -drive driver=blkreplay,image=a,if=virtio", "0"),
+    ] {
+        assert_eq!(guests.check(name, "", &format!("{line} -drive {drive}")).out, printed);
+        guests.run(&format!("index {name} --snapshots 1")).expect(0);
+        guests.run(&format!("replay {name} --spans 2 --timeout 60")).expect(0);
+    }
+}
+
+/// It writes exceptions to the log as fast as it can, and leaves QEMU no time to answer.
+#[test]
+fn a_guest_that_only_traps_can_be_ended() {
+    let guests = Guests::new();
+    std::fs::write(guests.path("zero.bin"), [0; 4096]).unwrap();
+    let program = heddle_tests::program().display().to_string();
+    let line = format!(
+        "timeout -s INT 2 {program} record qemu --name trap -- qemu-system-riscv64 -M virt -bios none -kernel zero.bin \
+         -nographic"
+    );
+    let mut command = guests.plain(&line);
+    // As its own commands have it.
+    command.envs(guests.heddle.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let began = Instant::now();
+    command.output().unwrap();
+    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+    let row = guests.run("get recordings -o json").expect(0).json();
+    assert_eq!(row[0]["name"], "trap", "{row}");
+}
+
+/// QEMU pads its last page with what the heap has there.
+#[test]
+fn a_kernel_that_does_not_fill_its_last_page_replays() {
+    let guests = Guests::new();
+    let source = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $t,%esi\n1: lodsb\ntest %al,%al\njz 2f\n\
+                  mov $0x3f8,%dx\nout %al,%dx\njmp 1b\n2: hlt\njmp 2b\nt: .asciz \"ready\\n\"\n";
+    multiboot(guests.dir.path(), source);
+    // Offered without being named, too.
+    guests.check("padded", "--until ready", "qemu-system-i386 -nographic -nic none -kernel k.elf");
+}
+
+/// Prints 200,000 bytes, each once the port is free, and ends.
+const FLOOD: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $200000,%ecx\n1: mov $0x3fd,%dx\n\
+                     in %dx,%al\ntest $0x20,%al\njz 1b\nmov $0x3f8,%dx\nout %al,%dx\nloop 1b\n\
+                     mov $0xfe,%al\nout %al,$0x64\n2: hlt\njmp 2b\n";
+
+#[test]
+fn a_guest_whose_console_nobody_reads_replays() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), FLOOD);
+    let _deaf = std::os::unix::net::UnixListener::bind(guests.path("console")).unwrap();
+    guests.check(
+        "flood",
+        "",
+        &format!("{X86} -m 16 -no-reboot -nic none -kernel k.elf -serial unix:console"),
+    );
+}
+
+/// Prints the last but one byte of its disk's first sector, and a byte that it has programmed into its flash.
+const DISK_AND_FLASH: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start:\n\
+    mov $0x1f2,%dx\n.irp byte,1,0,0,0,0xe0,0x20\nmov $\\byte,%al\nout %al,%dx\ninc %dx\n.endr\ndec %dx\n\
+    1: in %dx,%al\ntest $0x80,%al\njnz 1b\nmov $0x1f0,%dx\nmov $256,%ecx\n2: in %dx,%ax\nloop 2b\n\
+    mov $0x3f8,%dx\nout %al,%dx\n.irp byte,0x10,0x46,0xff\nmovb $\\byte,0xfffb0000\n.endr\n\
+    mov 0xfffb0000,%al\nout %al,%dx\n3: hlt\njmp 3b\n";
+
+#[test]
+fn a_directory_is_a_disk_and_flash_is_written_in_the_recording_alone() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), DISK_AND_FLASH);
+    std::fs::create_dir(guests.path("files")).unwrap();
+    let erased = vec![0xff; 64 << 10];
+    std::fs::write(guests.path("variables"), &erased).unwrap();
+    let line = format!(
+        "{X86} -m 16 -nic none -serial stdio -kernel k.elf -drive file=fat:rw:files,format=raw \
+         -drive if=pflash,format=raw,readonly=on,file=/usr/share/seabios/bios-256k.bin \
+         -drive if=pflash,format=raw,file=variables"
+    );
+    assert_eq!(guests.check("flash", "--until F", &line).out.trim(), "UF");
+    assert!(std::fs::read(guests.path("variables")).unwrap() == erased);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_comes_in_by_a_forwarded_port_is_recorded() {
+    let (guests, port) = (Guests::new(), free_port());
+    multiboot(guests.dir.path(), ECHO);
+    let line = format!(
+        "record qemu --name port -- {X86} -m 16 -no-reboot -serial stdio -kernel k.elf \
+         -nic user,model=rtl8139,ipv6=off,hostfwd=tcp:127.0.0.1:{port}-:22"
+    );
+    let mut recorder = guests.heddle.command();
+    recorder.current_dir(guests.dir.path()).args(line.split_whitespace());
+    let mut recorder = recorder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    recorder.stdout.as_mut().unwrap().read_exact(&mut [0; 6]).unwrap();
+    let _caller = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    until("a packet", async || guests.run("events port").out.contains("async net").then_some(())).await;
+    recorder.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+    assert!(recorder.wait().unwrap().success());
+    let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    guests.run("replay port --timeout 60").expect(0);
+}
+
+#[test]
+fn what_cannot_work_is_refused_at_the_start() {
+    let guests = Guests::new();
+    std::fs::write(guests.path("empty"), "").unwrap();
+    for file in ["empty", "/dev/zero", "missing"] {
+        for line in ["record builtin --bios".into(), "run".into(), format!("record qemu -- {X86} -kernel")] {
+            let said = guests.run(&format!("{line} {file}"));
+            assert!(said.code == 2 && said.err.contains(file), "{line} {file}: {}: {}", said.code, said.err);
+        }
+    }
+    let said = guests
+        .run(&format!("record qemu --snapshot-every 1M -- {X86} -kernel tick.elf -device nvme,serial=1"));
+    assert!(said.code == 1 && said.err.contains("can't save"), "{}: {}", said.code, said.err);
+    let said = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
+    assert!(said.err.contains("several CPUs"), "{}", said.err);
+    assert_eq!(guests.run("get recordings -o name").out.trim(), "");
+}
+
+/// Prints an A on the second serial line and a Z on the first, and ends.
+const TWO_LINES: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x2f8,%dx\nmov $0x41,%al\n\
+    out %al,%dx\nmov $0x3f8,%dx\nmov $0x5a,%al\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n1: hlt\njmp 1b\n";
+
+#[test]
+fn a_console_may_be_a_file_or_a_character_device() {
+    let guests = Guests::new();
+    let line = format!("{X86} -no-reboot -nic none -kernel k.elf");
+    multiboot(guests.dir.path(), TWO_LINES);
+    guests.check("file", "", &format!("{line} -m 16MiB -serial file:printed"));
+    assert_eq!(std::fs::read(guests.path("printed")).unwrap(), b"Z");
+    assert_eq!(guests.run("replay file --console").expect(0).out, "Z");
+    guests.run("events file --from text:Z").expect(0);
+    guests.check("two", "", &format!("{line} -m 0.0625G -serial stdio -serial null"));
+    assert!(guests.run("events two --from text:Z").expect(4).err.contains("several serial lines"));
+
+    multiboot(guests.dir.path(), ECHO);
+    let line = format!(
+        "record qemu --name typed --prompt ready -- {line} -m 16 -chardev stdio,id=s -serial chardev:s"
+    );
+    let said =
+        run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"\n").expect(0);
+    assert_eq!(said.out, "ready\n\n");
+    assert_eq!(guests.run("replay typed --console").expect(0).out, said.out);
+}
+
+/// A guest that counts, and prints a dot at first and a `k` for each byte of the keyboard.
+const KEYS: &str = ".globl _start; .long 0x1badb002, 0, -0x1badb002
+_start: movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
+1: incl %ebx; testw %bx, %bx; jnz 1b; inb $0x64, %al; testb $1, %al; jz 1b
+inb $0x60, %al; movb $'k', %al; outb %al, %dx; jmp 1b\n";
+
+/// A recorder of the recording `guest`, once its guest has printed a byte. It says what it says into the file `said`.
+fn recorder(guests: &Guests, options: &str, line: &str) -> Store {
+    let mut command = guests.heddle.command();
+    command.args(format!("record qemu --name guest {options} -- {line} -m 16 -serial stdio").split(' '));
+    command.current_dir(guests.dir.path()).env("TMPDIR", guests.dir.path());
+    command.stderr(std::fs::File::create(guests.path("said")).unwrap());
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    Store { child }
+}
+
+#[tokio::test]
+async fn keys_from_a_monitor_are_recorded() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), KEYS);
+    let mut recorder =
+        recorder(&guests, "--until kk", &format!("{X86} -kernel k.elf -monitor unix:m,server=on,wait=off"));
+    let mut monitor = UnixStream::connect(guests.path("m")).unwrap();
+    monitor.write_all(b"sendkey a\n").unwrap();
+    assert!(recorder.ended().await.success());
+    assert_eq!(guests.run("replay guest --console --timeout 60").expect(0).out, ".kk");
+}
+
+/// An ARM's main loop does not read the host's clock, and the saving of its state does.
+#[tokio::test]
+async fn a_snapshot_that_fails_spoils_no_log() {
+    let guests = Guests::new();
+    // `mov x1, 0x9000000; mov w0, '.'; strb w0, [x1]; 1: add x0, x0, 1; b 1b`
+    let code = [0xd2a1_2001u32, 0x5280_05c0, 0x3900_0020, 0x9100_0400, 0x17ff_ffff];
+    std::fs::write(guests.path("code"), code.map(u32::to_le_bytes).concat()).unwrap();
+    let mut recorder =
+        recorder(&guests, "--snapshot-every 20M", "qemu-system-aarch64 -M virt -cpu cortex-a57 -bios code");
+    // QEMU goes on saving to the file, and nobody can read it.
+    let dirs = std::fs::read_dir(guests.dir.path()).unwrap().flatten();
+    assert_eq!(dirs.filter(|dir| std::fs::remove_file(dir.path().join("vm-state")).is_ok()).count(), 1);
+    let lost = || std::fs::read_to_string(guests.path("said")).unwrap().matches("a snapshot is lost").count();
+    until("snapshots to be lost", async || (lost() >= 2).then_some(())).await;
+    recorder.stop().await;
+    let said = guests.run("replay guest --timeout 60").expect(0).out;
+    assert!(said.contains("only events were compared"), "{said}");
+}
+
+/// A guest that prints a dot, and counts while its PIT ticks a thousand times a second.
+const TICKING: &str = ".globl _start; .long 0x1badb002, 0, -0x1badb002
+_start: movb $0x36, %al; outb %al, $0x43; movb $4, %al; outb %al, $0x40; outb %al, $0x40
+movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
+1: incl %ebx; jmp 1b\n";
+
+/// Most stops come where a timer is due: only there the vCPU thread lets go of the log.
+#[tokio::test]
+async fn no_timer_fires_while_a_snapshot_is_saved() {
+    let guests = Guests::new();
+    multiboot(guests.dir.path(), TICKING);
+    let mut recorder = recorder(&guests, "--snapshot-every 1M", &format!("{X86} -kernel k.elf"));
+    until("snapshots", async || {
+        // Seldom: QEMU's two threads race only while each has a core.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let described = guests.run("describe recording guest -o json");
+        (described.code == 0 && described.json()["snapshots"].as_array()?.len() >= 80).then_some(())
+    })
+    .await;
+    recorder.stop().await;
+    // A guest that runs accounts for its sleep before it fires timers.
+    let (mut running_at, mut fired) = (None, 0);
+    for event in guests.run("events guest --role vcpu").expect(0).out.lines() {
+        let icount = event.split_whitespace().nth(1);
+        if event.ends_with("ClockWarpAccount") {
+            running_at = icount;
+        } else if event.ends_with("ClockVirtual") {
+            assert_eq!(icount, running_at, "in a pause: {event}");
+            fired += 1;
+        }
+    }
+    assert!(fired > 80, "{fired} timers");
+    guests.run("replay guest --timeout 60").expect(0);
+}
+
+#[test]
+fn a_qemu_whose_timers_cannot_be_held_says_so() {
+    let guests = Guests::new();
+    let mut program = std::fs::read(format!("/usr/bin/{X86}")).unwrap();
+    let name = program.windows(14).position(|name| name == b"timerlist_new\0").unwrap();
+    program[name] = b'T';
+    std::fs::create_dir(guests.path("bin")).unwrap();
+    for beside in ["lib", "share"] {
+        std::os::unix::fs::symlink(format!("/usr/{beside}"), guests.path(beside)).unwrap();
+    }
+    let own = guests.path("bin").join(X86);
+    std::fs::copy(format!("/usr/bin/{X86}"), &own).unwrap();
+    std::fs::write(&own, program).unwrap();
+    let own = own.to_str().unwrap();
+    for (qemu, shift, warns) in [(own, "auto", true), (own, "3", false), (X86, "auto", false)] {
+        let line =
+            format!("record qemu --snapshot-every 1M -- {qemu} -m 16 -kernel tick.elf -icount shift={shift}");
+        let said = guests.run(&line).expect(0).err;
+        assert_eq!(said.contains("give a fixed shift"), warns, "{line}: {said}");
+    }
+}

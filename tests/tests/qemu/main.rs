@@ -1,0 +1,8 @@
+//! Recording and replaying real QEMU.
+#![allow(clippy::unwrap_used)]
+
+mod architectures;
+mod devices;
+mod lines;
+mod record_replay;
+mod tail;

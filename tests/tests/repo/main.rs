@@ -1,0 +1,5 @@
+//! Checks of the repository itself: its structure and its manual.
+#![allow(clippy::unwrap_used)]
+
+mod manual;
+mod tidy;

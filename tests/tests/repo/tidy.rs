@@ -1,0 +1,197 @@
+//! The repository tests itself: arrows between crates, names, leftovers, sizes.
+
+use heddle_tests::{root, skip};
+use prost::Message;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// What a crate must not know, through all of its dependencies.
+const ABSENT: [(&str, &[&str]); 7] = [
+    ("heddle-proto", &["sled", "raft", "rustix"]),
+    ("heddle-qemu", &["sled", "raft", "rustix", "heddle-replay-engine"]),
+    ("heddle-replay-engine", &["sled", "raft", "rustix", "heddle-qemu"]),
+    ("heddle-store", &["sled", "raft", "protobuf"]),
+    ("heddle-coordinator", &["sled", "raft", "protobuf", "heddle-replay-engine"]),
+    ("heddle-node", &["sled", "raft", "protobuf"]),
+    ("heddle-cli", &["heddle-bench"]),
+];
+
+/// What the packages of this workspace depend on, by name: what each names itself, and all below that.
+/// Tests' and build scripts' own are none of the program's.
+struct Dependencies {
+    named: BTreeMap<String, BTreeSet<String>>,
+    members: BTreeSet<String>,
+}
+
+impl Dependencies {
+    fn read() -> Dependencies {
+        let output = Command::new(env!("CARGO"))
+            .args(["metadata", "--format-version", "1", "--offline", "--filter-platform"])
+            .arg(format!("{}-unknown-linux-gnu", std::env::consts::ARCH))
+            .current_dir(root())
+            .output()
+            .unwrap();
+        let metadata: Value = serde_json::from_slice(&output.stdout)
+            .unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)));
+        let text = |value: &Value| value.as_str().unwrap().to_string();
+        let packages = metadata["packages"].as_array().unwrap().iter();
+        let names: BTreeMap<String, String> =
+            packages.map(|package| (text(&package["id"]), text(&package["name"]))).collect();
+        let is_normal = |kind: &Value| kind["kind"].is_null();
+        let nodes = metadata["resolve"]["nodes"].as_array().unwrap().iter();
+        let named = nodes.map(|node| {
+            let below = node["deps"].as_array().unwrap().iter();
+            let below = below.filter(|dep| dep["dep_kinds"].as_array().unwrap().iter().any(is_normal));
+            (names[&text(&node["id"])].clone(), below.map(|dep| names[&text(&dep["pkg"])].clone()).collect())
+        });
+        let members = metadata["workspace_members"].as_array().unwrap().iter();
+        Dependencies { named: named.collect(), members: members.map(|id| names[&text(id)].clone()).collect() }
+    }
+
+    fn all_below(&self, name: &str) -> BTreeSet<String> {
+        let (mut all, mut next) = (BTreeSet::new(), vec![name.to_string()]);
+        while let Some(name) = next.pop() {
+            let new = self.named[&name].iter().filter(|below| !all.contains(*below)).cloned();
+            let new: Vec<String> = new.collect();
+            all.extend(new.iter().cloned());
+            next.extend(new);
+        }
+        all
+    }
+
+    /// A line for each crate, what it is built on behind an arrow, the lowest first.
+    fn drawn(&self) -> String {
+        let ours = |name: &str| -> Vec<&str> {
+            let named = self.named[name].iter().filter(|below| self.members.contains(*below));
+            named.map(|name| name.trim_start_matches("heddle-")).collect()
+        };
+        let height = |name: &String| self.all_below(name).intersection(&self.members).count();
+        let mut members: Vec<&String> = self.members.iter().collect();
+        members.sort_by_key(|name| (height(name), name.to_string()));
+        let line = |name: &&String| {
+            let (short, below) = (name.trim_start_matches("heddle-"), ours(name).join(" "));
+            if below.is_empty() { format!("{short}\n") } else { format!("{short:<14} > {below}\n") }
+        };
+        members.iter().map(line).collect()
+    }
+}
+
+/// A new arrow is a change of the design: it goes into the page, with its reason into the commit.
+#[test]
+fn crates_depend_on_each_other_as_the_architecture_page_draws_it() {
+    let dependencies = Dependencies::read();
+    let page = std::fs::read_to_string(root().join("docs/architecture.md")).unwrap();
+    let drawn = dependencies.drawn();
+    assert!(page.contains(&drawn), "docs/architecture.md draws other arrows than these:\n{drawn}");
+    for (name, absent) in ABSENT {
+        let below = dependencies.all_below(name);
+        assert!(below.len() > 3, "{name} has no dependencies?");
+        for package in absent {
+            assert!(!below.contains(*package), "{name} may not know {package}");
+        }
+    }
+}
+
+fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if path.is_dir() && name != "target" && !name.starts_with('.') {
+            sources(&path, into);
+        } else if path.extension().is_some_and(|e| e == "rs") {
+            into.push(path);
+        }
+    }
+}
+
+#[test]
+fn every_file_says_what_it_is_and_leaves_nothing_open() {
+    let mut files = vec![];
+    sources(&root(), &mut files);
+    assert!(files.len() > 50, "the sources were not found");
+    let open = ["todo", "unimplemented", "dbg"].map(|word| format!("{word}!("));
+    for path in files {
+        let text = std::fs::read_to_string(&path).unwrap();
+        let name = path.strip_prefix(root()).unwrap().display().to_string();
+        assert!(text.starts_with("//!"), "{name} does not begin with a //! line");
+        let lines = text.lines().count();
+        assert!(lines <= 620, "{name} has {lines} lines: which second noun hides in it?");
+        for word in &open {
+            assert!(!text.contains(word), "{name} contains {word}");
+        }
+    }
+}
+
+/// Methods that were added to a released service, by their Rust and gRPC names.
+const ADDED_METHODS: [(&str, &str); 1] = [("probe_archive", "ProbeArchive")];
+
+/// Gives each of [`ADDED_METHODS`] a default body, so that existing implementations of the server traits still compile.
+/// The generator's `generate_default_stubs` cannot be used, because it removes the associated stream types.
+fn with_default_bodies(mut code: String) -> String {
+    for (method, name) in ADDED_METHODS {
+        // The client's method is `pub`, so this matches only the trait's.
+        let start = code.find(&format!("  async fn {method}(")).unwrap();
+        let end = start + code[start..].find(';').unwrap();
+        let error = format!("tonic::Status::unimplemented(\"this server does not implement {name}\")");
+        let body = format!(" {{\n            let _ = request;\n            Err({error})\n        }}");
+        code.replace_range(end..=end, &body);
+    }
+    code
+}
+
+/// `HEDDLE_UPDATE=1` puts what the `.proto` files make in the place of what is kept.
+#[test]
+fn the_grpc_code_is_what_the_proto_files_make() {
+    let (source, kept, made) =
+        (root().join("proto/proto"), root().join("proto/generated"), tempfile::tempdir().unwrap());
+    let files = ["store", "raft", "coordinator", "node"].map(|name| format!("heddle/v1/{name}.proto"));
+    let descriptors = protox::compile(files, [&source]).unwrap();
+    std::fs::write(made.path().join("heddle.fds"), descriptors.encode_to_vec()).unwrap();
+    tonic_prost_build::configure().bytes(".").out_dir(made.path()).compile_fds(descriptors).unwrap();
+    let code = made.path().join("heddle.v1.rs");
+    std::fs::write(&code, with_default_bodies(std::fs::read_to_string(&code).unwrap())).unwrap();
+    for (new, old) in [("heddle.fds", "heddle.fds"), ("heddle.v1.rs", "heddle.v1.inc")] {
+        let (new, old) = (made.path().join(new), kept.join(old));
+        if std::env::var_os("HEDDLE_UPDATE").is_some() {
+            std::fs::copy(&new, &old).unwrap();
+        }
+        let is_same = std::fs::read(new).unwrap() == std::fs::read(&old).unwrap();
+        assert!(is_same, "{} is old: HEDDLE_UPDATE=1 makes it anew", old.display());
+    }
+}
+
+#[test]
+fn the_bundled_guests_rebuild_to_the_same_bytes() {
+    if Command::new("riscv64-unknown-elf-gcc").arg("--version").output().is_err() {
+        return skip("riscv64-unknown-elf-gcc is not installed");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let guest = root().join("replay-engine/guest");
+    let scripts = [
+        ("build", dir.path().join("loom.elf")),
+        ("build-tick", dir.path().into()),
+        ("build-bench", dir.path().join("bench.bin")),
+    ];
+    for (script, out) in scripts {
+        assert!(Command::new(guest.join(script)).arg(out).status().unwrap().success());
+    }
+    for name in ["loom.elf", "tick.elf", "tick-riscv.elf", "tick-arm64.elf", "tick-arm.elf", "bench.bin"] {
+        let same = std::fs::read(dir.path().join(name)).unwrap() == std::fs::read(guest.join(name)).unwrap();
+        assert!(same, "guest/{name} is not what its script makes");
+    }
+}
+
+#[test]
+fn every_suite_is_run() {
+    let test = std::fs::read_to_string(root().join("test")).unwrap();
+    let words: BTreeSet<&str> = test.split_whitespace().collect();
+    for entry in std::fs::read_dir(root().join("tests/tests")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "rs") {
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            assert!(words.contains(name), "./test does not run {name}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! What must not grow with a store or a log: the memory and the reading of a restart, one replica's share of the
+//! readers, the memory of commands. The kernel counts them.
+
+use heddle_proto::{Body, Event, Hash, RecordingId, Role};
+use heddle_store::StoreClient;
+use heddle_tests::stores::Stores;
+use heddle_tests::{Processes, copy, new_id, pages, until};
+use std::process::{Child, Stdio};
+
+const MIB: u64 = 1 << 20;
+
+/// A number of `/proc/PID/FILE`, while the process runs.
+fn counted(child: &Child, file: &str, key: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{}/{file}", child.id())).ok()?;
+    text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
+}
+
+fn read_bytes(child: &Child) -> u64 {
+    counted(child, "io", "rchar:").unwrap()
+}
+
+fn peak_bytes(child: &Child) -> Option<u64> {
+    counted(child, "status", "VmHWM:").map(|kib| kib << 10)
+}
+
+/// A recording whose pages take so many bytes, and the pages' names.
+async fn fill(store: &StoreClient, bytes: u64) -> (RecordingId, Vec<Hash>) {
+    let (id, mut hashes) = (new_id(), vec![]);
+    store.open(id, b"writer", b"{}", false).await.unwrap();
+    for seed in 0..bytes / (4 * MIB) {
+        let pages = pages(seed, 2048);
+        hashes.extend(pages.iter().map(|(hash, _)| *hash));
+        store.put_blocks(id, pages).await.unwrap();
+    }
+    (id, hashes)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_holds_little_and_after_a_clean_stop_reads_little() {
+    // Less than a running replica writes between two checkpoints.
+    const STORED: u64 = 440 * MIB;
+    let mut stores = Stores::new(1);
+    let (id, hashes) = fill(&stores.client(), STORED).await;
+    let restart = async |stores: &mut Stores| {
+        stores.start(1, &[]);
+        stores.client().get(id).await.unwrap();
+        let child = &stores.one(1).child;
+        let cost = (read_bytes(child), peak_bytes(child).unwrap());
+        stores.client().reading(id).get_blocks(&[hashes[0], hashes[hashes.len() - 1]]).await.unwrap();
+        println!("a restart has read {} MiB and held {} MiB", cost.0 / MIB, cost.1 / MIB);
+        cost
+    };
+    stores.kill(1);
+    let (_, held) = restart(&mut stores).await;
+    assert!(held < STORED / 4);
+    stores.stop(1).await;
+    let (read, _) = restart(&mut stores).await;
+    // The newest segment is read twice, and the one that is ready once.
+    assert!(read < 3 * 64 * MIB + 8 * MIB);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_of_blocks_are_spread_over_the_replicas() {
+    const STORED: u64 = 4 * MIB;
+    let mut stores = Stores::new(3);
+    let (id, hashes) = fill(&stores.client(), STORED).await;
+    let read = |stores: &mut Stores| [1, 2, 3].map(|id| read_bytes(&stores.one(id).child));
+    let before = read(&mut stores);
+    // Each chooses by chance: that a replica gets fewer than three happens once in 20 million runs.
+    for _ in 0..60 {
+        stores.client().reading(id).get_blocks(&hashes).await.unwrap();
+    }
+    let after = read(&mut stores);
+    let readers = [0, 1, 2].map(|at| (after[at] - before[at]) / STORED);
+    assert!(readers.iter().all(|count| *count >= 3), "{readers:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_and_diff_hold_no_whole_log() {
+    const EVENTS: u64 = 3_000_000;
+    let p = Processes::start(0, 3_600_000).await;
+    p.heddle(&["record", "builtin", "--name", "real", "--until", "round 1"]).await.expect(0);
+    let mut row = p.row("real").await.unwrap();
+    row.snapshots.clear();
+    let event = |i| Event { icount: i, role: Role::Vcpu, body: Body::Check { value: i, output: 0 } };
+    let events = Vec::from_iter((0..EVENTS).map(event));
+    copy(&p.client.store, &row, "short", &events[..events.len() / 10], |at| at).await;
+    copy(&p.client.store, &row, "long", &events, |at| at).await;
+    for line in ["events NAME", "diff NAME NAME"] {
+        let peak = async |name| {
+            let mut command = p.command();
+            command.args(line.replace("NAME", name).split(' ')).stdout(Stdio::null());
+            let (mut child, mut peak) = (command.spawn().unwrap(), None);
+            let status = until("the command to end", async || {
+                peak = peak_bytes(&child).or(peak);
+                child.try_wait().unwrap()
+            });
+            assert!(status.await.success(), "{line}");
+            peak.unwrap()
+        };
+        let (short, long) = (peak("short").await, peak("long").await);
+        println!("{line}: {} MiB, and {} MiB for ten times the events", short / MIB, long / MIB);
+        assert!(long < short + size_of_val(&events[..]) as u64 / 3);
+    }
+    p.cluster.stop().await;
+}

@@ -1,0 +1,14 @@
+//! The replicated store: simulation, real processes, and disk and network faults.
+#![allow(clippy::unwrap_used)]
+
+mod disk;
+mod formats;
+mod growth;
+mod members;
+mod packs;
+mod partition;
+mod power;
+mod replicas;
+mod sim;
+mod store;
+mod transfer;

@@ -1,0 +1,179 @@
+//! Blocks in packs: recordings share them, and clients of 0.4.0 find them.
+
+use bytes::Bytes;
+use heddle_proto::slabs::Slabs;
+use heddle_proto::{Block, Hash, Pack, RecordingId, v1};
+use heddle_store::placement::block_shard;
+use heddle_store::wire::pack;
+use heddle_store::{Route, StoreClient, StoreError};
+use heddle_tests::stores::{Store, Stores, free_port};
+use heddle_tests::{new_id, pages, until};
+use std::time::Duration;
+
+/// Bytes of the journal that are still referred to.
+async fn live_bytes(store: &StoreClient) -> u64 {
+    let mut client = store.leader(Route::Shard(0)).unwrap();
+    client.replicas(v1::ReplicasRequest {}).await.unwrap().into_inner().me.unwrap().live_bytes
+}
+
+/// A store takes packs as soon as its replicas have heard of each other.
+async fn taking_packs(store: &StoreClient) {
+    until("the store to take packs", async || {
+        let owner = new_id().to_vec().into();
+        let request = v1::FindRequest { owner, hashes: vec![0; 32].into(), ..Default::default() };
+        store.leader(Route::Shard(0)).unwrap().find_blocks(request).await.ok()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recordings_share_packs_that_they_use_and_the_last_one_takes_them_along() {
+    let stores = Stores::new(3);
+    let store = stores.client();
+    taking_packs(&store).await;
+    let before = live_bytes(&store).await;
+    let all = pages(1, 3000);
+    let hashes: Vec<Hash> = all.iter().map(|(hash, _)| *hash).collect();
+    let mut ids: Vec<RecordingId> = vec![];
+    let mut epochs = vec![];
+    for _ in 0..3 {
+        let id = new_id();
+        epochs.push(store.open(id, b"writer", b"{}", false).await.unwrap().epoch);
+        ids.push(id);
+    }
+    let (sent, bytes) = store.put_blocks(ids[0], all.clone()).await.unwrap();
+    assert!(sent == 3000 && bytes > 3000 * 2048, "{sent} blocks, {bytes} bytes");
+    assert_eq!(store.put_blocks(ids[0], all.clone()).await.unwrap(), (0, 0), "nothing is sent twice");
+    // Another client, which knows nothing of it, and begins elsewhere.
+    let (other, more) = (stores.client(), pages(2, 10));
+    let turned = [&all[700..], &all[..700], &more].concat();
+    assert_eq!(other.put_blocks(ids[1], turned).await.unwrap().0, 10, "the others' packs are referred to");
+    // Who needs a tenth of each pack keeps none of them.
+    let tenth: Vec<(Hash, Bytes)> = all.iter().step_by(10).cloned().collect();
+    assert_eq!(other.put_blocks(ids[2], tenth.clone()).await.unwrap().0, 300);
+    for port in &stores.ports {
+        let alone = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+        let found = alone.reading(ids[1]).get_blocks(&hashes).await.unwrap();
+        assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
+        // As a client of 0.4.0 asks: it does not say whose they are.
+        let found = alone.get_blocks(&hashes).await.unwrap();
+        assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
+    }
+    for (at, (id, epoch)) in ids.iter().zip(epochs).enumerate() {
+        store.seal(*id, epoch, 0, Hash::ZERO, false).await.unwrap();
+        store.delete(*id).await.unwrap();
+        let (left, wanted) = match at {
+            0 => (ids[1], &all),
+            _ => (ids[2], &tenth),
+        };
+        if at < 2 {
+            let hashes: Vec<Hash> = wanted.iter().map(|(hash, _)| *hash).collect();
+            let found = stores.client().reading(left).get_blocks(&hashes).await.unwrap();
+            assert!(found.iter().zip(wanted).all(|(found, (_, page))| found == page));
+        }
+    }
+    until("the packs to be let go", async || (live_bytes(&store).await <= before).then_some(())).await;
+    let gone = stores.client().reading(ids[0]).get_blocks(&hashes[..1]).await;
+    assert!(matches!(gone, Err(StoreError::NotFound(_))), "{:?}", gone.map(|blocks| blocks.len()));
+}
+
+/// What a program written for 0.4.0 does.
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_that_are_put_one_by_one_are_there_beside_packs() {
+    let stores = Stores::new(1);
+    let store = stores.client();
+    taking_packs(&store).await;
+    let shards = store.shards().await.unwrap();
+    let (id, old, new) = (new_id(), pages(3, 40), pages(4, 40));
+    let epoch = store.open(id, b"writer", b"{}", false).await.unwrap().epoch;
+    store.put_blocks(id, new.clone()).await.unwrap();
+    let mut client = store.leader(Route::Shard(1)).unwrap();
+    for (hash, bytes) in &old {
+        let (owner, shard) = (Bytes::from(id.to_vec()), block_shard(*hash, shards));
+        let (hashes, lengths, data) = pack([(*hash, Block::from(bytes.clone()))].iter());
+        let pin =
+            v1::PinRequest { owner: owner.clone(), shard, hashes: hashes.clone(), ..Default::default() };
+        let is_missing = async |client: &mut heddle_store::client::Client| {
+            client.pin_blocks(pin.clone()).await.unwrap().into_inner().is_missing
+        };
+        assert_eq!(is_missing(&mut client).await, [true]);
+        let put = v1::PutBlocksRequest { owner, shard, hashes, lengths, data };
+        client.put_blocks(put).await.unwrap();
+        assert_eq!(is_missing(&mut client).await, [false]);
+    }
+    let all = [&old[..], &new].concat();
+    let hashes: Vec<Hash> = all.iter().map(|(hash, _)| *hash).collect();
+    for store in [store.clone(), store.reading(id)] {
+        let found = store.get_blocks(&hashes).await.unwrap();
+        assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
+    }
+    // A snapshot's root can be in either.
+    for (icount, (root, _)) in [(1, &old[0]), (2, &new[0])] {
+        let root = root.to_vec().into();
+        let row = v1::SnapshotRow { icount, event: 0, root, digest: vec![0; 32].into() };
+        store.add_snapshot(id, epoch, row).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_packs_are_refused() {
+    let stores = Stores::new(1);
+    let store = stores.client();
+    taking_packs(&store).await;
+    let shards = store.shards().await.unwrap();
+    let owner = Bytes::from(new_id().to_vec());
+    let of = |blocks: &[(Hash, Block)]| Pack::of(blocks.iter(), &mut Slabs::default());
+    let block = |bytes: &'static [u8]| Block::from(Bytes::from_static(bytes));
+    let good = of(&[(Hash::of(b"one"), block(b"one")), (Hash::of(b"two"), block(b"two"))]);
+    let zeros = (0..9u8).map(|i| Bytes::from([&[i][..], &vec![0; (1 << 20) - 1]].concat()));
+    let zeros: Vec<(Hash, Block)> = zeros.map(|bytes| (Hash::of(&bytes), bytes.into())).collect();
+    let mut client = store.leader(Route::Shard(1)).unwrap();
+    for (pack, shift, why) in [
+        (good.clone(), 1, "is not of shard"),
+        (good.slice(..good.len() - 1), 0, "are no pack"),
+        (of(&[(Hash::of(b"one"), block(b"two"))]), 0, "has other bytes"),
+        (of(&zeros), 0, "more than 8388608 bytes, decompressed"),
+        (vec![0; (8 << 20) + 1].into(), 0, "at most 8388608"),
+    ] {
+        let shard = (block_shard(Hash::of(&pack), shards) - 1 + shift) % shards + 1;
+        let request = v1::PutPackRequest { owner: owner.clone(), shard, pack };
+        let status = client.put_pack(request).await.unwrap_err();
+        assert!(status.message().contains(why), "{status}");
+    }
+    for hashes in [0, 31, 32 * (32 << 10) + 32] {
+        let hashes = vec![0; hashes].into();
+        let request = v1::FindRequest { owner: owner.clone(), hashes, ..Default::default() };
+        let status = client.find_blocks(request).await.unwrap_err();
+        assert!(status.message().contains("they are 1 to 32768 of 32 bytes"), "{status}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_waits_a_moment_for_its_last_replica_and_no_longer() {
+    for is_in_time in [true, false] {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), [free_port(), free_port(), free_port()]);
+        let start = |id: usize| Store::start(&dir.path().join(id.to_string()), id, &ports, &[], &[]);
+        let _majority = [start(1), start(2)];
+        let store = StoreClient::new(ports.map(|port| format!("http://127.0.0.1:{port}")).to_vec());
+        store.shards().await.unwrap();
+        let (id, all) = (new_id(), pages(1, 100));
+        let put = tokio::spawn({
+            let (store, all) = (store.clone(), all.clone());
+            async move { store.put_blocks(id, all).await.unwrap().0 }
+        });
+        if is_in_time {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        } else {
+            until("the blocks to be stored", async || put.is_finished().then_some(())).await;
+            let refused = store.packs(id).await.unwrap_err().to_string();
+            assert!(refused.contains("has not been reached yet"), "{refused}");
+        }
+        let _last = start(3);
+        assert_eq!(put.await.unwrap(), 100);
+        let (packs, has_blocks) = until("the level to rise", async || store.packs(id).await.ok()).await;
+        assert_eq!((!packs.is_empty(), has_blocks), (is_in_time, !is_in_time));
+        let hashes: Vec<Hash> = all.iter().map(|(hash, _)| *hash).collect();
+        let found = store.reading(id).get_blocks(&hashes).await.unwrap();
+        assert!(found.iter().eq(all.iter().map(|(_, page)| page)));
+    }
+}

@@ -1,0 +1,445 @@
+//! What people do to a store's replicas: they stop them, lose and copy their directories, move them to
+//! other addresses, and take them out. What was acknowledged stays.
+
+use heddle_cli::local::DEFAULT_SHARDS;
+use heddle_link::channel::connect;
+use heddle_proto::wire::{ReplicaRole, Wish};
+use heddle_proto::{Body, Event, Hash, Manifest, RecordingId, Role, v1};
+use heddle_store::StoreClient;
+use heddle_tests::delay::DelayingProxy;
+use heddle_tests::stores::{Stores, free_port};
+use heddle_tests::{append, chunks, new_id, until};
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+/// Shards of a new cluster, with the one of members and jobs.
+const SHARDS: usize = DEFAULT_SHARDS as usize + 1;
+
+/// Stores a sealed recording of so many events.
+async fn store(client: &StoreClient, name: &str, count: u64) -> RecordingId {
+    let id = new_id();
+    let manifest = format!(r#"{{"name":"{name}","created_unix_ms":{count},"labels":{{"night":"{count}"}}}}"#);
+    let epoch = client.open(id, b"writer", manifest.as_bytes(), false).await.unwrap().epoch;
+    let event = |i| Event { icount: i * 10, role: Role::Vcpu, body: Body::Check { value: i, output: i } };
+    let all = chunks(id, &(0..count).map(event).collect::<Vec<_>>(), 100);
+    append(client, epoch, &all).await.unwrap();
+    client.seal(id, epoch, count, all.last().unwrap().id(), false).await.unwrap();
+    id
+}
+
+async fn has(client: &StoreClient, id: RecordingId, count: u64) -> bool {
+    client.get(id).await.is_ok_and(|row| row.committed_events == count)
+        && client.read(id, 0, 0).await.is_ok_and(|all| all.last().unwrap().header.end_event() == count)
+}
+
+/// Which replicas lead something, if everything is led.
+async fn leaders(client: &StoreClient) -> Option<Vec<u64>> {
+    let rows = client.replicas().await;
+    let leads = |row: &v1::ReplicaRow| row.shards.iter().filter(|s| s.role == ReplicaRole::Leader).count();
+    let count = rows.iter().map(|row| row.shards.len()).max().unwrap_or(0);
+    let all: usize = rows.iter().map(leads).sum();
+    (count > 0 && all == count).then(|| rows.iter().filter(|row| leads(row) > 0).map(|row| row.id).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_is_asked_to_stop_hands_over_what_it_leads() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    for _ in 0..3 {
+        let leading = until("leaders of all shards", async || leaders(&client).await).await;
+        stores.stop(leading[0] as usize).await;
+        // No election is waited for: a follower would stand for one after half a second.
+        let led = leaders(&client).await.expect("all shards have leaders at once");
+        assert!(!led.contains(&leading[0]));
+        stores.start(leading[0] as usize, &[]);
+    }
+}
+
+/// The one that comes back knows neither of the others' later votes nor of its own.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_of_a_directory_is_refused_and_a_new_member_takes_its_place() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let first = store(&client, "first", 500).await;
+    stores.stop(1).await;
+    let copy = stores.dir(4);
+    Stores::copy(&stores.dir(1), &copy);
+    stores.start(1, &[]);
+    until("all replicas", async || {
+        let rows = client.replicas().await;
+        rows.iter().all(|row| row.role != ReplicaRole::Unreachable && row.shards.len() > 1).then_some(())
+    })
+    .await;
+    // From here on replica 3 knows nothing.
+    stores.stop(3).await;
+    let second = store(&client, "second", 700).await;
+    stores.stop(1).await;
+    stores.stop(2).await;
+    Stores::copy(&copy, &stores.dir(1));
+    stores.start(1, &[]);
+    stores.start(3, &[]);
+    let status = stores.one(1).ended().await;
+    let said = stores.one(1).said();
+    assert!(!status.success() && said.contains("older copy") && said.contains("--replace"), "{said}");
+    // The one that has it all is back.
+    stores.start(2, &[]);
+    for (id, count) in [(first, 500), (second, 700)] {
+        until("what was acknowledged, without the copy", async || {
+            has(&client, id, count).await.then_some(())
+        })
+        .await;
+    }
+    // The way back, as it was said.
+    std::fs::remove_dir_all(stores.dir(1)).unwrap();
+    stores.start(1, &["--replace"]);
+    let of_number = |row: &v1::ReplicaRow| row.id != 1 && heddle_store::replica_id::number(row.id) == 1;
+    until("the new member to vote everywhere", async || {
+        let rows = client.replicas().await;
+        let id = rows.iter().find(|row| of_number(row))?.id;
+        let led = rows.iter().flat_map(|row| &row.shards).filter(|shard| shard.role == ReplicaRole::Leader);
+        let voters: Vec<&Vec<u64>> = led.map(|shard| &shard.voters).collect();
+        (voters.len() == SHARDS && voters.iter().all(|v| v.len() == 3 && v.contains(&id))).then_some(())
+    })
+    .await;
+    // It counts now, also after another start, for which nothing is changed.
+    stores.stop(1).await;
+    stores.start(1, &["--replace"]);
+    stores.kill(2);
+    for (id, count) in [(first, 500), (second, 700)] {
+        until("what was acknowledged, with the new member", async || {
+            has(&client, id, count).await.then_some(())
+        })
+        .await;
+    }
+    store(&client, "third", 10).await;
+}
+
+/// A backup that is copied over a directory, and a volume that is rolled back, in which the life's file stays.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_is_refused_also_where_the_directory_stays() {
+    for part in [".", "journal"] {
+        let mut stores = Stores::new(3);
+        let client = stores.client();
+        store(&client, "first", 500).await;
+        // The others lead, and go on knowing what it had.
+        client.set_member(1, "", Wish::Drained).await.unwrap();
+        until("others to lead", async || leaders(&client).await.filter(|all| !all.contains(&1))).await;
+        let (dir, copy) = (stores.dir(1), stores.dir(4));
+        let alone = StoreClient::new(vec![client.addresses()[0].clone()]);
+        stores.stop(1).await;
+        Stores::copy(&dir, &copy);
+        stores.start(1, &[]);
+        let second = store(&client, "second", 700).await;
+        until("it to have more than the copy", async || has(&alone, second, 700).await.then_some(())).await;
+        stores.kill(1);
+        let over = Command::new("cp").arg("-aT").arg(copy.join(part)).arg(dir.join(part)).status();
+        assert!(over.unwrap().success());
+        stores.start(1, &[]);
+        let status = stores.one(1).ended().await;
+        let said = stores.one(1).said();
+        assert!(!status.success() && said.contains("older copy") && said.contains("--replace"), "{said}");
+        assert_eq!(said.contains("this directory is a copy"), part == ".", "{said}");
+        assert!(has(&client, second, 700).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_whole_cluster_comes_back_from_copies() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let id = store(&client, "kept", 500).await;
+    for replica in 1..=3 {
+        stores.stop(replica).await;
+    }
+    for replica in 1..=3 {
+        Stores::copy(&stores.dir(replica), &stores.dir(10 + replica));
+    }
+    // It went on meanwhile, and all of that is given up.
+    (1..=3).for_each(|replica| stores.start(replica, &[]));
+    let later = store(&client, "given up", 300).await;
+    for replica in 1..=3 {
+        stores.stop(replica).await;
+        Stores::copy(&stores.dir(10 + replica), &stores.dir(replica));
+    }
+    (1..=3).for_each(|replica| stores.start(replica, &[]));
+    until("the recording", async || has(&client, id, 500).await.then_some(())).await;
+    assert!(client.get(later).await.is_err());
+    store(&client, "new", 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_has_moved_is_found_and_a_removed_one_ends() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let id = store(&client, "a", 100).await;
+    stores.stop(3).await;
+    // The others are not told.
+    stores.ports[2] = free_port();
+    stores.start(3, &[]);
+    stores.kill(1);
+    // With the one that has moved they are a majority.
+    let client = stores.client();
+    until("a majority", async || has(&client, id, 100).await.then_some(())).await;
+    store(&client, "b", 100).await;
+    stores.start(1, &[]);
+    let moved = format!("http://127.0.0.1:{}", stores.ports[2]);
+    until("all to be reached", async || {
+        let rows = client.replicas().await;
+        let is_there = |id: u64, address: &str| {
+            rows.iter()
+                .any(|row| row.id == id && row.role != ReplicaRole::Unreachable && row.address == address)
+        };
+        (rows.len() == 3 && is_there(3, &moved)).then_some(())
+    })
+    .await;
+    client.set_member(3, "", Wish::Removed).await.unwrap();
+    assert!(stores.one(3).ended().await.success());
+    assert!(stores.one(3).said().contains("removed from the cluster"));
+    until("the others alone", async || (client.replicas().await.len() == 2).then_some(())).await;
+}
+
+/// All of it is derived, and made anew.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_anywhere_in_the_catalog_costs_nothing() {
+    let mut stores = Stores::new(1);
+    let client = stores.client();
+    let mut all = vec![];
+    for i in 1..30 {
+        all.push((store(&client, &format!("r{i}"), i * 50).await, i * 50));
+    }
+    stores.stop(1).await;
+    let (dir, whole) = (stores.dir(1).join("catalog"), stores.dir(9));
+    Stores::copy(&dir, &whole);
+    let files = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap());
+    let files = files.map(|entry| (entry.path(), entry.metadata().unwrap()));
+    let files: Vec<_> = files.filter(|(_, found)| found.is_file() && found.len() > 0).collect();
+    for place in 0..10 {
+        Stores::copy(&whole, &dir);
+        let (path, found) = &files[place % files.len()];
+        let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+        let (mut byte, at) = ([0], found.len() * place as u64 / 10);
+        file.read_exact_at(&mut byte, at).unwrap();
+        file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+        stores.start(1, &[]);
+        for (id, count) in &all {
+            until("the recording", async || has(&client, *id, *count).await.then_some(())).await;
+        }
+        stores.stop(1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_stands_still_is_not_waited_for() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let id = store(&client, "a", 100).await;
+    let leading = until("leaders of all shards", async || leaders(&client).await).await;
+    let pid = stores.one(leading[0] as usize).child.id().to_string();
+    let signal = |name: &str| assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
+    signal("-STOP");
+    // Another process begins with whichever it was told first.
+    let mut slowest = Duration::ZERO;
+    for first in 0..3 {
+        let mut addresses = client.addresses();
+        addresses.rotate_left(first);
+        let (client, began) = (StoreClient::new(addresses), Instant::now());
+        assert!(has(&client, id, 100).await);
+        store(&client, "b", 10).await;
+        slowest = slowest.max(began.elapsed());
+    }
+    signal("-CONT");
+    // Each of some ten requests may have come upon it, and there was one election.
+    assert!(slowest < Duration::from_secs(12), "{slowest:?}");
+}
+
+async fn is_ready(port: u16) -> Option<bool> {
+    let channel = connect(&format!("http://127.0.0.1:{port}")).unwrap();
+    let request = HealthCheckRequest { service: "heddle.v1.LogStore".into() };
+    let reply = HealthClient::new(channel).check(request).await.ok()?;
+    Some(reply.into_inner().status == 1)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_is_ready_once_it_can_serve() {
+    let mut stores = Stores::new(3);
+    let ports = stores.ports.clone();
+    let all = async |expected: bool, of: &[u16]| {
+        for port in of {
+            until("health to say it", async || is_ready(*port).await.filter(|ready| *ready == expected))
+                .await;
+        }
+    };
+    all(true, &ports).await;
+    stores.kill(1);
+    stores.kill(2);
+    all(false, &ports[2..]).await;
+    stores.start(2, &[]);
+    all(true, &ports[1..]).await;
+}
+
+/// What is asked for by name, label or state is all that travels.
+#[tokio::test(flavor = "multi_thread")]
+async fn recordings_are_looked_up_where_they_are() {
+    let stores = Stores::new(1);
+    let client = stores.client();
+    let mut ids = vec![];
+    for i in 1..=20 {
+        ids.push(store(&client, if i % 2 == 0 { "even" } else { "odd" }, i).await);
+    }
+    let open = new_id();
+    client.open(open, b"writer", br#"{"name":"even"}"#, false).await.unwrap();
+    let find = async |wanted: v1::ListRequest| {
+        let rows = client.find(wanted).await.unwrap();
+        rows.iter().map(|row| RecordingId::from_slice(&row.recording).unwrap()).collect::<Vec<_>>()
+    };
+    let sorted = |mut ids: Vec<RecordingId>| {
+        ids.sort_unstable();
+        ids
+    };
+    let of = |from: usize| ids.iter().skip(from).step_by(2).copied();
+    let named = |name: String| v1::ListRequest { name, ..Default::default() };
+    assert_eq!(find(named("odd".into())).await, sorted(of(0).collect()));
+    assert_eq!(find(named("even".into())).await, sorted(of(1).chain([open]).collect()));
+    assert_eq!(find(named(ids[3].to_string()[..9].into())).await, [ids[3]]);
+    assert_eq!(find(named("none".into())).await, []);
+    let state = v1::ListRequest { state: "recording".into(), ..Default::default() };
+    assert_eq!(find(state.clone()).await, [open]);
+    let labels = [("night".to_string(), "7".to_string())].into();
+    assert_eq!(find(v1::ListRequest { labels, ..Default::default() }).await, [ids[6]]);
+    let newest = v1::ListRequest { newest: 3, ..Default::default() };
+    assert_eq!(find(newest).await, sorted(ids[17..].to_vec()));
+    assert_eq!(client.list().await.unwrap().len(), 21);
+    // What changes is followed.
+    client.delete(ids[0]).await.unwrap();
+    client.seal(open, 1, 0, heddle_proto::Hash::ZERO, false).await.unwrap();
+    assert_eq!(find(named("odd".into())).await, sorted(of(0).skip(1).collect()));
+    assert_eq!(find(state).await, []);
+}
+
+/// One replica leads all of many shards: their heartbeats come at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_thousand_shards_have_one_leader_each_that_stays() {
+    let stores = Stores::with(3, &["--shards", "1024"]);
+    let client = stores.client();
+    let terms = async || {
+        let rows = client.replicas().await;
+        leaders(&client).await?;
+        Some(rows.iter().flat_map(|row| &row.shards).map(|shard| shard.term).sum::<u64>())
+    };
+    for id in [2, 3] {
+        // A thousand first elections can outlast a client's patience.
+        until("the store to take it", async || client.set_member(id, "", Wish::Drained).await.ok()).await;
+    }
+    until("one to lead all", async || leaders(&client).await.filter(|led| *led == [1])).await;
+    let before = until("terms", terms).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(until("terms", terms).await, before, "nobody stood for an election");
+}
+
+/// The first attempt of each write reaches the store after its retry, and after a later change that it would undo.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delayed_attempt_is_not_applied_after_its_retry() {
+    let stores = Stores::new(1);
+    let other = stores.client();
+    let first = store(&other, "first", 10).await;
+    let proxy = DelayingProxy::start(stores.ports[0]).await;
+    let client = StoreClient::new(vec![proxy.url.clone()]);
+    let row = |value: &'static str| vec![v1::MetaRow { key: "key".into(), value: value.into() }];
+
+    proxy.hold_next();
+    let epoch = client.meta_acquire("coordinator").await.unwrap();
+    proxy.deliver().await;
+    other.meta_write(epoch, row("first"), vec![]).await.expect("the coordinator is not fenced");
+
+    proxy.hold_next();
+    client.meta_write(epoch, row("old"), vec![]).await.unwrap();
+    other.meta_write(epoch, row("new"), vec![]).await.unwrap();
+    proxy.deliver().await;
+    assert_eq!(other.meta_scan("key").await.unwrap(), row("new"));
+
+    proxy.hold_next();
+    client.set_member(1, "", Wish::Drained).await.unwrap();
+    other.set_member(1, "", Wish::Member).await.unwrap();
+    proxy.deliver().await;
+    assert_eq!(other.replicas().await[0].wish, Wish::Member);
+
+    proxy.hold_next();
+    client.delete(first).await.unwrap();
+    let manifest = format!(
+        r#"{{"version":7,"id":"{first}","name":"again","labels":{{}},"created_unix_ms":1,"build":"builtin-0.4.0",
+        "emulator":{{"builtin":{{"machine":{{"memory_bytes":16777216,"shift":3,"sleep":"on","bios":null,
+        "kernel":null,"initrd":null,"append":"","drives":[]}},"positions":{{"check_every":1000000,
+        "digest_every":10000000,"snapshot_every":0,"snapshots_at":[]}}}}}}}}"#
+    );
+    let epoch = other.open(first, b"importer", manifest.as_bytes(), false).await.unwrap().epoch;
+    other.seal(first, epoch, 0, Hash::ZERO, false).await.unwrap();
+    proxy.deliver().await;
+    other.get(first).await.expect("the recording that was imported again is not deleted");
+
+    let label = |value: &str| v1::LabelRequest {
+        recording: first.to_vec().into(),
+        set: [("state".into(), value.into())].into(),
+        ..Default::default()
+    };
+    proxy.hold_next();
+    client.label(label("old")).await.unwrap();
+    other.label(label("new")).await.unwrap();
+    proxy.deliver().await;
+    let manifest = Manifest::decode(&other.get(first).await.unwrap().manifest).unwrap();
+    assert_eq!(manifest.labels["state"], "new");
+
+    let second = new_id();
+    other.open(second, b"recorder", b"{}", false).await.unwrap();
+    proxy.hold_next();
+    client.open(second, b"older", b"", true).await.unwrap();
+    let epoch = other.open(second, b"newer", b"", true).await.unwrap().epoch;
+    proxy.deliver().await;
+    other.seal(second, epoch, 0, Hash::ZERO, true).await.expect("the newer writer is not fenced");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let id = store(&client, "kept", 500).await;
+    let (dir, old) = (stores.dir(2), stores.dir(4));
+    let alone = StoreClient::new(vec![client.addresses()[1].clone()]).with_patience(Duration::ZERO);
+    let catches_up =
+        async || until("replica 2 to catch up", async || has(&alone, id, 500).await.then_some(())).await;
+    catches_up().await;
+    stores.stop(2).await;
+    std::fs::rename(&dir, &old).unwrap();
+
+    // A supervisor restarts the replica before the operator has added the flag.
+    stores.start(2, &[]);
+    assert!(!stores.one(2).ended().await.success());
+    std::fs::write(dir.join("notes.txt"), "the operator's").unwrap();
+    stores.start(2, &["--replace"]);
+    catches_up().await;
+    assert!(dir.join("notes.txt").exists());
+
+    // The old directory stays a valid member until the new one votes in its place.
+    until("the old member to be removed from every shard", async || {
+        let rows = client.replicas().await;
+        let is_replaced = |row: &v1::ReplicaRow| {
+            !row.shards.is_empty()
+                && row.shards.iter().all(|shard| shard.voters.len() == 3 && !shard.voters.contains(&2))
+        };
+        (rows.len() == 3 && rows.iter().all(is_replaced)).then_some(())
+    })
+    .await;
+
+    // Then it is refused too, but it holds a recording.
+    stores.stop(2).await;
+    Stores::copy(&old, &dir);
+    stores.start(2, &["--replace"]);
+    stores.one(2).ended().await;
+    assert_eq!(
+        std::fs::read(dir.join("identity.json")).unwrap(),
+        std::fs::read(old.join("identity.json")).unwrap()
+    );
+    assert!(dir.join("journal/0000000000000001.seg").exists());
+}
