@@ -5,8 +5,10 @@
 
 pub mod access;
 pub mod audit;
+pub mod backoff;
 pub mod caller;
 pub mod channel;
+pub mod clock;
 mod error;
 mod io;
 mod loopback;
