@@ -258,8 +258,6 @@ fn write(path: &Path, text: &str, is_secret: bool) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

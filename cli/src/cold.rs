@@ -8,7 +8,8 @@ use heddle_archive::owner::Ownership;
 use heddle_archive::probe::read_first_byte;
 use heddle_proto::{RecordingId, v1};
 use heddle_storage::{Archive, Probing, Reading};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 /// The objects of the cluster's archive, with the settings that they were opened by.
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ pub fn archive() -> Option<Arc<dyn Archive>> {
 
 impl Cold {
     fn open(&self) -> MutexGuard<'_, Option<(Vec<u8>, Arc<Opened>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn opened(&self, settings: &[u8]) -> Result<Arc<Opened>> {

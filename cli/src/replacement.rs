@@ -173,7 +173,6 @@ pub(crate) fn remove_abandoned(dir: &Path) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use std::io::Write;

@@ -27,9 +27,10 @@ use heddle_proto::wire::{BatchState, JobState, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use parked::Parked;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use submissions::Submissions;
 use tokio::sync::watch;
@@ -210,7 +211,7 @@ impl Coordinator {
     }
 
     fn traces(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.traces.lock().unwrap_or_else(PoisonError::into_inner)
+        self.traces.lock()
     }
 
     /// Leases and signs of life stand on this clock, which nobody sets. It shows about the time since
@@ -221,7 +222,7 @@ impl Coordinator {
 
     /// Never held over an await: what is written comes behind the change.
     fn scheduler(&self) -> MutexGuard<'_, Scheduler> {
-        self.scheduler.lock().unwrap_or_else(PoisonError::into_inner)
+        self.scheduler.lock()
     }
 
     /// Changes the state; the group of rows that the change is written with. There is no more to do than before.

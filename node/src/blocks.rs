@@ -8,8 +8,9 @@ use heddle_proto::{Hash, RecordingId};
 use heddle_replay_engine::machine::loader::Images;
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::runtime::Handle;
 
 /// Bytes of an image's block.
@@ -119,7 +120,7 @@ impl BlockCache {
     /// A cache that already has `blocks`.
     pub fn with(store: StoreClient, blocks: Vec<(Hash, Bytes)>) -> BlockCache {
         let cache = BlockCache::new(store);
-        cache.cache.lock().unwrap_or_else(PoisonError::into_inner).blocks.extend(blocks);
+        cache.cache.lock().blocks.extend(blocks);
         cache
     }
 
@@ -127,7 +128,7 @@ impl BlockCache {
     #[boxed]
     pub async fn get(&self, wanted: &[Hash]) -> Result<Vec<Bytes>> {
         let missing: Vec<Hash> = {
-            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            let cache = self.cache.lock();
             wanted.iter().filter(|hash| !cache.blocks.contains_key(hash)).copied().collect()
         };
         let mut fetched: HashMap<Hash, Bytes> = HashMap::new();
@@ -143,7 +144,7 @@ impl BlockCache {
     }
 
     fn take(&self, wanted: &[Hash], fetched: HashMap<Hash, Bytes>) -> Option<Vec<Bytes>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let found =
             wanted.iter().map(|hash| fetched.get(hash).or_else(|| cache.blocks.get(hash)).cloned()).collect();
         if cache.bytes > CACHE_BYTES_MAX {
@@ -160,8 +161,7 @@ impl BlockCache {
     /// A stored file, whole, checked against its hash.
     #[boxed]
     pub async fn image(&self, image: &Image) -> Result<Bytes> {
-        if let Some(bytes) = self.cache.lock().unwrap_or_else(PoisonError::into_inner).images.get(&image.hash)
-        {
+        if let Some(bytes) = self.cache.lock().images.get(&image.hash) {
             return Ok(bytes.clone());
         }
         ensure!(image.bytes <= IMAGE_BYTES_MAX, "{} is too large", image.name);
@@ -183,7 +183,7 @@ impl BlockCache {
             image.name
         );
         let bytes = Bytes::from(bytes);
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         cache.keep_image(image.hash, bytes.clone(), CACHE_BYTES_MAX);
         Ok(bytes)
     }

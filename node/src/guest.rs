@@ -15,9 +15,10 @@ use heddle_link::temporary::Temporary;
 use heddle_proto::run::{GuestPlan, Recorded, Typed};
 use heddle_proto::{AsyncEvent, Body, Manifest, QemuEvent, RecordingId, v1};
 use heddle_store::StoreClient;
+use parking_lot::Mutex;
 pub use screen::{Screen, Screens};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -86,7 +87,7 @@ pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Rec
                 // Whoever was told twice has heard it once.
                 let _ended = ending.send(0);
             }
-            let mut failure = failure.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failure = failure.lock();
             if failure.is_none()
                 && let Some(text) = plan.failure_in(&new)
             {
@@ -135,7 +136,7 @@ pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Rec
         // It never ends: the recording does.
         never = watching => match never {},
     };
-    let mut failure = failure.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let mut failure = failure.lock().take();
     if failure.is_none() && ended.exit_code != 0 {
         failure = Some(format!("the guest's exit code is {}", ended.exit_code));
     }
@@ -179,7 +180,7 @@ async fn watch(
         let quiet = screen.quiet_for().min(began.elapsed());
         let limit = |seconds: Option<u32>| seconds.map(|seconds| Duration::from_secs(seconds.into()));
         let is_over = {
-            let mut failure = failure.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failure = failure.lock();
             if failure.is_none() {
                 if let Some(stall) = limit(plan.stall_seconds).filter(|stall| quiet > *stall) {
                     *failure = Some(format!("it printed nothing for {} s", stall.as_secs()));

@@ -4,8 +4,9 @@
 use anyhow::{Result, ensure};
 use heddle_proto::manifest::{Image, Manifest};
 use heddle_proto::{EmulatorSpec, RecordingId};
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const MIB: u64 = 1 << 20;
@@ -64,12 +65,12 @@ impl Memory {
 
     /// What a recording needs, if that was asked before.
     pub(crate) fn known(&self, id: RecordingId) -> Option<Need> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied()
+        self.known.lock().get(&id).copied()
     }
 
     /// Remembers it: a manifest never changes.
     pub(crate) fn note(&self, id: RecordingId, need: Need) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if known.len() >= KNOWN_MAX {
             known.clear();
         }
@@ -108,7 +109,6 @@ fn available() -> u64 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -30,9 +30,10 @@ use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::machine::MachineVersion;
 use heddle_replay_engine::{Build, Snapshot};
 use heddle_store::StoreClient;
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinHandle;
@@ -315,8 +316,8 @@ impl Worker {
         }
     }
 
-    fn running(&self) -> std::sync::MutexGuard<'_, HashMap<String, Control>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    fn running(&self) -> parking_lot::MutexGuard<'_, HashMap<String, Control>> {
+        self.running.lock()
     }
 
     async fn execute(&self, task: &v1::Task, control: Control, turn: &Turn) -> Result<TaskResult> {
@@ -413,8 +414,8 @@ impl Worker {
         Ok(())
     }
 
-    fn given_back(&self) -> std::sync::MutexGuard<'_, Vec<v1::GivenBack>> {
-        self.given_back.lock().unwrap_or_else(PoisonError::into_inner)
+    fn given_back(&self) -> parking_lot::MutexGuard<'_, Vec<v1::GivenBack>> {
+        self.given_back.lock()
     }
 
     /// Waits for the memory that a replay of this recording takes.

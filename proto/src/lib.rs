@@ -8,6 +8,7 @@ mod block;
 pub mod chunk;
 pub mod compress;
 pub mod event;
+pub mod finding;
 pub mod id;
 pub mod manifest;
 pub mod pack;
@@ -17,7 +18,9 @@ pub mod run;
 pub mod selector;
 pub mod slabs;
 mod snapshot;
+pub mod units;
 pub mod verdict;
+pub mod view;
 pub mod wire;
 mod words;
 

@@ -297,7 +297,6 @@ fn bound(ok: bool, what: &'static str, value: u64, rule: &'static str) -> Result
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// As a build of version 2 wrote it.

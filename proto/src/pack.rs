@@ -124,7 +124,6 @@ impl Pack {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::compress::decompress;

@@ -5,8 +5,9 @@
 
 use crate::machine::FRAME_BYTES_MAX;
 use heddle_proto::{AsyncEvent, Body, QemuEvent};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Typed bytes that one event carries at most; the guest gets more once it has read most of them.
 pub const TYPED_BYTES_MAX: usize = 1024;
@@ -51,7 +52,7 @@ struct Shared {
 impl AsyncQueue {
     fn lock(&self) -> MutexGuard<'_, Shared> {
         // A panic elsewhere leaves the queue whole: every change is one call.
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Adds an event. Typed bytes wait until the console has room for them.

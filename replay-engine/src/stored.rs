@@ -160,7 +160,6 @@ impl<A: Stored, B: Stored> Stored for (A, B) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// As 0.4.0 encoded it: derived.

@@ -1,8 +1,8 @@
 //! Where the replicas are, and which of them are members: as far as this one knows.
 
 use crate::schema::{MemberRow, Wish};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// What is known of the others. It changes while the replica runs.
 #[derive(Debug)]
@@ -35,11 +35,11 @@ impl Addresses {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Known> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner)
+        self.known.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Known> {
-        self.known.write().unwrap_or_else(PoisonError::into_inner)
+        self.known.write()
     }
 
     /// All replicas but removed ones, each at the address that is likeliest right.

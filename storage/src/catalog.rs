@@ -13,10 +13,11 @@ use crate::schema::{
     chunks_of, decode, encode, locations, relocated,
 };
 use heddle_proto::{Hash, RecordingId, SnapshotPlace};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// Rows that are read from disk at a time.
@@ -72,12 +73,12 @@ impl Catalog {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Overlay> {
-        self.overlay.read().unwrap_or_else(PoisonError::into_inner)
+        self.overlay.read()
     }
 
     /// Begins changes. Readers wait until it is dropped.
     pub fn begin(&self) -> Txn<'_> {
-        Txn { rows: &self.rows, overlay: self.overlay.write().unwrap_or_else(PoisonError::into_inner) }
+        Txn { rows: &self.rows, overlay: self.overlay.write() }
     }
 
     /// A row.
@@ -295,7 +296,7 @@ impl Catalog {
 
     /// Takes what waits in memory, to be written; `None` if the last is not written yet.
     pub fn freeze(&self) -> Option<Arc<Changes>> {
-        let mut overlay = self.overlay.write().unwrap_or_else(PoisonError::into_inner);
+        let mut overlay = self.overlay.write();
         if overlay.frozen.is_some() {
             return None;
         }
@@ -307,7 +308,7 @@ impl Catalog {
 
     /// What was frozen is on disk.
     pub fn thaw(&self) {
-        self.overlay.write().unwrap_or_else(PoisonError::into_inner).frozen = None;
+        self.overlay.write().frozen = None;
     }
 }
 

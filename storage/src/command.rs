@@ -345,8 +345,6 @@ pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     const ID: RecordingId = RecordingId([7; 16]);

@@ -10,9 +10,10 @@ use crate::journal::{Location, Segments};
 use crate::mend::Reader;
 use crate::schema::{Key, RecordingRow, RecordingState, decode};
 use heddle_proto::{RecordingId, v1, wire};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Shorter beginnings of an id are not taken for one.
 const ID_DIGITS_MIN: usize = 4;
@@ -77,7 +78,7 @@ impl Directory {
     ) -> Result<T, Error> {
         let (known, catalog, segments) = (self.0.clone(), reader.catalog.clone(), reader.segments.clone());
         let looked = tokio::task::spawn_blocking(move || {
-            let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = known.lock();
             known.update(&catalog, &segments)?;
             Ok(look(&known))
         });

@@ -3,12 +3,13 @@
 
 use crate::error::{Error, IoContext};
 use crate::file_system::{keeps_room, write_in_place};
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 /// Bytes written at a time when a file is filled with zeros.
 const ZEROS: usize = 1 << 20;
@@ -190,7 +191,7 @@ impl DiskFile for RealFile {
     }
 
     fn write(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<()> {
-        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.buffer.lock();
         self.write_aligned(buffer.gather(parts), at)
     }
 

@@ -58,8 +58,6 @@ impl FoundLog {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::disk::Directory;
     use crate::journal::{Journal, JournalConfig};

@@ -30,12 +30,13 @@ use crate::error::{Error, IoContext};
 use bytes::Bytes;
 use files::{Files, lock};
 use frame::{BATCH_BYTES, BLOCK, BatchHead, segment_header};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use space::Space;
 use std::collections::BTreeMap;
 use std::io::IoSlice;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -258,7 +259,7 @@ impl Segments {
     pub fn recycle(&self, numbers: &[u64]) -> Result<(), Error> {
         for number in numbers {
             let Some(bytes) = lock(&self.files).remove(*number) else { continue };
-            let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pool = self.pool.lock();
             if pool.len() < POOL_MAX && bytes == self.segment_bytes {
                 pool.push(segment_name(*number));
             } else {
@@ -277,7 +278,7 @@ impl Segments {
     /// Like [`Segments::prepare`]. A new file has `bytes` bytes, and must leave `reserve_bytes` free.
     fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
         let name = segment_name(number);
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.lock();
         // One that has the name already must not stay in the pool under it.
         let same = pool.iter().position(|old| *old == name).map(|at| pool.swap_remove(at));
         let recycled = same.or_else(|| pool.pop());

@@ -6,11 +6,11 @@ use crate::error::{Error, IoContext};
 use crate::server::write_synced;
 use heddle_proto::v1;
 use heddle_store::replica_id::number;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use tonic::Status;
 
 pub(crate) const INCARNATIONS: &str = "peers.json";
@@ -49,7 +49,7 @@ impl KnownPeers {
 
     /// Refuses a message of a peer that has lost its directory, or whose life was not greeted.
     pub(crate) fn check(&self, peer: u64, incarnation: u64, life: u64) -> Result<(), Status> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
         // A release of before has no lives.
         if life == 0 || known.lives.get(&peer).is_some_and(|met| met.name == life) {
@@ -66,7 +66,7 @@ impl KnownPeers {
 
     /// Meets a life of a peer.
     pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
         let met = known.lives.get(&peer).copied();
         if met.is_some_and(|met| met.name == life.name) {
@@ -154,8 +154,6 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<u64, T>, Error> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::life::Life;
     use std::collections::BTreeSet;

@@ -78,7 +78,6 @@ impl StoreService {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

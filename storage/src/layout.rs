@@ -66,7 +66,6 @@ fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::disk::Directory;

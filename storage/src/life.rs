@@ -17,13 +17,14 @@ use crate::error::{Error, IoContext};
 use crate::known_peers;
 use crate::server::write_synced_with;
 use heddle_proto::v1;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 pub(crate) const FILE: &str = "life.json";
@@ -171,7 +172,7 @@ impl Life {
     }
 
     fn now(&self) -> Stored {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stored.lock().clone()
     }
 
     /// As others are told.
@@ -200,7 +201,7 @@ impl Life {
         if self.takes_part() {
             return Ok(());
         }
-        let mut waits_for = self.waits_for.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waits_for = self.waits_for.lock();
         waits_for.remove(&peer);
         if waits_for.is_empty() {
             self.change(|stored| stored.copied = None)?;
@@ -242,7 +243,7 @@ impl Life {
     }
 
     fn change(&self, change: impl FnOnce(&mut Stored)) -> Result<(), Error> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored.lock();
         change(&mut stored);
         if stored.name == 0 { Ok(()) } else { store(&self.dir, &stored) }
     }

@@ -18,10 +18,11 @@ use heddle_proto::{Hash, Pack, RecordingId, v1};
 use heddle_store::placement::block_shard;
 use heddle_store::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, FIND_MAX, hint_every};
 use lru::LruCache;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tonic::Status;
 
@@ -99,7 +100,7 @@ impl Default for Packs {
 
 impl Packs {
     fn indexes(&self) -> MutexGuard<'_, LruCache<RecordingId, Arc<Index>>> {
-        self.0.indexes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.indexes.lock()
     }
 
     fn index(&self, id: RecordingId) -> Arc<Index> {

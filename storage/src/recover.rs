@@ -259,8 +259,6 @@ fn rebuild(catalog: &Catalog, found: &[Found], segments: &Segments, number: u64)
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::disk::Directory;
     use crate::raft_log::hard_state_frame;

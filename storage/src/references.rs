@@ -218,8 +218,6 @@ impl Entry<'_, '_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::catalog::Catalog;
     use crate::command::{Command, Proposal};

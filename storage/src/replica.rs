@@ -18,11 +18,12 @@ use crate::rows::{MemRows, Rows, SledRows};
 use crate::transport::{Outbound, REMOVED};
 use crate::writer::{Waiter, Writer};
 use heddle_store::wire::Attempt;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -407,7 +408,7 @@ struct Pages {
 impl Pages {
     fn send(&self, serve: ServePage) {
         let waits = (serve.to, serve.group);
-        if !self.under_way.lock().unwrap_or_else(PoisonError::into_inner).insert(waits) {
+        if !self.under_way.lock().insert(waits) {
             return;
         }
         let pages = self.clone();
@@ -430,7 +431,7 @@ struct UnderWay<'a> {
 
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
-        self.pages.under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.waits);
+        self.pages.under_way.lock().remove(&self.waits);
     }
 }
 

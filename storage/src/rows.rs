@@ -1,12 +1,13 @@
 //! Where rows are kept: sled, or memory for simulations.
 
 use crate::error::{Error, IoContext};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Cap of sled's cache.
@@ -194,39 +195,35 @@ pub struct MemRows {
 impl MemRows {
     /// What a power cut leaves: the synced state.
     pub fn cut(&self) {
-        *lock(&self.now) = lock(&self.synced).clone();
+        *self.now.lock() = self.synced.lock().clone();
     }
 
     /// A copy, as somebody would keep one of the directory.
     pub fn copy(&self) -> MemRows {
-        let now = lock(&self.now).clone();
+        let now = self.now.lock().clone();
         MemRows { now: Mutex::new(now.clone()), synced: Mutex::new(now) }
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Rows for MemRows {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        Ok(lock(&self.now).get(key).cloned())
+        Ok(self.now.lock().get(key).cloned())
     }
 
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Row>, Error> {
-        let now = lock(&self.now);
+        let now = self.now.lock();
         let rows = now.range(from.to_vec()..=to.to_vec()).take(limit);
         Ok(rows.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, Error> {
-        let now = lock(&self.now);
+        let now = self.now.lock();
         let row = now.range(from.to_vec()..=to.to_vec()).next_back();
         Ok(row.map(|(key, value)| (key.clone(), value.clone())))
     }
 
     fn apply(&self, changes: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Result<(), Error> {
-        let mut now = lock(&self.now);
+        let mut now = self.now.lock();
         for (key, value) in changes {
             match value {
                 Some(value) => now.insert(key.clone(), value.clone()),
@@ -237,14 +234,13 @@ impl Rows for MemRows {
     }
 
     fn sync(&self) -> Result<(), Error> {
-        *lock(&self.synced) = lock(&self.now).clone();
+        *self.synced.lock() = self.now.lock().clone();
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -368,7 +368,6 @@ pub(crate) fn write_synced_with(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -251,8 +251,6 @@ impl Entry<'_, '_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::apply::Planted;
     use crate::catalog::Catalog;

@@ -20,10 +20,11 @@ use heddle_proto::v1::raft_transport_client::RaftTransportClient;
 use heddle_proto::v1::raft_transport_server::RaftTransport;
 use heddle_proto::v1::{GroupMessage, RaftAck, RaftBatch};
 use heddle_store::replica_id::number;
+use parking_lot::{Mutex, MutexGuard};
 use protobuf::Message as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -95,7 +96,7 @@ impl Outbound {
     /// Follows the addresses that are known now.
     pub fn update(&self) {
         let wanted = self.0.way.addresses.wanted();
-        let mut streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.0.streams.lock();
         // Who knows that it is out may have nothing to say, and so would not hear it: it greets all anew.
         let is_out = self.0.way.addresses.is_removed(self.0.way.identity.me);
         streams.retain(|id, (addresses, _)| wanted.get(id) == Some(addresses) && !is_out);
@@ -141,7 +142,7 @@ impl Outbound {
             Envelope::Pull { group, .. } => (*group, false),
             Envelope::Page(page) => (page.group, true),
         };
-        let streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let streams = self.0.streams.lock();
         if let Some((_, streams)) = streams.get(&to) {
             let _ = streams[usize::from(is_bulk)].try_send((group, envelope));
         }
@@ -408,7 +409,7 @@ impl RaftTransport for TransportService {
 
 impl TransportService {
     fn greeted(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.greeted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.greeted.lock()
     }
 
     fn check_ends(&self, cluster: u64, to: u64) -> Result<(), Status> {

@@ -129,8 +129,6 @@ fn bytes_of<T>((frames, _): &Part<T>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::disk::Directory;
     use crate::journal::{FrameKind, JournalConfig};

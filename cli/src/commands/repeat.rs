@@ -238,7 +238,6 @@ fn end(child: &tokio::process::Child) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -40,7 +40,6 @@ pub async fn rounds(every: Option<Duration>, mut once: impl AsyncFnMut() -> Resu
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use rustix::process::{Signal, getpid, kill_process};

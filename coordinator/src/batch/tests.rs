@@ -1,5 +1,4 @@
 //! A batch and its rows.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

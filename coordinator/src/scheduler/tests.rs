@@ -1,5 +1,4 @@
 //! Leases, retries, and what two results of one task come to.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::job::FAILURES_MAX;

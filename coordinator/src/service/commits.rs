@@ -6,9 +6,10 @@ use crate::scheduler::Changes;
 use crate::service::notes::of_judged;
 use heddle_proto::v1;
 use heddle_store::{StoreClient, StoreError};
+use parking_lot::Mutex;
 use prost::Message as _;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
@@ -88,7 +89,7 @@ impl Commits {
     }
 
     fn gather(&self, rows: impl Iterator<Item = (String, Row)>, is_urgent: bool) -> u64 {
-        let mut gathered = self.gathered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gathered = self.gathered.lock();
         let before = gathered.rows.len();
         gathered.rows.extend(rows);
         gathered.is_urgent |= is_urgent && !gathered.rows.is_empty();
@@ -150,11 +151,11 @@ impl Commits {
         loop {
             self.wake.notified().await;
             loop {
-                if !self.gathered.lock().unwrap_or_else(PoisonError::into_inner).is_urgent {
+                if !self.gathered.lock().is_urgent {
                     tokio::time::sleep(LINGER).await;
                 }
                 let (rows, group) = {
-                    let mut gathered = self.gathered.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut gathered = self.gathered.lock();
                     if gathered.rows.is_empty() {
                         break;
                     }

@@ -1,9 +1,10 @@
 //! Nodes that wait for work. Only as many are woken as there is work for.
 
 use crate::scheduler::Scheduler;
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -28,7 +29,7 @@ impl Parked {
     ) -> Option<T> {
         let until = tokio::time::Instant::now() + wait;
         let alike = {
-            let mut parked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut parked = self.0.lock();
             parked.retain(|_, alike| Arc::strong_count(alike) > 1);
             parked.entry(builds.to_vec()).or_default().clone()
         };
@@ -55,7 +56,7 @@ impl Parked {
         if waiting == 0 {
             return;
         }
-        let parked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let parked = self.0.lock();
         for (builds, alike) in &*parked {
             let idle = alike.waiting.load(Ordering::Relaxed).min(waiting);
             if idle > 0 && scheduler.has_work(builds) {

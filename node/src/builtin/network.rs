@@ -6,11 +6,12 @@
 use anyhow::{Context, Result, ensure};
 use heddle_replay_engine::AsyncQueue;
 use heddle_replay_engine::machine::FRAME_BYTES_MAX;
+use parking_lot::Mutex;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixDatagram as Outgoing;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::net::UnixDatagram;
 
 /// Where the card is plugged in: `unix:PATH[,peer=PATH]`.
@@ -67,7 +68,7 @@ impl Network {
     pub(crate) fn sender(&self) -> impl FnMut(&[u8]) + Send + use<> {
         let (outgoing, peer) = (self.outgoing.clone(), self.peer.clone());
         move |frame: &[u8]| {
-            if let Some(peer) = &*peer.lock().unwrap_or_else(PoisonError::into_inner) {
+            if let Some(peer) = &*peer.lock() {
                 let _ = outgoing.send_to(frame, peer);
             }
         }
@@ -80,13 +81,13 @@ impl Network {
         wake: W,
     ) -> impl Future<Output = ()> + Send + use<W> {
         let (incoming, peer) = (self.incoming.clone(), self.peer.clone());
-        let is_fixed = peer.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        let is_fixed = peer.lock().is_some();
         async move {
             // One byte more, so that a frame that was cut is seen as too long.
             let mut frame = vec![0; FRAME_BYTES_MAX + 1];
             while let Ok((bytes, from)) = incoming.recv_from(&mut frame).await {
                 if !is_fixed && let Some(path) = from.as_pathname() {
-                    *peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(path.to_path_buf());
+                    *peer.lock() = Some(path.to_path_buf());
                 }
                 queue.push_frame(frame[..bytes].to_vec());
                 wake();
@@ -103,7 +104,6 @@ impl Drop for Network {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[tokio::test]

@@ -19,10 +19,11 @@ use heddle_replay_engine::machine::loader::{self, Images, LoadError};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
 use heddle_replay_engine::{AsyncQueue, Emulator, Snapshot};
 use heddle_store::StoreClient;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::mpsc;
 
@@ -230,7 +231,7 @@ pub async fn record(
     let guest_queue = queue.clone();
     let mut guest = tokio::task::spawn_blocking(move || {
         io::record(emulator, guest_queue, Box::new(sink), |kick| {
-            *kick_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(kick);
+            *kick_slot.lock() = Some(kick);
         })
     });
     let recording = tokio::select! {
@@ -410,7 +411,7 @@ impl RecordSink for Sink {
 }
 
 fn wake(kick: &Mutex<Option<io::Kick>>) {
-    if let Some(kick) = &*kick.lock().unwrap_or_else(PoisonError::into_inner) {
+    if let Some(kick) = &*kick.lock() {
         kick.kick();
     }
 }
@@ -434,7 +435,6 @@ async fn type_input(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// Firmware that is one instruction long, on 4 MiB.

@@ -2,7 +2,8 @@
 
 use crate::delivery::outbox::Outbox;
 use heddle_proto::{Body, ChunkBuilder, Event, Hash};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -45,7 +46,7 @@ impl Chunker {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Takes the events of whole steps: a checkpoint and its async events come together,

@@ -13,8 +13,9 @@ use crate::delivery::chunker::Chunker;
 use crate::delivery::live::{Beginning, NewSnapshot, SnapshotQueue};
 use heddle_proto::manifest::Manifest;
 use heddle_proto::{Event, Position, RecordingId};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -127,7 +128,7 @@ impl Out {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes the events of whole steps.

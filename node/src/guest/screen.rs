@@ -1,8 +1,9 @@
 //! What a guest has printed, for those who watch it.
 
 use heddle_proto::v1;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
@@ -36,7 +37,7 @@ impl Screen {
 
     /// Prints; what is new, with a little before it.
     pub fn print(&self, bytes: &[u8]) -> String {
-        let mut printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut printed = self.printed.lock();
         let from = printed.bytes.len().saturating_sub(AGAIN_BYTES);
         printed.bytes.extend_from_slice(bytes);
         let new = String::from_utf8_lossy(&printed.bytes[from..]).into_owned();
@@ -61,14 +62,14 @@ impl Screen {
 
     /// The last lines.
     pub fn end(&self, bytes_max: usize) -> String {
-        let printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);
+        let printed = self.printed.lock();
         let from = printed.bytes.len().saturating_sub(bytes_max);
         String::from_utf8_lossy(&printed.bytes[from..]).into_owned()
     }
 
     /// What was printed behind the first `at` bytes, and where that ends.
     fn after(&self, at: u64) -> (Vec<u8>, u64) {
-        let printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);
+        let printed = self.printed.lock();
         let from = (at.saturating_sub(printed.before) as usize).min(printed.bytes.len());
         (printed.bytes[from..].to_vec(), printed.before + printed.bytes.len() as u64)
     }
@@ -86,14 +87,14 @@ pub struct Shown {
 
 impl Drop for Shown {
     fn drop(&mut self) {
-        self.screens.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.job);
+        self.screens.0.lock().remove(&self.job);
     }
 }
 
 impl Screens {
     /// Lets others find a console.
     pub fn show(&self, job: &str, screen: Arc<Screen>) -> Shown {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(job.into(), screen);
+        self.0.lock().insert(job.into(), screen);
         Shown { screens: self.clone(), job: job.into() }
     }
 
@@ -103,7 +104,7 @@ impl Screens {
         mut typed: Streaming<v1::ConsoleRequest>,
     ) -> Result<mpsc::Receiver<Result<v1::ConsoleReply, Status>>, Status> {
         let first = typed.message().await?.ok_or_else(|| Status::invalid_argument("no job is named"))?;
-        let find = || self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&first.job).cloned();
+        let find = || self.0.lock().get(&first.job).cloned();
         // Its files may still be on their way here.
         let until = tokio::time::Instant::now() + Duration::from_secs(30);
         let screen = loop {

@@ -1,10 +1,11 @@
 //! Finds a QEMU's loadable modules: the shared objects that it opens on demand for devices such as virtio-gpu.
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 /// Name prefixes of the modules that a replay can load: accelerators, devices, and the modules that devices depend on.
 /// A replay has no display, audio backend or network disk, and those modules need many large libraries.
@@ -38,7 +39,7 @@ fn is_needed(path: &Path) -> bool {
 /// Returns the directories from which a QEMU loads its modules. QEMU has no option that prints them, but glibc's loader
 /// can log each file that it opens.
 fn directories(program: &Path) -> Result<BTreeSet<PathBuf>> {
-    let mut known = DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = DIRECTORIES.lock();
     if let Some(dirs) = known.get(program) {
         return Ok(dirs.clone());
     }

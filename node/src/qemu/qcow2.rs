@@ -414,7 +414,6 @@ fn snapshot_entry(snapshot: &NewSnapshot, l1_at: u64, l1_entries: u64, guest_byt
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

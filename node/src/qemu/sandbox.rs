@@ -155,7 +155,6 @@ fn without_network() -> Result<BpfProgram> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use std::io::Read;

@@ -220,7 +220,6 @@ fn check_by(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

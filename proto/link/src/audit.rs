@@ -4,13 +4,14 @@ use crate::LinkError;
 use crate::access::{Peer, Role, needed};
 use crate::caller::Caller;
 use axum::response::Response;
+use parking_lot::Mutex;
 use serde_json::json;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 
@@ -79,8 +80,7 @@ pub(crate) fn note(peer: &Peer, caller: &Caller, path: &str, answer: &Response) 
         line["labels"] = changes.clone();
     }
     // One write a line: several processes may share the file.
-    let written =
-        log.lock().unwrap_or_else(PoisonError::into_inner).write_all(format!("{line}\n").as_bytes());
+    let written = log.lock().write_all(format!("{line}\n").as_bytes());
     if let Err(error) = written {
         tracing::error!(%error, %line, "the log of who did what can't be written");
     }

@@ -130,7 +130,6 @@ fn shown(address: SocketAddr) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -31,7 +31,6 @@ pub fn private_dir(dir: &Path, is_ours: bool) -> Result<(), LinkError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

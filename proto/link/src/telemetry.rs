@@ -234,7 +234,6 @@ pub(crate) async fn traced(request: Request, next: Next) -> Response {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use tracing::Level;

@@ -69,7 +69,6 @@ fn sweep(parent: &Path, prefix: &str) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -19,10 +19,11 @@ use crate::tokens::Tokens;
 use crate::{LinkError, telemetry};
 use files::{Configs, Files};
 use opentelemetry::KeyValue;
+use parking_lot::{Mutex, MutexGuard};
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tonic::codegen::http::HeaderValue;
@@ -103,7 +104,7 @@ impl Credentials {
 
     /// Returns the credentials, after checking the files if the last check is at least `age` old.
     fn as_of(&self, age: Duration) -> MutexGuard<'_, Loaded> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         if loaded.looked.elapsed() >= age {
             loaded.looked = Instant::now();
             let versions = versions(&self.dir);

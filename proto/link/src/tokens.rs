@@ -296,7 +296,6 @@ fn parse(line: &str) -> Result<(Hash, Peer), String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use base64::Engine;

@@ -1,5 +1,4 @@
 //! Properties of the chunk codec.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::event::{CheckpointKind, ClockKind, Role};

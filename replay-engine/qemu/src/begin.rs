@@ -118,7 +118,6 @@ fn remove(state: &mut Vec<u8>, from: usize, name: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn section(id: u8, name: &[u8], data: &[u8]) -> Vec<u8> {

@@ -29,7 +29,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::hart::{Hart, TLB_ENTRIES, TlbEntry};
     use super::super::plic::Plic;
     use super::super::uart::Uart;

@@ -157,7 +157,6 @@ impl<'a> View<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::ram::Ram;
     use super::*;
 

@@ -10,8 +10,6 @@ mod encoding;
 mod floats;
 mod instructions;
 mod interpreter;
-use crate::float::model;
-use crate::float::operands;
 mod program;
 
 use heddle_replay_engine::machine::hart::{Hart, status};

@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use lru::LruCache;
+use parking_lot::{Mutex, MutexGuard};
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// An object's number, and a place in it.
@@ -29,6 +30,6 @@ impl<V: Clone> Cache<V> {
     }
 
     fn cells(&self) -> MutexGuard<'_, LruCache<Key, Arc<OnceCell<V>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -143,7 +143,6 @@ async fn wait_at_most(bucket: &Bucket, timeout: Duration) -> Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::delete::Evidence;

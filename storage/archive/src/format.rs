@@ -222,7 +222,6 @@ pub fn is_current(row: &v1::RecordingRow) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -17,9 +17,10 @@ use bytes::{Bytes, BytesMut};
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::{Chunk, ChunkHeader, Hash};
 use lru::LruCache;
+use parking_lot::{Mutex, MutexGuard};
 use std::num::NonZeroUsize;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Bytes of a region: some packs.
 const REGION: u64 = 4 << 20;
@@ -178,7 +179,7 @@ impl Objects {
     }
 
     fn forms(&self) -> MutexGuard<'_, LruCache<u64, Form>> {
-        self.forms.lock().unwrap_or_else(PoisonError::into_inner)
+        self.forms.lock()
     }
 
     async fn checked<T>(
@@ -334,7 +335,6 @@ impl Log<'_> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -141,7 +141,6 @@ impl Archive {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::settings::tests::{archive, take_over};

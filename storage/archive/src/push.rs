@@ -16,9 +16,10 @@ use heddle_proto::archive::Archived;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
 use lru::LruCache;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// The packs that this process recently wrote or read. All runs of a guest share packs, so one check serves a batch.
@@ -111,8 +112,7 @@ async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -
 async fn are_whole(archive: &Archive, entry: &Entry, before: &[v1::PackPlace]) -> bool {
     let here = before.iter().filter(|pack| !pack.shelved);
     let was_archived: HashMap<&[u8], bool> = here.map(|pack| (&pack.pack[..], pack.object > 0)).collect();
-    let (objects, seen) =
-        (Objects::new(archive.bucket.clone()), || SEEN.lock().unwrap_or_else(PoisonError::into_inner));
+    let (objects, seen) = (Objects::new(archive.bucket.clone()), || SEEN.lock());
     for part in &entry.packs {
         let is_known = seen().get(part).is_some_and(|at| at.elapsed() < LATELY);
         let Some(&was_archived) = was_archived.get(&part.pack.0[..]).filter(|_| !is_known) else { continue };

@@ -1,6 +1,6 @@
 //! Holds transfers to a rate: others use the line, too.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// When the next upload of this process may begin, whichever archive it is for.
@@ -16,7 +16,7 @@ fn turn(next: Option<Instant>, now: Instant, bytes: usize, bytes_per_second: u64
 /// Waits until so many bytes may be sent.
 pub(crate) async fn wait(bytes: usize, bytes_per_second: u64) {
     let pause = {
-        let mut next = NEXT.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = NEXT.lock();
         let (pause, then) = turn(*next, Instant::now(), bytes, bytes_per_second);
         *next = Some(then);
         pause

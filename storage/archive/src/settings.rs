@@ -59,7 +59,6 @@ impl Archive {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
     use super::*;
     use crate::names::new_owner;

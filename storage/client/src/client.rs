@@ -14,9 +14,10 @@ use heddle_link::boxed;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, is_transient};
 use heddle_proto::v1::log_store_client::LogStoreClient;
 use heddle_proto::{Hash, RecordingId, v1};
+use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -173,12 +174,12 @@ impl StoreClient {
 
     /// The replicas' addresses.
     pub fn addresses(&self) -> Vec<String> {
-        self.addresses.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.addresses.read().clone()
     }
 
     /// A client of the replica at `address`.
     pub fn at(&self, address: &str) -> Result<Client, StoreError> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let channel = match channels.get(address) {
             Some(channel) => channel.clone(),
             None => {
@@ -202,7 +203,7 @@ impl StoreClient {
     }
 
     fn address(&self, index: usize) -> String {
-        let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);
+        let addresses = self.addresses.read();
         addresses[index % addresses.len()].clone()
     }
 

@@ -1,8 +1,9 @@
 //! The segments in use. Few are open, however many there are: a process may open only so many files.
 
 use crate::disk::DiskFile;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Files that are kept open for the next read.
 const OPEN_MAX: usize = 16;
@@ -17,7 +18,7 @@ pub(super) struct Files {
 }
 
 pub(super) fn lock(files: &Mutex<Files>) -> MutexGuard<'_, Files> {
-    files.lock().unwrap_or_else(PoisonError::into_inner)
+    files.lock()
 }
 
 impl Files {

@@ -9,9 +9,10 @@ use super::{
 };
 use crate::disk::Disk;
 use crate::error::{Error, IoContext};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// A frame that was found.
 #[derive(Debug)]
@@ -67,7 +68,7 @@ pub(super) fn open(
         }
         let says_synced = |head: &BatchHead| head.synced_lsn + 1 >= head.first_lsn;
         if window.find(BLOCK, |_| true)?.is_none() {
-            segments.pool.lock().expect("not shared yet").push(segment_name(number));
+            segments.pool.lock().push(segment_name(number));
             segments.bytes.fetch_add(window.len as u64, Ordering::AcqRel);
         } else if window.find(2 * BLOCK, says_synced)?.is_some() {
             return Err(corrupt(&*disk, number, BLOCK, "the segment's first frame is damaged".into()));
@@ -161,7 +162,7 @@ pub(super) fn open(
 fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
     // Segments count from one again, and one that was made ready of an earlier one may hold batches
     // that name just these numbers.
-    for name in segments.pool.lock().expect("not shared yet").drain(..) {
+    for name in segments.pool.lock().drain(..) {
         segments.disk.remove(&name)?;
     }
     segments.bytes.store(0, Ordering::Release);

@@ -8,7 +8,6 @@ use super::frame::BLOCK;
 use super::{FIRST_SEGMENT_BYTES, Journal, Next, Segments, files::lock};
 use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The reserve grows by this many checkpoints: one is being written, and rows may double when they are archived.
@@ -57,14 +56,14 @@ impl Segments {
 
     /// Returns whether recycled files are waiting to be reused.
     pub fn has_pooled_files(&self) -> bool {
-        self.pool.try_lock().is_ok_and(|pool| !pool.is_empty())
+        self.pool.try_lock().is_some_and(|pool| !pool.is_empty())
     }
 
     /// Returns recycled files to the file system. The last one stays if the journal could not create it again.
     pub fn release_pool(&self) -> Result<(), Error> {
         loop {
             // The lock is held during the removal, because the next segment may have the same name.
-            let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pool = self.pool.lock();
             let Some(name) = pool.last() else { return Ok(()) };
             if pool.len() == 1 && self.disk.free_bytes()? < self.reserve_bytes() {
                 return Ok(());

@@ -1,5 +1,4 @@
 //! Torn tails are cut, corruption is refused.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::disk::Directory;

@@ -1,5 +1,4 @@
 //! Reclaiming space, with one replica on a small disk and a clock that the test advances.
-#![allow(clippy::unwrap_used)]
 
 use crate::command::{Command, Proposal};
 use crate::core::{Core, CoreConfig, Input, Leaving, Output};

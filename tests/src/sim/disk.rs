@@ -3,12 +3,13 @@
 
 use heddle_storage::disk::{Disk, DiskFile};
 use heddle_storage::error::Error;
+use parking_lot::Mutex;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// What reaches the disk whole, or not at all.
 const SECTOR: usize = 512;
@@ -38,10 +39,6 @@ struct State {
 #[derive(Clone, Debug)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Default for SimDisk {
     fn default() -> Self {
         SimDisk(Arc::new(Mutex::new(State { free_bytes: u64::MAX, ..State::default() })))
@@ -51,11 +48,11 @@ impl Default for SimDisk {
 impl SimDisk {
     /// The power is cut: of what was not synced, sectors reach the disk or not, as it comes.
     pub fn cut(&self, rng: &mut ChaCha8Rng) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.life += 1;
         state.fails = false;
         for file in state.files.values_mut() {
-            let old = lock(file);
+            let old = file.lock();
             let mut durable = old.durable.clone();
             // Often nothing of it, often all, sometimes a part.
             let luck = [0.0, 1.0, 0.5][rng.gen_range(0..3)];
@@ -76,40 +73,40 @@ impl SimDisk {
 
     /// From now on so many bytes can be written to new files.
     pub fn set_free(&self, bytes: u64) {
-        lock(&self.0).free_bytes = bytes;
+        self.0.lock().free_bytes = bytes;
     }
 
     /// Whether no file can be made.
     pub fn is_full(&self) -> bool {
-        lock(&self.0).free_bytes == 0
+        self.0.lock().free_bytes == 0
     }
 
     /// From now on writes and syncs fail, until it is cut.
     pub fn fail(&self) {
-        lock(&self.0).fails = true;
+        self.0.lock().fails = true;
     }
 
     /// Whether writes fail.
     pub fn is_failing(&self) -> bool {
-        lock(&self.0).fails
+        self.0.lock().fails
     }
 
     /// From now on writes and syncs go well again.
     pub fn recover(&self) {
-        lock(&self.0).fails = false;
+        self.0.lock().fails = false;
     }
 
     /// All files, as they are on the disk.
     pub fn files(&self) -> Vec<(String, Vec<u8>)> {
-        let state = lock(&self.0);
-        state.files.iter().map(|(name, file)| (name.clone(), lock(file).durable.clone())).collect()
+        let state = self.0.lock();
+        state.files.iter().map(|(name, file)| (name.clone(), file.lock().durable.clone())).collect()
     }
 
     /// What was written long ago changes: a bit, a byte, or all of a sector.
     pub fn rot(&self, name: &str, at: usize, rng: &mut ChaCha8Rng) {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let Some(file) = state.files.get(name) else { return };
-        let mut file = lock(file);
+        let mut file = file.lock();
         let File { now, durable, rotten, .. } = &mut *file;
         let sector = at / SECTOR * SECTOR..at / SECTOR * SECTOR + SECTOR;
         let flip: u8 = if rng.gen_bool(0.5) { 1u8 << rng.gen_range(0u32..8) } else { rng.gen_range(1..=255) };
@@ -126,14 +123,14 @@ impl SimDisk {
 
     /// Whether any of these bytes has rotted.
     pub fn is_rotten(&self, name: &str, at: usize, len: usize) -> bool {
-        let state = lock(&self.0);
-        state.files.get(name).is_some_and(|file| lock(file).rotten.range(at..at + len).next().is_some())
+        let state = self.0.lock();
+        state.files.get(name).is_some_and(|file| file.lock().rotten.range(at..at + len).next().is_some())
     }
 
     /// The bytes of a file that are on the disk.
     pub fn durable(&self, name: &str, at: usize, len: usize) -> Option<Vec<u8>> {
-        let state = lock(&self.0);
-        let file = lock(state.files.get(name)?);
+        let state = self.0.lock();
+        let file = state.files.get(name)?.lock();
         file.durable.get(at..at + len).map(<[u8]>::to_vec)
     }
 }
@@ -148,11 +145,11 @@ impl Disk for SimDisk {
     }
 
     fn list(&self) -> Result<Vec<String>, Error> {
-        Ok(lock(&self.0).files.keys().cloned().collect())
+        Ok(self.0.lock().files.keys().cloned().collect())
     }
 
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state.fails || state.free_bytes < bytes {
             let cause = if state.fails { failed() } else { io::ErrorKind::StorageFull.into() };
             return Err(Error::Io { what: "create", path: self.path(name), cause });
@@ -164,7 +161,7 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error> {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let file = state.files.get(name).cloned();
         let missing =
             || Error::Io { what: "open", path: self.path(name), cause: io::ErrorKind::NotFound.into() };
@@ -173,7 +170,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if let Some(file) = state.files.remove(from) {
             state.files.insert(to.into(), file);
         }
@@ -181,12 +178,12 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, name: &str) -> Result<(), Error> {
-        lock(&self.0).files.remove(name);
+        self.0.lock().files.remove(name);
         Ok(())
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        Ok(lock(&self.0).free_bytes)
+        Ok(self.0.lock().free_bytes)
     }
 }
 
@@ -199,18 +196,18 @@ struct SimFile {
 
 impl SimFile {
     fn check(&self) -> io::Result<()> {
-        let state = lock(&self.disk.0);
+        let state = self.disk.0.lock();
         if state.fails || state.life != self.life { Err(failed()) } else { Ok(()) }
     }
 }
 
 impl DiskFile for SimFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.file).now.len() as u64)
+        Ok(self.file.lock().now.len() as u64)
     }
 
     fn read(&self, into: &mut [u8], at: u64) -> io::Result<()> {
-        let file = lock(&self.file);
+        let file = self.file.lock();
         let bytes = file.now.get(at as usize..at as usize + into.len());
         into.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -218,7 +215,7 @@ impl DiskFile for SimFile {
 
     fn write(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<()> {
         self.check()?;
-        let mut file = lock(&self.file);
+        let mut file = self.file.lock();
         let mut at = at as usize;
         for part in parts {
             if at + part.len() > file.now.len() {
@@ -234,7 +231,7 @@ impl DiskFile for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         self.check()?;
-        let mut file = lock(&self.file);
+        let mut file = self.file.lock();
         let File { now, durable, written, .. } = &mut *file;
         for (at, len) in written.drain(..) {
             durable[at..at + len].copy_from_slice(&now[at..at + len]);

@@ -17,10 +17,11 @@ use heddle_replay_engine::io::{self, ReplayOptions};
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
 use heddle_replay_engine::{Build, guest};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// RAM of the bench's own guest, which needs less than a tenth of it.
@@ -273,7 +274,7 @@ impl Recorder {
         let printed = Arc::new(Mutex::new(vec![]));
         let (prints, all) = (printed.clone(), guest.clone());
         let output = Box::new(move |bytes: &[u8]| {
-            let mut printed = prints.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut printed = prints.lock();
             printed.extend_from_slice(bytes);
             if all.has_said_all(&printed) {
                 mark(Mark::Ends);
@@ -295,7 +296,7 @@ impl Recorder {
         let recorded = recorded.with_context(|| format!("record the {}", guest.name))?;
         let whole = whole.cost();
         let guest_cost = power_on.context("the guest was not started")?.cost();
-        let printed = printed.lock().unwrap_or_else(PoisonError::into_inner);
+        let printed = printed.lock();
         guest.check(&String::from_utf8_lossy(&printed), recorded.exit_code)?;
         let (id, icount) = (recorded.id, recorded.end.icount);
         Ok(Made { id, icount, guest: guest_cost, whole, store_cpu: 0.0 })

@@ -11,10 +11,10 @@ use heddle_cli::exit::{USAGE, coded};
 use heddle_cli::serve::follow_parent;
 use heddle_proto::RecordingId;
 use heddle_proto::manifest::Sleep;
+use parking_lot::Mutex;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
 
 /// What is done with a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Stages {
 
 /// Says so, and waits until it is told to go on.
 fn come_to(mark: Mark) {
-    let mut stages = STAGES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut stages = STAGES.lock();
     // A guest may print more when it has printed all that it has to.
     if stages.last.as_ref().is_some_and(|(last, _)| *last == mark) {
         return;
@@ -136,7 +136,7 @@ pub async fn one(command: &BenchMachine, cluster: Option<&str>, one: &str) -> Re
             (0, None)
         }
     };
-    let mut stages = STAGES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut stages = STAGES.lock();
     stages.end();
     let Stages { guest, whole, .. } = *stages;
     say(&Said::Done(Outcome { guest, whole, icount, recording }));

@@ -82,7 +82,6 @@ fn run_to(machine: &mut Machine, until: u64) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use heddle_proto::manifest::Positions;
 

@@ -1,6 +1,5 @@
 //! What gdb is told of several harts: all that they meet, but nothing of another one's while
 //! one goes alone.
-#![allow(clippy::unwrap_used)]
 
 use super::target::{Debuggee, Order};
 use super::threads::thread;

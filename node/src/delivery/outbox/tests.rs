@@ -1,5 +1,4 @@
 //! The outbox keeps what it took, in order, within its bound.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use heddle_proto::{Body, ChunkBuilder, Event, Role};

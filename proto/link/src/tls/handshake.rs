@@ -2,8 +2,8 @@
 
 use super::{CERTIFICATE, Credentials, PeerMonitor};
 use crate::io::{HTTP2_PREFACE, Io};
+use parking_lot::Mutex;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -125,7 +125,7 @@ pub(super) fn describe(error: &CertificateError) -> String {
 
 fn warn(rejected: &CertificateRejected) {
     static LAST: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST.lock();
     if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
         *last = Some(Instant::now());
         tracing::warn!("TLS handshake failed: {rejected}");

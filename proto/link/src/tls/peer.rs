@@ -7,8 +7,9 @@
 use super::Credentials;
 use super::files::Verifiers;
 use super::handshake::{CertificateRejected, describe};
+use parking_lot::Mutex;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
@@ -53,7 +54,7 @@ impl PeerCertificate {
     pub(super) fn check_at(&self, now: UnixTime) -> Result<(), CertificateRejected> {
         let Some((leaf, intermediates)) = self.chain.split_first() else { return Ok(()) };
         let by = self.credentials.now().configs.verifiers.clone();
-        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verified = self.verified.lock();
         if verified
             .as_ref()
             .is_some_and(|last| Arc::ptr_eq(&last.by, &by) && now.as_secs() <= last.until_unix_secs)

@@ -1,5 +1,4 @@
 //! Tests of reloading, revocation and handshake errors.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::access::Role;

@@ -1,5 +1,4 @@
 //! A recorded command line is held to what `plan` writes.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::command::{Manner, Target, plan};

@@ -1,5 +1,4 @@
 //! What becomes of command lines.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::allowed::check;

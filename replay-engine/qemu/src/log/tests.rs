@@ -1,5 +1,4 @@
 //! Properties of the log's decoder and encoder.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use heddle_proto::Role;

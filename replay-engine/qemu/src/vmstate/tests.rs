@@ -1,5 +1,4 @@
 //! States are put together and taken apart again, and damaged ones are refused.
-#![allow(clippy::unwrap_used)]
 
 use super::assemble::put_name;
 use super::*;

@@ -235,7 +235,6 @@ fn device(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     const BEGIN_NODE: usize = 1;

@@ -2,7 +2,7 @@
 
 use super::encoding::opcode::*;
 use super::interpreter::{LOAD_ACCESS, Plain, Stop, sign_extend, word};
-use super::model::{DOUBLE, Datum, Exact, Layout, Operation, SINGLE, converted};
+use crate::float::model::{DOUBLE, Datum, Exact, Layout, Operation, SINGLE, converted};
 use heddle_replay_engine::machine::float::{Rounding, flag};
 use num_bigint::BigUint;
 

@@ -18,7 +18,7 @@ use super::encoding::{b_type, i_type, j_type, r_type, u_type};
 use super::floats::BOX;
 use super::instructions::{COUNTERS, HANDLERS, Maker, POINTERS, halves};
 use super::interpreter::{BASE, Plain};
-use super::model::{DOUBLE, SINGLE};
+use crate::float::model::{DOUBLE, SINGLE};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;

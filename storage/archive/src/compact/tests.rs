@@ -1,5 +1,4 @@
 //! Compaction of archives in a directory.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::settings::tests::archive;

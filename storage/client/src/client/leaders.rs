@@ -3,7 +3,6 @@
 use super::{Client, FULL_PATIENCE, PATIENCE, RETRY, Route, StoreClient, StoreError};
 use crate::wire::LEADER_KEY;
 use heddle_link::channel::{answers, connect, is_transient};
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,7 +29,7 @@ impl StoreClient {
     /// The index of the replica that is taken for the leader, to be given to
     /// [`StoreClient::redirect`] if it turns out not to be.
     pub fn tried(&self, route: impl Into<Route>) -> usize {
-        let leaders = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
+        let leaders = self.leaders.lock();
         leaders.get(&route.into()).copied().unwrap_or_else(|| self.first.load(Ordering::Relaxed))
     }
 
@@ -39,7 +38,7 @@ impl StoreClient {
     /// leader was named, so that nothing need be waited for.
     pub fn redirect(&self, route: impl Into<Route>, tried: usize, status: &Status) -> bool {
         let named = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
-        let mut addresses = self.addresses.write().unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self.addresses.write();
         let index = named.map(|named| match addresses.iter().position(|address| address == named) {
             Some(index) => index,
             None => {
@@ -49,7 +48,7 @@ impl StoreClient {
             }
         });
         let index = index.filter(|named| !self.is_silent(*named));
-        let mut leaders = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaders = self.leaders.lock();
         if leaders.len() > LEADERS_MAX {
             leaders.clear();
         }
@@ -104,17 +103,17 @@ impl StoreClient {
 
     /// One request has waited for this replica: no other, of whichever shard, begins with it.
     fn shun(&self, replica: usize) {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner).insert(replica, Instant::now());
+        self.silent.lock().insert(replica, Instant::now());
         let next = (replica + 1) % self.addresses().len();
         for chosen in [&self.first, &self.near] {
             let _moved = chosen.compare_exchange(replica, next, Ordering::Relaxed, Ordering::Relaxed);
         }
-        self.leaders.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, leader| *leader != replica);
+        self.leaders.lock().retain(|_, leader| *leader != replica);
     }
 
     /// Whether a replica was silent a moment ago.
     fn is_silent(&self, replica: usize) -> bool {
-        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent = self.silent.lock();
         silent.get(&replica).is_some_and(|since| since.elapsed() < SHUNNED)
     }
 
@@ -176,8 +175,6 @@ impl StoreClient {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use heddle_proto::RecordingId;
     use std::net::TcpListener;
@@ -193,7 +190,7 @@ mod tests {
     async fn no_shard_begins_with_who_was_silent_for_another() {
         let silent = [silent(), silent()];
         let store = StoreClient::new(silent.iter().map(|(_, address)| address.clone()).collect());
-        store.leaders.lock().unwrap().insert(Route::Shard(1), 0);
+        store.leaders.lock().insert(Route::Shard(1), 0);
         store.with_patience(Duration::ZERO).shards().await.unwrap_err();
         assert_eq!([1, 2].map(|shard| store.tried(Route::Shard(shard))), [1, 1]);
         assert_eq!(store.near.load(Ordering::Relaxed), 1);

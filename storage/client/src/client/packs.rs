@@ -8,10 +8,11 @@ use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Hash, Pack, RecordingId, v1};
+use parking_lot::{Mutex, MutexGuard};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -24,7 +25,7 @@ pub(super) struct Stored(Arc<Mutex<VecDeque<(RecordingId, Hash)>>>);
 
 impl Stored {
     fn all(&self) -> MutexGuard<'_, VecDeque<(RecordingId, Hash)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn add(&self, owner: RecordingId, pack: Hash) {

@@ -8,9 +8,9 @@ use super::{Client, Route, StoreClient, StoreError};
 use crate::wire::{Attempt, LEADER_KEY, stamp_of};
 use heddle_link::channel::is_transient;
 use heddle_proto::v1;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tonic::{Code, Request, Response, Status};
 
 /// The state that orders the writes of a client and its clones.
@@ -28,7 +28,7 @@ impl Session {
     }
 
     fn stamps(&self) -> MutexGuard<'_, HashMap<usize, u64>> {
-        self.stamps.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stamps.lock()
     }
 
     /// Returns the leadership stamp of a replica, and asks for it on first use.

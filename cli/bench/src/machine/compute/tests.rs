@@ -1,5 +1,4 @@
 //! What `bench.c` computes, in Rust, and that both come to the same.
-#![allow(clippy::unwrap_used)]
 
 use super::super::engine::{Guest, bare};
 use super::checksum;

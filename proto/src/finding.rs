@@ -1,0 +1,1 @@
+//! Findings: the divergences of a batch, grouped by cause.

@@ -1,0 +1,1 @@
+//! Parsers for sizes, counts and durations.
