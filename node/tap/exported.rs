@@ -20,7 +20,8 @@ pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
 /// Has the main thread call `handler` at each stop and start, while the vCPU is paused.
 pub fn at_stop_and_start(handler: Handler) -> Option<()> {
     // SAFETY: QEMU declares it so.
-    let add: extern "C" fn(Handler, *mut c_void) -> *mut c_void = unsafe { symbol(c"qemu_add_vm_change_state_handler")? };
+    let add: extern "C" fn(Handler, *mut c_void) -> *mut c_void =
+        unsafe { symbol(c"qemu_add_vm_change_state_handler")? };
     add(handler, null_mut());
     Some(())
 }

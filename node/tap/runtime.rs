@@ -43,7 +43,11 @@ unsafe impl<T: Send + Sync> Sync for SetOnce<T> {}
 
 impl<T> SetOnce<T> {
     pub const fn new() -> Self {
-        SetOnce { is_claimed: AtomicBool::new(false), is_set: AtomicBool::new(false), value: UnsafeCell::new(None) }
+        SetOnce {
+            is_claimed: AtomicBool::new(false),
+            is_set: AtomicBool::new(false),
+            value: UnsafeCell::new(None),
+        }
     }
 
     /// Stores the value. Returns `None` if an earlier call has stored one.

@@ -6,8 +6,8 @@
 //! names. Elsewhere its poll is cut to naps: the time that passed need not pass again.
 
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, getenv, lseek64, mmap64,
-    open64, syscall, thread, usleep,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, getenv, lseek64,
+    mmap64, open64, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -157,7 +157,10 @@ pub unsafe extern "C" fn ppoll(
     let ready = next!(
         c"ppoll",
         fn(*mut c_void, core::ffi::c_ulong, *const c_void, *const c_void) -> c_int,
-        fds, count, time, signals
+        fds,
+        count,
+        time,
+        signals
     );
     // The log went on while it polled.
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == IOTHREAD {

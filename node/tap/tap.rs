@@ -150,7 +150,8 @@ fn mark(offset: u64) {
         return;
     }
     MARKED.store(thread, Ordering::Relaxed);
-    let (Some(bytes), Some(room), Some(written), Some(taken)) = (field(24), field(32), field(72), field(136)) else {
+    let (Some(bytes), Some(room), Some(written), Some(taken)) = (field(24), field(32), field(72), field(136))
+    else {
         return;
     };
     let count = written.load(Ordering::Relaxed);
@@ -314,7 +315,8 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_i
         let own = now + STANDSTILL_NANOSECONDS;
         let first = limit.compare_exchange(0, own, Ordering::AcqRel, Ordering::Acquire);
         let at = now.min(first.map_or_else(|known| known, |_| own));
-        *time = Timespec { seconds: (at / 1_000_000_000) as c_long, nanoseconds: (at % 1_000_000_000) as c_long };
+        *time =
+            Timespec { seconds: (at / 1_000_000_000) as c_long, nanoseconds: (at % 1_000_000_000) as c_long };
     }
     said
 }
@@ -404,7 +406,10 @@ pub unsafe extern "C" fn fwrite(data: *const c_void, size: usize, count: usize, 
         return next!(
             c"fwrite",
             fn(*const c_void, usize, usize, *mut File) -> usize,
-            data, size, count, file
+            data,
+            size,
+            count,
+            file
         );
     }
     for at in 0..size.saturating_mul(count) {
@@ -425,11 +430,7 @@ pub unsafe extern "C" fn getc(file: *mut File) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fread(data: *mut c_void, size: usize, count: usize, file: *mut File) -> usize {
     if !is_log(file) {
-        return next!(
-            c"fread",
-            fn(*mut c_void, usize, usize, *mut File) -> usize,
-            data, size, count, file
-        );
+        return next!(c"fread", fn(*mut c_void, usize, usize, *mut File) -> usize, data, size, count, file);
     }
     for at in 0..size.saturating_mul(count) {
         match read() {

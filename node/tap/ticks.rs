@@ -46,8 +46,12 @@ pub fn stand() {
         if dlsym(null_mut(), c"cpu_ppc_tb_init".as_ptr()).is_null() {
             return;
         }
-        let action =
-            Action { handler: trapped as *const c_void, mask: [0; 16], flags: SA_SIGINFO, restorer: null_mut() };
+        let action = Action {
+            handler: trapped as *const c_void,
+            mask: [0; 16],
+            flags: SA_SIGINFO,
+            restorer: null_mut(),
+        };
         let is_set = sigaction(SIGSEGV, &action, null_mut()) == 0 && prctl(PR_SET_TSC, TSC_SIGSEGV) == 0;
         STAND.store(is_set, Ordering::Relaxed);
         thread_state().is_main.set(is_set);
