@@ -1,21 +1,24 @@
-//! An s390x's condition code. TCG keeps it apart from the PSW, and QEMU saves the PSW alone: behind a snapshot the next
-//! branch could go the other way. So the code is put into the PSW when the guest stops, and taken from there when it goes on.
+//! Preserves the s390x condition code across snapshots.
+//!
+//! TCG stores the condition code outside the PSW, but QEMU saves only the PSW. After a snapshot is loaded,
+//! the next branch could therefore go the other way. This module copies the condition code into the PSW when
+//! the guest stops, and copies it back when the guest resumes.
 
 use super::exported::{at_stop_and_start, symbol};
 use super::runtime::SetOnce;
 use core::ffi::{c_int, c_void};
 use core::sync::atomic::{AtomicBool, Ordering};
 
-/// gdb's number of the PSW's mask.
+/// gdb's register number for the PSW mask.
 const MASK: c_int = 0;
-/// The mask's bit that halts the CPU.
+/// The bit of the PSW mask that halts the CPU.
 const WAIT: u64 = 1 << 49;
 
 type Cpu = *mut c_void;
-/// GLib's `GByteArray`, which begins with the address of its bytes.
+/// GLib's `GByteArray`, whose first field points to its bytes.
 type ByteArray = *mut *const [u8; 8];
 
-/// The registers are reached as gdb reaches them: that depends on no layout of QEMU's structs.
+/// QEMU's gdb accessors for registers. Using them avoids any dependency on the layout of QEMU's structs.
 struct Qemu {
     cpu: extern "C" fn(c_int) -> Cpu,
     read: extern "C" fn(Cpu, ByteArray, c_int) -> c_int,
@@ -27,8 +30,8 @@ struct Qemu {
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Has the tap told of each stop and start, if this QEMU is an s390x's.
-pub fn keep() -> Option<()> {
+/// Registers the stop and resume handler. Returns `None` if this QEMU does not emulate s390x.
+pub fn preserve_across_snapshots() -> Option<()> {
     // SAFETY: these are the types that QEMU and GLib declare.
     let qemu = unsafe {
         Qemu {
@@ -41,19 +44,19 @@ pub fn keep() -> Option<()> {
         }
     };
     QEMU.set(qemu)?;
-    at_stop_and_start(changed)
+    at_stop_and_start(on_state_change)
 }
 
-extern "C" fn changed(_: *mut c_void, goes_on: bool, _state: c_int) {
+extern "C" fn on_state_change(_: *mut c_void, is_running: bool, _state: c_int) {
     let Some(qemu) = QEMU.get().filter(|qemu| !(qemu.cpu)(0).is_null()) else { return };
     let (seen, saved) = (qemu.mask(), qemu.without_tcg(Qemu::mask));
     if seen == saved {
         return;
     }
-    if goes_on {
+    if is_running {
         qemu.set_mask(saved & !WAIT);
     }
-    qemu.without_tcg(|qemu| qemu.set_mask(if goes_on { saved } else { seen }));
+    qemu.without_tcg(|qemu| qemu.set_mask(if is_running { saved } else { seen }));
 }
 
 impl Qemu {
@@ -70,7 +73,8 @@ impl Qemu {
         (self.write)((self.cpu)(0), &mask.to_be_bytes(), MASK);
     }
 
-    /// Without TCG, QEMU reads and writes the mask that it saves, and nothing else.
+    /// Runs `access` while QEMU believes that TCG is off. The accessors then read and write only the saved
+    /// mask.
     fn without_tcg<T>(&self, access: impl FnOnce(&Qemu) -> T) -> T {
         let before = self.is_tcg.swap(false, Ordering::Relaxed);
         let found = access(self);

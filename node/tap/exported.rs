@@ -1,25 +1,28 @@
-//! QEMU's own functions. A build with modules exports them, as those of distributions do.
+//! Looks up QEMU's own functions. A QEMU built with module support exports them, and distributions build it
+//! that way.
 
 use super::dlsym;
 use core::ffi::{CStr, c_int, c_void};
 use core::mem::transmute_copy;
 use core::ptr::null_mut;
 
-/// Takes nothing of ours, whether the guest goes on, and its run state.
+/// QEMU's `VMChangeStateHandler`. Its arguments are an unused pointer, whether the guest is running, and the
+/// run state.
 pub type Handler = extern "C" fn(*mut c_void, bool, c_int);
 
-/// `T` must be the type of the symbol's address.
+/// Returns the address of an exported symbol. The caller must pass the symbol's pointer type as `T`.
 pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
-    // SAFETY: the name is terminated, and the caller knows the type.
+    // SAFETY: `name` is NUL-terminated, and the caller guarantees the type.
     unsafe {
         let found = dlsym(null_mut(), name.as_ptr());
         (!found.is_null()).then(|| transmute_copy(&found))
     }
 }
 
-/// Has the main thread call `handler` at each stop and start, while the vCPU is paused.
+/// Registers `handler`. QEMU's main thread calls it whenever the guest stops or resumes, while the vCPU is
+/// paused.
 pub fn at_stop_and_start(handler: Handler) -> Option<()> {
-    // SAFETY: QEMU declares it so.
+    // SAFETY: this is the type that QEMU declares.
     let add: extern "C" fn(Handler, *mut c_void) -> *mut c_void =
         unsafe { symbol(c"qemu_add_vm_change_state_handler")? };
     add(handler, null_mut());

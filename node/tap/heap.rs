@@ -1,5 +1,7 @@
-//! QEMU's heap where it reaches the guest: a multiboot kernel's last page is padded with what lies behind the kernel,
-//! and that is whatever the heap had there. Each QEMU would show its guest something else.
+//! Keeps uninitialized heap memory away from the guest.
+//!
+//! QEMU pads the last page of a multiboot kernel with whatever follows the kernel on its heap. Those bytes
+//! differ between runs, so a replay would diverge.
 
 use core::ffi::c_void;
 use core::ptr::null_mut;
@@ -9,15 +11,15 @@ unsafe extern "C" {
     fn malloc_usable_size(at: *mut c_void) -> usize;
 }
 
-/// The C library's, but what is new is zeros.
+/// Replaces `realloc`, and fills the added bytes with zeros.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn realloc(at: *mut c_void, bytes: usize) -> *mut c_void {
-    // SAFETY: the caller's is the heap's, or null.
-    let had = if at.is_null() { 0 } else { unsafe { malloc_usable_size(at) } };
+    // SAFETY: `at` is not null, so it points to a heap allocation.
+    let old_bytes = if at.is_null() { 0 } else { unsafe { malloc_usable_size(at) } };
     let moved = next!(c"realloc", fn(*mut c_void, usize) -> *mut c_void, at, bytes);
-    if !moved.is_null() && bytes > had {
-        // SAFETY: it has so many bytes now.
-        unsafe { moved.cast::<u8>().add(had).write_bytes(0, bytes - had) };
+    if !moved.is_null() && bytes > old_bytes {
+        // SAFETY: the allocation now has at least `bytes` bytes.
+        unsafe { moved.cast::<u8>().add(old_bytes).write_bytes(0, bytes - old_bytes) };
     }
     moved
 }

@@ -1,5 +1,8 @@
-//! A paused guest's timers. QEMU turns their clock off at a stop, and the vCPU thread's loop turns it on again. A timer
-//! that is due then fires in the pause. That of `shift=auto` does nothing there, but changes the shift in a replay.
+//! Keeps timers from firing while the guest is paused.
+//!
+//! QEMU disables the virtual clock when the guest stops, but the vCPU thread's loop enables it again, so a
+//! timer that is due fires during the pause. The timer of `shift=auto` has no effect then, but in a replay it
+//! changes the shift.
 
 use super::exported::{at_stop_and_start, symbol};
 use super::runtime::SetOnce;
@@ -21,7 +24,8 @@ struct Qemu {
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Keeps the clock off during each pause; `None` if this QEMU does not export what that takes.
+/// Keeps the virtual clock disabled during every pause. Returns `None` if this QEMU does not export the
+/// functions needed.
 pub fn hold_timers() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     let qemu = unsafe {
@@ -35,8 +39,8 @@ pub fn hold_timers() -> Option<()> {
     at_stop_and_start(listen)
 }
 
-/// Each list of timers is notified when its clock is turned on, even an empty one.
-extern "C" fn listen(_: *mut c_void, _goes_on: bool, _state: c_int) {
+/// Creates an empty timer list, once. QEMU notifies every timer list when its clock is enabled.
+extern "C" fn listen(_: *mut c_void, _is_running: bool, _state: c_int) {
     static HAS_LIST: AtomicBool = AtomicBool::new(false);
     if let Some(qemu) = QEMU.get()
         && !HAS_LIST.swap(true, Ordering::Relaxed)

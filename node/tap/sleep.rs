@@ -1,9 +1,12 @@
-//! The sleep of QEMU's main loop in a replay.
+//! Controls how QEMU's main loop sleeps during a replay, to make the replay faster.
 //!
-//! It is kept in its poll, where it holds no lock, while the log has work for the vCPU thread
-//! alone: QEMU's two threads would otherwise take turns at every event. The ranges of the log
-//! where that is so come from the node, as pairs of offsets in the file that HEDDLE_TAP_HOLDS
-//! names. Elsewhere its poll is cut to naps: the time that passed need not pass again.
+//! Many ranges of the log contain only events of the vCPU thread. Inside such a range, the tap holds the main
+//! loop in `ppoll`, where it owns no lock. Otherwise the two threads would hand the replay lock back and
+//! forth at every event. The node lists the ranges as pairs of offsets in the file named by
+//! `HEDDLE_TAP_HOLDS`.
+//!
+//! Outside those ranges, the tap shortens the timeout of `ppoll`, because a replay need not wait as long as
+//! the recording did.
 
 use super::{
     AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, getenv, lseek64,
@@ -19,42 +22,47 @@ const SYS_FUTEX: c_long = 202;
 const SYS_FUTEX: c_long = 98;
 const FUTEX_WAIT_PRIVATE: c_int = 128;
 const FUTEX_WAKE_PRIVATE: c_int = 129;
-/// A range in which nothing moves for so long is left: somebody may want to ask something.
+/// The main loop is released if the log does not advance for this long, so that it can answer monitor
+/// commands.
 static HOLD: Timespec = Timespec { seconds: 0, nanoseconds: 20_000_000 };
-/// The same where a shutdown comes, on which a main loop that is awake would act too soon.
+/// The timeout for a range that leads up to a shutdown event, which a running main loop would handle too
+/// early.
 static STRICT_HOLD: Timespec = Timespec { seconds: 2, nanoseconds: 0 };
-/// The mark of such a range, in its end.
+/// Set in the end offset of a range that leads up to a shutdown event.
 const STRICT: u64 = 1 << 63;
 
-/// How long a replay's main loop may sleep before it looks at the log again: the first,
-/// if the log has moved since the last time, and twice as long every time it has not.
+/// The bounds of the main loop's poll timeout. It starts at the minimum whenever the log has advanced, and
+/// doubles while the log does not advance.
 const NAP_MIN_NANOSECONDS: c_long = 50_000;
 const NAP_MAX_NANOSECONDS: c_long = 4_000_000;
 
-/// How often the monitor's thread looks for a question in a replay: QEMU wakes it at
-/// every event, for nothing.
+/// How long the monitor thread sleeps before each poll. Without this, QEMU would wake it needlessly at every
+/// event.
 const MONITOR_NAP_MICROSECONDS: u32 = 2000;
 
-/// Ranges of the log that are the vCPU thread's alone, and the first not yet passed.
+/// The ranges of the log that contain only vCPU events, as pairs of offsets.
 static HOLDS: AtomicPtr<u64> = AtomicPtr::new(null_mut());
 static HOLD_COUNT: AtomicU64 = AtomicU64::new(0);
+/// The index of the first range that the replay has not passed yet.
 static HOLD_NEXT: AtomicU64 = AtomicU64::new(0);
-/// The offset at which the sleeping main loop is woken; the futex it sleeps on.
+/// The log offset at which to wake the main loop.
 static WAKE_AT: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The futex on which the main loop sleeps.
 static SLEEPER: AtomicU32 = AtomicU32::new(0);
-/// The descriptors, a bit for each, by which the vCPU thread has called others during this sleep.
-static CALLED: AtomicU64 = AtomicU64::new(0);
-/// Where the log stood when a hold ended in vain: the guest computes, or is stopped and
-/// somebody asks something.
-static STILL_AT: AtomicU64 = AtomicU64::new(u64::MAX);
-/// Where it stood when the monitor's thread polled last.
+/// A bit for each eventfd that the vCPU thread has signalled during the current hold.
+static SIGNALLED: AtomicU64 = AtomicU64::new(0);
+/// The log offset at which a hold last timed out. The guest is then either computing or stopped, and in the
+/// second case the main loop must stay free to answer the monitor.
+static TIMED_OUT_AT: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The log offset when the monitor thread last polled.
 static POLLED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
-/// The main loop's last nap, and where the log stood then.
+/// The main loop's previous poll timeout, in nanoseconds.
 static NAP: AtomicI64 = AtomicI64::new(0);
+/// The log offset when the main loop last polled.
 static NAPPED_AT: AtomicU64 = AtomicU64::new(0);
 
-/// The log is read up to `at`: wakes the main loop, if it sleeps until there.
-pub fn moved(at: u64) {
+/// Wakes the main loop if it is waiting for the log to pass offset `at`.
+pub fn log_advanced(at: u64) {
     if at > WAKE_AT.load(Ordering::SeqCst) {
         WAKE_AT.store(u64::MAX, Ordering::SeqCst);
         SLEEPER.store(0, Ordering::SeqCst);
@@ -63,9 +71,9 @@ pub fn moved(at: u64) {
     }
 }
 
-/// Maps the ranges that are the vCPU thread's alone, if the node has any.
+/// Maps the file of vCPU-only ranges, if the node has provided one.
 pub fn map_holds() {
-    // SAFETY: names are terminated; the mapping is checked before it is used.
+    // SAFETY: all strings are NUL-terminated, and the mapping is checked before it is used.
     unsafe {
         let path = getenv(c"HEDDLE_TAP_HOLDS".as_ptr());
         if path.is_null() {
@@ -82,14 +90,14 @@ pub fn map_holds() {
     }
 }
 
-/// Sleeps while the log's place is in a range that is the vCPU thread's alone; with
-/// `is_strict`, only where a shutdown comes.
+/// Sleeps while the log offset is inside a vCPU-only range. With `is_strict`, only ranges that lead up to a
+/// shutdown count.
 fn hold(is_strict: bool) {
     let count = HOLD_COUNT.load(Ordering::Acquire);
     let mut next = HOLD_NEXT.load(Ordering::Relaxed);
     loop {
         let at = AT.load(Ordering::SeqCst);
-        if at >= MAP_BYTES.load(Ordering::Relaxed) || at == STILL_AT.load(Ordering::Relaxed) {
+        if at >= MAP_BYTES.load(Ordering::Relaxed) || at == TIMED_OUT_AT.load(Ordering::Relaxed) {
             return;
         }
         // SAFETY: `next` is below the number of mapped pairs.
@@ -104,23 +112,23 @@ fn hold(is_strict: bool) {
         if next >= count || at <= range(next).0 || (is_strict && !range(next).2) {
             return;
         }
-        CALLED.store(0, Ordering::SeqCst);
+        SIGNALLED.store(0, Ordering::SeqCst);
         SLEEPER.store(1, Ordering::SeqCst);
         WAKE_AT.store(range(next).1, Ordering::SeqCst);
         if AT.load(Ordering::SeqCst) <= range(next).1 {
             let time = if range(next).2 { &raw const STRICT_HOLD } else { &raw const HOLD };
-            // SAFETY: the futex word and the time live as long as the call.
+            // SAFETY: the futex word and the timeout are statics.
             unsafe { syscall(SYS_FUTEX, SLEEPER.as_ptr(), FUTEX_WAIT_PRIVATE, 1, time) };
         }
         WAKE_AT.store(u64::MAX, Ordering::SeqCst);
         if AT.load(Ordering::SeqCst) == at {
-            STILL_AT.store(at, Ordering::Relaxed);
+            TIMED_OUT_AT.store(at, Ordering::Relaxed);
             return;
         }
     }
 }
 
-/// The main loop's next nap.
+/// Returns the timeout for the main loop's next poll.
 fn next_nap() -> Timespec {
     let at = AT.load(Ordering::Relaxed);
     let has_moved = NAPPED_AT.swap(at, Ordering::Relaxed) != at;
@@ -130,10 +138,10 @@ fn next_nap() -> Timespec {
     Timespec { seconds: 0, nanoseconds: nap }
 }
 
-/// The main loop's poll. It holds no lock here, but where it waits inside of something
-/// else: then a hold ends with its time. A replay need not wait out the time that
-/// passed while it was recorded: all clocks are read from the log, so the main loop only
-/// looks again soon.
+/// Replaces `ppoll`, in which the main loop sleeps.
+///
+/// The main loop holds no lock here, except in nested waits; in that case the hold ends at its timeout.
+/// Shortening the poll is safe because a replay reads all clocks from the log.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ppoll(
     fds: *mut c_void,
@@ -148,7 +156,7 @@ pub unsafe extern "C" fn ppoll(
     let mut time = time;
     if !MAP.load(Ordering::Relaxed).is_null() && thread() == IOTHREAD {
         nap = next_nap();
-        // SAFETY: the caller's time is null or a whole one.
+        // SAFETY: `time` is null or points to a `timespec`.
         let wanted = unsafe { time.cast::<Timespec>().as_ref() };
         if wanted.is_none_or(|wanted| wanted.seconds > 0 || wanted.nanoseconds > nap.nanoseconds) {
             time = (&raw const nap).cast();
@@ -162,35 +170,37 @@ pub unsafe extern "C" fn ppoll(
         time,
         signals
     );
-    // The log went on while it polled.
+    // The replay may have entered a shutdown range during the poll.
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == IOTHREAD {
         hold(true);
     }
     ready
 }
 
-/// The monitor's thread polls by this.
+/// Replaces `poll`, in which the monitor thread sleeps.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn poll(fds: *mut c_void, count: core::ffi::c_ulong, time: c_int) -> c_int {
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == MONITOR {
         let at = AT.load(Ordering::Relaxed);
-        // Where the log stands still, what wakes it is a question.
+        // If the log has not advanced, the thread was woken by a monitor command and must not be delayed.
         if POLLED_AT.swap(at, Ordering::Relaxed) != at {
-            // SAFETY: no memory is involved.
+            // SAFETY: `usleep` takes no pointers.
             unsafe { usleep(MONITOR_NAP_MICROSECONDS) };
         }
     }
     next!(c"poll", fn(*mut c_void, core::ffi::c_ulong, c_int) -> c_int, fds, count, time)
 }
 
-/// The vCPU thread calls the other threads three times for each event, by adding 1 to an eventfd. While the main loop
-/// sleeps, the first call is enough: the descriptor stays readable.
+/// Replaces `write`, to drop redundant wake-ups.
+///
+/// The vCPU thread signals the other threads three times per event by adding 1 to an eventfd. While the main
+/// loop is held, the first signal is enough, because the eventfd stays readable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, from: *const c_void, bytes: usize) -> isize {
-    let may_be_call = bytes == 8 && (0..64).contains(&fd) && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;
-    // SAFETY: the caller has eight bytes there.
-    let is_call = may_be_call && thread() == VCPU && unsafe { from.cast::<u64>().read_unaligned() } == 1;
-    if is_call && CALLED.fetch_or(1 << fd, Ordering::SeqCst) & 1 << fd != 0 {
+    let may_be_signal = bytes == 8 && (0..64).contains(&fd) && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;
+    // SAFETY: `from` holds eight bytes.
+    let is_signal = may_be_signal && thread() == VCPU && unsafe { from.cast::<u64>().read_unaligned() } == 1;
+    if is_signal && SIGNALLED.fetch_or(1 << fd, Ordering::SeqCst) & 1 << fd != 0 {
         return 8;
     }
     next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, from, bytes)

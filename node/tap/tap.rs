@@ -1,27 +1,43 @@
-//! The tap: a small library that a QEMU is started with. It takes the place of the C
-//! library's file functions for one file, the record/replay log, and sees every byte
-//! of it with the thread that writes or reads it.
+//! The tap: a small library that is preloaded into QEMU. It replaces the C library's stream functions for one
+//! file, the record/replay log, so it sees every byte of the log and the thread that writes or reads it.
+//!
+//! The tap and the node communicate through a file that both map. The file has a one-page header, followed by
+//! two ring buffers:
 //!
 //! ```text
-//! the ring, a file that both sides map                        one page, then two rings
-//!   0 "HDLT" | 4 version | 8 mode | 12 stage | 16 pid | 24 bytes ring | 32 marks ring | 40 node's pid
-//!  64 written or read offset   | 72 marks written                by the tap
-//! 128 taken offset             | 136 marks taken                 by the node
-//! 176 not 0: the monotonic clock is to stand still              by the node
-//! 184 where it does, in nanoseconds                             by the tap
-//! 192 not 0: a paused guest's timers are held                   by the tap
-//! 256 path of the program, 1024 bytes
-//! bytes ring: the log by its offset, modulo the ring           (recording alone)
-//! marks ring: u64 offset << 8 | thread: from here on, that thread
+//! offset  field                                                     written by
+//!      0  "HDLT"                                                    node
+//!      4  version                                                   node
+//!      8  mode (record or replay)                                   node
+//!     12  stage                                                     tap
+//!     16  QEMU's pid                                                tap
+//!     24  capacity of the byte ring                                 node
+//!     32  capacity of the mark ring                                 node
+//!     40  the node's pid                                            node
+//!     64  log offset that QEMU has written or read up to            tap
+//!     72  number of marks written                                   tap
+//!    128  log offset that the node has consumed up to               node
+//!    136  number of marks consumed                                  node
+//!    144  32 bytes that only the node uses, for crash recovery      node
+//!    176  non-zero to freeze the monotonic clock                    node
+//!    184  the time at which the clock is frozen, in nanoseconds     tap
+//!    192  non-zero if a paused guest's timers are suspended         tap
+//!    256  path of the QEMU executable (1024 bytes)                  tap
+//!   4096  byte ring: the log, indexed by offset modulo the capacity (only when recording)
+//!         mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes
 //! ```
-//! Threads: 0 runs TCG, 1 called `main`, 2 neither. A recording writes no file: its
-//! bytes go to the ring, and wait there if the node takes none. A replay reads the file
-//! it was given, byte for byte, and only says how far it is and on which thread.
-//! QEMU serialises all access to the log with its replay lock; the tap relies on that.
+//!
+//! Thread 0 is the vCPU (TCG) thread, 1 is the main thread, and 2 is any other thread.
+//!
+//! While recording, QEMU writes no log file. The bytes go into the byte ring, and QEMU blocks when the ring
+//! is full. During a replay, QEMU reads the log file unchanged, and the tap only reports the offset and the
+//! reading thread. The tap relies on QEMU's replay lock to serialize all access to the log.
 //!
 //! The tap uses only functions that glibc 2.17 has, which rules out the standard library (see
 //! `node/build.rs`). Nothing here may allocate or fail on the hot path.
 #![no_std]
+// Every exported function replaces the C library's function of the same name, and has its safety requirements.
+#![allow(clippy::missing_safety_doc)]
 
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -63,7 +79,7 @@ const PROT_READ_WRITE: c_int = 3;
 const MAP_SHARED: c_int = 1;
 const EOF: c_int = -1;
 const VERSION: u32 = 1;
-/// The path of the program, without its end.
+/// The maximum length of the executable's path, without the terminating NUL.
 const PROGRAM_BYTES_MAX: usize = 1023;
 const AT_EXECFN: core::ffi::c_ulong = 31;
 const PAGE: usize = 4096;
@@ -77,51 +93,55 @@ pub struct Timespec {
 const VCPU: u8 = 0;
 const IOTHREAD: u8 = 1;
 const OTHER: u8 = 2;
-/// Never touches the log.
+/// The QMP monitor's thread, which never accesses the log.
 const MONITOR: u8 = 3;
 const CLOCK_MONOTONIC: c_int = 1;
 const MODE_RECORD: u32 = 1;
-/// The library was loaded.
+/// QEMU has loaded the tap.
 const STAGE_LOADED: u32 = 1;
-/// The log was opened through it.
+/// QEMU has opened the log through the tap.
 const STAGE_OPEN: u32 = 2;
-/// The log was closed.
+/// QEMU has closed the log.
 const STAGE_CLOSED: u32 = 3;
 
 static RING: AtomicPtr<u8> = AtomicPtr::new(null_mut());
-/// The stream QEMU holds for the log: a real one, so that nothing else mistakes it.
+/// QEMU's `FILE` for the log. It is a real stream, so no other stream can have the same address.
 static LOG: AtomicPtr<File> = AtomicPtr::new(null_mut());
-/// The log's bytes in a replay.
+/// The memory-mapped log during a replay.
 static MAP: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 static MAP_BYTES: AtomicU64 = AtomicU64::new(0);
-/// Where the stream stands, and the end of what was written.
+/// The current offset of the log stream.
 static AT: AtomicU64 = AtomicU64::new(0);
+/// The offset just past the last byte written.
 static END: AtomicU64 = AtomicU64::new(0);
 static IS_AT_EOF: AtomicU32 = AtomicU32::new(0);
-/// The last mark: where the next byte of the same thread would need none.
+/// The thread of the latest mark.
 static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The offset just past the latest access. The same thread needs no new mark to continue there.
 static MARKED_NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
 
+/// Returns the 64-bit field at this offset of the shared file, or `None` if the file is not mapped.
 fn field<'a>(at: usize) -> Option<&'a AtomicU64> {
     let ring = RING.load(Ordering::Relaxed);
-    // SAFETY: the ring is mapped for the process's life and at least a page long.
+    // SAFETY: the file stays mapped until the process exits, and is at least one page long.
     (!ring.is_null()).then(|| unsafe { &*ring.add(at).cast::<AtomicU64>() })
 }
 
+/// Like [`field`], for a 32-bit field.
 fn word<'a>(at: usize) -> Option<&'a AtomicU32> {
     let ring = RING.load(Ordering::Relaxed);
-    // SAFETY: as above.
+    // SAFETY: the file stays mapped until the process exits, and is at least one page long.
     (!ring.is_null()).then(|| unsafe { &*ring.add(at).cast::<AtomicU32>() })
 }
 
-/// Which thread this is. QEMU names the TCG thread with `-name debug-threads=on`.
+/// Identifies the calling thread. QEMU names its TCG thread because the node passes `-name debug-threads=on`.
 fn thread() -> u8 {
     let known = &runtime::thread_state().kind;
     if known.get() != u8::MAX {
         return known.get();
     }
     let mut name = [0u8; 16];
-    // SAFETY: no arguments, and a buffer of the size the call wants.
+    // SAFETY: `name` has the 16 bytes that `PR_GET_NAME` needs, and the other calls take no pointers.
     let is_main = unsafe {
         prctl(PR_GET_NAME, name.as_mut_ptr());
         c_long::from(getpid()) == syscall(SYS_GETTID)
@@ -136,12 +156,12 @@ fn thread() -> u8 {
     };
     known.set(found);
     if found != IOTHREAD {
-        ticks::go_on();
+        ticks::unfreeze();
     }
     found
 }
 
-/// Notes the thread at `offset`, if it is not the one of the byte before.
+/// Records that the calling thread accesses the log at `offset`, unless it also accessed the previous byte.
 fn mark(offset: u64) {
     let thread = u64::from(thread());
     let is_same = MARKED.load(Ordering::Relaxed) == thread && MARKED_NEXT.load(Ordering::Relaxed) == offset;
@@ -150,16 +170,17 @@ fn mark(offset: u64) {
         return;
     }
     MARKED.store(thread, Ordering::Relaxed);
-    let (Some(bytes), Some(room), Some(written), Some(taken)) = (field(24), field(32), field(72), field(136))
+    let (Some(bytes), Some(capacity), Some(written), Some(taken)) =
+        (field(24), field(32), field(72), field(136))
     else {
         return;
     };
     let count = written.load(Ordering::Relaxed);
-    while count - taken.load(Ordering::Acquire) >= room.load(Ordering::Relaxed) {
-        // SAFETY: no memory is involved.
+    while count - taken.load(Ordering::Acquire) >= capacity.load(Ordering::Relaxed) {
+        // SAFETY: `usleep` takes no pointers.
         unsafe { usleep(200) };
     }
-    let slot = (count % room.load(Ordering::Relaxed)) as usize;
+    let slot = (count % capacity.load(Ordering::Relaxed)) as usize;
     let at = PAGE + bytes.load(Ordering::Relaxed) as usize + slot * 8;
     if let Some(mark) = field(at) {
         mark.store(offset << 8 | thread, Ordering::Relaxed);
@@ -167,18 +188,19 @@ fn mark(offset: u64) {
     written.store(count + 1, Ordering::Release);
 }
 
+/// Returns the address of the C library's function `name`, and caches it in `slot`.
 fn real(slot: &AtomicPtr<c_void>, name: &CStr) -> *mut c_void {
     let found = slot.load(Ordering::Relaxed);
     if !found.is_null() {
         return found;
     }
-    // SAFETY: the name is terminated.
+    // SAFETY: `name` is NUL-terminated.
     let found = unsafe { dlsym(RTLD_NEXT, name.as_ptr()) };
     slot.store(found, Ordering::Relaxed);
     found
 }
 
-/// Calls the C library's own function.
+/// Calls the C library's version of a function that the tap replaces.
 macro_rules! next {
     ($name:literal, fn($($kind:ty),*) -> $out:ty, $($argument:expr),*) => {{
         static SLOT: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
@@ -189,19 +211,19 @@ macro_rules! next {
 }
 
 mod condition;
+mod console;
 mod exported;
 mod heap;
-mod lines;
 mod paused;
 mod runtime;
 mod sleep;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
-/// Other hosts' counters can't be trapped.
+/// The tick counter can be trapped only on x86-64 hosts.
 #[cfg(not(target_arch = "x86_64"))]
 mod ticks {
-    pub fn stand() {}
-    pub fn go_on() {}
+    pub fn freeze() {}
+    pub fn unfreeze() {}
     pub fn clock(_clock: super::c_int, _time: *mut super::Timespec) -> Option<super::c_int> {
         None
     }
@@ -216,10 +238,10 @@ fn is_recording() -> bool {
     word(8).is_some_and(|mode| mode.load(Ordering::Relaxed) == MODE_RECORD)
 }
 
-/// Maps the ring when the library is loaded, and says which program this is: behind a
-/// wrapper script, the last to say so is the real one.
+/// Maps the shared file when the library is loaded, and writes the path of the executable into it. If QEMU is
+/// started through a wrapper script, the real QEMU loads the tap last and overwrites the wrapper's path.
 extern "C" fn load() {
-    // SAFETY: names are terminated; the mapping is checked before it is used.
+    // SAFETY: all strings are NUL-terminated, and the mapping is checked before it is used.
     unsafe {
         let path = getenv(c"HEDDLE_TAP_RING".as_ptr());
         if path.is_null() {
@@ -241,7 +263,7 @@ extern "C" fn load() {
             return;
         }
         RING.store(ring, Ordering::Release);
-        // An emulator dies with its node; one whose node is gone already never starts.
+        // QEMU must not outlive its node. Exit now if the node died before the signal was set up.
         prctl(PR_SET_PDEATHSIG, SIGKILL);
         let node = (*ring.add(40).cast::<AtomicU64>()).load(Ordering::Relaxed) as c_int;
         if node > 1 && kill(node, 0) != 0 {
@@ -250,7 +272,7 @@ extern "C" fn load() {
         let path = ring.add(256).cast::<c_char>();
         let len = readlink(c"/proc/self/exe".as_ptr(), path, PROGRAM_BYTES_MAX);
         *path.add(len.max(0) as usize) = 0;
-        // A program that was started through its loader is what the loader says it is.
+        // If QEMU was started through the dynamic loader, `/proc/self/exe` names the loader instead.
         let name = strrchr(path, c_int::from(b'/'));
         if !name.is_null() && strncmp(name, c"/ld-".as_ptr(), 4) == 0 {
             let program = getauxval(AT_EXECFN) as *const c_char;
@@ -262,7 +284,7 @@ extern "C" fn load() {
             pid.store(getpid() as u64, Ordering::Relaxed);
             stage.store(STAGE_LOADED, Ordering::Release);
         }
-        ticks::stand();
+        ticks::freeze();
     }
 }
 
@@ -274,16 +296,16 @@ fn is_log_path(path: *const c_char) -> bool {
     if RING.load(Ordering::Acquire).is_null() || path.is_null() {
         return false;
     }
-    // SAFETY: both strings are terminated: the caller's, and one of the environment.
+    // SAFETY: the caller's path and the environment's value are both NUL-terminated.
     unsafe {
         let wanted = getenv(c"HEDDLE_TAP_LOG".as_ptr());
         !wanted.is_null() && strcmp(path, wanted) == 0
     }
 }
 
-/// Maps the log that a replay reads; false if that can't be done.
+/// Maps the log file for a replay. Returns false on failure.
 fn map_log(path: *const c_char) -> bool {
-    // SAFETY: the path is terminated; the mapping is checked before it is used.
+    // SAFETY: `path` is NUL-terminated, and the mapping is checked before it is used.
     unsafe {
         let fd = open64(path, 0);
         let bytes = lseek64(fd, 0, 2);
@@ -298,34 +320,34 @@ fn map_log(path: *const c_char) -> bool {
     true
 }
 
-/// How far the monotonic clock still runs when it is to stand: all threads know it by then, and
-/// none has seen a later time.
-const STANDSTILL_NANOSECONDS: u64 = 1_000_000;
+/// How long the monotonic clock keeps running after a request to freeze it. This margin lets every thread see
+/// the request before any of them reads a later time, so the clock never goes backwards.
+const FREEZE_DELAY_NANOSECONDS: u64 = 1_000_000;
 
-/// The clocks. The node lets the monotonic one stand still while it stops the guest.
+/// Replaces `clock_gettime`, so that the node can freeze the monotonic clock while it stops the guest.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
-    let said = ticks::clock(clock, time)
+    let status = ticks::clock(clock, time)
         .unwrap_or_else(|| next!(c"clock_gettime", fn(c_int, *mut Timespec) -> c_int, clock, time));
-    let stands = field(176).is_some_and(|stands| stands.load(Ordering::Acquire) != 0);
-    if let Some(limit) = field(184).filter(|_| stands && clock == CLOCK_MONOTONIC && said == 0) {
-        // SAFETY: the C library has just filled the caller's time in.
+    let is_frozen = field(176).is_some_and(|is_frozen| is_frozen.load(Ordering::Acquire) != 0);
+    if let Some(limit) = field(184).filter(|_| is_frozen && clock == CLOCK_MONOTONIC && status == 0) {
+        // SAFETY: the C library has just written to `time`.
         let time = unsafe { &mut *time };
         let now = time.seconds as u64 * 1_000_000_000 + time.nanoseconds as u64;
-        let own = now + STANDSTILL_NANOSECONDS;
+        let own = now + FREEZE_DELAY_NANOSECONDS;
         let first = limit.compare_exchange(0, own, Ordering::AcqRel, Ordering::Acquire);
         let at = now.min(first.map_or_else(|known| known, |_| own));
         *time =
             Timespec { seconds: (at / 1_000_000_000) as c_long, nanoseconds: (at % 1_000_000_000) as c_long };
     }
-    said
+    status
 }
 
-/// Opens a file; the log is opened as a real stream whose bytes go another way.
+/// Replaces `fopen64`. The log gets a real stream, but its bytes bypass that stream.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *mut File {
     let is_log = is_log_path(path);
-    // A recording's bytes go to the ring alone.
+    // While recording, the bytes go only to the ring.
     let opened = if is_log && is_recording() { c"/dev/null".as_ptr() } else { path };
     let stream = next!(c"fopen64", fn(*const c_char, *const c_char) -> *mut File, opened, mode);
     if !is_log || stream.is_null() {
@@ -335,14 +357,14 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
         return null_mut();
     }
     sleep::map_holds();
-    condition::keep();
+    condition::preserve_across_snapshots();
     if let Some(holds) = field(192).filter(|_| is_recording()) {
         holds.store(paused::hold_timers().is_some().into(), Ordering::Release);
     }
     LOG.store(stream, Ordering::Release);
-    // Children of QEMU's are none of ours.
+    // QEMU's child processes must not load the tap.
     for name in [c"LD_PRELOAD", c"HEDDLE_TAP_LOG", c"HEDDLE_TAP_RING", c"HEDDLE_TAP_HOLDS"] {
-        // SAFETY: the name is terminated.
+        // SAFETY: `name` is NUL-terminated.
         unsafe { unsetenv(name.as_ptr()) };
     }
     if let Some(stage) = word(12) {
@@ -351,29 +373,30 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     stream
 }
 
-/// Writes one byte at the stream's place.
+/// Writes one byte of the log at the current offset.
 fn write(byte: u8) {
     let (Some(ring_bytes), Some(written), Some(taken)) = (field(24), field(64), field(128)) else { return };
     let at = AT.load(Ordering::Relaxed);
     AT.store(at + 1, Ordering::Relaxed);
     if at < END.load(Ordering::Relaxed) {
-        // The version, written over the header at the end: the node supplies its own.
+        // QEMU writes the version into the header when it closes the log. The node writes its own header
+        // instead.
         return;
     }
-    let room = ring_bytes.load(Ordering::Relaxed);
-    while at - taken.load(Ordering::Acquire) >= room {
-        // The node takes nothing: the guest waits, as nothing may be lost.
-        // SAFETY: no memory is involved.
+    let capacity = ring_bytes.load(Ordering::Relaxed);
+    while at - taken.load(Ordering::Acquire) >= capacity {
+        // The ring is full. Block the guest until the node catches up, because no byte may be lost.
+        // SAFETY: `usleep` takes no pointers.
         unsafe { usleep(200) };
     }
     mark(at);
-    // SAFETY: the place is within the ring, which is mapped for the process's life.
-    unsafe { *RING.load(Ordering::Relaxed).add(PAGE + (at % room) as usize) = byte };
+    // SAFETY: the offset is inside the byte ring, which stays mapped until the process exits.
+    unsafe { *RING.load(Ordering::Relaxed).add(PAGE + (at % capacity) as usize) = byte };
     END.store(at + 1, Ordering::Relaxed);
     written.store(at + 1, Ordering::Release);
 }
 
-/// Reads one byte from the stream's place.
+/// Reads one byte of the log at the current offset.
 fn read() -> c_int {
     let at = AT.load(Ordering::Relaxed);
     if at >= MAP_BYTES.load(Ordering::Relaxed) {
@@ -387,7 +410,7 @@ fn read() -> c_int {
     if let Some(read) = field(64) {
         read.store(at + 1, Ordering::Release);
     }
-    sleep::moved(at + 1);
+    sleep::log_advanced(at + 1);
     c_int::from(byte)
 }
 
@@ -413,7 +436,7 @@ pub unsafe extern "C" fn fwrite(data: *const c_void, size: usize, count: usize, 
         );
     }
     for at in 0..size.saturating_mul(count) {
-        // SAFETY: the caller gives `size * count` bytes.
+        // SAFETY: `data` holds `size * count` bytes.
         write(unsafe { *data.cast::<u8>().add(at) });
     }
     count
@@ -435,7 +458,7 @@ pub unsafe extern "C" fn fread(data: *mut c_void, size: usize, count: usize, fil
     for at in 0..size.saturating_mul(count) {
         match read() {
             EOF => return at / size.max(1),
-            // SAFETY: the caller gives room for `size * count` bytes.
+            // SAFETY: `data` has space for `size * count` bytes.
             byte => unsafe { *data.cast::<u8>().add(at) = byte as u8 },
         }
     }
@@ -453,13 +476,13 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
         _ if is_recording() => END.load(Ordering::Relaxed),
         _ => MAP_BYTES.load(Ordering::Relaxed),
     };
-    let at = base.saturating_add_signed(offset as i64);
+    let at = base.saturating_add_signed(offset);
     AT.store(at, Ordering::Relaxed);
     IS_AT_EOF.store(0, Ordering::Relaxed);
-    // Behind a seek the next byte is marked anew: what was read ahead counts no more.
+    // A seek discards any read-ahead, so the next byte needs a new mark.
     MARKED_NEXT.store(u64::MAX, Ordering::Relaxed);
     if is_recording() && END.load(Ordering::Relaxed) == 0 {
-        // The header's place, left open at the start.
+        // QEMU begins by seeking past the header, which it writes last.
         END.store(at, Ordering::Relaxed);
         if let (Some(written), Some(taken)) = (field(64), field(128)) {
             taken.store(at, Ordering::Relaxed);

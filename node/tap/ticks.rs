@@ -1,6 +1,8 @@
-//! A PowerPC's time base. Whenever a guest goes on, QEMU sets it off against the host's tick counter: each run of a guest
-//! would begin at another time. For QEMU's main thread, which does so, the counter stands still; what remains is the
-//! guest's own clock.
+//! Makes the PowerPC time base deterministic.
+//!
+//! Whenever the guest resumes, QEMU adjusts the time base by the host's tick counter (TSC), so every run
+//! would start at a different time. This module makes the counter read as zero on QEMU's main thread, which
+//! does the adjustment. The time base then depends only on the guest's own clock.
 
 use super::runtime::thread_state;
 use super::{Timespec, dlsym, getauxval, prctl, syscall};
@@ -18,12 +20,13 @@ const PR_SET_TSC: c_int = 26;
 const TSC_ENABLE: c_int = 1;
 const TSC_SIGSEGV: c_int = 2;
 const SYS_CLOCK_GETTIME: c_long = 228;
-/// Where the kernel's own code is mapped, which reads the clocks by the same counter, and more than it has.
+/// The address of the vDSO. Its clock functions read the tick counter too, and need the real value.
 const AT_SYSINFO_EHDR: core::ffi::c_ulong = 33;
-const KERNELS_BYTES: u64 = 64 << 10;
+/// An upper bound for the size of the vDSO.
+const VDSO_BYTES_MAX: u64 = 64 << 10;
 const RDTSC: [u8; 2] = [0x0f, 0x31];
 const RDTSCP: [u8; 3] = [0x0f, 0x01, 0xf9];
-/// Of `ucontext_t`, in words: the registers begin there.
+/// The offset of the registers in `ucontext_t`, in 64-bit words.
 const REGISTERS: usize = 5;
 const RDX: usize = REGISTERS + 12;
 const RAX: usize = REGISTERS + 13;
@@ -37,11 +40,12 @@ struct Action {
     restorer: *const c_void,
 }
 
-static STAND: AtomicBool = AtomicBool::new(false);
+static IS_FROZEN: AtomicBool = AtomicBool::new(false);
 
-/// Lets the counter stand still for this thread and those that it starts, if this QEMU has a time base.
-pub fn stand() {
-    // SAFETY: the name is terminated; the handler has the signature that `SA_SIGINFO` asks for.
+/// Traps reads of the tick counter on this thread and the threads that it starts. Does nothing unless this
+/// QEMU emulates PowerPC.
+pub fn freeze() {
+    // SAFETY: the name is NUL-terminated, and the handler has the signature that `SA_SIGINFO` requires.
     unsafe {
         if dlsym(null_mut(), c"cpu_ppc_tb_init".as_ptr()).is_null() {
             return;
@@ -53,29 +57,31 @@ pub fn stand() {
             restorer: null_mut(),
         };
         let is_set = sigaction(SIGSEGV, &action, null_mut()) == 0 && prctl(PR_SET_TSC, TSC_SIGSEGV) == 0;
-        STAND.store(is_set, Ordering::Relaxed);
+        IS_FROZEN.store(is_set, Ordering::Relaxed);
         thread_state().is_main.set(is_set);
     }
 }
 
-/// Any other thread's runs: it asks for the time alone.
-pub fn go_on() {
-    if STAND.load(Ordering::Relaxed) {
-        // SAFETY: no memory is involved.
+/// Restores the real tick counter on the calling thread. Threads other than the main thread use it only to
+/// read clocks.
+pub fn unfreeze() {
+    if IS_FROZEN.load(Ordering::Relaxed) {
+        // SAFETY: this `prctl` takes no pointers.
         unsafe { prctl(PR_SET_TSC, TSC_ENABLE) };
     }
 }
 
-/// The kernel's answer, where reading the clock by the counter would be trapped.
+/// Reads a clock with a system call if this thread's tick counter is trapped. Returns `None` on other
+/// threads.
 pub fn clock(clock: c_int, time: *mut Timespec) -> Option<c_int> {
     let is_main = thread_state().is_main.get();
-    // SAFETY: the caller's time is its own to fill in.
+    // SAFETY: the caller passes a writable `timespec`.
     is_main.then(|| unsafe { syscall(SYS_CLOCK_GETTIME, c_long::from(clock), time) } as c_int)
 }
 
-/// Does what the trapped instruction would have done.
+/// Handles `SIGSEGV` by emulating the trapped `rdtsc` or `rdtscp`.
 extern "C" fn trapped(_signal: c_int, _info: *const c_void, context: *mut u64) {
-    // SAFETY: the kernel gives the registers of the thread that was stopped at this instruction.
+    // SAFETY: the kernel passes the registers of the interrupted thread.
     unsafe {
         let at = *context.add(RIP);
         let code = core::slice::from_raw_parts(at as *const u8, 3);
@@ -83,14 +89,15 @@ extern "C" fn trapped(_signal: c_int, _info: *const c_void, context: *mut u64) {
             _ if code.starts_with(&RDTSC) => 2,
             _ if code == RDTSCP => 3,
             _ => {
-                // Another fault: it happens again, and ends the process as it would have.
+                // This is a real fault. Restore the default action, so that it ends the process when it
+                // recurs.
                 let action = Action { handler: null_mut(), mask: [0; 16], flags: 0, restorer: null_mut() };
                 sigaction(SIGSEGV, &action, null_mut());
                 return;
             }
         };
-        let kernels = getauxval(AT_SYSINFO_EHDR);
-        let ticks = if (kernels..kernels + KERNELS_BYTES).contains(&at) {
+        let vdso = getauxval(AT_SYSINFO_EHDR);
+        let ticks = if (vdso..vdso + VDSO_BYTES_MAX).contains(&at) {
             prctl(PR_SET_TSC, TSC_ENABLE);
             let ticks = core::arch::x86_64::_rdtsc();
             prctl(PR_SET_TSC, TSC_SIGSEGV);
