@@ -1,9 +1,9 @@
-# The program alone, as one static file. `podman build -t heddle .`, or docker's; with QEMU for nodes:
-# `podman build --target qemu -t heddle-qemu .`
+# The default image contains only the statically linked binary: `podman build -t heddle .`
+# The `qemu` image adds QEMU, for nodes: `podman build --target qemu -t heddle-qemu .`
 FROM docker.io/library/rust:1.95-bookworm AS build
 WORKDIR /heddle
 COPY . .
-# Paths in the program, and times in it, are the same wherever it is built.
+# Remap paths and fix timestamps, so that the build is reproducible.
 ENV RUSTFLAGS="-C target-feature=+crt-static --remap-path-prefix=/heddle=. --remap-path-prefix=/usr/local/cargo=cargo" \
     SOURCE_DATE_EPOCH=0
 RUN cargo build --locked --profile dist --target "$(uname -m)-unknown-linux-gnu" --bin heddle \

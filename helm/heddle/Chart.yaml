@@ -1,6 +1,6 @@
 apiVersion: v2
 name: heddle
-description: Records whole guests into a replicated store, and replays them in parallel, bit for bit
+description: Records virtual machines into a replicated store and replays them deterministically, in parallel
 type: application
 version: 0.6.0
 appVersion: "0.6.0"

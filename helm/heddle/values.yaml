@@ -1,50 +1,52 @@
-# Names are those of the flags of `heddle serve`, in camel case.
+# Most keys are flags of `heddle serve`, written in camel case.
 
 image:
   repository: heddle
-  tag: ""                   # the chart's appVersion
+  tag: ""                   # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Mutual TLS between all parts. mode:
-#   helm         the chart makes an authority and a certificate, and keeps them through upgrades
-#   certManager  cert-manager makes and renews them
-#   secret       existingSecret has ca.crt, tls.crt and tls.key
-#   none         in clear: whoever reaches a port may do everything
+# Mutual TLS between all components. The modes are:
+#   helm         the chart creates a CA and a certificate, and keeps them across upgrades
+#   certManager  cert-manager issues and renews the certificates
+#   secret       the Secret named by existingSecret holds ca.crt, tls.crt and tls.key
+#   none         no encryption or authentication: any client that reaches a port has full access
 tls:
   mode: helm
   existingSecret: ""
   days: 3650
-  # A certificate without a role may do nothing, rather than everything.
+  # If true, a certificate without a role has no access. If false, it has full access.
   requireRoles: false
-  # Prometheus reads metrics without a certificate.
+  # Let Prometheus read the metrics without a client certificate.
   openMetrics: true
-  # A secret with any of crl.pem, tokens, issuers.json and the files of keys that this names.
+  # A Secret with any of the files crl.pem, tokens and issuers.json, and the key files that issuers.json
+  # names.
   accessSecret: ""
 
-# A line of JSON on standard output for each call of a user's: who did what.
+# Write an audit log to standard output: one line of JSON for each request that a user makes.
 audit: false
 
 store:
-  # The replicas of a new cluster: an odd number, fixed at the installation.
+  # The number of replicas that form a new cluster. It must be odd, and cannot be changed after installation.
   founders: 3
-  # More than the founders join the cluster by themselves. Before there are fewer: heddle replica remove ID.
+  # Additional replicas join the cluster automatically. Run `heddle replica remove ID` before lowering this
+  # number.
   replicas: 3
   shards: 4
-  # Set it once the cluster is there: a replica that has lost its volume then comes back by itself.
+  # Let a replica that lost its volume rejoin automatically. Enable this only after the cluster is running.
   replace: false
   storage:
     size: 100Gi
-    storageClassName: ""    # the cluster's default
+    storageClassName: ""    # defaults to the cluster's default storage class
   resources:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 4Gi}
   nodeSelector: {}
   tolerations: []
-  affinity: {}              # by default no two replicas share a machine
+  affinity: {}              # by default, each replica runs on a different host
 
 coordinator:
-  replicas: 2               # one leads, the other takes over within seconds
+  replicas: 2               # one is the leader; a standby takes over within seconds
   leaseMs: 10000
   resources:
     requests: {cpu: 100m, memory: 128Mi}
@@ -55,8 +57,9 @@ coordinator:
 
 node:
   replicas: 2
-  slots: 2                  # replays at once; each takes up to two cores
-  # An image with QEMU, for recordings of QEMU; the usual one replays those of the built-in machine.
+  slots: 2                  # concurrent replays per node; each uses up to two cores
+  # To replay QEMU recordings, set this to an image that contains QEMU. The default image has only the
+  # built-in machine.
   image: ""
   resources:
     requests: {cpu: "2", memory: 2Gi}
@@ -64,18 +67,19 @@ node:
   nodeSelector: {}
   tolerations: []
   affinity: {}
-  # By the tasks that wait or are worked on. It needs an adapter that serves Prometheus' metrics to Kubernetes.
+  # Scale the nodes by the number of waiting and running tasks. This needs a metrics adapter such as
+  # prometheus-adapter.
   autoscaling:
     enabled: false
     minReplicas: 1
     maxReplicas: 10
     tasksPerNode: 4
 
-# OTLP by gRPC, in clear: traces and metrics go there.
+# Send traces and metrics to this OTLP endpoint, over unencrypted gRPC.
 otlp:
   endpoint: ""
 
-# For the Prometheus operator.
+# Resources for the Prometheus operator.
 monitoring:
   serviceMonitor: false
   rules: false
@@ -84,7 +88,7 @@ monitoring:
 
 networkPolicy:
   enabled: true
-  # Who may talk to the cluster beside its parts; by default all pods of the namespace. A Prometheus elsewhere
+  # The clients that may connect; by default, all pods in this namespace. A Prometheus in another namespace
   # needs an entry: {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}
   clients: [{podSelector: {}}]
 

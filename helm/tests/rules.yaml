@@ -17,14 +17,14 @@ tests:
           - exp_labels: {severity: critical, namespace: n, shard: "2"}
             exp_annotations:
               summary: Shard 2 has no leader
-              description: Nothing can be stored in it, and nothing new read. A majority of the replicas must run and reach each other.
+              description: The shard cannot accept writes or serve up-to-date reads. Check that a majority of the replicas are running and can reach each other.
       - eval_time: 5m
         alertname: HeddleReplicaFull
         exp_alerts:
           - exp_labels: {severity: critical, namespace: n, pod: a}
             exp_annotations:
-              summary: The disk of a has no room for another segment
-              description: The replica refuses what is to be stored. Delete recordings, or give it a larger volume.
+              summary: The disk of a is full
+              description: The replica cannot allocate another journal segment and rejects writes. Delete recordings, or enlarge its volume.
   - interval: 1m
     input_series:
       - {series: 'heddle_coordinator_tasks{namespace="n",state="waiting"}', values: "5x20"}
@@ -36,5 +36,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: n}
             exp_annotations:
-              summary: Tasks wait and none is worked on
-              description: No node offers the emulator that they need, or none is there.
+              summary: Tasks are waiting, but none is running
+              description: No node is running, or no node has the emulator that the tasks need.

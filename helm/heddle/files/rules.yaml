@@ -7,21 +7,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} has no leader
-          description: Nothing can be stored in it, and nothing new read. A majority of the replicas must run and reach each other.
+          description: The shard cannot accept writes or serve up-to-date reads. Check that a majority of the replicas are running and can reach each other.
       - alert: HeddleReplicaFull
         expr: heddle_store_full == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The disk of {{ $labels.pod }} has no room for another segment
-          description: The replica refuses what is to be stored. Delete recordings, or give it a larger volume.
+          summary: The disk of {{ $labels.pod }} is full
+          description: The replica cannot allocate another journal segment and rejects writes. Delete recordings, or enlarge its volume.
       - alert: HeddleReplicaNearlyFull
         expr: heddle_store_free_size_bytes / (heddle_store_free_size_bytes + heddle_store_journal_size_bytes) < 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The disk of {{ $labels.pod }} is nearly full
-          description: Less than a tenth of what the store and the free room take is left.
+          description: Less than 10% of the space available to the store is free.
       - alert: HeddleSlowDisk
         expr: >-
           histogram_quantile(0.99, sum by (le, namespace, pod)
@@ -29,21 +29,21 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Syncs of {{ $labels.pod }} take long
-          description: One in a hundred takes more than a quarter of a second, and each recording waits for them.
+          summary: The disk of {{ $labels.pod }} is slow
+          description: The 99th percentile of the journal's sync latency is above 250 ms, which slows down every recording.
       - alert: HeddleRoleMismatch
         expr: increase(heddle_replay_role_mismatches_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: A replay ran an event on the wrong thread role
-          description: "`heddle get jobs` shows which."
+          description: "Run `heddle get jobs` to find the replay."
       - alert: HeddleNothingReplays
         expr: sum by (namespace) (heddle_coordinator_tasks{state="waiting"}) > 0 and sum by (namespace) (heddle_coordinator_tasks{state="leased"}) == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Tasks wait and none is worked on
-          description: No node offers the emulator that they need, or none is there.
+          summary: Tasks are waiting, but none is running
+          description: No node is running, or no node has the emulator that the tasks need.
       - alert: HeddleCredentialsInvalid
         expr: increase(heddle_credentials_reload_failures_total[5m]) > 0
         for: 10m

@@ -23,10 +23,10 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
 {{- define "heddle.secret" -}}
-{{ if eq .Values.tls.mode "secret" }}{{ required "tls.existingSecret names the secret" .Values.tls.existingSecret }}{{ else }}{{ include "heddle.name" . }}-tls{{ end }}
+{{ if eq .Values.tls.mode "secret" }}{{ required "tls.existingSecret must be set when tls.mode is secret" .Values.tls.existingSecret }}{{ else }}{{ include "heddle.name" . }}-tls{{ end }}
 {{- end }}
 
-{{/* Names under which parts are reached, as a YAML list. */}}
+{{/* The DNS names of the components, as a YAML list. */}}
 {{- define "heddle.hosts" -}}
 {{- $name := include "heddle.name" . -}}
 - localhost
@@ -38,7 +38,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 - "*.{{ $name }}-store.{{ .Release.Namespace }}.svc"
 {{- end }}
 
-{{/* --replica for each founder: they know of the others. */}}
+{{/* A --replica flag for each founding replica. Clients discover the other replicas from these. */}}
 {{- define "heddle.replicas" -}}
 {{- $root := . -}}
 {{- range $i := until (int .Values.store.founders) }}
@@ -88,7 +88,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
             - {key: tls.crt, path: cert.pem}
             - {key: tls.key, path: key.pem}
       {{- with .Values.tls.accessSecret }}
-      # crl.pem, tokens, issuers.json and its keys: as many of them as there are.
+      # Optional files: crl.pem, tokens, issuers.json and the issuers' keys.
       - secret: {name: {{ . }}}
       {{- end }}
 {{- end }}
@@ -110,7 +110,7 @@ readinessProbe:
   timeoutSeconds: 3
 {{- end }}
 
-{{/* What all pods have in common; a list of the root and the part's values. */}}
+{{/* Settings shared by all pods. The argument is a list of the root context and the component's values. */}}
 {{- define "heddle.pod" -}}
 {{- $root := index . 0 -}}{{- $part := index . 1 -}}
 serviceAccountName: {{ include "heddle.name" $root }}

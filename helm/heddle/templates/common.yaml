@@ -9,7 +9,7 @@ metadata:
   {{- end }}
 automountServiceAccountToken: false
 {{- if and .Values.tls.requireRoles (has .Values.tls.mode (list "helm" "none")) }}
-{{- fail "tls.requireRoles needs certificates with roles: tls.mode is certManager or secret" }}
+{{- fail "tls.requireRoles needs certificates with roles; set tls.mode to certManager or secret" }}
 {{- end }}
 {{- if eq .Values.tls.mode "helm" }}
 {{- $secret := include "heddle.secret" . }}

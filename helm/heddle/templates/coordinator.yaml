@@ -18,7 +18,7 @@ metadata:
     app.kubernetes.io/component: coordinator
 spec:
   replicas: {{ .Values.coordinator.replicas }}
-  # Who stands by is not ready: an upgrade that waited for that would never end.
+  # A standby is never ready, so an upgrade must not wait for every pod to become ready.
   strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 100%, maxSurge: 0}}
   selector:
     matchLabels: {{ include "heddle.selector" . | nindent 6 }}
@@ -45,7 +45,7 @@ spec:
             - --listen=0.0.0.0:7400
             - --lease-ms={{ int .Values.coordinator.leaseMs }}
             - --standby
-            # The service leads to who is ready, which is who leads.
+            # Only the leader is ready, so the Service sends all clients to the leader.
             - --address={{ include "heddle.scheme" . }}://{{ $name }}-coordinator:7400
             {{- include "heddle.replicas" . | nindent 12 }}
           env: {{ include "heddle.environment" . | nindent 12 }}

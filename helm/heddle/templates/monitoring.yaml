@@ -14,7 +14,7 @@ spec:
       interval: {{ .Values.monitoring.interval }}
       scheme: {{ include "heddle.scheme" . }}
       {{- if ne .Values.tls.mode "none" }}
-      # Pods are named by their addresses, which no certificate has.
+      # Prometheus connects to pod IP addresses, which are not in the certificates.
       tlsConfig: {insecureSkipVerify: true}
       {{- end }}
 {{- end }}

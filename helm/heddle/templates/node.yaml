@@ -64,7 +64,7 @@ spec:
   metrics:
     - type: External
       external:
-        # Those that are worked on count: their nodes are needed.
+        # Running tasks count too, so that busy nodes are not scaled down.
         metric: {name: heddle_coordinator_tasks}
         target: {type: AverageValue, averageValue: {{ .Values.node.autoscaling.tasksPerNode | quote }}}
 {{- end }}

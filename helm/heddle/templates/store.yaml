@@ -1,8 +1,8 @@
 {{- $name := include "heddle.name" . }}
 {{- $scheme := include "heddle.scheme" . }}
-{{- if eq (mod (int .Values.store.founders) 2) 0 }}{{ fail "store.founders is an odd number: two of four are no majority" }}{{ end }}
+{{- if eq (mod (int .Values.store.founders) 2) 0 }}{{ fail "store.founders must be odd: an even number tolerates no more failures than one replica fewer" }}{{ end }}
 {{- if and .Release.IsInstall (lt (int .Values.store.replicas) (int .Values.store.founders)) }}
-{{- fail "store.replicas is at least store.founders: the others would be waited for" }}
+{{- fail "store.replicas must be at least store.founders, or the cluster would wait for the missing founders" }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -12,7 +12,7 @@ metadata:
     app.kubernetes.io/component: store
 spec:
   clusterIP: None
-  # A replica that is not ready yet is needed for the others' majority.
+  # Replicas must find each other before they are ready, because they need a majority to become ready.
   publishNotReadyAddresses: true
   selector: {{ include "heddle.selector" . | nindent 4 }}
     app.kubernetes.io/component: store
@@ -27,7 +27,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-store
   replicas: {{ .Values.store.replicas }}
-  # All at once at the first start; an upgrade goes from one to the next as each gets ready.
+  # Start all replicas at once. An upgrade still restarts one at a time, and waits until each is ready.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
   selector:
@@ -42,7 +42,7 @@ spec:
       annotations: {{ toYaml . | nindent 8 }}
       {{- end }}
     spec: {{ include "heddle.pod" (list . .Values.store) | nindent 6 }}
-      # It hands over what it leads.
+      # A replica needs time to transfer the leadership of its shards before it stops.
       terminationGracePeriodSeconds: 30
       affinity:
         {{- if .Values.store.affinity }}{{ toYaml .Values.store.affinity | nindent 8 }}{{ else }}

@@ -1,4 +1,4 @@
-# All that can be turned on.
+# Every optional feature is enabled.
 tls: {mode: certManager, requireRoles: true, accessSecret: heddle-access}
 audit: true
 coordinator: {replicas: 3}

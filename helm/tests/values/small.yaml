@@ -1,4 +1,4 @@
-# One replica, in clear.
+# One replica, without TLS.
 tls: {mode: none}
 store: {founders: 1, replicas: 1, storage: {size: 5Gi}}
 node: {replicas: 1, slots: 1}

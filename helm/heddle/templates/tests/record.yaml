@@ -1,5 +1,5 @@
 {{- $name := include "heddle.name" . }}
-# Records the bundled guest, and has it replayed in spans by the nodes.
+# Records the bundled guest and replays it in spans on the nodes.
 apiVersion: v1
 kind: Pod
 metadata:
