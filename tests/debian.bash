@@ -1,10 +1,10 @@
-# Packages of Debian for any architecture, unpacked and not installed. apt has lists and a cache of its own in $work, so
-# that the system's stay as they are and root is not needed. To be sourced.
+# Functions that download and unpack Debian packages of any architecture without installing them. Source this
+# file. apt keeps its lists and cache in $work, so the system is not changed and root is not needed.
 
-packages_of() { # architecture, suites, their keys
+packages_of() { # Downloads the package lists. Arguments: architecture, suites, keyring.
     mkdir -p "$work"/apt/{state/lists/partial,cache/archives/partial,empty} "$work/debs"
     touch "$work/apt/status"
-    # What is here replaces what the system's apt.conf says. Without translations and the like.
+    # These settings override the system's apt.conf.
     cat > "$work/apt/apt.conf" <<CONF
 APT::Architecture "$1";
 APT::Architectures { "$1"; };
@@ -20,18 +20,18 @@ CONF
     for suite in $2; do
         echo "deb [arch=$1 signed-by=$3 target=Packages] http://deb.debian.org/debian $suite main"
     done > "$work/apt/sources.list"
-    apt-get update -qq --error-on=any > "$work/said" 2>&1
+    apt-get update -qq --error-on=any > "$work/output" 2>&1
 }
 
-unpack() { # package, directory below $work
-    (cd "$work/debs" && apt-get download -qq "$1") > "$work/said" 2>&1 || return
+unpack() { # Arguments: package, destination directory inside $work.
+    (cd "$work/debs" && apt-get download -qq "$1") > "$work/output" 2>&1 || return
     basename "$work"/debs/*.deb >> "$work/packages"
     mkdir "$work/$2"
     dpkg-deb -x "$work"/debs/*.deb "$work/$2" && rm "$work"/debs/*.deb
 }
 
-# A kernel's module into $root/modules, behind those that it says it needs; what the kernel has built in is no file.
-# $work/modules has the names of all.
+# Copies a kernel module and its dependencies into $root/modules, and appends them to the load order. A module
+# that is built into the kernel has no file and is skipped. $work/modules lists the paths of all modules.
 module() { # name
     local name=${1//-/_} file needed
     file=$(grep -E "/${name//_/[-_]}\.ko(\.xz)?$" "$work/modules" | head -1) || true
@@ -44,8 +44,9 @@ module() { # name
     echo "$name" >> "$root/modules/order"
 }
 
-# An /init that loads the modules, writes to its disk, wants a line typed and computes; all of it as an archive.
-initramfs() { # directory with busybox and modules, file
+# Builds an initramfs whose /init loads the modules, writes to the disk, reads a typed line and computes
+# checksums.
+initramfs() { # Arguments: directory with busybox and the modules, output file.
     cat > "$1/init" <<'INIT'
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
@@ -77,7 +78,7 @@ echo "guest: done"
 poweroff -f
 INIT
     chmod +x "$1/init"
-    # The same times and order every time: the same guest gives the same initramfs.
+    # Fix the timestamps and the file order, so that the same input gives the same initramfs.
     find "$1" -exec touch -h -d @0 {} +
     (cd "$1" && find . | LC_ALL=C sort | cpio --quiet -o -H newc -R 0:0 --renumber-inodes --ignore-devno) > "$2"
 }

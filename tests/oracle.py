@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Runs RISC-V programs on unicorn, one after the other, for tests/oracle.rs.
+"""Runs RISC-V programs on unicorn for tests/tests/machine/oracle.rs.
 
-A request, and then its answer, all little-endian:
+Requests on standard input and replies on standard output are little-endian:
 
     u32 bytes of code   code   31 x   32 f   fcsr   scratch page
     u8 status           pc     31 x   32 f   fcsr   scratch page
 
-x, f, fcsr and pc are u64. Status 0: pc has reached the code's end. 1: unicorn gave an
-error, and the rest is what was there then; its text goes to standard error. Whatever
-comes first on standard output is one line, "ready VERSION".
+x, f, fcsr and pc are u64. Status 0 means that pc reached the end of the code. Status 1
+means that unicorn failed; the reply then holds the state at the failure, and the error
+goes to standard error. Before the first reply, the script prints "ready VERSION".
 """
 
 import struct
@@ -68,7 +68,7 @@ def main():
         target.write(answer)
         target.flush()
         if answer[0]:
-            # What an exception leaves behind is nobody's business.
+            # An exception leaves unicorn in an undefined state, so start a new machine.
             uc = machine()
 
 

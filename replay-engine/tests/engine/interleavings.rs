@@ -55,6 +55,10 @@ fn replay_by(replayer: Replayer, sleep: Sleep) -> Emulator {
     Emulator::replay(guest::short(2, 1).unwrap(), replayer, positions(), sleep, Build::default())
 }
 
+fn is_full() -> bool {
+    std::env::var_os("HEDDLE_FULL").is_some()
+}
+
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let read = |name| std::env::var(name).ok().and_then(|text: String| text.parse::<u64>().ok());
     match (read("HEDDLE_SEED"), read("HEDDLE_SEEDS")) {
@@ -67,8 +71,8 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
     let mut digests = std::collections::HashSet::new();
     let mut roles = std::collections::HashSet::new();
-    let count = seeds(200).count();
-    for seed in seeds(200) {
+    let count = seeds(2000).count();
+    for seed in seeds(2000) {
         let recorded = record(seed, 2);
         let mut checkpoint_role = Role::Vcpu;
         for event in &recorded.events {
@@ -323,7 +327,7 @@ fn hunted(recorded: &Recorded, faults: &[Fault]) -> Hunted {
 fn a_log_cut_anywhere_ends_in_a_clear_verdict() {
     let recorded = record(5, 2);
     let count = recorded.events.len();
-    let step = if seeds(20).count() > 1000 { 1 } else { (count / 60).max(1) };
+    let step = if is_full() { 1 } else { (count / 60).max(1) };
     for cut in (0..count).step_by(step) {
         let events = recorded.events[..cut].to_vec();
         let (verdict, _) = replay(events.clone(), recorded.sleep, 2, cut as u64);
@@ -342,7 +346,7 @@ fn a_log_cut_anywhere_ends_in_a_clear_verdict() {
 #[test]
 fn a_log_changed_anywhere_never_panics_and_never_hangs() {
     let recorded = record(6, 2);
-    let changes = seeds(150).count();
+    let changes = seeds(if is_full() { 2000 } else { 150 }).count();
     let mut rng = Seeded::new(4242);
     let (mut diverged, mut matched) = (0, 0);
     for change in 0..changes {

@@ -182,16 +182,3 @@ fn the_bundled_guests_rebuild_to_the_same_bytes() {
         assert!(same, "guest/{name} is not what its script makes");
     }
 }
-
-#[test]
-fn every_suite_is_run() {
-    let test = std::fs::read_to_string(root().join("test")).unwrap();
-    let words: BTreeSet<&str> = test.split_whitespace().collect();
-    for entry in std::fs::read_dir(root().join("tests/tests")).unwrap() {
-        let path = entry.unwrap().path();
-        if path.extension().is_some_and(|extension| extension == "rs") {
-            let name = path.file_stem().unwrap().to_str().unwrap();
-            assert!(words.contains(name), "./test does not run {name}");
-        }
-    }
-}
