@@ -1,9 +1,11 @@
-//! Certificates for a cluster's parts and its users: an authority of its own, and what it signs.
+//! `heddle certificate` and `heddle token`: issue credentials for a cluster's components and users.
 //!
-//! For clusters without a certificate manager; any other authority's PEM files serve as well.
+//! The built-in certificate authority (CA) is for clusters without a certificate manager. PEM files from any
+//! other CA work too.
 
 use crate::args::{Certificate, Token};
 use crate::exit::{USAGE, coded};
+use crate::output::counted;
 use crate::process::open_to_readers;
 use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::{Context, Result};
@@ -22,17 +24,17 @@ use time::{Duration, OffsetDateTime};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo, X509Certificate};
 
-/// The authority's private key, beside its certificate.
+/// The file name of the CA's private key, which is stored next to the CA's certificate.
 const AUTHORITY_KEY: &str = "ca-key.pem";
-/// An authority outlives what it signs.
+/// The validity of the CA's certificate, which must outlast the certificates that the CA signs.
 const AUTHORITY_DAYS: i64 = 3650;
-/// Clocks of two machines may differ so much.
-const SKEW: Duration = Duration::HOUR;
+/// The tolerated clock difference between machines. Certificates are backdated by this amount.
+const CLOCK_SKEW: Duration = Duration::HOUR;
 
-/// `heddle certificate`: makes the authority if there is none, and one part's credentials.
+/// Issues a certificate for a component or a user. Creates the CA first if it does not exist.
 pub fn run(command: &Certificate) -> Result<()> {
     let only: Vec<String> =
-        labels(&command.only)?.iter().map(|(key, value)| format!("{ONLY}{key}={value}")).collect();
+        parse_label_scope(&command.only)?.iter().map(|(key, value)| format!("{ONLY}{key}={value}")).collect();
     let authority = &command.authority;
     let name = command.name.clone().unwrap_or_else(|| default_name(&command.out));
     refuse_foreign_files(authority, &command.out)?;
@@ -40,36 +42,39 @@ pub fn run(command: &Certificate) -> Result<()> {
     if is_client(&command.roles) {
         let roles: Vec<String> = command.roles.iter().map(ToString::to_string).collect();
         let (out, roles) = (command.out.display(), roles.join(", "));
-        eprintln!("{out}: for a user with the role {roles}, {} days; name it by --tls {out}", command.days);
+        eprintln!(
+            "{out}: issued a user certificate with the role {roles}, valid for {}; use it with --tls {out}",
+            counted(command.days, "day")
+        );
         return Ok(());
     }
     eprintln!(
-        "{}: for {}, {} days; start the part with --tls {}",
+        "{}: issued a certificate for {}, valid for {}; start the server with --tls {}",
         command.out.display(),
         command.hosts.join(", "),
-        command.days,
+        counted(command.days, "day"),
         command.out.display()
     );
     Ok(())
 }
 
-/// Writes the credentials of a part that is reached as `hosts` (names or IP addresses) to
-/// `out`, signed by the authority in `authority`, which is made if it is not there.
+/// Writes a key and a certificate for `hosts` (DNS names or IP addresses) to the directory `out`. The CA in
+/// the directory `authority` signs the certificate, and is created if it does not exist.
 ///
-/// One with roles, none of which is a part's, calls and does not serve: nobody can pretend by it to be the
-/// cluster.
+/// A certificate that has roles, none of which is `part`, is valid only for clients. Its holder cannot
+/// impersonate a server of the cluster.
 pub fn issue(authority: &Path, out: &Path, hosts: &[String], roles: &[Role], days: i64) -> Result<()> {
     let name = if is_client(roles) { default_name(out) } else { "heddle part".into() };
     issue_to(authority, out, &name, hosts, roles, &[], days)
 }
 
-/// Returns the name of the directory, also for a path such as `.`.
+/// Returns the last component of the directory `out`, resolving a path such as `.` first.
 fn default_name(out: &Path) -> String {
     let resolved = std::fs::canonicalize(out).unwrap_or_default();
     out.file_name().or(resolved.file_name()).map_or("heddle".into(), |name| name.to_string_lossy().into())
 }
 
-/// Like [`issue`], with the holder's name and label scope.
+/// Issues a certificate like [`issue`], with the holder's name and label scope.
 fn issue_to(
     authority: &Path,
     out: &Path,
@@ -79,11 +84,12 @@ fn issue_to(
     only: &[String],
     days: i64,
 ) -> Result<()> {
-    let (authority_pem, issuer) = authority_of(authority)?;
-    let key = KeyPair::generate().context("make a key")?;
+    let (authority_pem, issuer) = load_or_create_ca(authority)?;
+    let key = KeyPair::generate().context("cannot generate a private key")?;
     let mut params = params(name, if is_client(roles) { &[] } else { hosts }, days)?;
     if !roles.is_empty() {
-        // rcgen has one unit in a name.
+        // rcgen allows only one organizational unit in a name, so the roles and labels are joined with
+        // commas.
         let words: Vec<String> = roles.iter().map(ToString::to_string).chain(only.iter().cloned()).collect();
         let unit = words.join(",");
         params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
@@ -93,18 +99,19 @@ fn issue_to(
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    let certificate = params.signed_by(&key, &issuer).context("sign the certificate")?;
+    let certificate = params.signed_by(&key, &issuer).context("cannot sign the certificate")?;
     make_dir(out)?;
     write(&out.join(KEY), &key.serialize_pem(), true)?;
     write(&out.join(CERTIFICATE), &certificate.pem(), false)?;
-    // A bundle may list other authorities as well, for example during a rotation.
+    // Keep an existing bundle that contains this CA. It may list other CAs too, for example during a
+    // rotation.
     if read(&out.join(AUTHORITY)).is_ok_and(|bundle| bundle.contains(authority_pem.trim())) {
         return Ok(());
     }
     write(&out.join(AUTHORITY), &authority_pem, false)
 }
 
-/// Fails if issuing into `out` would overwrite anything but earlier credentials of the same authority.
+/// Fails if issuing into `out` would overwrite anything other than earlier credentials from the same CA.
 fn refuse_foreign_files(authority: &Path, out: &Path) -> Result<()> {
     let key_path = authority.join(AUTHORITY_KEY);
     let signer = if key_path.exists() { read_key(&key_path)?.subject_public_key_info() } else { vec![] };
@@ -127,7 +134,7 @@ fn refuse_foreign_files(authority: &Path, out: &Path) -> Result<()> {
         if !is_ours && path.metadata().is_ok_and(|found| found.len() > 0) {
             let (path, authority) = (path.display(), authority.display());
             let text = format!(
-                "{path} does not come from the authority in {authority}, and would be overwritten: move it away, \
+                "{path} does not come from the CA in {authority}, and would be overwritten: move it away, \
                  or use another directory"
             );
             return Err(coded(USAGE, text));
@@ -142,17 +149,21 @@ fn is_certificate(text: &str, check: impl Fn(&X509Certificate) -> bool) -> bool 
     matches!(&blocks[..], [Ok(pem)] if pem.parse_x509().is_ok_and(|found| check(&found)))
 }
 
-/// `heddle token`: makes a token, and has the parts know it.
+/// Generates a token, prints it, and appends its hash to the token file that the servers read.
 pub fn run_token(command: &Token) -> Result<()> {
-    let only = labels(&command.only)?;
+    let only = parse_label_scope(&command.only)?;
     if command.name.is_empty() || command.name.contains(char::is_whitespace) || command.name.starts_with('#')
     {
-        return Err(coded(USAGE, format!("{:?} is no name for a token: use one word", command.name)));
+        return Err(coded(
+            USAGE,
+            format!("invalid token name {:?}: use one word that does not start with #", command.name),
+        ));
     }
     let path = &command.file;
     let mut text = if path.exists() { read(path)? } else { String::new() };
     if text.lines().any(|line| line.split_whitespace().next() == Some(&command.name)) {
-        let text = format!("{} has a token in {}: delete its line first", command.name, path.display());
+        let text =
+            format!("{} already has a token in {}: delete its line first", command.name, path.display());
         return Err(coded(USAGE, text));
     }
     let token = format!("heddle_{}", Hash(rand::random()));
@@ -163,14 +174,15 @@ pub fn run_token(command: &Token) -> Result<()> {
     write(path, &text, true)?;
     println!("{token}");
     eprintln!(
-        "{} knows it by its hash; its holder sets HEDDLE_TOKEN, and names a directory with {AUTHORITY} by --tls",
+        "added the token's hash to {}; to use the token, set HEDDLE_TOKEN and pass --tls with a directory that contains {AUTHORITY}",
         path.display()
     );
     Ok(())
 }
 
-/// Labels that limit somebody. They travel in a list with commas.
-fn labels(only: &[String]) -> Result<Only> {
+/// Parses the `--only` options into a label scope. Commas and spaces are rejected because the scope is stored
+/// as a comma-separated list.
+fn parse_label_scope(only: &[String]) -> Result<Only> {
     let label = |text: &String| {
         let parts = text.split_once('=').filter(|(key, _)| !key.is_empty());
         let parts = parts.filter(|_| !text.contains(|c: char| c == ',' || c.is_whitespace()));
@@ -182,26 +194,28 @@ fn labels(only: &[String]) -> Result<Only> {
     only.iter().map(label).collect()
 }
 
+/// Returns whether a certificate with these roles is for a user rather than a component of the cluster.
 fn is_client(roles: &[Role]) -> bool {
     !roles.is_empty() && !roles.contains(&Role::Part)
 }
 
-fn authority_of(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
+/// Returns the PEM certificate and the issuer of the CA in `dir`. Creates the CA if it does not exist.
+fn load_or_create_ca(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
     let (certificate_path, key_path) = (dir.join(AUTHORITY), dir.join(AUTHORITY_KEY));
     if certificate_path.exists() && !key_path.exists() {
         let (certificate, key) = (certificate_path.display(), key_path.display());
         let text = format!(
-            "{certificate} is an authority whose key is not beside it: put the key back as {key}, or name \
-             another directory for a new authority"
+            "the private key of the CA {certificate} is missing: put the key back as {key}, or choose \
+             another directory for a new CA"
         );
         return Err(coded(USAGE, text));
     }
     if !certificate_path.exists() {
-        // A key alone goes on: what it has signed stays good.
+        // Reuse a key whose certificate is missing, so that the certificates that it signed stay valid.
         let key = if key_path.exists() {
             read_key(&key_path)?
         } else {
-            let key = KeyPair::generate().context("make the authority's key")?;
+            let key = KeyPair::generate().context("cannot generate the CA's private key")?;
             make_dir(dir)?;
             write(&key_path, &key.serialize_pem(), true)?;
             key
@@ -209,44 +223,46 @@ fn authority_of(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
         let mut params = params("heddle authority", &[], AUTHORITY_DAYS)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).context("sign the authority's certificate")?;
+        let certificate = params.self_signed(&key).context("cannot sign the CA's certificate")?;
         write(&certificate_path, &certificate.pem(), false)?;
     }
     let (certificate, key) = (read(&certificate_path)?, read_key(&key_path)?);
     let issuer = Issuer::from_ca_cert_pem(&certificate, key)
-        .with_context(|| format!("{} holds no certificate", certificate_path.display()))?;
+        .with_context(|| format!("{} is not a valid PEM certificate", certificate_path.display()))?;
     Ok((certificate, issuer))
 }
 
 fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 fn read_key(path: &Path) -> Result<KeyPair> {
-    KeyPair::from_pem(&read(path)?).with_context(|| format!("{} holds no key", path.display()))
+    KeyPair::from_pem(&read(path)?)
+        .with_context(|| format!("{} is not a valid PEM private key", path.display()))
 }
 
 fn params(name: &str, hosts: &[String], days: i64) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new(hosts).context("a host's name or address")?;
+    let mut params = CertificateParams::new(hosts).context("invalid host name or IP address")?;
     params.distinguished_name.push(DnType::CommonName, name);
     let now = OffsetDateTime::now_utc();
-    params.not_before = now - SKEW;
+    params.not_before = now - CLOCK_SKEW;
     params.not_after = now + Duration::days(days);
     Ok(params)
 }
 
-/// Certificates are for everybody to read; keys have a mode of their own.
+/// Creates `dir` with the user's usual permissions. Certificates are public, and private keys have their own
+/// stricter mode.
 fn make_dir(dir: &Path) -> Result<()> {
     if dir.exists() {
         return Ok(());
     }
-    std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     open_to_readers(dir, 0o777)
 }
 
-/// Writes a file that is whole at its name; a secret one for its owner's eyes alone.
+/// Writes a file atomically. A secret file is readable only by its owner.
 fn write(path: &Path, text: &str, is_secret: bool) -> Result<()> {
-    let context = || format!("write {}", path.display());
+    let context = || format!("cannot write {}", path.display());
     remove_abandoned(&path.with_file_name("."));
     let replacement = Replacement::by_rename(path).with_context(context)?;
     replacement.file().write_all(text.as_bytes()).with_context(context)?;
@@ -261,26 +277,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_whose_key_is_elsewhere_is_not_replaced() {
+    fn does_not_replace_a_ca_whose_key_is_missing() {
         let dir = tempfile::tempdir().unwrap();
-        let (authority, part) = (dir.path().join("secret"), dir.path().join("part"));
+        let (authority, server) = (dir.path().join("secret"), dir.path().join("part"));
         let hosts = ["localhost".to_string()];
-        issue(&authority, &part, &hosts, &[], 1).unwrap();
+        issue(&authority, &server, &hosts, &[], 1).unwrap();
         let path = authority.join(AUTHORITY);
         let certificate = std::fs::read(&path).unwrap();
         let (key, elsewhere) = (authority.join(AUTHORITY_KEY), dir.path().join("elsewhere"));
         std::fs::rename(&key, &elsewhere).unwrap();
-        let error = issue(&authority, &part, &hosts, &[], 1).unwrap_err().to_string();
+        let error = issue(&authority, &server, &hosts, &[], 1).unwrap_err().to_string();
         assert!(error.contains("put the key back"), "{error}");
         assert_eq!(std::fs::read(&path).unwrap(), certificate);
         std::fs::rename(&elsewhere, &key).unwrap();
-        issue(&authority, &part, &hosts, &[], 1).unwrap();
-        // The key alone makes the same authority again.
-        let whole = std::fs::read(&key).unwrap();
+        issue(&authority, &server, &hosts, &[], 1).unwrap();
+        // With only the key left, the CA's certificate is recreated for the same key.
+        let original_key = std::fs::read(&key).unwrap();
         std::fs::remove_file(&path).unwrap();
-        issue(&authority, &part, &hosts, &[], 1).unwrap();
-        assert_eq!(std::fs::read(&key).unwrap(), whole);
-        assert_eq!(std::fs::read(&path).unwrap(), std::fs::read(part.join(AUTHORITY)).unwrap());
+        issue(&authority, &server, &hosts, &[], 1).unwrap();
+        assert_eq!(std::fs::read(&key).unwrap(), original_key);
+        assert_eq!(std::fs::read(&path).unwrap(), std::fs::read(server.join(AUTHORITY)).unwrap());
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The replicas' way to the archive: they know which objects they need, and nothing of where these are.
+//! Reads the archive on behalf of a replica. The store knows only the numbers of the objects that it needs,
+//! and nothing about buckets.
 
 use anyhow::{Context, Result};
 use heddle_archive::history::History;
@@ -11,40 +12,43 @@ use heddle_storage::{Archive, Probing, Reading};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 
-/// The objects of the cluster's archive, with the settings that they were opened by.
+/// A cache of the opened archive, together with the encoded settings that it was opened with.
 #[derive(Debug, Default)]
-struct Cold(Mutex<Option<(Vec<u8>, Arc<Opened>)>>);
+struct ArchiveReader(Mutex<Option<(Vec<u8>, Arc<OpenArchive>)>>);
 
 #[derive(Debug)]
-struct Opened {
+struct OpenArchive {
     archive: heddle_archive::Archive,
     objects: Objects,
 }
 
-/// What a replica of this process reads the archive with.
+/// Creates the archive reader for a replica in this process.
 pub fn archive() -> Option<Arc<dyn Archive>> {
-    Some(Arc::new(Cold::default()))
+    Some(Arc::new(ArchiveReader::default()))
 }
 
-impl Cold {
-    fn open(&self) -> MutexGuard<'_, Option<(Vec<u8>, Arc<Opened>)>> {
+impl ArchiveReader {
+    fn cache(&self) -> MutexGuard<'_, Option<(Vec<u8>, Arc<OpenArchive>)>> {
         self.0.lock()
     }
 
-    fn opened(&self, settings: &[u8]) -> Result<Arc<Opened>> {
-        let mut open = self.open();
-        if let Some((_, opened)) = open.as_ref().filter(|(known, _)| known == settings) {
+    /// Returns the archive for `settings`, and reopens it if the settings have changed.
+    fn opened(&self, settings: &[u8]) -> Result<Arc<OpenArchive>> {
+        let mut cache = self.cache();
+        if let Some((_, opened)) = cache.as_ref().filter(|(known, _)| known == settings) {
             return Ok(opened.clone());
         }
         let mut archive = heddle_archive::Archive::open(settings)?;
         // A user is waiting for the replay, so the rate limit does not apply.
         archive.bucket = archive.bucket.with_rate_limit(None);
-        let opened = Arc::new(Opened { objects: Objects::new(archive.bucket.clone()), archive });
-        *open = Some((settings.to_vec(), opened.clone()));
+        let opened = Arc::new(OpenArchive { objects: Objects::new(archive.bucket.clone()), archive });
+        *cache = Some((settings.to_vec(), opened.clone()));
         Ok(opened)
     }
 
-    async fn answer(
+    /// Checks that the requested objects are readable, looks up the requested recording, and reports the
+    /// archive's state.
+    async fn check(
         &self,
         settings: &[u8],
         request: &v1::ProbeArchiveRequest,
@@ -72,7 +76,7 @@ impl Cold {
     }
 }
 
-impl Archive for Cold {
+impl Archive for ArchiveReader {
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a> {
         Box::pin(async move {
             let read = async { self.opened(settings)?.objects.read(object, from.into(), bytes.into()).await };
@@ -81,12 +85,12 @@ impl Archive for Cold {
     }
 
     fn forget(&self, object: u64) {
-        self.open().iter().for_each(|(_, opened)| opened.objects.forget(object));
+        self.cache().iter().for_each(|(_, opened)| opened.objects.forget(object));
     }
 
     fn probe<'a>(&'a self, settings: &'a [u8], request: &'a v1::ProbeArchiveRequest) -> Probing<'a> {
         Box::pin(async move {
-            self.answer(settings, request).await.unwrap_or_else(|error| v1::ProbeArchiveReply {
+            self.check(settings, request).await.unwrap_or_else(|error| v1::ProbeArchiveReply {
                 state: "unreachable".into(),
                 error: format!("{error:#}"),
                 ..Default::default()

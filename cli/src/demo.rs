@@ -1,4 +1,5 @@
-//! `heddle demo`: the whole way, on real processes, as a short story.
+//! `heddle demo`: records a guest, replays it and finds an injected fault on a real cluster, while killing
+//! some of the cluster's processes.
 
 mod story;
 
@@ -26,25 +27,26 @@ use story::Story;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+/// The name of the demo's recording.
 const NAME: &str = "demo";
 const SNAPSHOT_EVERY: &str = "20000000";
 const SPANS: u32 = 8;
-/// Short, so that the demo does not wait long for a killed node's lease.
+/// The lease duration. It is short so that a killed node's task is reassigned quickly.
 const LEASE_MS: u64 = 1500;
-/// The leader is killed once so much of the guest is committed.
+/// The store's leader is killed once this many instructions of the recording are committed.
 const KILL_AT_ICOUNT: u64 = 60_000_000;
-/// Nodes killed until one is killed in time.
+/// The maximum number of attempts to kill a node while it is replaying a span.
 const KILLS_MAX: u32 = 3;
-/// Nothing in the demo takes this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of each step, far longer than any step normally takes.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the demo; cleans up all it started, also after Ctrl-C.
+/// Runs the demo. Stops every process that it started, even after Ctrl-C.
 pub async fn run(command: Demo, format: Format) -> Result<u8> {
-    let temporary = Temporary::new("heddle-shown-").context("make a temporary directory")?;
+    let temporary = Temporary::new("heddle-shown-").context("cannot create a temporary directory")?;
     let dir = command.keep.clone().unwrap_or_else(|| temporary.path().to_path_buf());
     let is_json = matches!(format, Format::Json | Format::Yaml);
     let mut story = Story::new(is_json);
-    let program = std::env::current_exe().context("find this program")?;
+    let program = std::env::current_exe().context("cannot find the heddle executable")?;
     let config = LocalConfig {
         program,
         dir,
@@ -59,24 +61,24 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         tls: None,
         environment: BTreeMap::new(),
     };
-    // One future for the whole demo: a Ctrl-C between two waits must not be lost.
+    // One signal listener covers the whole demo, because a Ctrl-C that arrives while nothing listens is lost.
     let stop = crate::serve::asked_to_stop();
     tokio::pin!(stop);
     let mut demo = tokio::select! {
         started = LocalCluster::start(config) => Demonstration { cluster: started?, result: json!({}) },
         () = &mut stop => return Ok(130),
     };
-    // Dropping the cluster kills its processes, and the directory goes with it.
+    // Dropping the cluster kills its processes, and dropping `temporary` removes the directory.
     let done = tokio::select! {
-        done = demo.tell(&mut story, command.seed) => done,
+        done = demo.run(&mut story, command.seed) => done,
         () = &mut stop => {
             demo.cluster.stop().await;
-            eprintln!("heddle: interrupted; everything that was started is stopped");
+            eprintln!("heddle: interrupted; stopped all processes of the demo");
             return Ok(130);
         }
     };
     if let Err(error) = &done {
-        let ended = demo.cluster.ended().map(|(_, why)| why).unwrap_or_default();
+        let ended = demo.cluster.ended().map(|(_, divergence)| divergence).unwrap_or_default();
         eprintln!("heddle: the demo failed: {error:#} {ended}");
     }
     demo.cluster.stop().await;
@@ -94,11 +96,11 @@ struct Demonstration {
 }
 
 impl Demonstration {
-    async fn tell(&mut self, story: &mut Story, seed: u64) -> Result<()> {
+    async fn run(&mut self, story: &mut Story, seed: u64) -> Result<()> {
         let client = Cluster::in_dir(self.cluster.dir())?;
         self.result["replicas"] = json!(3);
         self.result["nodes"] = json!(2);
-        story.say("cluster", "3 replicas, 1 coordinator, 2 nodes: six processes on loopback");
+        story.step("cluster", "started 3 replicas, 1 coordinator and 2 nodes as six local processes");
         self.record(story, &client).await?;
         self.replays(story, &client).await?;
         self.kill_a_node(story, &client).await?;
@@ -107,9 +109,9 @@ impl Demonstration {
         Ok(())
     }
 
-    /// Records the bundled guest, types at it, and kills the leader meanwhile.
+    /// Records the bundled guest, sends it keyboard input, and kills the store's leader during the recording.
     async fn record(&mut self, story: &mut Story, client: &Cluster) -> Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut recorder = Command::new(std::env::current_exe()?)
             .args(["record", "builtin", "--name", NAME, "--snapshot-every", SNAPSHOT_EVERY, "-o", "json"])
             .arg("--cluster")
@@ -119,60 +121,66 @@ impl Demonstration {
             .kill_on_drop(true)
             .process_group(0)
             .spawn()
-            .context("start the recorder")?;
-        let mut keyboard = recorder.stdin.take().context("the recorder's input")?;
+            .context("cannot start the recorder")?;
+        let mut keyboard = recorder.stdin.take().context("cannot open the recorder's standard input")?;
         keyboard.write_all(b"weave ").await?;
-        committed(client, 20_000_000).await?;
+        wait_for_commit(client, 20_000_000).await?;
         keyboard.write_all(b"and unweave\n").await?;
-        let at = committed(client, KILL_AT_ICOUNT).await?;
+        let at = wait_for_commit(client, KILL_AT_ICOUNT).await?;
         let leader = leader(client).await?;
         self.cluster.kill(&leader).await?;
-        story.say(
+        story.step(
             "killed",
             &format!(
-                "{leader}, the leader, with kill -9 while recording, {} instructions in",
+                "{leader}, the store's leader, with kill -9 after {} recorded instructions",
                 output::grouped(at)
             ),
         );
-        let done = tokio::time::timeout(PATIENCE, recorder.wait_with_output())
+        let done = tokio::time::timeout(TIMEOUT, recorder.wait_with_output())
             .await
-            .context("the recorder hangs")??;
+            .context("timed out waiting for the recorder to finish")??;
         drop(keyboard);
         ensure!(done.status.success(), "the recorder failed: {}", done.status);
-        let recorded: Value = serde_json::from_slice(&done.stdout).context("read the recorder's answer")?;
+        let recorded: Value =
+            serde_json::from_slice(&done.stdout).context("cannot parse the recorder's output")?;
         self.cluster.start_part(&leader)?;
         let recording = recordings::find(&client.store, NAME).await?;
         let row = &recording.row;
-        ensure!(row.state == RecordingState::Sealed, "the recording is {}", row.state);
+        ensure!(
+            row.state == RecordingState::Sealed,
+            "expected a sealed recording, but its state is {}",
+            row.state
+        );
         let events = recordings::events(&client.store, recording.id()).await?;
         self.result["recording"] = json!(recording.id());
         self.result["instructions"] = recorded["instructions"].clone();
         self.result["events"] = json!(row.committed_events);
-        self.result["checkpoints"] = by_role(&events);
+        self.result["checkpoints"] = count_checkpoints(&events);
         self.result["chunks"] = json!(row.chunks);
         self.result["bytes_raw"] = json!(row.bytes_raw);
         self.result["bytes_stored"] = json!(row.bytes_stored);
         self.result["killed"] = json!([{ "process": leader, "during": "recording" }]);
-        story.say(
+        story.step(
             "recorded",
             &format!(
-                "{} instructions, {} events, {} snapshots in {:.1} s; the log is {} in {} chunks ({} raw)",
+                "{} instructions, {} events, {} snapshots in {:.1} s; the log takes {} in {} ({} uncompressed)",
                 output::grouped(recorded["instructions"].as_u64().unwrap_or(0)),
                 output::grouped(row.committed_events),
                 row.snapshots.len(),
-                began.elapsed().as_secs_f64(),
+                started.elapsed().as_secs_f64(),
                 output::bytes(row.bytes_stored),
-                row.chunks,
+                output::counted(row.chunks, "chunk"),
                 output::bytes(row.bytes_raw),
             ),
         );
-        story.say("committed", &format!(
-            "{} of {} events on a majority's disks before they were acknowledged; {leader} is started again",
+        story.step("committed", &format!(
+            "{} of {} events, each stored on a majority of replicas before it was acknowledged; restarted {leader}",
             output::grouped(row.committed_events), output::grouped(recorded["events"].as_u64().unwrap_or(0))
         ));
         Ok(())
     }
 
+    /// Replays the recording in `spans` spans, and fails unless the replay matches.
     async fn replay(&self, client: &Cluster, spans: u32) -> Result<ReplayReport> {
         let recording = recordings::find(&client.store, NAME).await?;
         let request = v1::SubmitRequest {
@@ -183,61 +191,66 @@ impl Demonstration {
             against: String::new(),
             ..Default::default()
         };
-        let began = Instant::now();
-        let job = run_job(client, request, Some(PATIENCE.as_secs()), Format::Name).await?;
-        let report = ReplayReport::of_job(&job, began.elapsed().as_secs_f64())?;
-        let why = report.divergence.as_ref().map_or_else(String::new, ToString::to_string);
-        ensure!(report.verdict == JobOutcome::Match, "the replay did not match: {why}");
+        let started = Instant::now();
+        let job = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name).await?;
+        let report = ReplayReport::of_job(&job, started.elapsed().as_secs_f64())?;
+        let divergence = report.divergence.as_ref().map_or_else(String::new, ToString::to_string);
+        ensure!(report.verdict == JobOutcome::Match, "the replay did not match: {divergence}");
         Ok(report)
     }
 
-    /// Whole on one node, then in spans on both.
+    /// Replays the recording serially on one node, and then in parallel spans on both nodes.
     async fn replays(&mut self, story: &mut Story, client: &Cluster) -> Result<()> {
-        let whole = self.replay(client, 1).await?;
+        let serial = self.replay(client, 1).await?;
         let roles = format!(
-            "{} events each on its recorded role, {} on another",
-            output::grouped(whole.role_checked),
-            whole.role_mismatches
+            "{} events ran in their recorded thread role, {} in a different role",
+            output::grouped(serial.role_checked),
+            serial.role_mismatches
         );
-        story.say(
+        story.step(
             "replayed",
-            &format!("whole on {} in {:.2} s: match; {roles}", whole.spans[0].node, whole.seconds),
+            &format!("serially on {} in {:.2} s: match; {roles}", serial.spans[0].node, serial.seconds),
         );
         let parallel = self.replay(client, SPANS).await?;
-        let mut share: BTreeMap<&str, u32> = BTreeMap::new();
-        parallel.spans.iter().for_each(|span| *share.entry(&span.node).or_default() += 1);
-        let share: Vec<String> = share.iter().map(|(node, count)| format!("{count} on {node}")).collect();
-        ensure!(whole.digest == parallel.digest, "whole and spans end in different digests");
-        story.say(
+        let mut spans_per_node: BTreeMap<&str, u32> = BTreeMap::new();
+        parallel.spans.iter().for_each(|span| *spans_per_node.entry(&span.node).or_default() += 1);
+        let spans_per_node: Vec<String> =
+            spans_per_node.iter().map(|(node, count)| format!("{count} on {node}")).collect();
+        ensure!(
+            serial.digest == parallel.digest,
+            "the serial and the parallel replay ended with different digests"
+        );
+        story.step(
             "replayed",
             &format!(
-                "in {} spans ({}) in {:.2} s: match, {:.2} of the time, the same final digest {}",
+                "in {} spans ({}) in {:.2} s: match, in {:.2} of the serial time, with the same final digest {}",
                 parallel.spans.len(),
-                share.join(", "),
+                spans_per_node.join(", "),
                 parallel.seconds,
-                parallel.seconds / whole.seconds,
+                parallel.seconds / serial.seconds,
                 parallel.digest.unwrap_or_default().short()
             ),
         );
         self.result["spans"] = json!(parallel.spans);
         self.result["verdict"] = json!(parallel.verdict);
-        self.result["replay_serial_s"] = json!(whole.seconds);
+        self.result["replay_serial_s"] = json!(serial.seconds);
         self.result["replay_parallel_s"] = json!(parallel.seconds);
         Ok(())
     }
 
-    /// A node dies in the middle of a span, and the other one does it.
+    /// Kills a node in the middle of a span, to show that the other node takes the span over.
     async fn kill_a_node(&mut self, story: &mut Story, client: &Cluster) -> Result<()> {
-        // A span takes some hundred milliseconds: it may be over before its node is killed.
+        // A span takes only a few hundred milliseconds, so it may finish before its node is killed.
         for _ in 0..KILLS_MAX {
             if self.kill_a_node_within_a_span(story, client).await? {
                 return Ok(());
             }
         }
-        bail!("a node was killed {KILLS_MAX} times, and no span was done again")
+        bail!("killed a node {KILLS_MAX} times, but no span was ever retried")
     }
 
-    /// Whether a span was done again for it.
+    /// Starts a replay and kills a node that is working on it. Returns whether a span was retried as a
+    /// result.
     async fn kill_a_node_within_a_span(&mut self, story: &mut Story, client: &Cluster) -> Result<bool> {
         let recording = recordings::find(&client.store, NAME).await?;
         let id = new_job_id("replay");
@@ -249,37 +262,38 @@ impl Demonstration {
             against: String::new(),
             ..Default::default()
         };
-        let began = Instant::now();
-        let waiting = run_job(client, request, Some(PATIENCE.as_secs()), Format::Name);
+        let started = Instant::now();
+        let waiting = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name);
         let killing = async {
-            let node = leased_node(client, &id).await?;
+            let node = wait_for_lease(client, &id).await?;
             self.cluster.kill(&node).await?;
             Ok::<String, anyhow::Error>(node)
         };
         let (job, node) = tokio::join!(waiting, killing);
         let (job, node) = (job?, node?);
-        let again = job.tasks.iter().position(|task| task.attempt > 1);
+        let retried = job.tasks.iter().position(|task| task.attempt > 1);
         ensure!(job.outcome == JobOutcome::Match, "the replay did not match after a node was killed");
-        let Some(again) = again else {
+        let Some(retried) = retried else {
             self.cluster.start_part(&node)?;
-            crate::cluster::wait_ready(&self.cluster.file(), 2, PATIENCE).await?;
+            crate::cluster::wait_ready(&self.cluster.file(), 2, TIMEOUT).await?;
             return Ok(false);
         };
-        story.say("killed", &format!(
-            "{node} in the middle of span {again}: its lease expired, {} did it; match after {:.1} s; {node} is started again",
-            job.tasks[again].node, began.elapsed().as_secs_f64()
+        story.step("killed", &format!(
+            "{node} in the middle of span {retried}; its lease expired and {} took over; match after {:.1} s; restarted {node}",
+            job.tasks[retried].node, started.elapsed().as_secs_f64()
         ));
         if let Some(killed) = self.result["killed"].as_array_mut() {
             killed.push(
-                json!({ "process": node, "during": "span", "span": again, "done_by": job.tasks[again].node }),
+                json!({ "process": node, "during": "span", "span": retried, "done_by": job.tasks[retried].node }),
             );
         }
         self.cluster.start_part(&node)?;
-        crate::cluster::wait_ready(&self.cluster.file(), 2, PATIENCE).await?;
+        crate::cluster::wait_ready(&self.cluster.file(), 2, TIMEOUT).await?;
         Ok(true)
     }
 
-    /// Plants a defect in another build, and hunts it.
+    /// Replays against an emulator build with an injected fault, and checks that a hunt finds the faulty
+    /// instruction.
     async fn hunt(&mut self, story: &mut Story, client: &Cluster, seed: u64) -> Result<()> {
         let end = self.result["instructions"].as_u64().context("no instructions recorded")?;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -290,10 +304,13 @@ impl Demonstration {
         };
         let build = Build { fault: Some(fault), ..Build::default() };
         let name = heddle_replay_engine::machine::disasm::register_name(usize::from(fault.register));
-        let what = format!("bit {} of {name} flips", fault.bit);
-        story.say(
-            "planted",
-            &format!("build {build}: {what} after {} instructions", output::grouped(fault.icount)),
+        let description = format!("bit {} of {name} flips", fault.bit);
+        story.step(
+            "injected",
+            &format!(
+                "a fault into emulator build {build}: {description} after {} instructions",
+                output::grouped(fault.icount)
+            ),
         );
         let recording = recordings::find(&client.store, NAME).await?;
         let request = v1::SubmitRequest {
@@ -304,30 +321,30 @@ impl Demonstration {
             against: build.to_string(),
             ..Default::default()
         };
-        let began = Instant::now();
-        let job = run_job(client, request, Some(PATIENCE.as_secs()), Format::Name).await?;
-        let card = Card::new(&job, began.elapsed().as_secs_f64())?;
-        story.card(&crate::commands::hunt::text(&card, NAME, ""));
-        let finding = card.hunted.finding.context("the planted defect was not found")?;
-        self.result["planted"] = json!({ "icount": fault.icount, "what": what });
+        let started = Instant::now();
+        let job = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name).await?;
+        let card = Card::new(&job, started.elapsed().as_secs_f64())?;
+        story.report(&crate::commands::hunt::text(&card, NAME, ""));
+        let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;
+        self.result["planted"] = json!({ "icount": fault.icount, "what": description });
         let mut found = json!(finding);
         found["replayed_instructions"] = json!(card.hunted.replayed_instructions);
         if found["masked"].is_null() {
             found.as_object_mut().context("the finding")?.remove("masked");
         }
         self.result["found"] = found;
-        let verdict = if finding.icount == fault.icount {
-            "found at its exact instruction"
-        } else {
-            "found elsewhere than planted"
-        };
-        ensure!(finding.icount == fault.icount, "the defect was {verdict}");
-        story.say(
+        ensure!(
+            finding.icount == fault.icount,
+            "the fault was injected at icount {}, but the hunt reported icount {}",
+            fault.icount,
+            finding.icount
+        );
+        story.step(
             "found",
             &format!(
-                "{verdict}, icount {}, in {:.1} s against {}",
+                "the fault at its exact instruction, icount {}, in {:.1} s, by comparing with {}",
                 output::grouped(fault.icount),
-                began.elapsed().as_secs_f64(),
+                started.elapsed().as_secs_f64(),
                 Build::default()
             ),
         );
@@ -335,8 +352,8 @@ impl Demonstration {
     }
 }
 
-/// Checkpoints by kind and role.
-fn by_role(events: &[heddle_proto::Event]) -> Value {
+/// Counts the checkpoints in `events` by kind and by thread role.
+fn count_checkpoints(events: &[heddle_proto::Event]) -> Value {
     let mut counts: BTreeMap<&str, BTreeMap<String, u64>> = BTreeMap::new();
     for event in events.iter().filter(|e| matches!(e.body, heddle_proto::Body::Checkpoint(_))) {
         let kind = KIND_NAMES[usize::from(event.body.code())];
@@ -345,9 +362,10 @@ fn by_role(events: &[heddle_proto::Event]) -> Value {
     json!(counts)
 }
 
-/// Waits until so many instructions of the recording are committed.
-async fn committed(client: &Cluster, icount: u64) -> Result<u64> {
-    let until = Instant::now() + PATIENCE;
+/// Waits until at least `icount` instructions of the recording are committed, and returns the committed
+/// count.
+async fn wait_for_commit(client: &Cluster, icount: u64) -> Result<u64> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Ok(recording) = recordings::find(&client.store, NAME).await {
             let row = &recording.row;
@@ -356,41 +374,42 @@ async fn committed(client: &Cluster, icount: u64) -> Result<u64> {
                 return Ok(row.committed_icount);
             }
         }
-        ensure!(Instant::now() < until, "nothing more is committed");
+        ensure!(Instant::now() < deadline, "timed out waiting for {icount} instructions to be committed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
+/// Waits until the store has a leader, and returns the leader's name.
 async fn leader(client: &Cluster) -> Result<String> {
-    let until = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(leader) =
             client.store.replicas().await.iter().find(|replica| replica.role == ReplicaRole::Leader)
         {
             return Ok(format!("replica-{}", leader.id));
         }
-        ensure!(Instant::now() < until, "the store has no leader");
+        ensure!(Instant::now() < deadline, "the store has no leader");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// The node that has begun a span of the job.
-async fn leased_node(client: &Cluster, job: &str) -> Result<String> {
-    let until = Instant::now() + PATIENCE;
+/// Waits until a node has started a span of `job`, and returns the node's name.
+async fn wait_for_lease(client: &Cluster, job: &str) -> Result<String> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let request = v1::JobsRequest { id: job.into(), ..Default::default() };
         if let Ok(reply) = client.coordinator.clone().jobs(request).await
             && let Some(job) = reply.into_inner().jobs.first()
         {
-            let is_begun =
+            let is_started =
                 |task: &&v1::TaskRow| task.state == TaskState::Leased || job.state != JobState::Running;
-            if let Some(task) = job.tasks.iter().find(is_begun) {
-                // Well into the span, which takes some hundred milliseconds.
+            if let Some(task) = job.tasks.iter().find(is_started) {
+                // Let the node get well into the span, which takes a few hundred milliseconds.
                 tokio::time::sleep(Duration::from_millis(60)).await;
                 return Ok(task.node.clone());
             }
         }
-        ensure!(Instant::now() < until, "no node takes a span");
+        ensure!(Instant::now() < deadline, "timed out waiting for a node to start a span");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

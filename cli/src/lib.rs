@@ -1,6 +1,7 @@
-//! The binary's parts: client commands, the three servers, the all-in-one.
+//! The `heddle` binary: the client commands, the three servers, and the embedded cluster that runs them in
+//! one process.
 //!
-//! A library so that the tests can start clusters as the binary does.
+//! This is a library so that tests can start clusters in the same way as the binary.
 #![forbid(unsafe_code)]
 
 pub mod args;
@@ -23,26 +24,28 @@ use clap::Parser;
 use heddle_node::qemu::room;
 use std::process::ExitCode;
 
-/// Runs the command line; its exit code.
+/// Runs the command on the process's command line and returns its exit code.
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == room::ENTER) {
-        // Before there is any other thread: rooms and rights are a thread's own.
+        // This must run before any other thread starts, because namespaces and capabilities belong to a
+        // single thread.
         let Err(error) = room::enter(&arguments.collect::<Vec<_>>());
-        output::say(format_args!("heddle: the emulator's room: {error:#}"));
+        output::say(format_args!("heddle: cannot enter the emulator's sandbox: {error:#}"));
         return ExitCode::from(exit::UNEXPECTED);
     }
     start(commands::run)
 }
 
-/// The same with another program's commands.
+/// Parses the command line, calls `run` on a new async runtime, and returns the exit code. `heddle-bench`
+/// starts here too.
 pub fn start<F: Future<Output = anyhow::Result<u8>>>(run: impl FnOnce(args::Args) -> F) -> ExitCode {
     process::prepare();
     let args = args::Args::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            output::say(format_args!("heddle: start the runtime: {error}"));
+            output::say(format_args!("heddle: cannot start the async runtime: {error}"));
             return ExitCode::from(exit::UNEXPECTED);
         }
     };
@@ -61,7 +64,8 @@ pub fn start<F: Future<Output = anyhow::Result<u8>>>(run: impl FnOnce(args::Args
         telemetry.stop().await;
         code
     });
-    // A thread that waits for the terminal's next line must not keep us.
+    // Do not wait for blocking tasks, because a thread that is reading from the terminal would prevent the
+    // exit.
     runtime.shutdown_background();
     ExitCode::from(code)
 }

@@ -1,4 +1,4 @@
-//! A cluster of real processes on this machine, for `up`, `demo` and tests.
+//! Runs a cluster as child processes on this machine, for `heddle up`, `heddle demo` and the tests.
 
 use crate::certificates;
 use crate::cluster::{ClusterFile, FILE, wait_ready};
@@ -14,89 +14,93 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
 
-/// Shards of a new store, unless said otherwise.
+/// The default number of shards of a new store.
 pub const DEFAULT_SHARDS: u32 = 4;
-/// A lease unless asked for another. A connection that died without a word is noticed after 6 s
-/// (`heddle_link::channel`), and who lives must be heard again before the lease ends.
+/// The default lease duration in milliseconds. A dead connection is detected after 6 s (see
+/// `heddle_link::channel`), and a live node must have time to reconnect before its lease expires.
 pub const DEFAULT_LEASE_MS: u64 = 10_000;
 
-/// Where in a cluster's directory its credentials are.
+/// The subdirectory of a cluster's directory that holds its TLS credentials.
 pub const TLS_DIR: &str = "tls";
-/// A cluster on this machine is often started again, and makes new ones then.
+/// The validity of a local cluster's certificate. The certificate is reissued at every start.
 const CERTIFICATE_DAYS: i64 = 365;
 
-/// How a cluster on this machine is made up.
+/// The configuration of a local cluster.
 #[derive(Clone, Debug)]
 pub struct LocalConfig {
     /// The `heddle` binary.
     pub program: PathBuf,
-    /// Where its data lives.
+    /// The directory for the cluster's data and logs.
     pub dir: PathBuf,
-    /// Replicas of the store.
+    /// The number of storage replicas.
     pub replicas: u64,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: u64,
-    /// Slots of each.
+    /// The number of tasks that each node runs at the same time.
     pub slots: u32,
-    /// Leases.
+    /// The duration of a task's lease in milliseconds.
     pub lease_ms: u64,
-    /// Nodes offer builds with a planted fault.
+    /// Whether the nodes offer emulator builds with an injected fault.
     pub offers_planted: bool,
-    /// Labels of the emulators that nodes run for those who bring them; none: nobody's.
+    /// The label selector of the uploaded emulators that the nodes may run. With `None`, they run no uploaded
+    /// emulators.
     pub emulators: Option<String>,
-    /// QEMUs that nodes offer; none: those on the path.
+    /// The QEMU binaries that the nodes offer. If the list is empty, they offer those on the `PATH`.
     pub qemu: Vec<PathBuf>,
-    /// Shards of a new store.
+    /// The number of shards, if the store is new.
     pub shards: u32,
-    /// Where certificates for mutual TLS are made; none: the parts talk in clear.
+    /// The directory in which to create certificates for mutual TLS. With `None`, connections are
+    /// unencrypted.
     pub tls: Option<PathBuf>,
-    /// Variables of the environment of a part, by its name.
+    /// Additional environment variables for each component, by component name.
     pub environment: BTreeMap<String, Vec<(String, String)>>,
 }
 
-/// A port that stays ours: bound, never listened on, so that a dead part refuses
-/// connections and nobody else gets its port.
-struct Reserved {
+/// A port that is bound but not listened on. While its component is down, connections are refused and no
+/// other process can take the port.
+struct ReservedPort {
     address: SocketAddr,
     _socket: TcpSocket,
 }
 
-impl Reserved {
-    fn new() -> Result<Reserved> {
+impl ReservedPort {
+    fn new() -> Result<ReservedPort> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.set_reuseport(true)?;
         socket.bind("127.0.0.1:0".parse()?)?;
-        Ok(Reserved { address: socket.local_addr()?, _socket: socket })
+        Ok(ReservedPort { address: socket.local_addr()?, _socket: socket })
     }
 }
 
-/// The processes. All end when this is dropped, and with this process, however it ends.
+/// The processes of a local cluster. They are killed when this value is dropped, or when this process exits
+/// for any reason.
 pub struct LocalCluster {
     config: LocalConfig,
-    replicas: Vec<Reserved>,
-    coordinator: Reserved,
-    nodes: Vec<Reserved>,
+    replicas: Vec<ReservedPort>,
+    coordinator: ReservedPort,
+    nodes: Vec<ReservedPort>,
     children: BTreeMap<String, Child>,
+    /// The index of the replica that an added replica contacts to join the cluster.
     joined_through: usize,
 }
 
 impl LocalCluster {
-    /// Starts all parts and waits until they are ready.
+    /// Starts all components and waits until they are ready.
     pub async fn start(config: LocalConfig) -> Result<LocalCluster> {
         refuse_foreign_files(&config)?;
         private_dir(&config.dir, false)?;
-        // This marks the directory as a cluster's, even if the start fails.
+        // This subdirectory marks the directory as belonging to a cluster, even if the start fails.
         private_dir(&config.dir.join("replica-1"), false)?;
         if let Some(dir) = &config.tls {
             let hosts = ["127.0.0.1".into(), "localhost".into()];
             certificates::issue(&dir.join("authority"), dir, &hosts, &[], CERTIFICATE_DAYS)?;
             Credentials::load(dir)?.adopt();
         }
-        let reserve = |count: u64| (0..count).map(|_| Reserved::new()).collect::<Result<Vec<_>>>();
+        let reserve = |count: u64| (0..count).map(|_| ReservedPort::new()).collect::<Result<Vec<_>>>();
         let mut cluster = LocalCluster {
             replicas: reserve(config.replicas)?,
-            coordinator: Reserved::new()?,
+            coordinator: ReservedPort::new()?,
             nodes: reserve(config.nodes)?,
             children: BTreeMap::new(),
             joined_through: 0,
@@ -112,15 +116,15 @@ impl LocalCluster {
         let (file, nodes) = (cluster.file(), cluster.config.nodes as usize);
         tokio::select! {
             ready = wait_ready(&file, nodes, Duration::from_secs(60)) => ready?,
-            why = cluster.first_end() => bail!(why),
+            failure = cluster.wait_for_failure() => bail!(failure),
         }
         let path = cluster.config.dir.join(FILE);
         let json = serde_json::to_vec_pretty(&cluster.file())?;
-        std::fs::write(&path, json).with_context(|| format!("write {}", path.display()))?;
+        std::fs::write(&path, json).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(cluster)
     }
 
-    /// What clients need.
+    /// Returns the addresses that clients need to connect.
     pub fn file(&self) -> ClusterFile {
         ClusterFile {
             replicas: self.replicas.iter().map(|replica| self.url(replica)).collect(),
@@ -128,23 +132,24 @@ impl LocalCluster {
         }
     }
 
-    fn url(&self, part: &Reserved) -> String {
+    fn url(&self, port: &ReservedPort) -> String {
         let scheme = if self.config.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", part.address)
+        format!("{scheme}://{}", port.address)
     }
 
-    /// Its directory.
+    /// Returns the directory with the cluster's data and logs.
     pub fn dir(&self) -> &Path {
         &self.config.dir
     }
 
-    /// Starts `replica-N`, `coordinator` or `node-N`.
+    /// Starts the component called `name`, which is `replica-N`, `coordinator` or `node-N`.
     pub fn start_part(&mut self, name: &str) -> Result<()> {
         let number = name.rsplit('-').next().and_then(|n| n.parse::<usize>().ok()).unwrap_or(1);
         let path = self.config.dir.join(format!("{name}.log"));
-        // A new file, which is its owner's alone: one of before may be open to others.
+        // Create a new log file that only its owner can read. An existing file may be readable by others.
         let _ = std::fs::remove_file(&path);
-        let log = std::fs::File::create(&path).with_context(|| format!("create {}", path.display()))?;
+        let log =
+            std::fs::File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut command = Command::new(&self.config.program);
         command.arg("serve");
         let replicas = |command: &mut Command| {
@@ -157,14 +162,14 @@ impl LocalCluster {
             command.arg("--dir").arg(self.config.dir.join(name));
             command.arg("--listen").arg(self.replicas[number - 1].address.to_string());
             command.args(["--shards", &self.config.shards.to_string()]);
-            let is_first = number as u64 <= self.config.replicas;
+            let is_initial_member = number as u64 <= self.config.replicas;
             for (i, replica) in self.replicas.iter().enumerate() {
                 let is_founder = (i as u64) < self.config.replicas;
-                if if is_first { is_founder } else { i + 1 == number } {
+                if if is_initial_member { is_founder } else { i + 1 == number } {
                     command.arg("--peer").arg(format!("{}={}", i + 1, self.url(replica)));
                 }
             }
-            if !is_first {
+            if !is_initial_member {
                 command.arg("--join").arg(self.url(&self.replicas[self.joined_through]));
             }
         } else if name == "coordinator" {
@@ -178,8 +183,8 @@ impl LocalCluster {
             if self.config.offers_planted {
                 command.arg("--offer-planted");
             }
-            if let Some(whose) = &self.config.emulators {
-                command.arg("--emulators").arg(whose);
+            if let Some(selector) = &self.config.emulators {
+                command.arg("--emulators").arg(selector);
             }
             for program in &self.config.qemu {
                 command.arg("--qemu").arg(program);
@@ -192,34 +197,36 @@ impl LocalCluster {
         for (name, value) in self.config.environment.get(name).into_iter().flatten() {
             command.env(name, value);
         }
-        // A group of its own: a Ctrl-C at the terminal is ours to handle.
+        // A separate process group keeps a Ctrl-C in the terminal from reaching the child. This process
+        // handles the signal.
         command.arg("--with-parent").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(Stdio::from(log.try_clone()?)).stderr(Stdio::from(log));
-        let child = command.spawn().with_context(|| format!("start {name}"))?;
+        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
         self.children.insert(name.into(), child);
         Ok(())
     }
 
-    /// Starts another replica, which asks replica `through` (from 1) about the cluster. The
-    /// store takes it in with `heddle replica add`; its id and its address.
+    /// Starts an additional replica, which joins through replica number `through` (counted from 1). Returns
+    /// the new replica's id and URL, for `heddle replica add`.
     pub fn add_replica(&mut self, through: usize) -> Result<(u64, String)> {
-        self.replicas.push(Reserved::new()?);
+        self.replicas.push(ReservedPort::new()?);
         self.joined_through = through - 1;
         let id = self.replicas.len();
         self.start_part(&format!("replica-{id}"))?;
         Ok((id as u64, self.url(&self.replicas[id - 1])))
     }
 
-    /// kill -9, and the end of it.
+    /// Kills a component with SIGKILL and waits for it to exit.
     pub async fn kill(&mut self, name: &str) -> Result<()> {
-        let child = self.children.get_mut(name).with_context(|| format!("no {name}"))?;
-        child.kill().await.with_context(|| format!("kill {name}"))?;
+        let child =
+            self.children.get_mut(name).with_context(|| format!("no component named {name} is running"))?;
+        child.kill().await.with_context(|| format!("cannot kill {name}"))?;
         self.children.remove(name);
         Ok(())
     }
 
-    /// A part that has failed, and the last lines it said. One that has ended in order, as a replica does
-    /// that was removed, is left alone.
+    /// Returns the name of a component that has failed, and a message that includes its log. Components that
+    /// exited successfully, such as a removed replica, are ignored.
     pub fn ended(&mut self) -> Option<(String, String)> {
         for (name, child) in &mut self.children {
             if let Ok(Some(status)) = child.try_wait()
@@ -227,28 +234,28 @@ impl LocalCluster {
             {
                 let log =
                     std::fs::read_to_string(self.config.dir.join(format!("{name}.log"))).unwrap_or_default();
-                return Some((name.clone(), format!("{name} has ended ({status}): {}", log.trim())));
+                return Some((name.clone(), format!("{name} failed ({status}): {}", log.trim())));
             }
         }
         None
     }
 
-    /// Ends when a part has ended by itself.
-    async fn first_end(&mut self) -> String {
+    /// Waits until a component fails, and returns the failure message.
+    async fn wait_for_failure(&mut self) -> String {
         loop {
-            if let Some((_, why)) = self.ended() {
-                return why;
+            if let Some((_, failure)) = self.ended() {
+                return failure;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// The process id of a part.
+    /// Returns the process id of a component.
     pub fn pid(&self, name: &str) -> Option<u32> {
         self.children.get(name).and_then(Child::id)
     }
 
-    /// Ends all parts.
+    /// Stops all components with SIGTERM, and kills any that is still running after 3 s.
     pub async fn stop(mut self) {
         for child in self.children.values_mut() {
             if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32)) {
@@ -262,7 +269,7 @@ impl LocalCluster {
     }
 }
 
-/// Fails if starting the cluster would overwrite a file that no earlier start has written.
+/// Fails if starting the cluster would overwrite a file that was not written by an earlier start.
 fn refuse_foreign_files(config: &LocalConfig) -> Result<()> {
     let mut overwritten = vec![];
     let replicas = (1..=config.replicas).map(|id| format!("replica-{id}"));

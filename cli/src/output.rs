@@ -1,4 +1,4 @@
-//! Printing: tables for people, one shape of JSON and YAML for programs.
+//! Prints results: tables for people, and JSON or YAML with the same structure for programs.
 
 use crate::args::Format;
 use crate::exit::{OK, coded};
@@ -48,13 +48,13 @@ pub fn value(format: Format, value: &Value) -> Result<()> {
     }
 }
 
-/// Prints to standard output. A reader that has gone away is no error.
+/// Prints a line to standard output. If the reader has closed the pipe, the command ends with exit code 0.
 pub fn line(text: String) -> Result<()> {
     let mut out = std::io::stdout().lock();
     piped(writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Into::into))
 }
 
-/// What came of printing. A reader that has gone away is no error, and ends the command.
+/// Converts a broken pipe in `printed` into an error that ends the command silently with exit code 0.
 pub fn piped(printed: Result<()>) -> Result<()> {
     let is_closed = |error: &anyhow::Error| {
         error.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
@@ -65,8 +65,8 @@ pub fn piped(printed: Result<()>) -> Result<()> {
     }
 }
 
-/// Says something on standard error. That may be a file on a full disk: it is then lost, and what
-/// was to be done goes on.
+/// Prints a line to standard error and ignores failures. Standard error may be a file on a full disk, which
+/// must not stop the command.
 pub fn say(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
@@ -85,7 +85,8 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// Somebody's words as text alone: a terminal would obey what else is in them, and a newline makes a row.
+/// Escapes control characters in user-supplied text. Otherwise a terminal would interpret escape sequences,
+/// and a newline would add a row to a table.
 pub fn plain(text: &str) -> String {
     if !text.contains(char::is_control) {
         return text.into();
@@ -94,7 +95,7 @@ pub fn plain(text: &str) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// A word as a shell takes it: quoted, unless it has nothing that means something there.
+/// Quotes `word` for a POSIX shell, unless it contains no special characters.
 pub fn quoted(word: &str) -> String {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.,:/+@%=".contains(c);
     if !word.is_empty() && word.chars().all(is_safe) {
@@ -103,7 +104,7 @@ pub fn quoted(word: &str) -> String {
     format!("'{}'", plain(word).replace('\'', r"'\''"))
 }
 
-/// `1234567` as `1,234,567`.
+/// Formats a number with thousands separators: `1234567` becomes `1,234,567`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
@@ -116,7 +117,7 @@ pub fn grouped(number: u64) -> String {
     out
 }
 
-/// Bytes for people.
+/// Formats a size in B, KB or MB, in units of 1000.
 pub fn bytes(number: u64) -> String {
     match number {
         0..=9_999 => format!("{number} B"),
@@ -125,7 +126,7 @@ pub fn bytes(number: u64) -> String {
     }
 }
 
-/// Whether a program reads this, which wants nothing else on standard output.
+/// Returns whether `format` is meant for programs. In that case, only the result may go to standard output.
 pub fn is_for_programs(format: Format) -> bool {
     matches!(format, Format::Json | Format::Yaml | Format::Name)
 }
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_shown_as_text() {
+    fn escapes_control_characters_and_quotes_for_the_shell() {
         assert_eq!(plain("boot é 1"), "boot é 1");
         assert_eq!(plain("a\x1b[2J\nb"), "a\\u{1b}[2J\\nb");
         assert_eq!(quoted("loom-1"), "loom-1");

@@ -1,4 +1,4 @@
-//! Pictures of lines, boxes and words, as SVG or as PNG.
+//! Draws lines, rectangles, dots and text, and renders them as SVG or PNG.
 
 use crate::output::plain;
 use anyhow::{Context, Result};
@@ -9,22 +9,23 @@ use ttf_parser::{Face, OutlineBuilder};
 
 const TEXT_SIZE: f64 = 12.0;
 const TEXT_COLOUR: &str = "#24292f";
-/// Where systems keep fonts, and which of them look right.
-const FONTS: [&str; 3] = ["/usr/share/fonts", "/usr/local/share/fonts", "/Library/Fonts"];
-const FAMILIES: [&str; 3] = ["DejaVuSans.ttf", "LiberationSans-Regular.ttf", "Arial.ttf"];
+/// The directories to search for a font.
+const FONT_DIRS: [&str; 3] = ["/usr/share/fonts", "/usr/local/share/fonts", "/Library/Fonts"];
+/// The font files to look for, in order of preference.
+const FONT_FILES: [&str; 3] = ["DejaVuSans.ttf", "LiberationSans-Regular.ttf", "Arial.ttf"];
 
-/// Which end of a text stands at its place.
+/// The horizontal alignment of a text relative to its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Anchor {
-    /// Its beginning.
+    /// The text starts at the position.
     Start,
-    /// Its middle.
+    /// The text is centred on the position.
     Middle,
-    /// Its end.
+    /// The text ends at the position.
     End,
 }
 
-/// A point, from the upper left.
+/// An (x, y) position in pixels from the upper left corner.
 pub type Point = (f64, f64);
 
 #[derive(Debug)]
@@ -39,7 +40,7 @@ enum Shape {
         radius: f64,
         colour: &'static str,
     },
-    /// Each of these is drawn in one go.
+    /// Polylines that share a colour and a width.
     Lines {
         lines: Vec<Vec<Point>>,
         colour: &'static str,
@@ -52,7 +53,7 @@ enum Shape {
     },
 }
 
-/// A picture.
+/// A list of shapes on a white background.
 #[derive(Debug)]
 pub struct Picture {
     size: Point,
@@ -60,32 +61,32 @@ pub struct Picture {
 }
 
 impl Picture {
-    /// An empty one, white.
+    /// Creates an empty picture with this size in pixels.
     pub fn new(width: f64, height: f64) -> Picture {
         Picture { size: (width, height), shapes: vec![] }
     }
 
-    /// A filled box.
+    /// Adds a filled rectangle whose upper left corner is `at`.
     pub fn fill(&mut self, at: Point, size: Point, colour: &'static str) {
         self.shapes.push(Shape::Box { at, size, colour });
     }
 
-    /// A filled circle.
+    /// Adds a filled circle.
     pub fn dot(&mut self, at: Point, radius: f64, colour: &'static str) {
         self.shapes.push(Shape::Dot { at, radius, colour });
     }
 
-    /// Lines, each from point to point.
+    /// Adds polylines, each of which connects its points in order.
     pub fn lines(&mut self, lines: Vec<Vec<Point>>, colour: &'static str, width: f64) {
         self.shapes.push(Shape::Lines { lines, colour, width });
     }
 
-    /// A line of text.
+    /// Adds a line of text.
     pub fn text(&mut self, at: Point, anchor: Anchor, text: impl Into<String>) {
         self.shapes.push(Shape::Text { at, anchor, text: text.into() });
     }
 
-    /// As SVG.
+    /// Renders the picture as SVG.
     pub fn svg(&self) -> String {
         let (width, height) = self.size;
         let mut out = format!(
@@ -125,16 +126,19 @@ impl Picture {
         out
     }
 
-    /// As PNG. Words need one of the usual fonts on this machine.
+    /// Renders the picture as PNG. If none of the known fonts is installed, prints a warning and omits the
+    /// text.
     pub fn png(&self) -> Result<Vec<u8>> {
         let (width, height) = self.size;
         let mut pixels =
-            Pixmap::new(width.ceil() as u32, height.ceil() as u32).context("make the picture")?;
+            Pixmap::new(width.ceil() as u32, height.ceil() as u32).context("cannot allocate the image")?;
         pixels.fill(Color::WHITE);
-        let font = find_font(&FONTS.map(PathBuf::from)).and_then(|path| std::fs::read(path).ok());
+        let font = find_font(&FONT_DIRS.map(PathBuf::from)).and_then(|path| std::fs::read(path).ok());
         let face = font.as_ref().and_then(|font| Face::parse(font, 0).ok());
         if face.is_none() {
-            eprintln!("heddle: no font was found for the words; on Debian: apt install fonts-dejavu-core");
+            eprintln!(
+                "heddle: no font was found, so the image has no text; on Debian: apt install fonts-dejavu-core"
+            );
         }
         for shape in &self.shapes {
             match shape {
@@ -167,11 +171,12 @@ impl Picture {
                 }
             }
         }
-        pixels.encode_png().context("encode the picture")
+        pixels.encode_png().context("cannot encode the image as PNG")
     }
 }
 
-/// Lines as SVG has them; one that goes straight across or down needs one number.
+/// Formats polylines as SVG path data, with the shorter `H` and `V` commands for horizontal and vertical
+/// segments.
 fn path(lines: &[Vec<Point>]) -> String {
     let mut out = String::new();
     for line in lines {
@@ -189,11 +194,12 @@ fn path(lines: &[Vec<Point>]) -> String {
     out
 }
 
+/// Converts a `#rrggbb` colour to an opaque paint.
 fn paint(colour: &str) -> Paint<'static> {
-    let part =
+    let channel =
         |at: usize| colour.get(at..at + 2).and_then(|hex| u8::from_str_radix(hex, 16).ok()).unwrap_or(0);
     let mut paint = Paint::default();
-    paint.set_color_rgba8(part(1), part(3), part(5), 255);
+    paint.set_color_rgba8(channel(1), channel(3), channel(5), 255);
     paint
 }
 
@@ -203,21 +209,21 @@ fn fill(pixels: &mut Pixmap, path: Option<tiny_skia::Path>, colour: &str) {
     }
 }
 
-/// The first font of the usual ones below these directories.
+/// Searches `dirs` recursively and returns the most preferred font file that exists.
 fn find_font(dirs: &[PathBuf]) -> Option<PathBuf> {
-    fn below(dir: &Path, name: &str) -> Option<PathBuf> {
+    fn search(dir: &Path, name: &str) -> Option<PathBuf> {
         let mut entries: Vec<PathBuf> =
             std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).collect();
         entries.sort();
         let found = entries.iter().find(|path| path.file_name().is_some_and(|found| found == name));
         found
             .cloned()
-            .or_else(|| entries.iter().filter(|path| path.is_dir()).find_map(|dir| below(dir, name)))
+            .or_else(|| entries.iter().filter(|path| path.is_dir()).find_map(|dir| search(dir, name)))
     }
-    FAMILIES.iter().find_map(|name| dirs.iter().find_map(|dir| below(dir, name)))
+    FONT_FILES.iter().find_map(|name| dirs.iter().find_map(|dir| search(dir, name)))
 }
 
-/// A text's letters, one behind the other.
+/// Returns the outlines of the glyphs of `text`, laid out from left to right.
 fn outline(face: &Face, (x, y): Point, anchor: Anchor, text: &str) -> Option<tiny_skia::Path> {
     let scale = TEXT_SIZE as f32 / f32::from(face.units_per_em());
     let glyphs: Vec<_> = text.chars().map(|letter| face.glyph_index(letter).unwrap_or_default()).collect();
@@ -236,7 +242,7 @@ fn outline(face: &Face, (x, y): Point, anchor: Anchor, text: &str) -> Option<tin
     pen.path.finish()
 }
 
-/// Puts a font's outlines, whose heights grow upwards, into the picture.
+/// Converts glyph outlines, whose y axis points up, to a path in picture coordinates.
 struct Pen {
     path: PathBuilder,
     at: (f32, f32),
@@ -244,29 +250,30 @@ struct Pen {
 }
 
 impl Pen {
-    fn place(&self, x: f32, y: f32) -> (f32, f32) {
+    fn to_picture(&self, x: f32, y: f32) -> (f32, f32) {
         (self.at.0 + x * self.scale, self.at.1 - y * self.scale)
     }
 }
 
 impl OutlineBuilder for Pen {
     fn move_to(&mut self, x: f32, y: f32) {
-        let (x, y) = self.place(x, y);
+        let (x, y) = self.to_picture(x, y);
         self.path.move_to(x, y);
     }
 
     fn line_to(&mut self, x: f32, y: f32) {
-        let (x, y) = self.place(x, y);
+        let (x, y) = self.to_picture(x, y);
         self.path.line_to(x, y);
     }
 
     fn quad_to(&mut self, x1: f32, y1: f32, x: f32, y: f32) {
-        let ((x1, y1), (x, y)) = (self.place(x1, y1), self.place(x, y));
+        let ((x1, y1), (x, y)) = (self.to_picture(x1, y1), self.to_picture(x, y));
         self.path.quad_to(x1, y1, x, y);
     }
 
     fn curve_to(&mut self, x1: f32, y1: f32, x2: f32, y2: f32, x: f32, y: f32) {
-        let ((x1, y1), (x2, y2), (x, y)) = (self.place(x1, y1), self.place(x2, y2), self.place(x, y));
+        let ((x1, y1), (x2, y2), (x, y)) =
+            (self.to_picture(x1, y1), self.to_picture(x2, y2), self.to_picture(x, y));
         self.path.cubic_to(x1, y1, x2, y2, x, y);
     }
 

@@ -1,4 +1,5 @@
-//! What this process asks of the system at its start: privacy, and open files enough.
+//! Process-wide setup: a private umask and a higher limit on open files. Also writes files with the user's
+//! original umask.
 
 use crate::replacement::Replacement;
 use anyhow::{Context, Result};
@@ -12,29 +13,30 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// What the user's shell takes from new files.
-static USERS_MASK: OnceLock<u32> = OnceLock::new();
+/// The umask that the process was started with.
+static USER_UMASK: OnceLock<u32> = OnceLock::new();
 
-/// Called once, before anything else runs.
+/// Makes new files private and raises the limit on open files. Call this once, before anything else runs.
 pub fn prepare() {
-    // Journals, logs and scratch files have what guests had in memory, and what was typed.
+    // Journals, logs and temporary files contain guest memory and keyboard input, so only the owner may read
+    // them.
     let before = umask(Mode::RWXG | Mode::RWXO);
-    let _is_first = USERS_MASK.set(before.as_raw_mode());
-    // A store has files open for all that it keeps, and the usual soft limit, 1,024, is for
-    // programs that use `select`.
+    let _is_first = USER_UMASK.set(before.as_raw_mode());
+    // A replica keeps all of its data files open. The usual soft limit of 1,024 exists only for programs that
+    // use `select`.
     let limit = getrlimit(Resource::Nofile);
-    // What the system refuses stays as it was.
+    // If the kernel refuses, the old limit stays in force.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 
-/// Puts this program, as it was started, in the place of this process; why not, if it returns.
+/// Replaces this process with a new instance that has the same arguments. Returns only if that fails.
 pub fn start_again() -> std::io::Error {
-    // The file may have been replaced since.
+    // `/proc/self/exe` is still the running binary even if an upgrade has replaced the file on disk.
     Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec()
 }
 
-/// Writes a file that the user has named, with the permissions that the user's files get. If the write fails, an
-/// existing regular file keeps its contents.
+/// Writes an output file that the user named. A new file gets its permissions from the user's umask. If the
+/// write fails, an existing regular file keeps its contents.
 pub fn write_for_user(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
     let is_new = !path.exists();
     let write = || {
@@ -42,13 +44,14 @@ pub fn write_for_user(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
         replacement.file().write_all(bytes.as_ref())?;
         replacement.commit()
     };
-    write().with_context(|| format!("write {}", path.display()))?;
+    write().with_context(|| format!("cannot write {}", path.display()))?;
     if is_new { open_to_readers(path, 0o666) } else { Ok(()) }
 }
 
-/// Gives a new file or directory that the user has named the permissions that the user's get.
+/// Sets the permissions of a new file or directory to `mode`, minus the bits of the user's original umask.
 pub fn open_to_readers(path: &Path, mode: u32) -> Result<()> {
-    let Some(mask) = USERS_MASK.get() else { return Ok(()) };
+    let Some(mask) = USER_UMASK.get() else { return Ok(()) };
     let mode = Permissions::from_mode(mode & !mask);
-    fs::set_permissions(path, mode).with_context(|| format!("open {} to its readers", path.display()))
+    fs::set_permissions(path, mode)
+        .with_context(|| format!("cannot set the permissions of {}", path.display()))
 }

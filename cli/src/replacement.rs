@@ -6,19 +6,20 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// A temporary file is named with this prefix, 16 hexadecimal digits and [`SUFFIX`].
+/// The name of a temporary file consists of this prefix, 16 hexadecimal digits and [`SUFFIX`].
 const PREFIX: &str = ".heddle-";
 const SUFFIX: &str = ".part";
 
 /// The new contents of a file. Dropping it without [`Replacement::commit`] discards them.
 pub(crate) struct Replacement {
-    /// A temporary file stays locked, which tells [`remove_abandoned`] that it is in use.
+    /// The file that receives the new contents. A temporary file stays locked, so that [`remove_abandoned`]
+    /// can see that it is in use.
     file: File,
     /// The path of `file`.
     path: PathBuf,
     target: PathBuf,
     method: Method,
-    /// Holds the temporary file if the target's directory cannot.
+    /// The directory of the temporary file, if the file could not be created next to the target.
     _dir: Option<Temporary>,
 }
 
@@ -26,9 +27,10 @@ pub(crate) struct Replacement {
 #[derive(PartialEq)]
 enum Method {
     Rename,
-    /// A rename is not permitted, or would break a link or change the owner.
+    /// The contents are copied, because a rename is not permitted or would break a link or change the owner.
     Copy,
-    /// The target has no contents to lose: it is a device, a pipe or a dangling link.
+    /// The target is written directly, because it is a device, a pipe or a dangling link and has no contents
+    /// to lose.
     Direct,
 }
 
@@ -72,7 +74,8 @@ impl Replacement {
         Ok(Replacement { file, path, target: target.into(), method: Method::Rename, _dir: None })
     }
 
-    /// Copies the target's permissions if it is a regular file with the same owner and group. Returns whether it is.
+    /// Copies the target's permissions to the new file if the target is a regular file with the same owner
+    /// and group. Returns whether the permissions were copied.
     pub(crate) fn inherit_permissions(&self) -> io::Result<bool> {
         let Ok(old) = fs::symlink_metadata(&self.target) else { return Ok(false) };
         let new = self.file.metadata()?;
@@ -110,7 +113,8 @@ impl Replacement {
         Ok(())
     }
 
-    /// Overwrites the target. It grows first, so that a full disk is noticed while the old contents are intact.
+    /// Overwrites the target in place. The target is extended first, so that a full disk is noticed while the
+    /// old contents are intact.
     fn copy(&self) -> io::Result<()> {
         let target = File::options().write(true).open(&self.target)?;
         let (old_bytes, new_bytes) = (target.metadata()?.len(), self.file.metadata()?.len());

@@ -1,4 +1,4 @@
-//! The three servers, one by one or all in one process.
+//! `heddle serve`: runs one component of a cluster, which is a storage replica, the coordinator or a node.
 
 use crate::args;
 use crate::cold;
@@ -24,18 +24,19 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::service::Routes;
 
-/// How long a replica that is asked to stop may take to get ready for it.
-const LEAVES: Duration = Duration::from_secs(10);
-/// The same, where its parent waits for all parts.
-const CLUSTER_ENDS: Duration = Duration::from_secs(2);
-/// A replica that ends so soon after its start is not started again for its catalog.
-const MADE_ANEW: Duration = Duration::from_secs(30);
-/// How long the replica that `--join` names may take to answer.
-const JOINS: Duration = Duration::from_secs(10);
-/// Connections that may wait to be accepted.
+/// The maximum time that a replica spends on a graceful shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum time for a graceful shutdown when the parent process is stopping the whole cluster.
+const CLUSTER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A replica whose catalog fails within this time of its start is not restarted, because the catalog was only
+/// just rebuilt.
+const MIN_UPTIME_FOR_RESTART: Duration = Duration::from_secs(30);
+/// The timeout for the replica that `--join` names to answer.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
 
-/// Runs one part until it is told to stop.
+/// Runs one component until it receives SIGINT or SIGTERM.
 pub async fn run(command: args::Serve) -> Result<()> {
     match command {
         args::Serve::Storage {
@@ -53,19 +54,21 @@ pub async fn run(command: args::Serve) -> Result<()> {
             with_parent,
         } => {
             follow_parent(with_parent)?;
-            door.close()?;
-            // A replica takes and gives back buffers of megabytes all the time, and the kernel
-            // zeroes a huge page whole for the little that is used of it. Where it can't be had
-            // otherwise, it only costs more.
+            door.apply()?;
+            // A replica constantly allocates and frees buffers of several megabytes, and the kernel zeroes a
+            // whole huge page even if little of it is used. A failure here only costs performance.
             let _ = rustix::thread::disable_transparent_huge_pages(true);
             let mut peers = parse_peers(&peers)?;
-            // One that no founder knows comes to a cluster that is there.
-            let is_later = !peers.contains_key(&id);
+            // A replica that is missing from `--peer` is not a founding member, so it joins an existing
+            // cluster.
+            let is_joining = !peers.contains_key(&id);
             match address {
-                Some(address) if is_later => drop(peers.insert(id, address)),
-                None if is_later => {
-                    let text = format!("--peer {id}=URL is missing: it says where others reach this replica");
-                    return Err(coded(USAGE, text));
+                Some(address) if is_joining => drop(peers.insert(id, address)),
+                None if is_joining => {
+                    let message = format!(
+                        "--peer {id}=URL is missing: it gives the address at which other replicas reach this one"
+                    );
+                    return Err(coded(USAGE, message));
                 }
                 _ => {}
             }
@@ -82,8 +85,9 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 archive: cold::archive(),
             };
             let is_restart = Replica::is_in(&config.dir);
-            if (replace || is_later) && !is_restart {
-                // The cluster must not be changed for a replica that cannot start.
+            if (replace || is_joining) && !is_restart {
+                // Check the directory first, so that the membership is not changed for a replica that cannot
+                // start.
                 Replica::check_dir(&config.dir)?;
                 tokio::select! {
                     replaced = replace_lost(&mut config, join) => replaced?,
@@ -92,33 +96,37 @@ pub async fn run(command: args::Serve) -> Result<()> {
             } else if let Some(url) = join {
                 join_cluster(&mut config, url).await?;
             }
-            let began = Instant::now();
-            let replica = Replica::start(config).context("start the replica")?;
-            let done = tokio::select! {
+            let started_at = Instant::now();
+            let replica = Replica::start(config).context("cannot start the replica")?;
+            let result = tokio::select! {
                 served = serve_when_ready(
                     listener,
                     replica.add_to(Routes::default()),
                     log_store_server::SERVICE_NAME,
                     replica.is_ready(),
                 ) => {
-                    served.map(|()| Then::Stop).map_err(Into::into)
+                    served.map(|()| NextStep::Stop).map_err(Into::into)
                 }
-                end = replica.stopped() => ended(end, began.elapsed(), replace && is_restart),
-                // It serves until it has left.
+                end = replica.stopped() => next_step(end, started_at.elapsed(), replace && is_restart),
+                // The replica keeps serving during its graceful shutdown.
                 () = async {
                     asked_to_stop().await;
-                    // With its parent the whole cluster ends.
-                    replica.leave(!with_parent, if with_parent { CLUSTER_ENDS } else { LEAVES }).await;
-                } => Ok(Then::Stop),
+                    // With `--with-parent` the whole cluster is stopping, so no other replica can take over.
+                    replica.leave(!with_parent, if with_parent { CLUSTER_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT }).await;
+                } => Ok(NextStep::Stop),
             };
-            match done {
-                Ok(Then::Replace) => replica.discard_if_empty().context("discard the empty replica")?,
+            match result {
+                Ok(NextStep::Replace) => {
+                    replica.discard_if_empty().context("cannot discard the empty replica")?
+                }
                 _ => replica.stop(),
             }
-            match done? {
-                Then::Stop => Ok(()),
-                // As another process: nobody holds on to services that have ended.
-                Then::StartAgain | Then::Replace => Err(start_again()).context("start this program again"),
+            match result? {
+                NextStep::Stop => Ok(()),
+                // Restart the whole process, so that no connection keeps using the stopped services.
+                NextStep::Restart | NextStep::Replace => {
+                    Err(start_again()).context("cannot restart the process")
+                }
             }
         }
         args::Serve::Coordinator {
@@ -134,14 +142,14 @@ pub async fn run(command: args::Serve) -> Result<()> {
         } => {
             let keeps = Keeps { days: keep_days, results: keep_results };
             follow_parent(with_parent)?;
-            door.close()?;
+            door.apply()?;
             check_urls(&replicas)?;
             let listener = bind(listen, with_parent)?;
             let name = format!("coordinator at {listen}");
             if standby {
                 let address = address.unwrap_or_else(|| format!("{}://{listen}", tls::scheme()));
                 check_urls([&address])?;
-                return one_of_several(
+                return run_with_standby(
                     listener,
                     CoordinatorConfig { name, replicas, lease_ms, address: Some(address), keeps },
                 )
@@ -177,7 +185,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
             with_parent,
         } => {
             follow_parent(with_parent)?;
-            door.close()?;
+            door.apply()?;
             check_urls(replicas.iter().chain([&coordinator]))?;
             if emulators.is_some() {
                 heddle_node::qemu::brought::has_rooms()
@@ -203,10 +211,11 @@ pub async fn run(command: args::Serve) -> Result<()> {
                     node_server::SERVICE_NAME,
                     worker.is_ready(),
                 ) => Ok(served?),
-                () = worker.run() => bail!("the node's work ended"),
+                () = worker.run() => bail!("the node's worker stopped unexpectedly"),
                 () = async {
                     asked_to_stop().await;
-                    // With its parent the whole cluster ends.
+                    // With `--with-parent` the whole cluster is stopping, so no other node can take over the
+                    // tasks.
                     if !with_parent {
                         worker.leave().await;
                     }
@@ -216,10 +225,11 @@ pub async fn run(command: args::Serve) -> Result<()> {
     }
 }
 
-/// A coordinator that serves while it leads. It says what it waits for meanwhile.
-async fn one_of_several(listener: Listener, config: CoordinatorConfig) -> Result<()> {
-    let (routes, led) = watch::channel(None);
-    let (ready, is_ready) = watch::channel(Err("it has just been started".to_string()));
+/// Runs one of several coordinators. It serves requests only while it is the leader. Until then, its
+/// readiness probe reports what it is waiting for.
+async fn run_with_standby(listener: Listener, config: CoordinatorConfig) -> Result<()> {
+    let (routes, active_routes) = watch::channel(None);
+    let (ready, is_ready) = watch::channel(Err("the coordinator is starting".to_string()));
     let leading = async {
         Coordinator::stand_by(&config, &ready).await;
         let coordinator = Coordinator::start(config).await?;
@@ -228,30 +238,31 @@ async fn one_of_several(listener: Listener, config: CoordinatorConfig) -> Result
         Ok::<String, anyhow::Error>(coordinator.stopped().await)
     };
     tokio::select! {
-        served = serve_standing_by(listener, led, coordinator_server::SERVICE_NAME, is_ready) => Ok(served?),
-        // As another process, which stands by: what this one had begun ends with it.
+        served = serve_standing_by(listener, active_routes, coordinator_server::SERVICE_NAME, is_ready) => Ok(served?),
+        // After losing the leadership, restart the process as a standby. The restart ends all work that the
+        // leader had started.
         why = leading => {
             let why = match why {
-                // Another one took over at the same time.
+                // Another coordinator took over at the same time.
                 Err(error) if error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::Fenced(_)))) => {
                     format!("{error:#}")
                 }
                 why => why?,
             };
-            tracing::warn!("the coordinator stands back: {why}");
-            Err(start_again()).context("start this program again")
+            tracing::warn!("the coordinator is stepping down: {why}");
+            Err(start_again()).context("cannot restart the process")
         }
         () = asked_to_stop() => Ok(()),
     }
 }
 
 impl args::Door {
-    /// Lets in from now on whom it says.
-    fn close(self) -> Result<()> {
+    /// Applies the access control and audit options to this process.
+    fn apply(self) -> Result<()> {
         if tls::Credentials::ours().is_some_and(|ours| !ours.can_serve()) {
             return Err(coded(
                 USAGE,
-                "--tls names a token and no certificate: a part needs cert.pem and key.pem",
+                "the --tls directory has no certificate; a server needs cert.pem and key.pem, and cannot use a token",
             ));
         }
         if let Some(path) = &self.audit {
@@ -262,58 +273,63 @@ impl args::Door {
     }
 }
 
-/// What follows once a replica has ended.
-enum Then {
+/// The action to take after a replica has stopped.
+enum NextStep {
     Stop,
-    StartAgain,
+    Restart,
     /// Discard the directory, which holds no data, and start again as a new member.
     Replace,
 }
 
-/// What is to be done about a replica that ended by itself after so long.
-fn ended(end: End, after: Duration, may_replace: bool) -> Result<Then> {
+/// Decides what to do about a replica that stopped on its own after running for `uptime`.
+fn next_step(end: End, uptime: Duration, may_replace: bool) -> Result<NextStep> {
     let failed = |why| Err(coded(UNEXPECTED, format!("the replica stopped: {why}")));
     match end {
-        End::Asked => Ok(Then::Stop),
+        End::Asked => Ok(NextStep::Stop),
         End::RefusedEmpty { why, .. } if may_replace => {
             tracing::warn!("{why}; this directory holds no data, so --replace discards it");
-            Ok(Then::Replace)
+            Ok(NextStep::Replace)
         }
         End::Removed(why) | End::RefusedEmpty { why, is_removed: true } => {
-            tracing::warn!("{why}: its directory is of no more use");
-            Ok(Then::Stop)
+            tracing::warn!("{why}: its directory is no longer needed");
+            Ok(NextStep::Stop)
         }
-        // A catalog that was made anew a moment ago is not what is wrong, unless it has to go to memory.
-        End::Catalog { wants_room, .. } if wants_room || after > MADE_ANEW => Ok(Then::StartAgain),
+        // A restart rebuilds the catalog. That does not help if the catalog was only just rebuilt, unless the
+        // disk is full and the restart moves the catalog into memory.
+        End::Catalog { wants_room, .. } if wants_room || uptime > MIN_UPTIME_FOR_RESTART => {
+            Ok(NextStep::Restart)
+        }
         End::Catalog { why, .. } | End::RefusedEmpty { why, .. } | End::Failed(why) => failed(why),
     }
 }
 
-/// Other parts are named by URLs, and a part with credentials talks in clear with nobody.
+/// Checks that the addresses of other components are URLs, and that none is unencrypted if this process has
+/// TLS credentials.
 fn check_urls<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<()> {
     let is_secure = tls::Credentials::ours().is_some();
     for url in urls.into_iter().flat_map(|urls| each(urls)) {
         if !["http://", "https://", "unix:"].iter().any(|scheme| url.starts_with(scheme)) {
-            let text = format!("{url:?} is no address of a part: expected {}://HOST:PORT", tls::scheme());
-            return Err(coded(USAGE, text));
+            let message = format!("invalid address {url:?}: expected {}://HOST:PORT", tls::scheme());
+            return Err(coded(USAGE, message));
         }
         if is_secure && url.starts_with("http://") {
-            let text = format!("{url} is in clear, but --tls is given: name it by https://");
-            return Err(coded(USAGE, text));
+            let message = format!("{url} is unencrypted, but --tls is given; use an https:// address");
+            return Err(coded(USAGE, message));
         }
     }
     Ok(())
 }
 
-/// Learns from a replica what this one must know to join its cluster.
+/// Fills in the cluster id, the shard count and the peers in `config` by querying the existing replica at
+/// `url`.
 async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     let mut client = StoreClient::new(vec![url.clone()]).at(&url)?;
-    let asked = async { anyhow::Ok(timeout(JOINS, client.replicas(v1::ReplicasRequest {})).await??) };
-    let reply = match asked.await.with_context(|| format!("ask {url} about its cluster")) {
+    let query = async { anyhow::Ok(timeout(JOIN_TIMEOUT, client.replicas(v1::ReplicasRequest {})).await??) };
+    let reply = match query.await.with_context(|| format!("cannot query {url} about its cluster")) {
         Ok(reply) => reply.into_inner(),
-        // The replica by which it once came in may have left long since.
+        // This is a restart, and the replica that `--join` names may have left the cluster long ago.
         Err(error) if Replica::is_in(&config.dir) => {
-            tracing::warn!("{error:#}: this replica goes on with the members that it knows");
+            tracing::warn!("{error:#}; continuing with the members that this replica already knows");
             return Ok(config.adopt_cluster()?);
         }
         Err(error) => return Err(error),
@@ -327,12 +343,16 @@ async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     Ok(())
 }
 
-/// Has the cluster take this replica in, in the place of the one that has lost its directory.
+/// Asks the cluster to admit this replica in place of the member with the same number, which lost its
+/// directory. Retries while the cluster is unavailable.
 async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Result<()> {
     let address = config.peers.remove(&config.id).unwrap_or_default();
     let others: Vec<String> = config.peers.values().cloned().chain(join).collect();
     if others.is_empty() {
-        return Err(coded(USAGE, "--replace needs the other replicas: name them by --peer ID=URL"));
+        return Err(coded(
+            USAGE,
+            "--replace needs the addresses of the other replicas; pass them with --peer ID=URL",
+        ));
     }
     let store = StoreClient::new(others);
     let reply = loop {
@@ -341,7 +361,7 @@ async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Resul
                 tracing::warn!(%error, "waiting for the cluster");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            done => break done.context("take the lost replica's place")?,
+            result => break result.context("cannot replace the lost replica")?,
         }
     };
     (config.cluster, config.shards, config.joins) = (reply.cluster, reply.shards, true);
@@ -351,14 +371,17 @@ async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Resul
     Ok(())
 }
 
-/// Listens. An address of a part with a parent is held reserved by that, and answers to its user
-/// alone; any other is nobody else's, or two parts would share its connections.
+/// Listens on `address`.
+///
+/// A parent process keeps the port reserved, so with `with_parent` the socket shares the port, and on
+/// loopback it accepts only the same user. Otherwise the port is exclusive, because two components on one
+/// port would split its connections.
 fn bind(address: SocketAddr, with_parent: bool) -> Result<Listener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(with_parent)?;
-    socket.bind(address).with_context(|| format!("listen on {address}"))?;
-    let listener = socket.listen(BACKLOG).with_context(|| format!("listen on {address}"))?;
+    socket.bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    let listener = socket.listen(BACKLOG).with_context(|| format!("cannot listen on {address}"))?;
     Ok(if with_parent && address.ip().is_loopback() {
         Listener::Own(listener)
     } else {
@@ -366,6 +389,7 @@ fn bind(address: SocketAddr, with_parent: bool) -> Result<Listener> {
     })
 }
 
+/// Parses the `--peer ID=URL` options into a map from replica id to URL.
 fn parse_peers(peers: &[String]) -> Result<BTreeMap<u64, String>> {
     let parse = |peer: &String| {
         let (id, url) = peer.split_once('=')?;
@@ -377,11 +401,12 @@ fn parse_peers(peers: &[String]) -> Result<BTreeMap<u64, String>> {
         .collect()
 }
 
-/// A part that a parent started ends with it, however the parent ends.
+/// If `with_parent` is true, asks the kernel to kill this process when its parent exits for any reason.
 pub fn follow_parent(with_parent: bool) -> Result<()> {
     if with_parent {
         let signal = rustix::process::Signal::KILL;
-        rustix::process::set_parent_process_death_signal(Some(signal)).context("follow the parent")?;
+        rustix::process::set_parent_process_death_signal(Some(signal))
+            .context("cannot set the parent-death signal")?;
     }
     Ok(())
 }
@@ -405,13 +430,14 @@ pub async fn asked_to_stop() {
     }
 }
 
-/// The QEMU builds that a node offers; what can't be is said once.
+/// Returns the QEMU builds at the paths in `named`, or those on the `PATH` if `named` is empty. Logs a
+/// warning for each unusable binary.
 pub async fn offered(named: &[std::path::PathBuf]) -> Vec<QemuBuild> {
     let named = named.to_vec();
-    let (found, said) =
+    let (found, warnings) =
         tokio::task::spawn_blocking(move || builds::offered(&named)).await.unwrap_or_default();
-    for said in said {
-        tracing::warn!("{said}");
+    for warning in warnings {
+        tracing::warn!("{warning}");
     }
     found
 }

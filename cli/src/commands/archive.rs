@@ -1,4 +1,4 @@
-//! `heddle archive`: recordings in an object store.
+//! `heddle archive`: manages the cluster's archive, which keeps recordings in an object store.
 
 pub mod cost;
 pub mod holds;
@@ -25,7 +25,8 @@ use heddle_proto::v1;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// The note with the archive's size, for users who have no credentials to list the archive.
+/// The key of the note that holds the archive's size in bytes. It serves users who have no credentials to
+/// list the archive.
 const BYTES_NOTE: &str = "archive/bytes";
 
 /// An unreferenced object that is newer than this may belong to a running upload.
@@ -56,17 +57,19 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     }
 }
 
-/// Turns an error of the coordinator, which the archive library passes on as a gRPC status, into a readable message.
+/// Converts a gRPC status from the coordinator, which the archive library passes on unchanged, into a
+/// readable error with an exit code. Other errors are returned as they are.
 pub(super) fn readable(error: anyhow::Error) -> anyhow::Error {
     error.downcast().map_or_else(|other| other, away)
 }
 
-/// Opens a location, and creates it if it is a directory. A bad URL is a usage error.
+/// Opens the bucket or directory at `url`, and creates a directory that does not exist. An invalid URL is a
+/// usage error.
 pub(super) fn open(url: &str) -> Result<Bucket> {
     Bucket::make(url).map_err(|error| coded(USAGE, format!("{error:#}")))
 }
 
-/// Opens the cluster's archive. A cluster without one is a usage error.
+/// Opens the cluster's archive. Returns a usage error if the cluster has no archive.
 pub(super) async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
     cluster.catalog().archive().await.map_err(|error| match error.downcast() {
         Ok(status) => away(status),
@@ -74,6 +77,8 @@ pub(super) async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
     })
 }
 
+/// Recompresses the archive's objects at the zstd level `level`. `limit` overrides the rate limit, in bytes
+/// per second.
 async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Format) -> Result<u8> {
     let mut archive = open_cluster(cluster).await?;
     archive.bucket = archive
@@ -112,13 +117,14 @@ async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Form
     Ok(OK)
 }
 
-/// Measures the archive and records its size.
+/// Measures the archive's size in bytes, stores the size in a note, and returns it.
 async fn measure(catalog: &Catalog, archive: &Archive) -> Result<u64> {
     let bytes = archive.bytes().await?;
     catalog.set_note(BYTES_NOTE, &bytes).await.map(|()| bytes)
 }
 
-/// Asks a replica about the archive. Replicas have its credentials, and this machine may not.
+/// Asks a replica to check the archive, because replicas have the archive's credentials and this machine may
+/// not.
 async fn probe(cluster: &Cluster, request: v1::ProbeArchiveRequest) -> Result<v1::ProbeArchiveReply> {
     for address in cluster.store.addresses() {
         if let Some(reply) = cluster.store.probe_archive(&address, request.clone(), PROBE_TIMEOUT).await? {

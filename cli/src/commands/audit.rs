@@ -19,26 +19,27 @@ use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 impl Sample {
-    /// How many that is of so many: one at least.
-    fn of(self, all: usize) -> usize {
+    /// Returns the sample size for `total` recordings. The size is at least 1.
+    fn size(self, total: usize) -> usize {
         let count = match self {
             Sample::Count(count) => count,
-            Sample::Share(share) => (all as f64 * share).ceil() as usize,
+            Sample::Share(share) => (total as f64 * share).ceil() as usize,
         };
-        count.clamp(1, all.max(1))
+        count.clamp(1, total.max(1))
     }
 }
 
-/// Audits once, or again and again until Ctrl-C; exit 3 if a recording does not match any more.
+/// Audits once, or periodically until Ctrl-C. Exits with code 3 if a recording no longer replays to a match.
 pub async fn run(cluster: &Cluster, command: Audit, format: Format) -> Result<u8> {
-    rounds(command.every, async || once(cluster, &command, format).await).await
+    rounds(command.every, async || audit_once(cluster, &command, format).await).await
 }
 
-async fn once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> {
+async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
     let mut rows: Vec<Value> = selected.iter().map(recording_row).collect();
     add_judged(cluster, &mut rows).await?;
-    // A recording that cannot be verified goes to the back of the queue too, or it would be chosen in every round.
+    // Failed attempts count as checks too. Otherwise every audit would choose the same unverifiable
+    // recordings.
     let attempts = last_attempts(cluster).await?;
     let last_checked = |(row, recording): (&Value, Recording)| {
         let verified = row["proved_unix_ms"].as_u64().unwrap_or(0);
@@ -46,26 +47,29 @@ async fn once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> 
     };
     let mut by_age: Vec<(u64, Recording)> = rows.iter().zip(selected).map(last_checked).collect();
     by_age.sort_by_key(|(checked, _)| *checked);
-    by_age.truncate(command.sample.of(by_age.len()));
+    by_age.truncate(command.sample.size(by_age.len()));
     let sample: Vec<Recording> = by_age.into_iter().map(|(_, recording)| recording).collect();
     if command.dry_run {
         return recordings::would(&sample, "replayed", format);
     }
-    // A coordinator of release 0.5.0, or a full store, refuses this. The audit is still worth running.
+    // A coordinator of release 0.5.0 or a full store refuses to record the attempts. The audit is still worth
+    // running.
     if let Err(error) = record_attempts(cluster, &sample).await {
         output::say(format_args!(
             "heddle: the next audit may choose the same recordings: {:#}",
             readable(error)
         ));
     }
-    // A replay may read from the replicas' disks or memory, and reads no snapshot in its middle.
+    // A replay does not prove that the archived copy is intact, because it may read from the replicas' disks
+    // or caches and skips intermediate snapshots. So the archived copies are verified separately.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
-    let (what, verify) = (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.share));
-    let verified = steps::with_all(cluster, archived, what.clone(), verify, format).await?;
+    let (description, verify) =
+        (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.share));
+    let verified = steps::apply_step(cluster, archived, description.clone(), verify, format).await?;
     if verified == INTERRUPTED {
         return Ok(verified);
     }
-    let plan = batch::plan(JobKind::Replay, what, &command.share);
+    let plan = batch::plan(JobKind::Replay, description, &command.share);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
     let replayed =
         batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format)
@@ -80,6 +84,7 @@ async fn last_attempts(cluster: &Cluster) -> Result<HashMap<RecordingId, u64>> {
     Ok(attempts.map(|attempt| (attempt.recording, attempt.at_unix_ms)).collect())
 }
 
+/// Records in the cluster that an audit has just chosen these recordings.
 async fn record_attempts(cluster: &Cluster, sample: &[Recording]) -> Result<()> {
     let at_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     for recording in sample.iter().map(Recording::id) {
@@ -94,12 +99,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_one_at_least_and_no_more_than_there_are() {
+    fn sample_size_is_between_one_and_the_total() {
         for (sample, all, expected) in
             [("1%", 1000, 10), ("1%", 20, 1), ("150%", 7, 7), ("5", 3, 3), ("5", 30, 5)]
         {
             assert_eq!(
-                sample.parse::<Sample>().map(|sample| sample.of(all)),
+                sample.parse::<Sample>().map(|sample| sample.size(all)),
                 Ok(expected),
                 "{sample} of {all}"
             );

@@ -1,4 +1,5 @@
-//! `heddle backup` and `heddle restore`: a copy of everything in a cluster, in a directory or bucket of its own.
+//! `heddle backup` and `heddle restore`: copy all of a cluster's data to a separate directory or bucket, and
+//! back.
 
 use super::archive::{GRACE_PERIOD, notes, open, restore, sweep};
 use crate::args::{Backup as Command, Format, Restore};
@@ -23,7 +24,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// What a backup did with the cluster's recordings.
+/// The number of recordings that a backup handled, by outcome, and the bytes that it wrote.
 #[derive(Default)]
 struct Totals {
     recordings: u64,
@@ -33,27 +34,29 @@ struct Totals {
     bytes: u64,
 }
 
-/// Turns a directory into a URL.
-fn url_of(place: &str) -> Result<String> {
+/// Converts a directory path to a `file:` URL. A URL is returned unchanged.
+fn to_url(destination: &str) -> Result<String> {
     let is_scheme = |scheme| scheme == "file" || location::SERVICES.contains(&scheme);
-    if place.contains("://") || place.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme)) {
-        return Ok(place.into());
+    if destination.contains("://") || destination.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme))
+    {
+        return Ok(destination.into());
     }
-    // A shell did not expand the `~`, or the user means another host, as in scp.
-    let first = place.split('/').next().unwrap_or_default();
+    // Either the shell did not expand `~`, or the user wrote `host:/path` as for scp.
+    let first = destination.split('/').next().unwrap_or_default();
     if (first == "~" || first.ends_with(':')) && !std::path::Path::new(first).exists() {
         return Err(coded(
             USAGE,
-            format!("{place} is neither a directory of this machine nor the URL of a bucket"),
+            format!("{destination} is neither a local directory nor the URL of a bucket"),
         ));
     }
-    let path = std::path::absolute(place).with_context(|| format!("{place:?} is not a directory"))?;
+    let path =
+        std::path::absolute(destination).with_context(|| format!("{destination:?} is not a directory"))?;
     Ok(format!("file:{}", path.display()))
 }
 
-/// Opens this cluster's backup at a URL, or starts one there.
+/// Opens this cluster's backup at `url`, or starts a new backup there.
 ///
-/// A backup is recognised by its owner and not by its URL, because rotated disks share a mount point.
+/// A backup is recognised by its owner name and not by its URL, because rotated disks share a mount point.
 async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<Archive> {
     let bucket = open(url)?;
     if let Some(archive) = catalog.settings().await?
@@ -83,7 +86,8 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
         let was_ours = known.first().is_some_and(|settings| location::is_same(&settings.url, url));
         check_new_location(&archive, was_ours, takes_over).await?;
     }
-    // The cluster records its name first. After a crash it must recognise the owner object that it wrote.
+    // Store the owner name in the cluster before claiming the location. After a crash, the cluster must
+    // recognise the owner object that it wrote.
     let Settings { owner, .. } = &archive.settings;
     if !known.iter().any(|settings| settings.url == url && settings.owner == *owner) {
         let key = format!("{BACKUP_NOTES}{}-{owner}", Hash::of(url.as_bytes()).short());
@@ -95,8 +99,8 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
     if found.is_some() { Ok(archive) } else { archive.claim().await }
 }
 
-/// Checks that this cluster may start a backup at a location, and tells the user that it does. `was_ours` is set if the
-/// cluster has made a backup at this URL before.
+/// Checks that this cluster may start a backup at a location, and warns if the location is unexpectedly empty
+/// or is being taken over. `was_ours` is true if the cluster has made a backup at this URL before.
 async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool) -> Result<()> {
     let (url, code) = (&archive.settings.url, if was_ours { UNEXPECTED } else { USAGE });
     if archive.ownership().await? == Ownership::Empty {
@@ -130,11 +134,12 @@ async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool)
     Ok(())
 }
 
-/// Returns the recordings that have ended, after storing the QEMUs that made them if those are installed here.
-async fn rows(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
+/// Returns the recordings that have ended. First uploads the QEMU builds that made them, if those builds are
+/// installed on this machine, so that the backup includes the builds.
+async fn ended_recordings(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     let (mut known, mut builds) = (BTreeSet::new(), None);
     for row in cluster.store.list().await? {
-        // The backup of this recording reports the error.
+        // `add_all` reports the invalid manifest when it backs up this recording.
         let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
         let is_emulator = manifest.labels.contains_key(heddle_node::qemu::brought::EMULATOR);
         if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
@@ -149,15 +154,16 @@ async fn rows(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     Ok(rows)
 }
 
-/// `heddle backup`.
+/// Backs up the cluster's recordings, results and accepted findings.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     let (catalog, started) = (&cluster.catalog(), Instant::now());
-    let archive = open_backup(catalog, &url_of(&command.to)?, command.take_over).await?;
+    let archive = open_backup(catalog, &to_url(&command.to)?, command.take_over).await?;
     let url = &archive.settings.url;
     let mut backup = Backup::open(catalog, &archive, command.verify).await?;
     notes::import_forgotten(catalog, &archive).await?;
-    // The results are read before the recordings, so each belongs to a recording that is listed or was deleted.
-    let mut all = notes::of_cluster(catalog).await?;
+    // Results are read before recordings, so that each result belongs to a recording that is either listed or
+    // deleted.
+    let mut all = notes::read_from_cluster(catalog).await?;
     let ended = heddle_coordinator::ended::rows(&cluster.store).await?;
     all.extend(ended.into_iter().map(|row| (format!("{}{}", notes::ENDED, row.key), row.value.to_vec())));
     let mut totals = add_all(cluster, &mut backup).await?;
@@ -198,9 +204,9 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     Ok(if failed == 0 && swept.damage.is_empty() { OK } else { UNEXPECTED })
 }
 
-/// Backs up every recording. One that fails is reported and does not stop the others.
+/// Backs up every recording. A recording that fails is reported and does not stop the others.
 async fn add_all(cluster: &Cluster, backup: &mut Backup<'_>) -> Result<Totals> {
-    let (rows, blocks) = (rows(cluster).await?, BlockCache::new(cluster.store.clone()));
+    let (rows, blocks) = (ended_recordings(cluster).await?, BlockCache::new(cluster.store.clone()));
     let mut progress = Progress::new("backup", rows.iter().map(|row| row.bytes_stored.max(1)).sum());
     let (started, mut position, mut totals) = (Instant::now(), 0, Totals::default());
     for row in &rows {
@@ -241,7 +247,7 @@ async fn add_all(cluster: &Cluster, backup: &mut Backup<'_>) -> Result<Totals> {
     Ok(totals)
 }
 
-/// `heddle restore`.
+/// Copies recordings from a backup or an archive into the cluster.
 pub async fn restore(cluster: &Cluster, command: Restore, format: Format) -> Result<u8> {
-    restore::copy_from(cluster, &url_of(&command.from)?, &command, format).await
+    restore::copy_from(cluster, &to_url(&command.from)?, &command, format).await
 }

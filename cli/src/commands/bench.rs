@@ -1,5 +1,5 @@
-//! `heddle bench`: hands over to the program beside this one that has the benchmarks, with the clients of
-//! all peers.
+//! `heddle bench`: runs `heddle-bench`, a separate executable that contains the benchmarks and the clients of
+//! the systems that they compare against.
 
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, ensure};
@@ -9,23 +9,28 @@ use std::process::Command;
 
 const PROGRAM: &str = "heddle-bench";
 
-/// Becomes that program. In a checkout it is built first, if it is not there.
+/// Replaces this process with `heddle-bench` from the same directory. In a source checkout, builds
+/// `heddle-bench` first if it is missing.
 pub fn run() -> Result<u8> {
-    let program = std::env::current_exe().context("find this program")?.with_file_name(PROGRAM);
+    let program =
+        std::env::current_exe().context("cannot find the heddle executable")?.with_file_name(PROGRAM);
     if !program.exists() {
         let is_checkout = |dir: &&Path| dir.join("cli/bench/Cargo.toml").exists();
         let Some(checkout) = program.ancestors().find(is_checkout) else {
-            let why = format!(
-                "{} is missing: `cargo install --locked --path cli/bench` in Heddle's source makes it",
+            let message = format!(
+                "{} is missing; run `cargo install --locked --path cli/bench` in Heddle's source tree to install it",
                 program.display()
             );
-            return Err(coded(USAGE, why));
+            return Err(coded(USAGE, message));
         };
-        eprintln!("heddle: builds {PROGRAM}, once");
+        eprintln!("heddle: building {PROGRAM} for its first use");
         let built =
             Command::new("cargo").args(["build", "--release", "-p", PROGRAM]).current_dir(checkout).status();
-        ensure!(built.context("start cargo")?.success(), "{PROGRAM} is not built");
+        ensure!(
+            built.context("cannot start cargo")?.success(),
+            "cannot build {PROGRAM}; see cargo's output above"
+        );
     }
     Err(Command::new(&program).args(std::env::args_os().skip(1)).exec())
-        .with_context(|| format!("start {}", program.display()))
+        .with_context(|| format!("cannot start {}", program.display()))
 }

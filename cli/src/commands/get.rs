@@ -493,10 +493,10 @@ pub async fn describe(cluster: &Cluster, command: Describe, format: Format) -> R
             let recording = recordings::find(&cluster.store, &command.name).await?;
             value["emulator"] = serde_json::to_value(&recording.manifest.emulator)?;
             value["events_by_kind"] = counts(&recording.row.counts);
-            match archive::cost::Cost::of(&cluster.store, &recording.row, |_| true).await {
+            match archive::cost::Cost::measure(&cluster.store, &recording.row, |_| true).await {
                 Ok(cost) => {
-                    value["bytes_here"] = cost.here.into();
-                    value["bytes_in_archive_alone"] = cost.away.into();
+                    value["bytes_here"] = cost.local.into();
+                    value["bytes_in_archive_alone"] = cost.archive_only.into();
                 }
                 Err(error) if is_denied(&error) => {
                     output::say(format_args!("heddle: disk usage is omitted: {error:#}"));

@@ -1,4 +1,4 @@
-//! The client commands.
+//! The commands of `heddle`, and the dispatch from parsed arguments to a command.
 
 mod accept;
 pub mod archive;
@@ -50,20 +50,20 @@ use heddle_link::tls::Credentials;
 use std::collections::BTreeMap;
 use tracing::Instrument;
 
-/// What makes `git bisect run` skip a commit.
-const SKIPS: u8 = 125;
+/// The exit code that makes `git bisect run` skip a commit.
+const BISECT_SKIP: u8 = 125;
 
-/// Runs the command; its exit code.
+/// Runs the command and returns its exit code.
 pub async fn run(args: Args) -> Result<u8> {
     let is_bisecting = matches!(&args.command, Command::Replay(replay) if replay.bisect);
-    match begin(args).await {
-        Err(error) if is_bisecting => Err(coded(SKIPS, format!("{error:#}"))),
-        Ok(code) if is_bisecting && code != OK && code != DIVERGED => Ok(SKIPS),
-        done => done,
+    match dispatch(args).await {
+        Err(error) if is_bisecting => Err(coded(BISECT_SKIP, format!("{error:#}"))),
+        Ok(code) if is_bisecting && code != OK && code != DIVERGED => Ok(BISECT_SKIP),
+        result => result,
     }
 }
 
-async fn begin(args: Args) -> Result<u8> {
+async fn dispatch(args: Args) -> Result<u8> {
     let format = args.output;
     if let Some(dir) = &args.tls {
         Credentials::load(dir).map_err(|error| coded(USAGE, format!("--tls: {error}")))?.adopt();
@@ -90,15 +90,16 @@ async fn begin(args: Args) -> Result<u8> {
         return record::dump_dtb(command, to);
     }
     let cluster = Cluster::open(args.cluster.as_deref()).await?;
-    // The root of all that other parts do for it.
-    let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", name_of(&args.command)));
-    let done = async { with_cluster(&cluster, args.command, format).await }.instrument(span).await;
+    // This span is the root of the trace, and so the parent of the spans that servers create for this
+    // command.
+    let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", trace_name(&args.command)));
+    let result = async { run_with_cluster(&cluster, args.command, format).await }.instrument(span).await;
     cluster.close().await;
-    done
+    result
 }
 
-/// A command's name.
-fn name_of(command: &Command) -> &'static str {
+/// Returns the name that the command has in traces.
+fn trace_name(command: &Command) -> &'static str {
     match command {
         Command::Record(_) => "record",
         Command::Replay(_) => "replay",
@@ -110,7 +111,8 @@ fn name_of(command: &Command) -> &'static str {
     }
 }
 
-async fn with_cluster(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
+/// Runs a command that needs a connection to a cluster.
+async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     match command {
         Command::Record(Record::Builtin(command)) => record::run(cluster, *command, format).await,
         Command::Record(Record::Qemu(command)) => record_qemu::run(cluster, *command, format).await,
@@ -133,8 +135,8 @@ async fn with_cluster(cluster: &Cluster, command: Command, format: Format) -> Re
         Command::Replay(mut command) => {
             let is_file = command.against.as_ref().is_some_and(|against| against.contains('/'));
             if is_file && command.console {
-                let text = "--against FILE is for nodes; --console replays here, with the QEMU of --qemu";
-                return Err(coded(USAGE, text));
+                let message = "cannot use --against FILE with --console, which replays locally; pass the QEMU binary with --qemu";
+                return Err(coded(USAGE, message));
             }
             command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
             replay::run(cluster, command, format).await
@@ -165,10 +167,10 @@ async fn with_cluster(cluster: &Cluster, command: Command, format: Format) -> Re
     }
 }
 
-/// `heddle up`: a cluster until Ctrl-C.
+/// Starts a cluster on this machine, and restarts components that fail until the user presses Ctrl-C.
 async fn up(command: Up) -> Result<u8> {
     let mut cluster = LocalCluster::start(LocalConfig {
-        program: std::env::current_exe().context("find this program")?,
+        program: std::env::current_exe().context("cannot find the heddle executable")?,
         dir: command.data.clone(),
         replicas: command.replicas,
         nodes: command.nodes,
@@ -197,8 +199,8 @@ async fn up(command: Up) -> Result<u8> {
         tokio::select! {
             () = &mut stop => break,
             () = tokio::time::sleep(std::time::Duration::from_millis(500)) => {
-                if let Some((name, why)) = cluster.ended() {
-                    output::say(format_args!("heddle: {why}\nheddle: {name} is started again"));
+                if let Some((name, failure)) = cluster.ended() {
+                    output::say(format_args!("heddle: {failure}\nheddle: restarting {name}"));
                     cluster.start_part(&name)?;
                 }
             }

@@ -1,4 +1,4 @@
-//! `heddle replica` and `heddle scrub`: the store's members, and the bytes they hold.
+//! `heddle replica`: adds, removes and drains replicas of the store.
 
 use crate::args::{Format, ReplicaCommand, Scrub};
 use crate::cluster::Cluster;
@@ -11,9 +11,9 @@ use heddle_store::{StoreClient, replica_id};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Changes what a replica is to be, and waits until all shards have followed.
+/// Sets a replica's desired state, and waits until every shard has applied the change.
 pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
     let store = &cluster.store;
     match command {
@@ -27,36 +27,40 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
                         format!("{replica}: expected ID=URL, as http://HOST:PORT or https://HOST:PORT"),
                     )
                 })?;
-            let id = current(store, id).await?;
+            let id = current_id(store, id).await?;
             store.set_member(id, url, Wish::Member).await?;
-            until(cluster, wait.timeout, "it votes in", |shard, _| shard.voters.contains(&id)).await?;
-            reached(store, id, url, wait.timeout).await
+            wait_for_shards(cluster, wait.timeout, "the replica is a voter in", |shard, _| {
+                shard.voters.contains(&id)
+            })
+            .await?;
+            wait_until_reachable(store, id, url, wait.timeout).await
         }
         ReplicaCommand::Remove { id, wait } => {
-            let id = current(store, id).await?;
+            let id = current_id(store, id).await?;
             let rows = list(store).await?.0;
             let others = rows.iter().filter(|row| row.id != id && row.wish != Wish::Removed).count();
             if others == 0 {
-                return Err(coded(USAGE, "it is the last replica: nothing would be left"));
+                return Err(coded(USAGE, "cannot remove the last replica of the store"));
             }
             store.set_member(id, "", Wish::Removed).await?;
             let is_gone =
                 |shard: &v1::ShardRow, _| !shard.voters.contains(&id) && !shard.learners.contains(&id);
-            until(cluster, wait.timeout, "it is out of", is_gone).await
+            wait_for_shards(cluster, wait.timeout, "the replica has left", is_gone).await
         }
         ReplicaCommand::Drain { id, wait } => {
-            let id = current(store, id).await?;
+            let id = current_id(store, id).await?;
             store.set_member(id, "", Wish::Drained).await?;
-            until(cluster, wait.timeout, "another leads", |_, leader| leader != id).await
+            wait_for_shards(cluster, wait.timeout, "other replicas lead", |_, leader| leader != id).await
         }
         ReplicaCommand::Undrain { id } => {
-            store.set_member(current(store, id).await?, "", Wish::Member).await?;
+            store.set_member(current_id(store, id).await?, "", Wish::Member).await?;
             Ok(OK)
         }
     }
 }
 
-/// Returns the replicas and the refusals among their answers. Fails if there are only refusals.
+/// Returns the replicas, and the address and error of each replica that refused the request. Fails if a
+/// replica refused and none answered.
 async fn list(store: &StoreClient) -> Result<(Vec<v1::ReplicaRow>, Vec<(String, tonic::Status)>)> {
     let (rows, refusals) = store.replicas_and_refusals().await;
     match refusals.first() {
@@ -67,7 +71,8 @@ async fn list(store: &StoreClient) -> Result<(Vec<v1::ReplicaRow>, Vec<(String, 
     }
 }
 
-/// Returns the replicas, and prints the reason for each one that is listed as unreachable because of a refusal.
+/// Returns the replicas, and prints the error of each replica that is listed as unreachable because it
+/// refused the request.
 pub async fn list_and_warn(store: &StoreClient) -> Result<Vec<v1::ReplicaRow>> {
     let (rows, refusals) = list(store).await?;
     for (address, status) in refusals {
@@ -76,59 +81,65 @@ pub async fn list_and_warn(store: &StoreClient) -> Result<Vec<v1::ReplicaRow>> {
     Ok(rows)
 }
 
-/// The id of the replica that has this number now.
-async fn current(store: &StoreClient, number: u64) -> Result<u64> {
+/// Returns the current id of the replica with this number. A replica's id changes each time it is replaced.
+async fn current_id(store: &StoreClient, number: u64) -> Result<u64> {
     let rows = list(store).await?.0;
-    let of_number = rows.iter().map(|row| row.id).filter(|id| replica_id::number(*id) == number);
-    Ok(of_number.max().unwrap_or(number))
+    let ids = rows.iter().map(|row| row.id).filter(|id| replica_id::number(*id) == number);
+    Ok(ids.max().unwrap_or(number))
 }
 
-/// Waits until a replica that votes also answers: otherwise it is one that is lost.
-async fn reached(store: &StoreClient, id: u64, url: &str, seconds: u64) -> Result<u8> {
-    let until = Instant::now() + Duration::from_secs(seconds);
+/// Waits until a newly added replica answers. A voter that does not answer counts as a failed replica.
+async fn wait_until_reachable(store: &StoreClient, id: u64, url: &str, seconds: u64) -> Result<u8> {
+    let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
         let rows = list(store).await?.0;
         if rows.iter().any(|row| row.id == id && row.role != ReplicaRole::Unreachable) {
             return Ok(OK);
         }
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             return Err(coded(
                 TIMEOUT,
-                format!("it votes, but does not answer at {url}: is it running there?"),
+                format!(
+                    "the replica is a voter, but does not answer at {url}; check that it is running there"
+                ),
             ));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until something holds of every shard, as its leader sees it.
-async fn until(
+/// Waits until `condition` is true for every shard, and prints the progress.
+///
+/// `condition` receives the shard as its leader reports it, and the leader's id.
+async fn wait_for_shards(
     cluster: &Cluster,
     seconds: u64,
-    what: &str,
-    holds: impl Fn(&v1::ShardRow, u64) -> bool,
+    progress_text: &str,
+    condition: impl Fn(&v1::ShardRow, u64) -> bool,
 ) -> Result<u8> {
-    let until = Instant::now() + Duration::from_secs(seconds);
-    let mut said = None;
+    let deadline = Instant::now() + Duration::from_secs(seconds);
+    let mut printed = None;
     loop {
         let replicas = list(&cluster.store).await?.0;
-        let all = replicas.iter().map(|replica| replica.shards.len()).max().unwrap_or(0);
-        let led =
+        let total = replicas.iter().map(|replica| replica.shards.len()).max().unwrap_or(0);
+        let leaders =
             replicas.iter().flat_map(|replica| replica.shards.iter().map(move |shard| (replica.id, shard)));
-        let led = led.filter(|(_, shard)| shard.role == ReplicaRole::Leader);
-        let done = led.filter(|(leader, shard)| holds(shard, *leader)).count();
-        if said != Some(done) {
-            eprintln!("heddle: {what} {done} of {all} shards");
-            said = Some(done);
+        let leaders = leaders.filter(|(_, shard)| shard.role == ReplicaRole::Leader);
+        let done = leaders.filter(|(leader, shard)| condition(shard, *leader)).count();
+        if printed != Some(done) {
+            eprintln!("heddle: {progress_text} {done} of {total} shards");
+            printed = Some(done);
         }
-        if all > 0 && done == all {
+        if total > 0 && done == total {
             return Ok(OK);
         }
-        if Instant::now() > until {
-            let why = format!("not done after {seconds} s; it goes on, see `heddle get shards`");
-            return Err(coded(TIMEOUT, why));
+        if Instant::now() > deadline {
+            let message = format!(
+                "timed out after {seconds} s; the change continues in the background, see `heddle get shards`"
+            );
+            return Err(coded(TIMEOUT, message));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

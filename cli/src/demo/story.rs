@@ -1,39 +1,40 @@
-//! The story that the demo prints, with times.
+//! Prints the steps of the demo, each with the elapsed time.
 
 use std::time::Instant;
 
-/// Prints a line for each thing that happened.
+/// A printer for the steps of the demo.
 pub struct Story {
-    began: Instant,
-    is_silent: bool,
+    started: Instant,
+    uses_stderr: bool,
 }
 
 impl Story {
-    /// A story that begins now; silent when the result is printed as data.
-    pub fn new(is_silent: bool) -> Story {
-        Story { began: Instant::now(), is_silent }
+    /// Starts the clock. With `uses_stderr`, steps go to standard error, which leaves standard output for
+    /// JSON or YAML.
+    pub fn new(uses_stderr: bool) -> Story {
+        Story { started: Instant::now(), uses_stderr }
     }
 
-    /// One thing that happened.
-    pub fn say(&self, what: &str, text: &str) {
-        let line = format!("{:6.1} s  {what:<10} {text}", self.began.elapsed().as_secs_f64());
+    /// Prints one step: the elapsed time, a one-word label and a description.
+    pub fn step(&self, label: &str, text: &str) {
+        let line = format!("{:6.1} s  {label:<10} {text}", self.started.elapsed().as_secs_f64());
         self.print(&line);
     }
 
-    /// A divergence card.
-    pub fn card(&self, card: &str) {
+    /// Prints a divergence report, indented.
+    pub fn report(&self, report: &str) {
         let indented: Vec<String> =
-            card.lines().map(|line| format!("            {line}").trim_end().to_string()).collect();
+            report.lines().map(|line| format!("            {line}").trim_end().to_string()).collect();
         self.print(&format!("\n{}\n", indented.join("\n")));
     }
 
-    /// The end.
+    /// Prints the last step.
     pub fn end(&self) {
-        self.say("done", "everything that was started is stopped, and its data removed unless kept");
+        self.step("done", "stopping all processes; their data is removed unless you passed --keep");
     }
 
     fn print(&self, text: &str) {
-        if self.is_silent {
+        if self.uses_stderr {
             eprintln!("{text}");
         } else {
             println!("{text}");

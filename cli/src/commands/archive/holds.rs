@@ -18,19 +18,22 @@ use std::time::Duration;
 /// The maximum time to wait for the nodes' next result.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes new entries for those of the recordings that are archived. Their data stays where it is.
+/// Writes a new archive entry for each of the recordings that is archived. No data is moved or evicted.
 pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()> {
     let outdated = outdated(cluster, ids).await?;
     if outdated.is_empty() {
         return Ok(());
     }
-    // Nodes have the archive's credentials, and this machine may not.
+    // Prefer the nodes, because they have the archive's credentials and this machine may not.
     let nodes =
         cluster.coordinator.clone().nodes(v1::NodesRequest {}).await.map_err(away)?.into_inner().nodes;
     if nodes.iter().any(|node| node.state == "ready" && node.builds.iter().any(|build| build == ARCHIVER)) {
         let error = push_on_nodes(cluster, &outdated).await?;
         let left = self::outdated(cluster, ids).await?;
-        ensure!(left.is_empty(), error.unwrap_or_else(|| "the labels have changed again".into()));
+        ensure!(
+            left.is_empty(),
+            error.unwrap_or_else(|| "the labels changed again while the archive was being updated".into())
+        );
         return Ok(());
     }
     let catalog = cluster.catalog();
@@ -41,7 +44,7 @@ pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()
     Ok(())
 }
 
-/// Returns the recordings whose entries need to be written again.
+/// Returns the recordings whose archive entries are out of date.
 async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recording>> {
     let (mut outdated, mut can_probe) = (vec![], true);
     for id in ids {
@@ -66,14 +69,15 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
     Ok(outdated)
 }
 
-/// Runs a batch without printing its results. Returns the first error of a job.
+/// Pushes the recordings in a batch, without printing the results. Returns the error of the first job that
+/// failed.
 async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording]) -> Result<Option<String>> {
     let plan = v1::BatchPlan {
         guest: serde_json::to_vec(&ArchiveStep::Push { keeps_here: true })?.into(),
         ..batch::plan(JobKind::Archive, "legal hold".into(), &Share { priority: i32::MAX, slots: 0 })
     };
     let mut results = client::Following::new(&cluster.coordinator, &plan.id);
-    let timed_out = format!("the nodes have not finished {} in {} s", plan.id, TIMEOUT.as_secs());
+    let timed_out = format!("the nodes did not finish batch {} within {} s", plan.id, TIMEOUT.as_secs());
     client::submit(&cluster.coordinator, plan, recordings.iter().map(client::Entry::of_archiver).collect())
         .await?;
     let (mut first_error, mut deadline) = (None, tokio::time::Instant::now() + TIMEOUT);

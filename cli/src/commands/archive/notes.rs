@@ -6,18 +6,19 @@ use heddle_archive::notes::{self, Note};
 use heddle_archive::{Archive, Bucket, Catalog};
 use std::collections::HashSet;
 
-/// The prefixes of the coordinator's notes that belong with the recordings.
+/// The key prefixes of the coordinator's notes that are archived together with the recordings.
 const PREFIXES: [&str; 4] = ["findings/", "accepted/", "judged/", "proved/"];
-/// A backup also has the jobs and batches that have ended, under this prefix.
+/// The key prefix of finished jobs and batches. Only backups contain these notes.
 pub const ENDED: &str = "ended/";
 
-/// Returns the key of the cluster's note with the number of the last notes that it wrote as this owner.
+/// Returns the key under which the cluster stores the sequence number of the last notes object that it wrote
+/// to `archive`.
 fn last_written_key(archive: &Archive) -> String {
     format!("archive/notes/{}", archive.settings.owner)
 }
 
 /// Returns the cluster's results and accepted findings.
-pub async fn of_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
+pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     let mut all = vec![];
     for prefix in PREFIXES {
         all.extend(catalog.notes(prefix).await?.into_iter().map(|note| (note.key, note.value.to_vec())));
@@ -25,11 +26,11 @@ pub async fn of_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     Ok(all)
 }
 
-/// Adds the notes in a bucket that the cluster does not have; the cluster's own notes are newer. Returns false, after a
-/// warning, if the bucket's newest notes are damaged.
+/// Imports the notes in `bucket` that the cluster does not have. Existing notes are kept because they are
+/// newer. Prints a warning and returns false if the bucket's newest notes are damaged.
 pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
-    let known: HashSet<String> = of_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
+    let known: HashSet<String> = read_from_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
     for (key, value) in notes {
         if !known.contains(&key) && PREFIXES.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
             catalog.set_raw_note(key, value).await?;
@@ -43,8 +44,8 @@ pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
     Ok(damage.is_none())
 }
 
-/// Imports notes that this cluster wrote and has forgotten, because it was restored from an older copy. Otherwise the
-/// next [`save`] would replace them.
+/// Imports notes that this cluster wrote but lost when it was restored from an older copy. Otherwise the next
+/// [`save`] would overwrite them.
 pub async fn import_forgotten(catalog: &Catalog, archive: &Archive) -> Result<()> {
     let Some((number, owner)) = notes::current(&archive.bucket).await? else { return Ok(()) };
     let last_written: Option<u64> = catalog.note(&last_written_key(archive)).await?;
@@ -69,13 +70,13 @@ pub async fn save(catalog: &Catalog, archive: &Archive, all: &[Note]) -> Result<
     notes::write(archive, number, all).await
 }
 
-/// Brings the notes in the cluster's archive up to date, after importing any that the cluster has not seen. Returns
-/// false if those were damaged.
+/// Imports any notes in the archive that the cluster has not seen, and then writes the cluster's notes to the
+/// archive. Returns false if the notes to import were damaged.
 pub async fn update_archive(catalog: &Catalog, archive: &Archive) -> Result<bool> {
     archive.ensure_ours().await?;
     let is_complete = match notes::current(&archive.bucket).await? {
         Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket).await?,
         _ => import_forgotten(catalog, archive).await.map(|()| true)?,
     };
-    save(catalog, archive, &of_cluster(catalog).await?).await.map(|()| is_complete)
+    save(catalog, archive, &read_from_cluster(catalog).await?).await.map(|()| is_complete)
 }

@@ -1,4 +1,5 @@
-//! `heddle archive restore` takes an archive over. `heddle restore` copies from a backup or an archive, and only reads.
+//! `heddle archive restore`, which takes over an archive, and `heddle restore`, which copies from a backup or
+//! an archive without changing it.
 
 use super::{measure, notes};
 use crate::args::{Format, Restore};
@@ -25,15 +26,16 @@ use heddle_proto::{RecordingId, v1};
 use serde_json::json;
 use std::collections::HashMap;
 
-/// What a restore did with one recording.
+/// The outcome of restoring one recording.
 enum Outcome {
     Restored,
-    /// The cluster already has it.
+    /// The cluster already has the recording.
     Present,
+    /// The recording was skipped because a user deleted it.
     Deleted,
 }
 
-/// What a restore did with all recordings.
+/// The number of recordings with each outcome.
 #[derive(Default)]
 struct Counts {
     restored: u64,
@@ -45,14 +47,14 @@ struct Counts {
 }
 
 impl Counts {
-    fn add(&mut self, what: &str, outcome: Result<Outcome>) {
+    fn add(&mut self, name: &str, outcome: Result<Outcome>) {
         match outcome {
             Ok(Outcome::Restored) => self.restored += 1,
             Ok(Outcome::Present) => self.present += 1,
             Ok(Outcome::Deleted) => self.deleted += 1,
             Err(error) => {
                 self.failed += 1;
-                output::say(format_args!("heddle: {what} is not restored: {error:#}"));
+                output::say(format_args!("heddle: {name} is not restored: {error:#}"));
             }
         }
     }
@@ -76,7 +78,7 @@ impl Counts {
 }
 
 /// Opens a location that must hold an archive or a backup.
-async fn source(url: &str) -> Result<Bucket> {
+async fn open_source(url: &str) -> Result<Bucket> {
     let bucket = Bucket::open(url).map_err(|error| coded(USAGE, format!("{error:#}")))?;
     if bucket.list(OWNERS).await?.is_empty() && entries::all(&bucket).await?.is_empty() {
         return Err(coded(NOTHING, format!("{url} has no archive and no backup")));
@@ -84,13 +86,15 @@ async fn source(url: &str) -> Result<Bucket> {
     Ok(bucket)
 }
 
-/// Makes an archive this cluster's and stores the recordings that the cluster lacks. Running it again resumes.
+/// Makes this cluster the owner of the archive at `url`, and restores the recordings that the cluster lacks.
+/// Running it again resumes an interrupted restore.
 pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result<u8> {
     let catalog = &cluster.catalog();
     let archive = claim(cluster, url, takes_back).await?;
     let has_notes = notes::update_archive(catalog, &archive).await?;
 
-    // The generation of the entry that the store knows of, for each recording that it has.
+    // Maps each recording in the store to the generation of its archive entry, or to `None` if it is not
+    // archived.
     let mut known = HashMap::new();
     for row in catalog.store.list().await? {
         known.insert(
@@ -115,7 +119,8 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     })
     .await;
     counts.is_incomplete |= !has_notes;
-    // These were deleted from the archive by another owner, or before this cluster was rolled back.
+    // The store lists these recordings as archived, but their entries are gone. Another owner deleted them,
+    // or this cluster did before it was rolled back.
     let backups = catalog.reachable_backups().await?;
     for (id, _) in without_entry.into_iter().filter(|(_, generation)| generation.is_some()) {
         counts.add(&id.short(), verify(catalog, &archive, &backups, id).await.map(|_| Outcome::Restored));
@@ -125,9 +130,9 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     Ok(counts.exit_code())
 }
 
-/// Returns the archive at `url`, after making it the cluster's if necessary.
+/// Opens the archive at `url`, and takes ownership of it if necessary.
 async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive> {
-    let (catalog, bucket) = (cluster.catalog(), source(url).await?);
+    let (catalog, bucket) = (cluster.catalog(), open_source(url).await?);
     let settings = match catalog.settings().await? {
         None => Settings { url: url.into(), owner: new_owner(), ..Settings::default() },
         Some(settings) if location::is_same(&settings.url, url) => {
@@ -156,9 +161,9 @@ async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive
     Ok(archive)
 }
 
-/// `heddle restore`.
+/// Copies recordings from the backup or archive at `url` into the cluster, and prints a summary.
 pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: Format) -> Result<u8> {
-    let (catalog, bucket) = (&cluster.catalog(), source(url).await?);
+    let (catalog, bucket) = (&cluster.catalog(), open_source(url).await?);
     let mut names = entries::newest(&bucket).await?;
     let mut has_notes = true;
     match &command.selector {
@@ -190,11 +195,13 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     Ok(counts.exit_code())
 }
 
-/// Returns the entries that match a selector, and the stored emulators if any of them is a QEMU recording.
+/// Returns the entries that match `selector`. If a QEMU recording matches, the entries of all stored
+/// emulators are included.
 async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> Result<Vec<EntryName>> {
     let (mut selected, mut emulators, mut needs_emulators) = (vec![], vec![], false);
     for name in names {
-        // A damaged entry may be one that the user wants. The restore reports it.
+        // A damaged entry cannot be matched but may be wanted. Select it, so that the restore reports the
+        // damage.
         let Ok(entry) = entries::one(bucket, &name).await else {
             selected.push(name);
             continue;
@@ -216,7 +223,10 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
         }
     }
     if selected.is_empty() {
-        return Err(coded(NOTHING, format!("no recording there is selected by {selector}")));
+        return Err(coded(
+            NOTHING,
+            format!("no recording in the backup or archive matches the selector {selector}"),
+        ));
     }
     selected.extend(emulators.into_iter().filter(|_| needs_emulators));
     Ok(selected)
@@ -232,35 +242,36 @@ async fn restore_each(
     let mut is_incomplete = false;
     // Returns a description of the recording for messages, and the outcome.
     let mut restore = async |id: RecordingId| {
-        let mut what = id.short();
+        let mut description = id.short();
         let outcome = async {
             let history = History::read(bucket, id).await?;
             let damage = history.damage().unwrap_or("its entry is missing");
             let (name, entry) = history.current().with_context(|| damage.to_string())?;
-            what = format!("{} ({what})", plain(&Described::of(entry.manifest.as_bytes()).name));
+            description = format!("{} ({description})", plain(&Described::of(entry.manifest.as_bytes()).name));
             let outcome = restore(&history, name, entry).await?;
             if history.damage().is_some() && matches!(outcome, Outcome::Restored) {
                 is_incomplete = true;
-                output::say(format_args!("heddle: {what} is restored from an older entry, so check its labels and legal hold: {damage}"));
+                output::say(format_args!("heddle: {description} is restored from an older entry, so check its labels and legal hold: {damage}"));
             }
             anyhow::Ok(outcome)
         }
         .await;
-        (what, outcome)
+        (description, outcome)
     };
     let mut progress = Progress::new("restoring", total);
     for (number, name) in (1..).zip(names) {
         match restore(name.recording).await {
-            (what, Err(error)) => failures.push((name.recording, what, error, counts.restored)),
-            (what, outcome) => counts.add(&what, outcome),
+            (description, Err(error)) => failures.push((name.recording, description, error, counts.restored)),
+            (description, outcome) => counts.add(&description, outcome),
         }
         progress.at(number, &format!("{number} of {total}{}", progress.left(number)));
     }
     drop(progress);
     let restored = counts.restored;
-    for (id, what, error, restored_before) in failures {
-        // A recording that was restored later may have brought an intact copy of a shared pack.
-        counts.add(&what, if restored_before < restored { restore(id).await.1 } else { Err(error) });
+    for (id, description, error, restored_before) in failures {
+        // Retry, because a recording that was restored later may have supplied an intact copy of a shared
+        // pack.
+        counts.add(&description, if restored_before < restored { restore(id).await.1 } else { Err(error) });
     }
     Counts { is_incomplete, ..counts }
 }

@@ -1,6 +1,7 @@
-//! `heddle archive apply`: what is old enough is archived, and what is older than it is kept is deleted.
+//! `heddle archive apply`: applies a retention policy, which archives old recordings and deletes expired
+//! ones.
 
-use super::cost::{Cost, fitting};
+use super::cost::{Cost, count_fitting};
 use super::sweep::sweep_and_report;
 use super::{GRACE_PERIOD, compact, open_cluster, steps};
 use crate::args::{Apply, Format};
@@ -21,7 +22,7 @@ use heddle_proto::manifest::HOLD;
 use serde_json::json;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Once, or again and again until Ctrl-C.
+/// Applies the policy once, or periodically until Ctrl-C.
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
     open_cluster(cluster).await?;
     if command.keep.is_some_and(|keep| command.after.is_some_and(|after| keep < after)) {
@@ -29,34 +30,34 @@ pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8
             "heddle: --keep is shorter than --after, so recordings are deleted before they are archived"
         ));
     }
-    rounds(command.every, async || once(cluster, &command, format).await).await
+    rounds(command.every, async || apply_once(cluster, &command, format).await).await
 }
 
-async fn once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
-    let (ripe, expired) = choose(cluster, command).await?;
-    let old = without_lost_labels(cluster, expired, command.dry_run).await?;
+async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
+    let (to_archive, expired) = choose(cluster, command).await?;
+    let to_delete = without_lost_labels(cluster, expired, command.dry_run).await?;
     if command.dry_run {
-        let costs = Cost::of_each(&cluster.store, ripe.iter().chain(&old)).await?;
-        let (of_ripe, of_old) = costs.split_at(ripe.len());
+        let costs = Cost::measure_each(&cluster.store, to_archive.iter().chain(&to_delete)).await?;
+        let (archive_costs, delete_costs) = costs.split_at(to_archive.len());
         let bytes = (
-            of_ripe.iter().map(|cost| cost.here).sum(),
-            of_old.iter().map(|cost| cost.here + cost.away).sum(),
+            archive_costs.iter().map(|cost| cost.local).sum(),
+            delete_costs.iter().map(|cost| cost.local + cost.archive_only).sum(),
         );
-        return would(&ripe, &old, bytes, format);
+        return print_dry_run(&to_archive, &to_delete, bytes, format);
     }
-    for recording in &old {
+    for recording in &to_delete {
         cluster.store.delete(recording.id()).await?;
         output::say(format_args!("deleted {} ({})", plain(&recording.manifest.name), recording.id().short()));
     }
-    let swept = match old.is_empty() {
+    let swept = match to_delete.is_empty() {
         true => OK,
         false => {
             sweep_and_report(cluster, Options { grace_period: GRACE_PERIOD, ..Options::default() }).await?.1
         }
     };
     let step = (ArchiveStep::Push { keeps_here: false }, &command.share);
-    match steps::with_all(cluster, ripe, command.selector.to_string(), step, format).await? {
-        // Also if the quota is reached: it makes room.
+    match steps::apply_step(cluster, to_archive, command.selector.to_string(), step, format).await? {
+        // Compact even if the push failed on the quota, because compaction frees space.
         code if command.compact && code != INTERRUPTED => {
             Ok(code.max(swept).max(compact(cluster, LEVEL, None, format).await?))
         }
@@ -64,7 +65,10 @@ async fn once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> 
     }
 }
 
-/// Leaves out the recordings whose archived labels the cluster has lost, because it was restored from an older copy.
+/// Returns the expired recordings that are safe to delete.
+///
+/// A cluster that was restored from an older copy may have lost labels that the archive still has. Such
+/// recordings are kept, and a lost legal hold is reinstated.
 async fn without_lost_labels(
     cluster: &Cluster,
     expired: Vec<Recording>,
@@ -92,7 +96,7 @@ async fn without_lost_labels(
     Ok(deletable)
 }
 
-/// The recordings to archive, and those to delete.
+/// Returns the recordings to archive and the recordings to delete.
 async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
     let selected = match recordings::selected(cluster, &command.selector).await {
         Err(error) if code_of(&error) == NOTHING => {
@@ -107,45 +111,51 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
             now.saturating_sub(Duration::from_millis(recording.manifest.created_unix_ms)) > age
         })
     };
-    // An emulator is older than the recordings that need it.
-    let stays = |recording: &Recording| {
+    // Stored emulators never expire, because an emulator is older than the recordings that need it.
+    let never_expires = |recording: &Recording| {
         [HOLD, EMULATOR].iter().any(|label| recording.manifest.labels.contains_key(*label))
     };
-    let (old, mut ripe): (Vec<_>, Vec<_>) =
-        selected.into_iter().partition(|recording| is_older(recording, command.keep) && !stays(recording));
-    ripe.retain(|Recording { row, .. }| {
-        !row.archived.as_ref().is_some_and(|there| there.shelved && is_current(row))
+    let (to_delete, mut to_archive): (Vec<_>, Vec<_>) = selected
+        .into_iter()
+        .partition(|recording| is_older(recording, command.keep) && !never_expires(recording));
+    to_archive.retain(|Recording { row, .. }| {
+        !row.archived.as_ref().is_some_and(|archived| archived.shelved && is_current(row))
     });
-    let mut young = ripe.iter().filter(|recording| !is_older(recording, command.after)).count();
-    if let Some(room) = command.room {
-        let costs = Cost::of_each(&cluster.store, ripe.iter().rev().take(young)).await?;
-        young = fitting(costs.iter().map(|cost| cost.here), room);
+    let mut kept_local = to_archive.iter().filter(|recording| !is_older(recording, command.after)).count();
+    if let Some(capacity) = command.room {
+        let costs = Cost::measure_each(&cluster.store, to_archive.iter().rev().take(kept_local)).await?;
+        kept_local = count_fitting(costs.iter().map(|cost| cost.local), capacity);
     }
-    ripe.truncate(ripe.len() - young);
-    Ok((ripe, old))
+    to_archive.truncate(to_archive.len() - kept_local);
+    Ok((to_archive, to_delete))
 }
 
-fn would(ripe: &[Recording], old: &[Recording], bytes: (u64, u64), format: Format) -> Result<u8> {
+fn print_dry_run(
+    to_archive: &[Recording],
+    to_delete: &[Recording],
+    bytes: (u64, u64),
+    format: Format,
+) -> Result<u8> {
     let names = |of: &[Recording]| -> Vec<String> {
         of.iter().map(|recording| recording.manifest.name.clone()).collect()
     };
     if output::is_for_programs(format) {
         let value = json!({
-            "archive": names(ripe), "archive_bytes": bytes.0, "delete": names(old), "delete_bytes": bytes.1,
+            "archive": names(to_archive), "archive_bytes": bytes.0, "delete": names(to_delete), "delete_bytes": bytes.1,
         });
         output::value(format, &value)?;
         return Ok(OK);
     }
-    for (names, done) in [(names(ripe), "archived"), (names(old), "deleted")] {
+    for (names, done) in [(names(to_archive), "archived"), (names(to_delete), "deleted")] {
         for name in names {
             output::line(format!("{}: would be {done}", plain(&name)))?;
         }
     }
     output::line(format!(
         "{} recordings would be archived, which frees up to {} bytes on each replica; {} deleted, up to {} bytes",
-        ripe.len(),
+        to_archive.len(),
         grouped(bytes.0),
-        old.len(),
+        to_delete.len(),
         grouped(bytes.1)
     ))?;
     Ok(OK)

@@ -1,4 +1,4 @@
-//! `heddle archive set`: gives a cluster its archive, changes the limits, or moves the archive to another URL.
+//! `heddle archive set`: configures the cluster's archive, changes its limits, or moves it to another URL.
 
 use super::{notes, open, steps};
 use crate::args::{Format, Set, Share};
@@ -16,7 +16,7 @@ use heddle_proto::RecordingId;
 use heddle_proto::archive::ArchiveStep;
 use std::collections::HashSet;
 
-/// An error names at most this many recordings.
+/// The maximum number of recordings that an error lists.
 const NAMED_MAX: usize = 5;
 
 pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Result<u8> {
@@ -28,7 +28,7 @@ pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Resu
     settings.quota_bytes = command.quota.or(settings.quota_bytes).filter(|bytes| *bytes > 0);
     let is_same_location = current.is_some() && location::is_same(&settings.url, url);
     if is_same_location {
-        // The limits apply even if this machine cannot reach the archive.
+        // Store the limits first, so that they apply even if this machine cannot reach the archive.
         catalog.set_note(NOTE, &settings).await?;
         if command.limit.or(command.quota).is_some() {
             eprintln!("the limits of the archive at {} are set", settings.url);
@@ -91,6 +91,7 @@ async fn check_foreign_archive(catalog: &Catalog, archive: &Archive, force: bool
     Err(coded(USAGE, text))
 }
 
+/// Fails unless this machine can list, create and read objects, and warns if it cannot delete objects.
 async fn check_permissions(archive: &Archive) -> Result<()> {
     let url = &archive.settings.url;
     let can_delete = probe::permissions(&archive.bucket).await;
@@ -103,6 +104,7 @@ async fn check_permissions(archive: &Archive) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the replicas can read the archive, by asking them to read its newest owner object.
 async fn replicas_can_read(catalog: &Catalog, archive: &Archive) -> Result<()> {
     let epoch = owner::newest(&archive.bucket).await?.map_or(archive.settings.epoch, |owner| owner.epoch);
     probe::replicas_can_read(&catalog.store, &[Name::Owner(epoch)]).await
@@ -116,7 +118,8 @@ async fn warn_unless_replicas_can_read(catalog: &Catalog, archive: &Archive) {
     }
 }
 
-/// Switches to another location. Everything that only the old archive has must already be there; the rest is uploaded.
+/// Switches the archive to another location. Data that exists only in the old archive must already have been
+/// copied there. Data that the replicas still have is uploaded.
 async fn relocate(
     cluster: &Cluster,
     old: &Settings,
@@ -150,7 +153,7 @@ async fn relocate(
         eprintln!("uploading {} that {url} lacks", counted(to_upload.len(), "recording"));
     }
     let step = (ArchiveStep::Verify, &Share { priority: 0, slots: 0 });
-    let code = steps::with_all(cluster, to_upload, format!("move to {url}"), step, format).await?;
+    let code = steps::apply_step(cluster, to_upload, format!("move to {url}"), step, format).await?;
     if !location::is_same(&old.url, &url) {
         eprintln!(
             "nothing was deleted at {}; run `heddle archive verify -l name` before you delete it",
@@ -165,7 +168,8 @@ async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
     let mut lacking = vec![];
     for Incomplete { row, is_evicted } in incomplete_recordings(catalog, new).await? {
         let id = RecordingId::from_slice(&row.recording)?;
-        // An interrupted pull leaves part of the log in the archive, and no row shows that. So the pull is completed.
+        // An interrupted pull leaves part of the log only in the archive, and the recording's row does not
+        // show this. Completing the pull reveals whether the replicas have everything.
         if is_evicted || catalog.store.shelve(id, true).await.is_err() {
             lacking.push(
                 Recording::of(row).map_or_else(|_| id.short(), |recording| plain(&recording.manifest.name)),

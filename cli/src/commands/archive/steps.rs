@@ -1,6 +1,7 @@
-//! `heddle archive push`, `pull` and `verify`: batches in which nodes do one step with each recording.
+//! `heddle archive push`, `pull` and `verify`: each runs a batch in which the nodes apply one archive step to
+//! every selected recording.
 
-use super::cost::{Cost, fitting, watch};
+use super::cost::{Cost, count_fitting, show_progress};
 use super::{measure, notes, open_cluster};
 use crate::args::{Archived, Format, Share};
 use crate::cluster::Cluster;
@@ -16,14 +17,19 @@ use heddle_proto::v1;
 use heddle_proto::wire::JobKind;
 use std::collections::BTreeSet;
 
-/// Does a step with the recordings that the command line means.
-pub(super) async fn run(cluster: &Cluster, of: Archived, step: ArchiveStep, format: Format) -> Result<u8> {
+/// Applies `step` to the recordings that the command line selects.
+pub(super) async fn run(
+    cluster: &Cluster,
+    target: Archived,
+    step: ArchiveStep,
+    format: Format,
+) -> Result<u8> {
     open_cluster(cluster).await?;
-    let (mut selected, selected_by) = match &of.many.selector {
+    let (mut selected, selected_by) = match &target.many.selector {
         Some(selector) => (recordings::selected(cluster, selector).await?, selector.to_string()),
-        None => (vec![recordings::find(&cluster.store, &of.recording).await?], of.recording.clone()),
+        None => (vec![recordings::find(&cluster.store, &target.recording).await?], target.recording.clone()),
     };
-    if !matches!(step, ArchiveStep::Push { .. }) && of.many.selector.is_some() {
+    if !matches!(step, ArchiveStep::Push { .. }) && target.many.selector.is_some() {
         selected.retain(|recording| recording.row.archived.is_some());
         if selected.is_empty() {
             output::say(format_args!(
@@ -31,21 +37,22 @@ pub(super) async fn run(cluster: &Cluster, of: Archived, step: ArchiveStep, form
             ));
         }
     }
-    if !of.many.dry_run {
-        return with_all(cluster, selected, selected_by, (step, &of.many.share), format).await;
+    if !target.many.dry_run {
+        return apply_step(cluster, selected, selected_by, (step, &target.many.share), format).await;
     }
-    let costs = Cost::of_each(&cluster.store, selected.iter()).await?;
+    let costs = Cost::measure_each(&cluster.store, selected.iter()).await?;
     let moved = grouped(costs.iter().map(|cost| cost.moved_by(step)).sum());
-    let done = match step {
+    let action = match step {
         ArchiveStep::Push { .. } => "archived",
-        ArchiveStep::Pull => "brought back",
+        ArchiveStep::Pull => "pulled from the archive",
         ArchiveStep::Verify => "verified",
     };
-    recordings::would(&selected, &format!("{done}, which moves {moved} bytes"), format)
+    recordings::would(&selected, &format!("{action}, which transfers {moved} bytes"), format)
 }
 
-/// Does a step with these recordings.
-pub async fn with_all(
+/// Applies `step` to the recordings in `selected`, and returns an exit code. A push leaves out the recordings
+/// that exceed the archive's quota.
+pub async fn apply_step(
     cluster: &Cluster,
     mut selected: Vec<Recording>,
     selected_by: String,
@@ -68,36 +75,36 @@ pub async fn with_all(
         add_emulators(cluster, &mut selected).await?;
         return run(selected).await;
     }
-    let costs = Cost::of_each(&cluster.store, selected.iter()).await?;
+    let costs = Cost::measure_each(&cluster.store, selected.iter()).await?;
     if step != ArchiveStep::Pull {
         selected.truncate(within_quota(cluster, &costs).await?);
     }
-    let is_all = selected.len() == costs.len();
+    let is_complete = selected.len() == costs.len();
     let moved =
         selected.iter().zip(costs).map(|(recording, cost)| (recording.id(), cost.moved_by(step))).collect();
     let code = tokio::select! {
         code = run(selected) => code?,
-        never = watch(&cluster.store, step, moved) => match never {},
+        never = show_progress(&cluster.store, step, moved) => match never {},
     };
     if step != ArchiveStep::Pull {
         let (catalog, archive) = (cluster.catalog(), open_cluster(cluster).await?);
         notes::update_archive(&catalog, &archive).await?;
         measure(&catalog, &archive).await?;
     }
-    Ok(if code == OK && !is_all { UNEXPECTED } else { code })
+    Ok(if code == OK && !is_complete { UNEXPECTED } else { code })
 }
 
-/// How many of the first recordings the archive has room for.
+/// Returns how many of the leading recordings fit into the archive's quota, and warns if some do not.
 async fn within_quota(cluster: &Cluster, costs: &[Cost]) -> Result<usize> {
     let archive = open_cluster(cluster).await?;
     let Some(quota) = archive.settings.quota_bytes else { return Ok(costs.len()) };
     let used = archive.bytes().await?;
-    let fit = fitting(costs.iter().map(|cost| cost.unsent), quota.saturating_sub(used));
+    let fit = count_fitting(costs.iter().map(|cost| cost.unarchived), quota.saturating_sub(used));
     if fit < costs.len() {
         output::say(format_args!(
-            "heddle: {} recordings stay here: the archive has {} bytes, and a quota of {}. Make room by `heddle archive \
-             compact` or `sweep`, or set another --quota",
-            costs.len() - fit,
+            "heddle: skipping {} because of the quota: the archive uses {} of {} bytes. Free space with `heddle archive \
+             compact` or `heddle archive sweep`, or raise the quota with `heddle archive set --quota`",
+            output::counted(costs.len() - fit, "recording"),
             grouped(used),
             grouped(quota)
         ));
@@ -105,9 +112,10 @@ async fn within_quota(cluster: &Cluster, costs: &[Cost]) -> Result<usize> {
     Ok(fit)
 }
 
-/// Adds the archived QEMUs that replay these recordings.
+/// Adds to `selected` the archived QEMU builds that are needed to replay its recordings.
 async fn add_emulators(cluster: &Cluster, selected: &mut Vec<Recording>) -> Result<()> {
-    let manifests = selected.iter().map(|recording| &recording.manifest).filter(|of| of.qemu().is_some());
+    let manifests =
+        selected.iter().map(|recording| &recording.manifest).filter(|manifest| manifest.qemu().is_some());
     for name in BTreeSet::from_iter(manifests.map(|manifest| format!("{BROUGHT}{}", manifest.build))) {
         let wanted = v1::ListRequest { labels: [(EMULATOR.into(), name)].into(), ..Default::default() };
         for emulator in recordings::all(&cluster.store, wanted).await? {

@@ -1,4 +1,4 @@
-//! `heddle archive sweep`, and the report on what a sweep or a backup left alone.
+//! `heddle archive sweep`, and the warnings about objects that a sweep or a backup did not delete.
 
 use super::{measure, open_cluster};
 use crate::args::Format;
@@ -9,9 +9,10 @@ use anyhow::Result;
 use heddle_archive::sweep::{Options, Swept, sweep};
 use serde_json::{Value, json};
 
-/// A warning names at most this many items. `-o json` has all of them.
+/// The maximum number of items that a warning lists. `-o json` lists all items.
 const NAMED_MAX: usize = 10;
 
+/// Deletes the entries and objects that the archive no longer needs, and prints a summary.
 pub(super) async fn run(cluster: &Cluster, options: Options, format: Format) -> Result<u8> {
     let (swept, code) = sweep_and_report(cluster, options).await?;
     let mut value = json!({ "entries": swept.entries, "objects": swept.objects, "bytes": swept.bytes });
@@ -43,8 +44,8 @@ pub(super) async fn sweep_and_report(cluster: &Cluster, options: Options) -> Res
     Ok((swept, code))
 }
 
-/// Prints what was not deleted, and why. `restore` is the command that brings unreferenced recordings back, and
-/// `repair` says what to do about damage.
+/// Prints what a sweep did not delete, and why. `restore` is the command that restores unreferenced
+/// recordings, and `repair` is the advice to print for damaged data.
 pub fn warn(swept: &Swept, restore: &str, repair: &str) {
     if !swept.unreferenced_recordings.is_empty() {
         let names = swept.unreferenced_recordings.iter().map(|recording| {
@@ -93,6 +94,7 @@ pub fn add_kept(value: &mut Value, swept: &Swept) {
     value["deletion_refused"] = swept.refusal.is_some().into();
 }
 
+/// Joins the first [`NAMED_MAX`] names with commas.
 fn first_few(names: impl ExactSizeIterator<Item = String>) -> String {
     let more = if names.len() > NAMED_MAX { ", ..." } else { "" };
     names.take(NAMED_MAX).collect::<Vec<_>>().join(", ") + more
