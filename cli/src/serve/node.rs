@@ -1,0 +1,78 @@
+//! `heddle serve node`: runs a node, which executes the tasks that the coordinator assigns to it.
+
+use super::{asked_to_stop, bind, check_urls, offered};
+use crate::exit::{USAGE, coded};
+use anyhow::{Result, bail};
+use heddle_link::serve::serve_when_ready;
+use heddle_link::tls;
+use heddle_node::worker::{NodeConfig, Worker};
+use heddle_proto::selector::Selector;
+use heddle_proto::v1::node_server;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use tonic::service::Routes;
+
+/// The options of `heddle serve node`. [`crate::args::Serve::Node`] describes each field.
+pub(super) struct Options {
+    pub name: String,
+    pub listen: SocketAddr,
+    pub replicas: Vec<String>,
+    pub coordinator: String,
+    pub slots: u32,
+    pub offer_planted: bool,
+    pub qemu: Vec<PathBuf>,
+    pub emulators: Option<Selector>,
+    pub memory: Option<u32>,
+    pub with_parent: bool,
+}
+
+/// Runs a node until it fails or a signal arrives.
+pub(super) async fn run(options: Options) -> Result<()> {
+    let Options {
+        name,
+        listen,
+        replicas,
+        coordinator,
+        slots,
+        offer_planted,
+        qemu,
+        emulators,
+        memory,
+        with_parent,
+    } = options;
+    check_urls(replicas.iter().chain([&coordinator]))?;
+    if emulators.is_some() {
+        heddle_node::qemu::brought::has_rooms()
+            .map_err(|error| coded(USAGE, format!("--emulators: {error:#}")))?;
+    }
+    let listener = bind(listen, with_parent)?;
+    let address = format!("{}://{listen}", tls::scheme());
+    let worker = Worker::new(NodeConfig {
+        name,
+        slots,
+        replicas,
+        coordinator,
+        address,
+        offers_planted: offer_planted,
+        qemu: offered(&qemu).await,
+        emulators,
+        memory_mib: memory,
+    })?;
+    tokio::select! {
+        served = serve_when_ready(
+            listener,
+            worker.add_to(Routes::default()),
+            node_server::SERVICE_NAME,
+            worker.is_ready(),
+        ) => Ok(served?),
+        () = worker.run() => bail!("the node's worker stopped unexpectedly"),
+        () = async {
+            asked_to_stop().await;
+            // With `--with-parent` the whole cluster is stopping, so no other node can take over the
+            // tasks.
+            if !with_parent {
+                worker.leave().await;
+            }
+        } => Ok(()),
+    }
+}
