@@ -1,0 +1,315 @@
+//! The views of a recording, and the keys that a selector can test on a recording.
+
+use super::{View, age_seconds};
+use crate::event::KIND_NAMES;
+use crate::report::Judged;
+use crate::wire::JobOutcome;
+use crate::{EmulatorSpec, Manifest, RecordingId, v1};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The minimum number of hexadecimal digits that count as a prefix of a recording's id.
+const ID_PREFIX_MIN: usize = 4;
+
+/// A recording, as `heddle get recordings` lists it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RecordingView {
+    /// The recording's name, which need not be unique.
+    pub name: String,
+    /// The recording's unique id.
+    pub id: RecordingId,
+    /// The name of the recording's [`RecordingState`](crate::wire::RecordingState).
+    pub state: String,
+    /// The number of guest instructions that the committed log covers.
+    pub committed_icount: u64,
+    /// The number of events in the committed log.
+    pub committed_events: u64,
+    /// The number of chunks in the log.
+    pub chunks: u64,
+    /// The compressed size of the log.
+    pub bytes_stored: u64,
+    /// The uncompressed size of the log.
+    pub bytes_raw: u64,
+    /// The recording's snapshots.
+    pub snapshots: Snapshots,
+    /// The epoch of the recording's writer, which fences off earlier writers.
+    pub epoch: u64,
+    /// The emulator build that made the recording.
+    pub build: String,
+    /// The number of harts of the built-in machine, or `None` for a QEMU recording.
+    pub harts: Option<u32>,
+    /// The recording's labels.
+    pub labels: BTreeMap<String, String>,
+    /// The creation time in milliseconds since the Unix epoch.
+    pub created_unix_ms: u64,
+    /// The recording's copy in the archive, if it has one.
+    pub archived: Option<ArchivedView>,
+    /// The outcome of the most recent replay. [`RecordingView::set_last_replay`] sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result: Option<JobOutcome>,
+    /// The emulator build of the most recent matching replay. [`RecordingView::set_last_match`] sets it.
+    #[serde(rename = "proved_by", skip_serializing_if = "Option::is_none")]
+    pub verified_by: Option<String>,
+    /// The time of the most recent matching replay in milliseconds since the Unix epoch.
+    #[serde(rename = "proved_unix_ms", skip_serializing_if = "Option::is_none")]
+    pub verified_unix_ms: Option<u64>,
+    /// The duration of the most recent matching replay.
+    #[serde(rename = "proved_seconds", skip_serializing_if = "Option::is_none")]
+    pub verified_seconds: Option<f64>,
+}
+
+impl RecordingView {
+    /// The selector key for the outcome of the most recent replay.
+    pub const RESULT: &str = "result";
+
+    /// The selector keys that refer to a field if the object has no label with that key.
+    ///
+    /// The store can filter only by labels, so terms with these keys must not be sent to the store. The list also has
+    /// the keys of jobs and replicas.
+    pub const FIELDS: [&str; 16] = [
+        Self::RESULT,
+        "name",
+        "id",
+        "state",
+        "emulator",
+        "build",
+        "age",
+        "size",
+        "instructions",
+        "kind",
+        "recording",
+        "outcome",
+        "against",
+        "batch",
+        "role",
+        "wish",
+    ];
+
+    /// Creates the view from a recording's row and decoded manifest, without replay results.
+    ///
+    /// `is_archive_current` is true if the archived copy has the recording's current labels and snapshots. Selectors do
+    /// not depend on it.
+    pub fn new(row: &v1::RecordingRow, manifest: &Manifest, is_archive_current: bool) -> RecordingView {
+        RecordingView {
+            name: manifest.name.clone(),
+            id: manifest.id,
+            state: row.state.clone(),
+            committed_icount: row.committed_icount,
+            committed_events: row.committed_events,
+            chunks: row.chunks,
+            bytes_stored: row.bytes_stored,
+            bytes_raw: row.bytes_raw,
+            snapshots: Snapshots::Count(row.snapshots.len()),
+            epoch: row.epoch,
+            build: manifest.build.clone(),
+            harts: manifest.builtin().map(|(machine, _)| machine.harts),
+            labels: manifest.labels.clone(),
+            created_unix_ms: manifest.created_unix_ms,
+            archived: row.archived.as_ref().map(|archived| ArchivedView {
+                generation: archived.generation,
+                bytes: archived.bytes,
+                unix_ms: archived.unix_ms,
+                is_current: is_archive_current,
+                is_local: !archived.shelved,
+            }),
+            result: None,
+            verified_by: None,
+            verified_unix_ms: None,
+            verified_seconds: None,
+        }
+    }
+
+    /// Adds the most recent replay, which the coordinator stores in the note `judged/ID`.
+    pub fn set_last_replay(&mut self, replay: &Judged) {
+        self.result = Some(replay.outcome);
+    }
+
+    /// Adds the most recent matching replay, which the coordinator stores in the note `proved/ID`.
+    pub fn set_last_match(&mut self, replay: &Judged) {
+        self.verified_by = Some(replay.emulator.clone());
+        self.verified_unix_ms = Some(replay.at_unix_ms);
+        self.verified_seconds = Some(replay.seconds);
+    }
+}
+
+impl View for RecordingView {
+    fn is_named(&self, name: &str) -> bool {
+        self.name == name || (name.len() >= ID_PREFIX_MIN && self.id.to_string().starts_with(name))
+    }
+
+    fn created_unix_ms(&self) -> Option<u64> {
+        Some(self.created_unix_ms)
+    }
+
+    /// Returns the label `key` or, if there is no such label, the field `key`.
+    ///
+    /// This does not serialize the view, because a selector may be evaluated on a million recordings.
+    fn value_of(&self, key: &str, now_unix_ms: u64) -> Option<String> {
+        if let Some(label) = self.labels.get(key) {
+            return Some(label.clone());
+        }
+        Some(match key {
+            "name" => self.name.clone(),
+            "id" => self.id.to_string(),
+            "state" => self.state.clone(),
+            "emulator" => if self.build.starts_with("builtin") { "builtin" } else { "qemu" }.into(),
+            "build" => self.build.clone(),
+            "age" => age_seconds(self.created_unix_ms, now_unix_ms).to_string(),
+            "size" | "bytes_stored" => self.bytes_stored.to_string(),
+            "instructions" | "committed_icount" => self.committed_icount.to_string(),
+            "committed_events" => self.committed_events.to_string(),
+            "chunks" => self.chunks.to_string(),
+            "bytes_raw" => self.bytes_raw.to_string(),
+            "snapshots" => self.snapshots.count().to_string(),
+            "epoch" => self.epoch.to_string(),
+            "harts" => self.harts?.to_string(),
+            "created_unix_ms" => self.created_unix_ms.to_string(),
+            Self::RESULT => self.result?.to_string(),
+            "proved_by" => self.verified_by.clone()?,
+            "proved_unix_ms" => self.verified_unix_ms?.to_string(),
+            "proved_seconds" => Value::from(self.verified_seconds?).to_string(),
+            _ => return None,
+        })
+    }
+}
+
+/// A recording's snapshots: a count in a listing, or the positions in a description.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Snapshots {
+    /// The number of snapshots.
+    Count(usize),
+    /// The position of each snapshot.
+    List(Vec<SnapshotView>),
+}
+
+impl Snapshots {
+    /// Returns the number of snapshots.
+    pub fn count(&self) -> usize {
+        match self {
+            Snapshots::Count(count) => *count,
+            Snapshots::List(list) => list.len(),
+        }
+    }
+}
+
+/// The position of a snapshot in its recording.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotView {
+    /// The number of instructions executed before the snapshot.
+    pub icount: u64,
+    /// The index of the first event after the snapshot.
+    pub event: u64,
+}
+
+/// A recording's copy in the archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchivedView {
+    /// The version number of the recording's archive entry.
+    pub generation: u64,
+    /// The recording's size in the archive, including data that it shares with other recordings.
+    pub bytes: u64,
+    /// The time of archiving in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+    /// Whether the copy has the recording's current labels and snapshots.
+    pub is_current: bool,
+    /// Whether the recording's data is also still on the replicas' disks.
+    #[serde(rename = "is_here")]
+    pub is_local: bool,
+}
+
+/// A recording, as `heddle describe` prints it.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct RecordingDetails {
+    /// The fields of the listing, with the snapshots' positions in place of their count.
+    #[serde(flatten)]
+    pub summary: RecordingView,
+    /// The configuration of the recorded machine.
+    pub emulator: EmulatorSpec,
+    /// The number of events of each kind that occurs in the log.
+    pub events_by_kind: BTreeMap<&'static str, u32>,
+    /// The size of the log and packs on each replica's disk, if the store reported it.
+    #[serde(rename = "bytes_here", skip_serializing_if = "Option::is_none")]
+    pub bytes_local: Option<u64>,
+    /// The size of the data that exists only in the archive, if the store reported it.
+    #[serde(rename = "bytes_in_archive_alone", skip_serializing_if = "Option::is_none")]
+    pub bytes_archive_only: Option<u64>,
+}
+
+impl RecordingDetails {
+    /// Extends `summary` with the details in the recording's row and manifest. The two sizes are left unset.
+    pub fn new(summary: RecordingView, row: &v1::RecordingRow, manifest: &Manifest) -> RecordingDetails {
+        let snapshots = row
+            .snapshots
+            .iter()
+            .map(|snapshot| SnapshotView { icount: snapshot.icount, event: snapshot.event });
+        let counts = KIND_NAMES.iter().copied().zip(row.counts.iter().copied());
+        RecordingDetails {
+            summary: RecordingView { snapshots: Snapshots::List(snapshots.collect()), ..summary },
+            emulator: manifest.emulator.clone(),
+            events_by_kind: counts.filter(|(_, count)| *count > 0).collect(),
+            bytes_local: None,
+            bytes_archive_only: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn view() -> RecordingView {
+        RecordingView {
+            name: "boot".into(),
+            id: RecordingId::from_slice(&[0xab; 16]).unwrap(),
+            state: "sealed".into(),
+            committed_icount: 1,
+            committed_events: 2,
+            chunks: 3,
+            bytes_stored: 4,
+            bytes_raw: 5,
+            snapshots: Snapshots::Count(6),
+            epoch: 7,
+            build: "builtin-2".into(),
+            harts: Some(8),
+            labels: BTreeMap::new(),
+            created_unix_ms: 9_000,
+            archived: None,
+            result: Some(JobOutcome::Match),
+            verified_by: Some("builtin-1".into()),
+            verified_unix_ms: Some(10),
+            verified_seconds: Some(11.0),
+        }
+    }
+
+    #[test]
+    fn selectors_see_every_scalar_field() {
+        let view = view();
+        for (key, value) in serde_json::to_value(&view).unwrap().as_object().unwrap() {
+            let expected = match value {
+                Value::String(text) => Some(text.clone()),
+                Value::Number(number) => Some(number.to_string()),
+                _ => None,
+            };
+            assert_eq!(view.value_of(key, 0), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn selectors_see_derived_fields_and_prefer_labels() {
+        let mut view = view();
+        let selector = "emulator=builtin,size=4,instructions=1,age=3,state=sealed".parse().unwrap();
+        assert!(view.matches(&selector, 12_500));
+        view.labels.insert("state".into(), "triaged".into());
+        assert!(!view.matches(&selector, 12_500));
+    }
+
+    #[test]
+    fn short_id_prefix_is_not_a_name() {
+        assert_eq!(
+            ["boot", "abab", "aba", "boo"].map(|name| view().is_named(name)),
+            [true, true, false, false]
+        );
+    }
+}
