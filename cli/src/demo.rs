@@ -2,12 +2,13 @@
 //! some of the cluster's processes.
 
 mod story;
+mod view;
 
 use crate::args::{Demo, Format};
 use crate::cluster::Cluster;
 use crate::commands::recordings;
 use crate::commands::replay::{new_job_id, run_job};
-use crate::exit::{OK, UNEXPECTED};
+use crate::exit::{INTERRUPTED, OK};
 use crate::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
 use crate::output;
 use anyhow::{Context, Result, bail, ensure};
@@ -19,16 +20,19 @@ use heddle_proto::wire::{JobKind, JobOutcome, JobState, RecordingState, ReplicaR
 use heddle_replay_engine::{Build, Fault};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use serde_json::{Value, json};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use story::Story;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use view::{DemoView, Found, Injected, Kill, Recorded, Replayed};
 
 /// The name of the demo's recording.
 const NAME: &str = "demo";
+const REPLICAS: u64 = 3;
+const NODES: u64 = 2;
 const SNAPSHOT_EVERY: &str = "20000000";
 const SPANS: u32 = 8;
 /// The lease duration. It is short so that a killed node's task is reassigned quickly.
@@ -50,8 +54,8 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
     let config = LocalConfig {
         program,
         dir,
-        replicas: 3,
-        nodes: 2,
+        replicas: REPLICAS,
+        nodes: NODES,
         slots: 1,
         lease_ms: LEASE_MS,
         offers_planted: true,
@@ -65,8 +69,8 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
     let stop = crate::serve::asked_to_stop();
     tokio::pin!(stop);
     let mut demo = tokio::select! {
-        started = LocalCluster::start(config) => Demonstration { cluster: started?, result: json!({}) },
-        () = &mut stop => return Ok(130),
+        started = LocalCluster::start(config) => Demonstration { cluster: started?, killed: vec![] },
+        () = &mut stop => return Ok(INTERRUPTED),
     };
     // Dropping the cluster kills its processes, and dropping `temporary` removes the directory.
     let done = tokio::select! {
@@ -74,43 +78,50 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         () = &mut stop => {
             demo.cluster.stop().await;
             eprintln!("heddle: interrupted; stopped all processes of the demo");
-            return Ok(130);
+            return Ok(INTERRUPTED);
         }
     };
     if let Err(error) = &done {
-        let ended = demo.cluster.ended().map(|(_, divergence)| divergence).unwrap_or_default();
-        eprintln!("heddle: the demo failed: {error:#} {ended}");
+        let failure = demo.cluster.ended().map(|(_, failure)| failure).unwrap_or_default();
+        eprintln!("heddle: the demo failed: {error:#} {failure}");
     }
     demo.cluster.stop().await;
-    done?;
+    let view = done?;
     if is_json {
-        output::value(format, &demo.result)?;
+        output::value(format, &view)?;
     }
-    let is_found = demo.result["verdict"] == "match" && !demo.result["found"].is_null();
-    Ok(if is_found { OK } else { UNEXPECTED })
+    Ok(OK)
 }
 
+/// The fields of `heddle record -o json` that the demo uses.
+#[derive(Deserialize)]
+struct RecorderOutput {
+    instructions: u64,
+    events: u64,
+}
+
+/// The demo's cluster, and the processes that were killed so far.
 struct Demonstration {
     cluster: LocalCluster,
-    result: Value,
+    killed: Vec<Kill>,
 }
 
 impl Demonstration {
-    async fn run(&mut self, story: &mut Story, seed: u64) -> Result<()> {
+    /// Runs all steps. Fails unless every replay matches and the hunt finds the injected fault.
+    async fn run(&mut self, story: &mut Story, seed: u64) -> Result<DemoView> {
         let client = Cluster::in_dir(self.cluster.dir())?;
-        self.result["replicas"] = json!(3);
-        self.result["nodes"] = json!(2);
         story.step("cluster", "started 3 replicas, 1 coordinator and 2 nodes as six local processes");
-        self.record(story, &client).await?;
-        self.replays(story, &client).await?;
+        let recorded = self.record(story, &client).await?;
+        let replayed = self.replays(story, &client).await?;
         self.kill_a_node(story, &client).await?;
-        self.hunt(story, &client, seed).await?;
+        let (injected, found) = self.hunt(story, &client, recorded.instructions, seed).await?;
         story.end();
-        Ok(())
+        let killed = std::mem::take(&mut self.killed);
+        Ok(DemoView { replicas: REPLICAS, nodes: NODES, killed, recorded, replayed, injected, found })
     }
 
     /// Records the bundled guest, sends it keyboard input, and kills the store's leader during the recording.
-    async fn record(&mut self, story: &mut Story, client: &Cluster) -> Result<()> {
+    async fn record(&mut self, story: &mut Story, client: &Cluster) -> Result<Recorded> {
         let started = Instant::now();
         let mut recorder = Command::new(std::env::current_exe()?)
             .args(["record", "builtin", "--name", NAME, "--snapshot-every", SNAPSHOT_EVERY, "-o", "json"])
@@ -141,7 +152,7 @@ impl Demonstration {
             .context("timed out waiting for the recorder to finish")??;
         drop(keyboard);
         ensure!(done.status.success(), "the recorder failed: {}", done.status);
-        let recorded: Value =
+        let recorded: RecorderOutput =
             serde_json::from_slice(&done.stdout).context("cannot parse the recorder's output")?;
         self.cluster.start_part(&leader)?;
         let recording = recordings::find(&client.store, NAME).await?;
@@ -152,19 +163,12 @@ impl Demonstration {
             row.state
         );
         let events = recordings::events(&client.store, recording.id()).await?;
-        self.result["recording"] = json!(recording.id());
-        self.result["instructions"] = recorded["instructions"].clone();
-        self.result["events"] = json!(row.committed_events);
-        self.result["checkpoints"] = count_checkpoints(&events);
-        self.result["chunks"] = json!(row.chunks);
-        self.result["bytes_raw"] = json!(row.bytes_raw);
-        self.result["bytes_stored"] = json!(row.bytes_stored);
-        self.result["killed"] = json!([{ "process": leader, "during": "recording" }]);
+        self.killed.push(Kill::Recording { process: leader.clone() });
         story.step(
             "recorded",
             &format!(
                 "{} instructions, {} events, {} snapshots in {:.1} s; the log takes {} in {} ({} uncompressed)",
-                output::grouped(recorded["instructions"].as_u64().unwrap_or(0)),
+                output::grouped(recorded.instructions),
                 output::grouped(row.committed_events),
                 row.snapshots.len(),
                 started.elapsed().as_secs_f64(),
@@ -175,9 +179,17 @@ impl Demonstration {
         );
         story.step("committed", &format!(
             "{} of {} events, each stored on a majority of replicas before it was acknowledged; restarted {leader}",
-            output::grouped(row.committed_events), output::grouped(recorded["events"].as_u64().unwrap_or(0))
+            output::grouped(row.committed_events), output::grouped(recorded.events)
         ));
-        Ok(())
+        Ok(Recorded {
+            recording: recording.id(),
+            instructions: recorded.instructions,
+            events: row.committed_events,
+            checkpoints: count_checkpoints(&events),
+            chunks: row.chunks,
+            bytes_raw: row.bytes_raw,
+            bytes_stored: row.bytes_stored,
+        })
     }
 
     /// Replays the recording in `spans` spans, and fails unless the replay matches.
@@ -200,7 +212,7 @@ impl Demonstration {
     }
 
     /// Replays the recording serially on one node, and then in parallel spans on both nodes.
-    async fn replays(&mut self, story: &mut Story, client: &Cluster) -> Result<()> {
+    async fn replays(&mut self, story: &mut Story, client: &Cluster) -> Result<Replayed> {
         let serial = self.replay(client, 1).await?;
         let roles = format!(
             "{} events ran in their recorded thread role, {} in a different role",
@@ -231,11 +243,12 @@ impl Demonstration {
                 parallel.digest.unwrap_or_default().short()
             ),
         );
-        self.result["spans"] = json!(parallel.spans);
-        self.result["verdict"] = json!(parallel.verdict);
-        self.result["replay_serial_s"] = json!(serial.seconds);
-        self.result["replay_parallel_s"] = json!(parallel.seconds);
-        Ok(())
+        Ok(Replayed {
+            spans: parallel.spans,
+            verdict: parallel.verdict,
+            replay_serial_s: serial.seconds,
+            replay_parallel_s: parallel.seconds,
+        })
     }
 
     /// Kills a node in the middle of a span, to show that the other node takes the span over.
@@ -275,30 +288,32 @@ impl Demonstration {
         ensure!(job.outcome == JobOutcome::Match, "the replay did not match after a node was killed");
         let Some(retried) = retried else {
             self.cluster.start_part(&node)?;
-            crate::cluster::wait_ready(&self.cluster.file(), 2, TIMEOUT).await?;
+            crate::cluster::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
             return Ok(false);
         };
         story.step("killed", &format!(
             "{node} in the middle of span {retried}; its lease expired and {} took over; match after {:.1} s; restarted {node}",
             job.tasks[retried].node, started.elapsed().as_secs_f64()
         ));
-        if let Some(killed) = self.result["killed"].as_array_mut() {
-            killed.push(
-                json!({ "process": node, "during": "span", "span": retried, "done_by": job.tasks[retried].node }),
-            );
-        }
+        let done_by = job.tasks[retried].node.clone();
+        self.killed.push(Kill::Span { process: node.clone(), span: retried, done_by });
         self.cluster.start_part(&node)?;
-        crate::cluster::wait_ready(&self.cluster.file(), 2, TIMEOUT).await?;
+        crate::cluster::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
         Ok(true)
     }
 
     /// Replays against an emulator build with an injected fault, and checks that a hunt finds the faulty
     /// instruction.
-    async fn hunt(&mut self, story: &mut Story, client: &Cluster, seed: u64) -> Result<()> {
-        let end = self.result["instructions"].as_u64().context("no instructions recorded")?;
+    async fn hunt(
+        &mut self,
+        story: &mut Story,
+        client: &Cluster,
+        instructions: u64,
+        seed: u64,
+    ) -> Result<(Injected, Found)> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let fault = Fault {
-            icount: rng.gen_range(1..=end),
+            icount: rng.gen_range(1..=instructions),
             register: rng.gen_range(1..=31),
             bit: rng.gen_range(0..64),
         };
@@ -326,13 +341,6 @@ impl Demonstration {
         let card = Card::new(&job, started.elapsed().as_secs_f64())?;
         story.report(&crate::commands::hunt::text(&card, NAME, ""));
         let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;
-        self.result["planted"] = json!({ "icount": fault.icount, "what": description });
-        let mut found = json!(finding);
-        found["replayed_instructions"] = json!(card.hunted.replayed_instructions);
-        if found["masked"].is_null() {
-            found.as_object_mut().context("the finding")?.remove("masked");
-        }
-        self.result["found"] = found;
         ensure!(
             finding.icount == fault.icount,
             "the fault was injected at icount {}, but the hunt reported icount {}",
@@ -348,18 +356,19 @@ impl Demonstration {
                 Build::default()
             ),
         );
-        Ok(())
+        let found = Found { finding, replayed_instructions: card.hunted.replayed_instructions };
+        Ok((Injected { icount: fault.icount, description }, found))
     }
 }
 
 /// Counts the checkpoints in `events` by kind and by thread role.
-fn count_checkpoints(events: &[heddle_proto::Event]) -> Value {
+fn count_checkpoints(events: &[heddle_proto::Event]) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
     let mut counts: BTreeMap<&str, BTreeMap<String, u64>> = BTreeMap::new();
     for event in events.iter().filter(|e| matches!(e.body, heddle_proto::Body::Checkpoint(_))) {
         let kind = KIND_NAMES[usize::from(event.body.code())];
         *counts.entry(kind).or_default().entry(event.role.to_string()).or_default() += 1;
     }
-    json!(counts)
+    counts
 }
 
 /// Waits until at least `icount` instructions of the recording are committed, and returns the committed

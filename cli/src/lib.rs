@@ -4,6 +4,7 @@
 //! This is a library so that tests can start clusters in the same way as the binary.
 #![forbid(unsafe_code)]
 
+mod archive_access;
 pub mod args;
 pub mod certificates;
 pub mod cluster;
@@ -12,6 +13,7 @@ pub mod commands;
 mod demo;
 pub mod exit;
 mod junit;
+pub mod listing;
 pub mod local;
 pub mod output;
 mod picture;

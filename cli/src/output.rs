@@ -1,44 +1,48 @@
 //! Prints results: tables for people, and JSON or YAML with the same structure for programs.
 
+pub mod table;
+
 use crate::args::Format;
 use crate::exit::{OK, coded};
 use anyhow::Result;
-use comfy_table::{Table, presets};
+use serde::Serialize;
 use serde_json::Value;
 use std::io::Write;
 
-/// A column: its head, its key in the row, and whether only `wide` has it.
+/// A column for [`rows`]: the header, the JSON key, and whether only `-o wide` shows the column.
 pub struct Column(pub &'static str, pub &'static str, pub bool);
 
-/// Prints rows, the first column being the name.
+/// Prints JSON objects as a list whose first column is the name. Prefer [`table::list`], which takes typed views.
 pub fn rows(format: Format, columns: &[Column], rows: &[Value]) -> Result<()> {
     match format {
-        Format::Json | Format::Yaml => value(format, &Value::from(rows.to_vec())),
+        Format::Json | Format::Yaml => value(format, &rows),
         Format::Name => {
             let key = columns[0].1;
             line(rows.iter().map(|row| cell(&row[key])).collect::<Vec<_>>().join("\n"))
         }
         Format::Table | Format::Wide => {
             let shown: Vec<&Column> = columns.iter().filter(|c| !c.2 || format == Format::Wide).collect();
-            let mut table = Table::new();
-            table.load_preset(presets::NOTHING);
-            table.set_header(shown.iter().map(|c| c.0));
-            for row in rows {
-                table.add_row(shown.iter().map(|c| cell(&row[c.1])));
-            }
-            line(table.lines().map(|text| text.trim_end().to_string()).collect::<Vec<_>>().join("\n"))
+            let cells = |row: &Value| shown.iter().map(|c| cell(&row[c.1])).collect();
+            line(table::render(shown.iter().map(|c| c.0), rows.iter().map(cells)))
         }
     }
 }
 
 /// Formats a count and a noun whose plural ends in "s": "1 recording", "2 recordings".
 pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+    plural(count, noun, &format!("{noun}s"))
 }
 
-/// Prints one value as JSON or YAML.
-pub fn value(format: Format, value: &Value) -> Result<()> {
+/// Formats a count with the right form of an irregular noun or a phrase: "1 entry", "2 entries".
+pub fn plural(count: impl std::fmt::Display, singular: &str, plural: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {}", if count == "1" { singular } else { plural })
+}
+
+/// Prints a view as YAML if `format` is YAML, and otherwise as JSON.
+pub fn value(format: Format, view: &impl Serialize) -> Result<()> {
+    // The conversion sorts the keys, and gives YAML the same structure as JSON.
+    let value = &serde_json::to_value(view)?;
     match format {
         Format::Yaml => {
             let text = serde_norway::to_string(value)?;
@@ -134,6 +138,12 @@ pub fn is_for_programs(format: Format) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|count| counted(count, "job")), ["0 jobs", "1 job", "2 jobs"]);
+        assert_eq!([1, 11].map(|count| plural(count, "entry", "entries")), ["1 entry", "11 entries"]);
+    }
 
     #[test]
     fn escapes_control_characters_and_quotes_for_the_shell() {

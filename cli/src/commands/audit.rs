@@ -1,22 +1,23 @@
 //! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
 
-use super::archive::{readable, steps};
+use super::archive::steps;
 use super::batch::client::Entry;
 use super::batch::{self, Wanted, with_events};
-use super::get::{add_judged, recording_row};
 use super::recordings::{self, Recording};
 use super::rounds::rounds;
+use crate::archive_access::readable;
 use crate::args::{Audit, Format, Sample};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK};
+use crate::listing::{add_replay_results, recording_view};
 use crate::output;
 use anyhow::Result;
+use heddle_link::clock::unix_ms;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
+use heddle_proto::view::RecordingView;
 use heddle_proto::wire::JobKind;
-use serde_json::Value;
 use std::collections::HashMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 impl Sample {
     /// Returns the sample size for `total` recordings. The size is at least 1.
@@ -36,16 +37,16 @@ pub async fn run(cluster: &Cluster, command: Audit, format: Format) -> Result<u8
 
 async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
-    let mut rows: Vec<Value> = selected.iter().map(recording_row).collect();
-    add_judged(cluster, &mut rows).await?;
+    let mut views: Vec<RecordingView> = selected.iter().map(recording_view).collect();
+    add_replay_results(cluster, &mut views).await?;
     // Failed attempts count as checks too. Otherwise every audit would choose the same unverifiable
     // recordings.
     let attempts = last_attempts(cluster).await?;
-    let last_checked = |(row, recording): (&Value, Recording)| {
-        let verified = row["proved_unix_ms"].as_u64().unwrap_or(0);
+    let last_checked = |(view, recording): (&RecordingView, Recording)| {
+        let verified = view.verified_unix_ms.unwrap_or(0);
         (verified.max(attempts.get(&recording.id()).copied().unwrap_or(0)), recording)
     };
-    let mut by_age: Vec<(u64, Recording)> = rows.iter().zip(selected).map(last_checked).collect();
+    let mut by_age: Vec<(u64, Recording)> = views.iter().zip(selected).map(last_checked).collect();
     by_age.sort_by_key(|(checked, _)| *checked);
     by_age.truncate(command.sample.size(by_age.len()));
     let sample: Vec<Recording> = by_age.into_iter().map(|(_, recording)| recording).collect();
@@ -86,7 +87,7 @@ async fn last_attempts(cluster: &Cluster) -> Result<HashMap<RecordingId, u64>> {
 
 /// Records in the cluster that an audit has just chosen these recordings.
 async fn record_attempts(cluster: &Cluster, sample: &[Recording]) -> Result<()> {
-    let at_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let at_unix_ms = unix_ms();
     for recording in sample.iter().map(Recording::id) {
         let attempt = AuditAttempt { recording, at_unix_ms };
         cluster.catalog().set_note(&format!("{AUDITED_NOTES}{recording}"), &attempt).await?;

@@ -1,7 +1,8 @@
 //! `heddle backup` and `heddle restore`: copy all of a cluster's data to a separate directory or bucket, and
 //! back.
 
-use super::archive::{GRACE_PERIOD, notes, open, restore, sweep};
+use super::archive::{notes, restore, sweep};
+use crate::archive_access::{GRACE_PERIOD, open};
 use crate::args::{Backup as Command, Format, Restore};
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED, USAGE, coded};
@@ -17,10 +18,10 @@ use heddle_archive::{Archive, Catalog, Settings, location};
 use heddle_node::archive::{keep_emulator, pack};
 use heddle_node::blocks::BlockCache;
 use heddle_node::qemu::builds::offered;
+use heddle_proto::view::BackupView;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::StoreError;
-use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -186,13 +187,19 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
         }
     }
     let Totals { recordings, new, repaired, failed, bytes } = totals;
-    let mut value = json!({
-        "recordings": recordings, "new": new, "repaired": repaired, "failed": failed, "verified": command.verify,
-        "bytes_written": bytes, "bytes_freed": swept.bytes, "seconds": started.elapsed().as_secs_f64(),
-    });
-    sweep::add_kept(&mut value, &swept);
+    let view = BackupView {
+        recordings,
+        new,
+        repaired,
+        failed,
+        verified: command.verify,
+        bytes_written: bytes,
+        bytes_freed: swept.bytes,
+        seconds: started.elapsed().as_secs_f64(),
+        kept: sweep::kept_view(&swept),
+    };
     match format {
-        Format::Json | Format::Yaml => output::value(format, &value)?,
+        Format::Json | Format::Yaml => output::value(format, &view)?,
         _ => output::line(format!(
             "{} {} in {url}: {new} new or changed, {repaired} repaired, {failed} failed; {} bytes written, {} freed",
             counted(recordings, "recording"),

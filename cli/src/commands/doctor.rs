@@ -1,63 +1,87 @@
-//! `heddle doctor`: what the QEMU builds of this machine can do.
+//! `heddle doctor`: tests which features work with each QEMU build on this machine.
 
 use crate::args::{Doctor, Format};
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
 use crate::output;
 use crate::serve::offered;
 use anyhow::Result;
+use heddle_node::qemu::builds::QemuBuild;
 use heddle_node::qemu::doctor::{examine, has_guest, remember};
 use heddle_node::qemu::sandbox;
-use serde_json::{Value, json};
+use serde::Serialize;
 
-/// Tests every build; exit 6 if one fails at something.
+/// The result of one check of one QEMU build.
+#[derive(Serialize)]
+struct CheckView {
+    build: String,
+    /// The name of the check, or `all` if the build could not be tested.
+    check: String,
+    state: State,
+    /// The duration of a check that passed, or the reason why it did not pass.
+    text: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Ok,
+    /// The check failed, so the feature is disabled for this build.
+    Off,
+    Untested,
+}
+
+/// Tests every QEMU build. Exits with code 6 if any check fails.
 pub async fn run(command: Doctor, format: Format) -> Result<u8> {
     let builds = offered(&command.qemu).await;
     if builds.is_empty() {
         return Err(coded(NOTHING, "no QEMU was found; on Debian: apt install qemu-system"));
     }
-    let missing = sandbox::missing();
-    let mut rows: Vec<Value> = vec![];
-    let mut is_good = true;
+    let sandbox_gaps = sandbox::missing().join("; ");
+    let mut all = vec![];
     for build in builds {
-        let of = build.clone();
-        let is_tested = has_guest(&build.arch);
-        let checks = match is_tested {
-            true => tokio::task::spawn_blocking(move || examine(&of)).await?,
-            false => vec![],
-        };
-        remember(&build.name, &checks)?;
-        if format == Format::Table || format == Format::Wide {
-            output::line(format!("{}  {}", build.name, build.binary.display()))?;
+        let checks = check(&build).await?;
+        if !output::is_for_programs(format) {
+            print_build(&build, &checks, &sandbox_gaps)?;
         }
-        if !is_tested {
-            let text = format!("there is no self-test guest for {}", build.arch);
-            if format == Format::Table || format == Format::Wide {
-                output::line(format!("  untested       {text}"))?;
-            }
-            rows.push(json!({ "build": build.name, "check": "all", "state": "untested", "text": text }));
-        }
-        for check in checks {
-            let (state, text) = match &check.result {
-                Ok(time) => ("ok", format!("{:.2} s", time.as_secs_f64())),
-                Err(why) => ("off", why.clone()),
-            };
-            is_good &= state == "ok";
-            if format == Format::Table || format == Format::Wide {
-                output::line(format!("  {:<9} {state:<4} {text}", check.name))?;
-            }
-            rows.push(json!({ "build": build.name, "check": check.name, "state": state, "text": text }));
-        }
-        // Not this build's fault: replays run without it, too.
-        let (state, text) = match missing.is_empty() {
-            true => ("ok", "replays see neither this machine's files nor its network".to_string()),
-            false => ("missing", format!("this kernel can't wall replays off: {}", missing.join("; "))),
-        };
-        if format == Format::Table || format == Format::Wide {
-            output::line(format!("  {:<9} {state:<4} {text}", "sandbox"))?;
-        }
+        all.extend(checks);
     }
     if output::is_for_programs(format) {
-        output::value(if format == Format::Yaml { format } else { Format::Json }, &json!(rows))?;
+        output::value(format, &all)?;
     }
-    Ok(if is_good { OK } else { INCOMPATIBLE })
+    Ok(if all.iter().any(|check| check.state == State::Off) { INCOMPATIBLE } else { OK })
+}
+
+/// Runs the self-tests of `build`, and saves the results for later commands.
+async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
+    let view = |check, state, text| CheckView { build: build.name.clone(), check, state, text };
+    if !has_guest(&build.arch) {
+        remember(&build.name, &[])?;
+        let text = format!("there is no self-test guest for {}", build.arch);
+        return Ok(vec![view("all".into(), State::Untested, text)]);
+    }
+    let tested = build.clone();
+    let checks = tokio::task::spawn_blocking(move || examine(&tested)).await?;
+    remember(&build.name, &checks)?;
+    let views = checks.iter().map(|check| match &check.result {
+        Ok(time) => view(check.name.to_string(), State::Ok, format!("{:.2} s", time.as_secs_f64())),
+        Err(reason) => view(check.name.to_string(), State::Off, reason.to_string()),
+    });
+    Ok(views.collect())
+}
+
+/// Prints the checks of one build. `sandbox_gaps` lists the sandbox features that the kernel lacks.
+fn print_build(build: &QemuBuild, checks: &[CheckView], sandbox_gaps: &str) -> Result<()> {
+    output::line(format!("{}  {}", build.name, build.binary.display()))?;
+    for CheckView { check, state, text, .. } in checks {
+        output::line(match state {
+            State::Ok => format!("  {check:<9} ok   {text}"),
+            State::Off => format!("  {check:<9} off  {text}"),
+            State::Untested => format!("  untested       {text}"),
+        })?;
+    }
+    // A missing sandbox does not count as a failed check, because replays also run without it.
+    output::line(match sandbox_gaps {
+        "" => "  sandbox   ok   replays cannot access this machine's files or network".into(),
+        gaps => format!("  sandbox   missing this kernel cannot isolate replays: {gaps}"),
+    })
 }

@@ -6,9 +6,11 @@ mod audit;
 mod backup;
 mod batch;
 mod bench;
+mod cancel;
 pub mod console;
 pub mod debug;
 pub mod debug_builtin;
+mod describe;
 pub mod diff;
 mod diff_bad;
 mod diff_batch;
@@ -35,19 +37,20 @@ pub mod replica;
 mod rerun;
 mod rounds;
 pub mod run;
+mod scrub;
 pub mod state;
 pub mod transfer;
 mod typed;
+mod up;
 
-use crate::args::{Args, Command, Format, Record, Up};
+use crate::archive_access::readable;
+use crate::args::{Args, Command, Format, Record};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
-use crate::local::{LocalCluster, LocalConfig, TLS_DIR};
-use crate::{certificates, demo, output, serve};
-use anyhow::{Context, Result};
+use crate::{certificates, demo, serve};
+use anyhow::Result;
 use clap::CommandFactory;
 use heddle_link::tls::Credentials;
-use std::collections::BTreeMap;
 use tracing::Instrument;
 
 /// The exit code that makes `git bisect run` skip a commit.
@@ -70,7 +73,7 @@ async fn dispatch(args: Args) -> Result<u8> {
     }
     match args.command {
         Command::Demo(command) => return demo::run(command, format).await,
-        Command::Up(command) => return up(command).await,
+        Command::Up(command) => return up::run(command).await,
         Command::Serve(command) => return serve::run(command).await.map(|()| OK),
         Command::Doctor(command) => return doctor::run(command, format).await,
         Command::Run(command) => return run::run(command).await,
@@ -117,18 +120,16 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Record(Record::Builtin(command)) => record::run(cluster, *command, format).await,
         Command::Record(Record::Qemu(command)) => record_qemu::run(cluster, *command, format).await,
         Command::Get(command) => get::run(cluster, command, format).await,
-        Command::Describe(command) => get::describe(cluster, command, format).await,
+        Command::Describe(command) => describe::run(cluster, command, format).await,
         Command::Delete(command) => recordings::delete(cluster, command, format).await,
-        Command::Cancel(command) => get::cancel(cluster, command).await,
+        Command::Cancel(command) => cancel::run(cluster, command).await,
         Command::Wait(command) => batch::wait(cluster, command, format).await,
         Command::Retry(command) => batch::retry(cluster, command, format).await,
         Command::Accept(command) => accept::run(cluster, command, format).await,
-        Command::Archive(command) => archive::run(cluster, command, format).await.map_err(archive::readable),
-        Command::Backup(command) => backup::run(cluster, command, format).await.map_err(archive::readable),
-        Command::Restore(command) => {
-            backup::restore(cluster, command, format).await.map_err(archive::readable)
-        }
-        Command::Audit(command) => audit::run(cluster, command, format).await.map_err(archive::readable),
+        Command::Archive(command) => archive::run(cluster, command, format).await.map_err(readable),
+        Command::Backup(command) => backup::run(cluster, command, format).await.map_err(readable),
+        Command::Restore(command) => backup::restore(cluster, command, format).await.map_err(readable),
+        Command::Audit(command) => audit::run(cluster, command, format).await.map_err(readable),
         Command::Label(command) => label::run(cluster, command, format).await,
         Command::Rerun(command) => rerun::run(cluster, command, format).await,
         Command::Events(command) => events::run(cluster, command, format).await,
@@ -151,7 +152,7 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Index(command) => index::run(cluster, command, format).await,
         Command::Diff(command) => diff::run(cluster, command, format).await,
         Command::Replica(command) => replica::run(cluster, command).await,
-        Command::Scrub(command) => replica::scrub(cluster, command, format).await,
+        Command::Scrub(command) => scrub::run(cluster, command, format).await,
         Command::Export(command) => transfer::export(cluster, command, format).await,
         Command::Import(command) => transfer::import(cluster, command).await,
         Command::Demo(_)
@@ -165,47 +166,4 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         | Command::TakeOver
         | Command::Completions { .. } => Ok(OK),
     }
-}
-
-/// Starts a cluster on this machine, and restarts components that fail until the user presses Ctrl-C.
-async fn up(command: Up) -> Result<u8> {
-    let mut cluster = LocalCluster::start(LocalConfig {
-        program: std::env::current_exe().context("cannot find the heddle executable")?,
-        dir: command.data.clone(),
-        replicas: command.replicas,
-        nodes: command.nodes,
-        slots: command.slots,
-        lease_ms: command.lease_ms,
-        offers_planted: command.offer_planted,
-        emulators: command.emulators.as_ref().map(ToString::to_string),
-        qemu: command.qemu.clone(),
-        shards: command.shards,
-        tls: command.mtls.then(|| command.data.join(TLS_DIR)),
-        environment: BTreeMap::new(),
-    })
-    .await?;
-    let mut is_complete = true;
-    if let Some(url) = &command.restore {
-        let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
-        is_complete = restored.map_err(archive::readable)? == OK;
-    }
-    println!("{}", serde_json::to_string_pretty(&cluster.file())?);
-    output::say(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
-    if !is_complete {
-        output::say(format_args!("heddle: the restore is incomplete; see the errors above"));
-    }
-    let mut stop = std::pin::pin!(serve::asked_to_stop());
-    loop {
-        tokio::select! {
-            () = &mut stop => break,
-            () = tokio::time::sleep(std::time::Duration::from_millis(500)) => {
-                if let Some((name, failure)) = cluster.ended() {
-                    output::say(format_args!("heddle: {failure}\nheddle: restarting {name}"));
-                    cluster.start_part(&name)?;
-                }
-            }
-        }
-    }
-    cluster.stop().await;
-    Ok(OK)
 }

@@ -1,14 +1,13 @@
 //! `heddle replica`: adds, removes and drains replicas of the store.
 
-use crate::args::{Format, ReplicaCommand, Scrub};
+use crate::args::ReplicaCommand;
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, TIMEOUT, USAGE, coded, refused};
-use crate::output::{self, Column};
-use anyhow::{Context, Result};
+use crate::exit::{OK, TIMEOUT, USAGE, coded};
+use crate::listing::replica_rows;
+use anyhow::Result;
 use heddle_proto::v1;
 use heddle_proto::wire::{ReplicaRole, Wish};
 use heddle_store::{StoreClient, replica_id};
-use serde_json::json;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,7 +36,7 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
         }
         ReplicaCommand::Remove { id, wait } => {
             let id = current_id(store, id).await?;
-            let rows = list(store).await?.0;
+            let rows = replica_rows(store).await?.0;
             let others = rows.iter().filter(|row| row.id != id && row.wish != Wish::Removed).count();
             if others == 0 {
                 return Err(coded(USAGE, "cannot remove the last replica of the store"));
@@ -59,31 +58,9 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
     }
 }
 
-/// Returns the replicas, and the address and error of each replica that refused the request. Fails if a
-/// replica refused and none answered.
-async fn list(store: &StoreClient) -> Result<(Vec<v1::ReplicaRow>, Vec<(String, tonic::Status)>)> {
-    let (rows, refusals) = store.replicas_and_refusals().await;
-    match refusals.first() {
-        Some((address, status)) if rows.iter().all(|row| row.role == ReplicaRole::Unreachable) => {
-            Err(refused(address, status))
-        }
-        _ => Ok((rows, refusals)),
-    }
-}
-
-/// Returns the replicas, and prints the error of each replica that is listed as unreachable because it
-/// refused the request.
-pub async fn list_and_warn(store: &StoreClient) -> Result<Vec<v1::ReplicaRow>> {
-    let (rows, refusals) = list(store).await?;
-    for (address, status) in refusals {
-        output::say(format_args!("heddle: cannot query the replica at {address}: {}", status.message()));
-    }
-    Ok(rows)
-}
-
 /// Returns the current id of the replica with this number. A replica's id changes each time it is replaced.
 async fn current_id(store: &StoreClient, number: u64) -> Result<u64> {
-    let rows = list(store).await?.0;
+    let rows = replica_rows(store).await?.0;
     let ids = rows.iter().map(|row| row.id).filter(|id| replica_id::number(*id) == number);
     Ok(ids.max().unwrap_or(number))
 }
@@ -92,7 +69,7 @@ async fn current_id(store: &StoreClient, number: u64) -> Result<u64> {
 async fn wait_until_reachable(store: &StoreClient, id: u64, url: &str, seconds: u64) -> Result<u8> {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
-        let rows = list(store).await?.0;
+        let rows = replica_rows(store).await?.0;
         if rows.iter().any(|row| row.id == id && row.role != ReplicaRole::Unreachable) {
             return Ok(OK);
         }
@@ -120,7 +97,7 @@ async fn wait_for_shards(
     let deadline = Instant::now() + Duration::from_secs(seconds);
     let mut printed = None;
     loop {
-        let replicas = list(&cluster.store).await?.0;
+        let replicas = replica_rows(&cluster.store).await?.0;
         let total = replicas.iter().map(|replica| replica.shards.len()).max().unwrap_or(0);
         let leaders =
             replicas.iter().flat_map(|replica| replica.shards.iter().map(move |shard| (replica.id, shard)));
@@ -141,39 +118,4 @@ async fn wait_for_shards(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// A replica's name.
-pub fn name_of(replica: &v1::ReplicaRow) -> String {
-    format!("replica-{}", replica_id::number(replica.id))
-}
-
-/// Scrubs all replicas, one after the other.
-pub async fn scrub(cluster: &Cluster, command: Scrub, format: Format) -> Result<u8> {
-    let mut rows = vec![];
-    let mut is_whole = true;
-    for replica in list_and_warn(&cluster.store).await? {
-        let request = v1::ScrubRequest { bytes_per_second: command.rate << 20 };
-        let mut client = cluster.store.at(&replica.address)?;
-        let reports = client.scrub(request).await.with_context(|| format!("scrub {}", name_of(&replica)))?;
-        let mut reports = reports.into_inner();
-        let mut last = v1::ScrubReply::default();
-        while let Some(report) = reports.message().await? {
-            last = report;
-        }
-        is_whole &= last.damaged == last.mended;
-        rows.push(json!({
-            "name": name_of(&replica), "rows": last.rows, "parts": last.parts,
-            "bytes": last.bytes, "damaged": last.damaged, "mended": last.mended,
-        }));
-    }
-    let columns = [
-        Column("REPLICA", "name", false),
-        Column("PARTS", "parts", false),
-        Column("BYTES", "bytes", false),
-        Column("DAMAGED", "damaged", false),
-        Column("MENDED", "mended", false),
-    ];
-    output::rows(format, &columns, &rows)?;
-    Ok(if is_whole { OK } else { CORRUPT })
 }

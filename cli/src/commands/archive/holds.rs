@@ -1,11 +1,11 @@
 //! Updates the archive after a legal hold was set or removed, so that the change survives the loss of the cluster.
 
-use super::probe;
+use crate::archive_access::probe;
 use crate::args::Share;
 use crate::cluster::Cluster;
 use crate::commands::batch::{self, client};
-use crate::commands::get::away;
 use crate::commands::recordings::Recording;
+use crate::listing;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::is_current;
 use heddle_archive::push::push;
@@ -25,8 +25,7 @@ pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()
         return Ok(());
     }
     // Prefer the nodes, because they have the archive's credentials and this machine may not.
-    let nodes =
-        cluster.coordinator.clone().nodes(v1::NodesRequest {}).await.map_err(away)?.into_inner().nodes;
+    let nodes = listing::nodes(cluster).await?;
     if nodes.iter().any(|node| node.state == "ready" && node.builds.iter().any(|build| build == ARCHIVER)) {
         let error = push_on_nodes(cluster, &outdated).await?;
         let left = self::outdated(cluster, ids).await?;

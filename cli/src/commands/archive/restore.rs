@@ -1,12 +1,13 @@
 //! `heddle archive restore`, which takes over an archive, and `heddle restore`, which copies from a backup or
 //! an archive without changing it.
 
-use super::{measure, notes};
+use super::notes;
+use crate::archive_access::measure;
 use crate::args::{Format, Restore};
 use crate::cluster::Cluster;
-use crate::commands::get::{recording_row, value_of};
 use crate::commands::recordings::Recording;
 use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
+use crate::listing::recording_view;
 use crate::output::{self, counted, plain};
 use crate::progress::Progress;
 use anyhow::{Context, Result};
@@ -19,11 +20,12 @@ use heddle_archive::owner::{self, Ownership};
 use heddle_archive::settings::NOTE;
 use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Bucket, Settings, entries, location, sweep};
+use heddle_link::clock::unix_ms;
 use heddle_node::archive::restore::{adopt, copy};
 use heddle_node::qemu::brought::EMULATOR;
 use heddle_proto::selector::Selector;
+use heddle_proto::view::{RestoreView, View};
 use heddle_proto::{RecordingId, v1};
-use serde_json::json;
 use std::collections::HashMap;
 
 /// The outcome of restoring one recording.
@@ -187,8 +189,9 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     match format {
         Format::Json | Format::Yaml => {
             let Counts { restored, present, deleted, failed, .. } = counts;
-            let value = json!({ "recordings": restored + present, "already_present": present, "deleted": deleted, "failed": failed });
-            output::value(format, &value)?;
+            let view =
+                RestoreView { recordings: restored + present, already_present: present, deleted, failed };
+            output::value(format, &view)?;
         }
         _ => output::line(counts.summary(url))?,
     }
@@ -214,8 +217,7 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
             ..Default::default()
         };
         let recording = Recording::of(row)?;
-        let fields = recording_row(&recording);
-        if selector.selects(|key| value_of(&fields, key)) {
+        if recording_view(&recording).matches(selector, unix_ms()) {
             needs_emulators |= recording.manifest.qemu().is_some();
             selected.push(name);
         } else if labels_of(entry.manifest.as_bytes()).contains_key(EMULATOR) {

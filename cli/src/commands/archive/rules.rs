@@ -3,24 +3,26 @@
 
 use super::cost::{Cost, count_fitting};
 use super::sweep::sweep_and_report;
-use super::{GRACE_PERIOD, compact, open_cluster, steps};
+use super::{compact, steps};
+use crate::archive_access::{GRACE_PERIOD, open_cluster};
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
 use crate::commands::recordings::{self, Recording};
 use crate::commands::rounds::rounds;
 use crate::exit::{INTERRUPTED, NOTHING, OK, code_of};
-use crate::output::{self, grouped, plain};
+use crate::output::{self, counted, grouped, plain};
 use anyhow::Result;
 use heddle_archive::compact::LEVEL;
 use heddle_archive::format::is_current;
 use heddle_archive::history::History;
 use heddle_archive::holds;
 use heddle_archive::sweep::Options;
+use heddle_link::clock::unix_ms;
 use heddle_node::qemu::brought::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::manifest::HOLD;
-use serde_json::json;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use heddle_proto::view::RetentionPlanView;
+use std::time::Duration;
 
 /// Applies the policy once, or periodically until Ctrl-C.
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
@@ -39,11 +41,16 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
     if command.dry_run {
         let costs = Cost::measure_each(&cluster.store, to_archive.iter().chain(&to_delete)).await?;
         let (archive_costs, delete_costs) = costs.split_at(to_archive.len());
-        let bytes = (
-            archive_costs.iter().map(|cost| cost.local).sum(),
-            delete_costs.iter().map(|cost| cost.local + cost.archive_only).sum(),
-        );
-        return print_dry_run(&to_archive, &to_delete, bytes, format);
+        let names = |recordings: Vec<Recording>| {
+            recordings.into_iter().map(|recording| recording.manifest.name).collect()
+        };
+        let plan = RetentionPlanView {
+            archive: names(to_archive),
+            archive_bytes: archive_costs.iter().map(|cost| cost.local).sum(),
+            delete: names(to_delete),
+            delete_bytes: delete_costs.iter().map(|cost| cost.local + cost.archive_only).sum(),
+        };
+        return print_dry_run(&plan, format).map(|()| OK);
     }
     for recording in &to_delete {
         cluster.store.delete(recording.id()).await?;
@@ -105,7 +112,7 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
         }
         selected => selected?,
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Duration::from_millis(unix_ms());
     let is_older = |recording: &Recording, age: Option<Duration>| {
         age.is_some_and(|age| {
             now.saturating_sub(Duration::from_millis(recording.manifest.created_unix_ms)) > age
@@ -130,33 +137,20 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
     Ok((to_archive, to_delete))
 }
 
-fn print_dry_run(
-    to_archive: &[Recording],
-    to_delete: &[Recording],
-    bytes: (u64, u64),
-    format: Format,
-) -> Result<u8> {
-    let names = |of: &[Recording]| -> Vec<String> {
-        of.iter().map(|recording| recording.manifest.name.clone()).collect()
-    };
+fn print_dry_run(plan: &RetentionPlanView, format: Format) -> Result<()> {
     if output::is_for_programs(format) {
-        let value = json!({
-            "archive": names(to_archive), "archive_bytes": bytes.0, "delete": names(to_delete), "delete_bytes": bytes.1,
-        });
-        output::value(format, &value)?;
-        return Ok(OK);
+        return output::value(format, plan);
     }
-    for (names, done) in [(names(to_archive), "archived"), (names(to_delete), "deleted")] {
+    for (names, action) in [(&plan.archive, "archived"), (&plan.delete, "deleted")] {
         for name in names {
-            output::line(format!("{}: would be {done}", plain(&name)))?;
+            output::line(format!("{}: would be {action}", plain(name)))?;
         }
     }
     output::line(format!(
-        "{} recordings would be archived, which frees up to {} bytes on each replica; {} deleted, up to {} bytes",
-        to_archive.len(),
-        grouped(bytes.0),
-        to_delete.len(),
-        grouped(bytes.1)
-    ))?;
-    Ok(OK)
+        "{} would be archived, which frees up to {} bytes on each replica; {} would be deleted, which frees up to {} bytes",
+        counted(plan.archive.len(), "recording"),
+        grouped(plan.archive_bytes),
+        counted(plan.delete.len(), "recording"),
+        grouped(plan.delete_bytes)
+    ))
 }

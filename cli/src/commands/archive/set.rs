@@ -1,6 +1,7 @@
 //! `heddle archive set`: configures the cluster's archive, changes its limits, or moves it to another URL.
 
-use super::{notes, open, steps};
+use super::{notes, steps};
+use crate::archive_access::open;
 use crate::args::{Format, Set, Share};
 use crate::cluster::Cluster;
 use crate::commands::recordings::Recording;

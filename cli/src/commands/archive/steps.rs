@@ -2,7 +2,8 @@
 //! every selected recording.
 
 use super::cost::{Cost, count_fitting, show_progress};
-use super::{measure, notes, open_cluster};
+use super::notes;
+use crate::archive_access::{measure, open_cluster};
 use crate::args::{Archived, Format, Share};
 use crate::cluster::Cluster;
 use crate::commands::batch::{self, Wanted, client::Entry};

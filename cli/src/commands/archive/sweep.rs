@@ -1,13 +1,13 @@
 //! `heddle archive sweep`, and the warnings about objects that a sweep or a backup did not delete.
 
-use super::{measure, open_cluster};
+use crate::archive_access::{measure, open_cluster};
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED};
-use crate::output::{self, counted, grouped, plain};
+use crate::output::{self, counted, grouped, plain, plural};
 use anyhow::Result;
 use heddle_archive::sweep::{Options, Swept, sweep};
-use serde_json::{Value, json};
+use heddle_proto::view::{KeptView, SweepView, UnreferencedView};
 
 /// The maximum number of items that a warning lists. `-o json` lists all items.
 const NAMED_MAX: usize = 10;
@@ -15,17 +15,20 @@ const NAMED_MAX: usize = 10;
 /// Deletes the entries and objects that the archive no longer needs, and prints a summary.
 pub(super) async fn run(cluster: &Cluster, options: Options, format: Format) -> Result<u8> {
     let (swept, code) = sweep_and_report(cluster, options).await?;
-    let mut value = json!({ "entries": swept.entries, "objects": swept.objects, "bytes": swept.bytes });
-    add_kept(&mut value, &swept);
+    let view = SweepView {
+        entries: swept.entries,
+        objects: swept.objects,
+        bytes: swept.bytes,
+        kept: kept_view(&swept),
+    };
     match format {
-        Format::Json | Format::Yaml => output::value(format, &value)?,
+        Format::Json | Format::Yaml => output::value(format, &view)?,
         _ => output::line(format!(
-            "{} {} {} and {}, {} bytes",
+            "{} {} and {}, {} bytes",
             if options.is_dry_run { "would free" } else { "freed" },
-            swept.entries,
-            if swept.entries == 1 { "entry" } else { "entries" },
-            counted(swept.objects, "object"),
-            grouped(swept.bytes)
+            plural(view.entries, "entry", "entries"),
+            counted(view.objects, "object"),
+            grouped(view.bytes)
         ))?,
     }
     Ok(code)
@@ -82,16 +85,21 @@ pub fn warn(swept: &Swept, restore: &str, repair: &str) {
     }
 }
 
-/// Adds what was not deleted to a command's JSON output.
-pub fn add_kept(value: &mut Value, swept: &Swept) {
+/// Returns the view of the items that a sweep did not delete.
+pub fn kept_view(swept: &Swept) -> KeptView {
     let recordings = swept.unreferenced_recordings.iter();
-    value["unreferenced_recordings"] = recordings
-        .map(|kept| json!({ "id": kept.id, "name": kept.name, "legal_hold": kept.is_held }))
-        .collect();
-    value["unreferenced_objects"] =
-        swept.unreferenced_objects.iter().map(|object| object.name.to_string()).collect();
-    value["foreign"] = json!(swept.foreign);
-    value["deletion_refused"] = swept.refusal.is_some().into();
+    KeptView {
+        unreferenced_recordings: recordings
+            .map(|kept| UnreferencedView { id: kept.id, name: kept.name.clone(), legal_hold: kept.is_held })
+            .collect(),
+        unreferenced_objects: swept
+            .unreferenced_objects
+            .iter()
+            .map(|object| object.name.to_string())
+            .collect(),
+        foreign: swept.foreign.clone(),
+        deletion_refused: swept.refusal.is_some(),
+    }
 }
 
 /// Joins the first [`NAMED_MAX`] names with commas.

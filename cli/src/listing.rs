@@ -1,0 +1,331 @@
+//! Fetches views of a cluster's objects, and sorts and filters them. `heddle get`, `heddle describe` and other commands
+//! share these functions.
+
+use crate::archive_access::{self, BYTES_NOTE, readable};
+use crate::cluster::Cluster;
+use crate::commands::get::away as coordinator_error; // TEMPORARY: moves to `crate::exit`.
+use crate::commands::recordings::{self, Recording};
+use crate::exit::{NOTHING, USAGE, coded, is_denied, refused};
+use crate::output;
+use anyhow::Result;
+use heddle_archive::format::is_current;
+use heddle_link::clock::unix_ms;
+use heddle_proto::report::Judged;
+use heddle_proto::selector::Selector;
+use heddle_proto::view::{
+    ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
+};
+use heddle_proto::wire::ReplicaRole;
+use heddle_proto::{RecordingId, v1};
+use heddle_store::{StoreClient, StoreError, replica_id};
+use serde_json::Value;
+use std::cmp::Ordering;
+use std::collections::{BTreeSet, HashMap};
+
+/// The maximum number of recordings to look up one by one. For more recordings, one request fetches all of them.
+const LOOKUPS_MAX: usize = 32;
+
+/// The criteria that choose and order the objects of a listing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Query<'a> {
+    /// The name of the only object to keep. If several objects have this name, the last in order is kept.
+    pub name: Option<&'a str>,
+    /// The selector that the objects must match.
+    pub selector: Option<&'a Selector>,
+    /// The JSON key to sort by. Without it, objects keep their order, which is oldest first for recordings and jobs.
+    pub sort: Option<&'a str>,
+    /// The maximum number of objects to keep, counted from the end of the order.
+    pub limit: Option<u32>,
+}
+
+impl Query<'_> {
+    /// Sorts and filters `views`. Fails if the name or the selector matches nothing.
+    pub fn apply<V: View>(&self, mut views: Vec<V>) -> Result<Vec<V>> {
+        if let Some(key) = self.sort {
+            views = sorted(views, key)?;
+        }
+        let now = unix_ms();
+        views.retain(|view| {
+            self.selector.is_none_or(|selector| view.matches(selector, now))
+                && self.name.is_none_or(|name| view.is_named(name))
+        });
+        if views.is_empty() {
+            if let Some(selector) = self.selector {
+                return Err(coded(NOTHING, format!("nothing matches the selector {selector}")));
+            }
+            if let Some(name) = self.name {
+                return Err(coded(NOTHING, format!("nothing matches the name {name:?}")));
+            }
+        }
+        if self.name.is_some() {
+            views.drain(..views.len() - 1);
+        }
+        if let Some(limit) = self.limit {
+            views.drain(..views.len().saturating_sub(limit as usize));
+        }
+        Ok(views)
+    }
+}
+
+/// Sorts `views` by the JSON field `key`. Views without the field come first.
+fn sorted<V: View>(views: Vec<V>, key: &str) -> Result<Vec<V>> {
+    /// This key is valid even if no view has it, because no recording may have been verified yet.
+    const LAST_VERIFIED: &str = "proved_unix_ms";
+    let key = if key == "last-proved" { LAST_VERIFIED } else { key };
+    let mut keyed: Vec<(Value, V)> = views.into_iter().map(|view| (view.field(key), view)).collect();
+    if !keyed.is_empty() && key != LAST_VERIFIED && keyed.iter().all(|(value, _)| value.is_null()) {
+        return Err(coded(
+            USAGE,
+            format!("--sort {key}: no listed object has this field; use -o json to see the fields"),
+        ));
+    }
+    keyed.sort_by(|(a, _), (b, _)| match (a, b) {
+        (Value::Number(a), Value::Number(b)) => {
+            a.as_f64().unwrap_or(0.0).total_cmp(&b.as_f64().unwrap_or(0.0))
+        }
+        (Value::Null, Value::Null) => Ordering::Equal,
+        (Value::Null, _) => Ordering::Less,
+        (_, Value::Null) => Ordering::Greater,
+        (a, b) => a.to_string().cmp(&b.to_string()),
+    });
+    Ok(keyed.into_iter().map(|(_, view)| view).collect())
+}
+
+/// Returns the view of a recording, without replay results.
+pub fn recording_view(recording: &Recording) -> RecordingView {
+    RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row))
+}
+
+/// Returns the recordings that may match `query`, oldest first. The caller must still call [`Query::apply`].
+///
+/// Replay results are included if the query needs them, or if `wants_results` is true and the coordinator provides them.
+pub async fn recordings(
+    cluster: &Cluster,
+    query: &Query<'_>,
+    wants_results: bool,
+) -> Result<Vec<RecordingView>> {
+    let Query { name, selector, sort, limit } = *query;
+    // The store can apply the limit only if this process does not sort or filter the list afterwards.
+    let store_can_limit =
+        sort.is_none() && selector.is_none_or(|selector| selector.is_of_labels(&RecordingView::FIELDS));
+    let request = v1::ListRequest {
+        name: name.unwrap_or_default().into(),
+        labels: selector.map(|selector| selector.labels(&RecordingView::FIELDS)).unwrap_or_default(),
+        newest: limit.filter(|_| store_can_limit).unwrap_or_default(),
+        ..Default::default()
+    };
+    let mut views: Vec<_> =
+        recordings::all(&cluster.store, request).await?.iter().map(recording_view).collect();
+    let needs_results = selector.is_some_and(|selector| selector.is_about(RecordingView::RESULT))
+        || sort.is_some_and(|key| key == RecordingView::RESULT || key.contains("proved"));
+    if needs_results || wants_results || sort.is_some() {
+        match add_replay_results(cluster, &mut views).await {
+            Err(error) if needs_results => return Err(error),
+            Err(error) if is_denied(&error) => {
+                output::say(format_args!("heddle: replay results are omitted: {error:#}"));
+            }
+            // Listing recordings must work while the coordinator is down.
+            _ => {}
+        }
+    }
+    Ok(views)
+}
+
+/// Adds each recording's most recent replay and most recent matching replay to its view.
+pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
+    let replays = replay_notes(cluster, "judged/", views).await?;
+    let matches = replay_notes(cluster, "proved/", views).await?;
+    for view in views {
+        if let Some(replay) = replays.get(&view.id) {
+            view.set_last_replay(replay);
+        }
+        if let Some(replay) = matches.get(&view.id) {
+            view.set_last_match(replay);
+        }
+    }
+    Ok(())
+}
+
+/// Reads the coordinator's notes under `prefix` for at least the recordings in `views`.
+async fn replay_notes(
+    cluster: &Cluster,
+    prefix: &str,
+    views: &[RecordingView],
+) -> Result<HashMap<RecordingId, Judged>> {
+    let prefixes = match views.len() <= LOOKUPS_MAX {
+        true => views.iter().map(|view| format!("{prefix}{}", view.id)).collect(),
+        false => vec![prefix.to_string()],
+    };
+    let mut notes = vec![];
+    for prefix in prefixes {
+        notes.extend(cluster.catalog().notes(&prefix).await.map_err(readable)?);
+    }
+    let replays = notes.iter().filter_map(|note| serde_json::from_slice::<Judged>(&note.value).ok());
+    Ok(replays.map(|replay| (replay.recording, replay)).collect())
+}
+
+/// Returns the job called `name` or, if there is none, the finished jobs of the batch called `name`. Without a name,
+/// returns all jobs that have no batch. The oldest job comes first.
+pub async fn jobs(cluster: &Cluster, name: Option<&str>) -> Result<Vec<JobView>> {
+    let job = match name {
+        Some(name) => job(cluster, name).await?,
+        None => None,
+    };
+    let mut jobs = match job {
+        Some(job) => vec![job],
+        None => jobs_in_batch(cluster, name.unwrap_or_default()).await?,
+    };
+    jobs.sort_by_key(|job| job.created_unix_ms);
+    let recording_id = |job: &v1::JobRow| RecordingId::from_slice(&job.recording).ok();
+    let names = recording_names(&cluster.store, jobs.iter().filter_map(recording_id).collect()).await?;
+    let view = |job| JobView::new(job, recording_id(job).and_then(|id| names.get(&id)).map(String::as_str));
+    Ok(jobs.iter().map(view).collect())
+}
+
+/// Returns the job with this id, including its tasks and result.
+pub async fn job(cluster: &Cluster, id: &str) -> Result<Option<v1::JobRow>> {
+    let request = v1::JobsRequest { id: id.into(), ..Default::default() };
+    let reply = cluster.coordinator.clone().jobs(request).await.map_err(coordinator_error)?;
+    Ok(reply.into_inner().jobs.into_iter().next())
+}
+
+/// Returns the finished jobs of `batch`, or all jobs without a batch if `batch` is empty.
+async fn jobs_in_batch(cluster: &Cluster, batch: &str) -> Result<Vec<v1::JobRow>> {
+    let (mut jobs, mut after): (Vec<v1::JobRow>, _) = (vec![], String::new());
+    loop {
+        let request = v1::JobsRequest { id: String::new(), after, batch: batch.into() };
+        let reply = cluster.coordinator.clone().jobs(request).await.map_err(coordinator_error)?.into_inner();
+        jobs.extend(reply.jobs);
+        match jobs.last() {
+            Some(last) if reply.more => after = last.id.clone(),
+            _ => return Ok(jobs),
+        }
+    }
+}
+
+/// Returns the names of at least these recordings, except those that were deleted or cannot be read.
+async fn recording_names(
+    store: &StoreClient,
+    ids: BTreeSet<RecordingId>,
+) -> Result<HashMap<RecordingId, String>> {
+    let mut found = vec![];
+    if ids.len() > LOOKUPS_MAX {
+        found = recordings::all(store, v1::ListRequest::default()).await?;
+    } else {
+        for id in ids {
+            match store.get(id).await {
+                Ok(row) => found.extend(Recording::of(row).ok()),
+                Err(StoreError::NotFound(_) | StoreError::Corrupt(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Ok(found.into_iter().map(|recording| (recording.id(), recording.manifest.name)).collect())
+}
+
+/// Returns all batches that the coordinator knows.
+pub async fn batches(cluster: &Cluster) -> Result<Vec<BatchView>> {
+    let reply = cluster
+        .coordinator
+        .clone()
+        .batches(v1::BatchesRequest::default())
+        .await
+        .map_err(coordinator_error)?;
+    Ok(reply.into_inner().batches.into_iter().map(BatchView::from).collect())
+}
+
+/// Returns all nodes that the coordinator knows.
+pub async fn nodes(cluster: &Cluster) -> Result<Vec<NodeView>> {
+    let reply = cluster.coordinator.clone().nodes(v1::NodesRequest {}).await.map_err(coordinator_error)?;
+    Ok(reply.into_inner().nodes.into_iter().map(NodeView::from).collect())
+}
+
+/// Returns the store's replicas.
+pub async fn replicas(cluster: &Cluster) -> Result<Vec<ReplicaView>> {
+    let view = |row: v1::ReplicaRow| {
+        let number = replica_id::number(row.id);
+        ReplicaView::new(row, number)
+    };
+    Ok(replica_rows_with_warnings(&cluster.store).await?.into_iter().map(view).collect())
+}
+
+/// Returns the store's shards.
+pub async fn shards(cluster: &Cluster) -> Result<Vec<ShardView>> {
+    Ok(ShardView::from_replicas(&replica_rows_with_warnings(&cluster.store).await?, replica_id::number))
+}
+
+/// Returns the status of each replica, and the address and error of each replica that refused the request. Fails if a
+/// replica refused and none answered.
+pub async fn replica_rows(
+    store: &StoreClient,
+) -> Result<(Vec<v1::ReplicaRow>, Vec<(String, tonic::Status)>)> {
+    let (rows, refusals) = store.replicas_and_refusals().await;
+    match refusals.first() {
+        Some((address, status)) if rows.iter().all(|row| row.role == ReplicaRole::Unreachable) => {
+            Err(refused(address, status))
+        }
+        _ => Ok((rows, refusals)),
+    }
+}
+
+/// Returns the status of each replica. A replica that refused the request is listed as unreachable, so its error is
+/// printed too.
+async fn replica_rows_with_warnings(store: &StoreClient) -> Result<Vec<v1::ReplicaRow>> {
+    let (rows, refusals) = replica_rows(store).await?;
+    for (address, status) in refusals {
+        output::say(format_args!("heddle: cannot query the replica at {address}: {}", status.message()));
+    }
+    Ok(rows)
+}
+
+/// Returns the cluster's archive, or an empty list if the cluster has no archive.
+pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
+    let catalog = cluster.catalog();
+    let Some(settings) = catalog.settings().await.map_err(readable)? else { return Ok(vec![]) };
+    let probe = archive_access::probe(cluster, v1::ProbeArchiveRequest::default()).await?;
+    let rows = cluster.store.list().await?;
+    let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
+    Ok(vec![ArchiveView {
+        name: settings.url,
+        state: probe.state,
+        error: Some(probe.error).filter(|error| !error.is_empty()),
+        recordings: archived().count(),
+        out_of_date: archived().filter(|(row, _)| !is_current(row)).count(),
+        evicted: archived().filter(|(_, archived)| archived.shelved).count(),
+        bytes: catalog.note(BYTES_NOTE).await.map_err(readable)?,
+        not_archived: rows.len() - archived().count(),
+        owner: settings.owner,
+        epoch: settings.epoch,
+        bytes_per_second: settings.bytes_per_second,
+        quota_bytes: settings.quota_bytes,
+    }])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::code_of;
+
+    /// Applies `query` to four nodes, and returns the slots of those that remain, or the exit code.
+    fn slots(query: Query) -> Result<Vec<u32>, u8> {
+        let node = |(name, slots): (&str, u32)| {
+            v1::NodeRow { name: name.into(), slots, ..Default::default() }.into()
+        };
+        let nodes: Vec<NodeView> = [("a", 10), ("b", 9), ("a", 2), ("c", 1)].map(node).into();
+        query
+            .apply(nodes)
+            .map(|nodes| nodes.iter().map(|node| node.slots).collect())
+            .map_err(|error| code_of(&error))
+    }
+
+    #[test]
+    fn query_sorts_then_filters_then_limits() {
+        let (all, selector) = (Query::default(), "slots>1".parse().unwrap());
+        assert_eq!(slots(Query { sort: Some("slots"), ..all }), Ok(vec![1, 2, 9, 10]));
+        assert_eq!(slots(Query { selector: Some(&selector), limit: Some(2), ..all }), Ok(vec![9, 2]));
+        assert_eq!(slots(Query { name: Some("a"), ..all }), Ok(vec![2]));
+        assert_eq!(slots(Query { name: Some("a"), sort: Some("slots"), ..all }), Ok(vec![10]));
+        assert_eq!(slots(Query { name: Some("d"), ..all }), Err(NOTHING));
+        assert_eq!(slots(Query { sort: Some("colour"), ..all }), Err(USAGE));
+    }
+}
