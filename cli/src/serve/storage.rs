@@ -102,8 +102,8 @@ pub(super) async fn run(options: Options) -> Result<()> {
     serve(config, listener, replace && is_restart, with_parent).await
 }
 
-/// Starts the replica and serves requests. With `may_replace`, an empty replica that the cluster refuses is discarded
-/// and restarted as a new member.
+/// Starts the replica and serves requests. With `may_replace`, an empty replica that the cluster refuses is
+/// discarded and restarted as a new member.
 async fn serve(
     config: ReplicaConfig,
     listener: Listener,
