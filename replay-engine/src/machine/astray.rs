@@ -1,58 +1,61 @@
-//! Guests without a trap handler: the first trap leads to where the first instruction traps again,
-//! and so on for ever.
+//! Detects a guest that is stuck in a trap loop.
+//!
+//! If a guest has no trap handler, its first trap jumps to an address whose instruction also traps, and this
+//! repeats forever.
 
 use super::Machine;
 use super::hart::{Hart, Trap, status};
 use super::mode::Mode;
 use std::fmt;
 
-/// The last trap that was not its own handler's.
+/// The most recent trap that was not raised by the first instruction of a trap handler.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trapped {
     pc: u64,
     trap: Trap,
-    /// The icount at which the handler, or the one of its traps, begins.
-    begins: u64,
+    /// The icount at which the latest trap handler in this chain of traps starts.
+    handler_icount: u64,
 }
 
-/// The trap that such a guest has not handled.
+/// The unhandled trap that sent a guest into a trap loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Astray {
-    /// The instruction that trapped.
+    /// The address of the instruction that trapped.
     pub pc: u64,
-    /// Why.
+    /// The cause and value of the trap.
     pub trap: Trap,
-    /// Where its handler should be.
+    /// The trap handler address in `mtvec`.
     pub vector: u64,
 }
 
 impl Machine {
-    /// The trap that made the only hart go astray, if it did. It can never come back: there are no
-    /// interrupts, and what it does next is what it has just done.
+    /// Returns the original trap if the machine has a single hart and that hart is in a trap loop. The hart
+    /// cannot recover, because interrupts are disabled and it repeats the same faulting instruction.
     pub fn astray(&self) -> Option<Astray> {
         let Trapped { pc, trap, .. } = self.trapped?;
         let vector = self.hart.mtvec & !3;
         (self.hart_count() == 1 && self.hart.is_trapped_at_vector()).then_some(Astray { pc, trap, vector })
     }
 
-    /// Notes a trap that is taken at the hart's pc, unless its handler's first instruction has it.
-    /// The handler begins at icount `begins`.
-    pub(super) fn note_trap(&mut self, trap: Trap, begins: u64) {
+    /// Remembers a trap taken at the current pc, whose handler starts at `handler_icount`. If the first
+    /// instruction of a handler raised the trap, the original trap is kept instead.
+    pub(super) fn note_trap(&mut self, trap: Trap, handler_icount: u64) {
         let pc = self.hart.pc;
         match &mut self.trapped {
-            Some(before) if before.begins == self.icount => before.begins = begins,
-            _ => self.trapped = Some(Trapped { pc, trap, begins }),
+            Some(first) if first.handler_icount == self.icount => first.handler_icount = handler_icount,
+            _ => self.trapped = Some(Trapped { pc, trap, handler_icount }),
         }
     }
 }
 
 impl Hart {
-    /// Whether its last trap was an exception of the trap handler's first instruction, which it is
-    /// about to execute again, with the rights and registers that it had.
+    /// Returns whether the first instruction of the M-mode trap handler has just raised an exception. The
+    /// hart is then about to execute that instruction again with the same privilege mode and registers.
     fn is_trapped_at_vector(&self) -> bool {
-        let is_machines = self.mode == Mode::Machine && self.mstatus & status::MPP == status::MPP;
+        let trapped_from_machine_mode =
+            self.mode == Mode::Machine && self.mstatus & status::MPP == status::MPP;
         let is_exception = self.mcause >> 63 == 0;
-        is_machines && is_exception && self.mepc == self.pc && self.pc == self.mtvec & !3
+        trapped_from_machine_mode && is_exception && self.mepc == self.pc && self.pc == self.mtvec & !3
     }
 }
 
@@ -75,6 +78,6 @@ impl fmt::Display for Astray {
             _ => "interrupt",
         };
         write!(f, "{name} at pc {pc:#x} (mcause {cause:#x}, mtval {tval:#x}), ")?;
-        write!(f, "and what is at {vector:#x}, where mtvec points, traps, too")
+        write!(f, "and the trap handler at {vector:#x} (mtvec) also traps")
     }
 }

@@ -1,61 +1,63 @@
-//! What a debugger looks for: asked before every instruction, once its interrupt is taken.
+//! The debug hook, which checks breakpoints and watchpoints before every instruction.
 //!
-//! A lookout sees and may hold the run; it changes nothing. It is no state.
+//! The hook runs after any pending interrupt has been taken. It can stop the run, but it never modifies the
+//! machine and is not guest state.
 
 use super::hart::Hart;
 
-/// Which accesses are looked for.
+/// The kind of memory access that triggers a watchpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessKind {
-    /// Loads.
+    /// Loads only.
     Read,
-    /// Stores.
+    /// Stores only.
     Write,
-    /// Both.
+    /// Both loads and stores.
     Any,
 }
 
-/// Memory that is watched, by virtual address. What devices write is not seen; an access
-/// that faults is.
+/// A watched range of virtual addresses. An access that faults still triggers the watchpoint, but a write by
+/// a device does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watchpoint {
-    /// Where it begins.
+    /// The first virtual address of the range.
     pub address: u64,
-    /// How long it is.
+    /// The length of the range in bytes.
     pub bytes: u64,
-    /// What is looked for.
+    /// The kind of access that triggers the watchpoint.
     pub kind: AccessKind,
 }
 
-/// What was found.
+/// A breakpoint or watchpoint that was hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     /// The next instruction is at a breakpoint.
     Breakpoint,
-    /// An instruction that accesses what is watched.
+    /// An instruction accesses the range of this watchpoint.
     Watchpoint(Watchpoint),
 }
 
-/// What is to be done about what is found.
+/// Selects when the debug hook stops the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Search {
-    /// Hold before the first: a breakpoint behind this icount, a watchpoint also at it.
+    /// Stop at the first hit. Breakpoints at or before the given icount are ignored, so that a run can resume
+    /// from a breakpoint. Watchpoints are never ignored.
     First(u64),
-    /// Hold nowhere, and note the last.
+    /// Never stop, but remember the last hit. Reverse execution uses this mode.
     Last,
-    /// Hold before any instruction.
+    /// Stop before the next instruction, whether or not anything is hit.
     Here,
 }
 
-/// A search under way.
+/// The breakpoints and watchpoints for one debugger run, and the hit found so far.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookout {
     search: Search,
-    /// Ascending.
+    /// Breakpoint addresses in ascending order.
     breakpoints: Vec<u64>,
     watchpoints: Vec<Watchpoint>,
-    /// What the other harts do is not looked at.
-    only: Option<usize>,
+    /// If set, only the hart with this number can hit breakpoints and watchpoints.
+    only_hart: Option<usize>,
     is_holding: bool,
     found: Option<(u64, Found)>,
 }
@@ -65,33 +67,33 @@ impl Lookout {
         search: Search,
         breakpoints: Vec<u64>,
         watchpoints: Vec<Watchpoint>,
-        only: Option<usize>,
+        only_hart: Option<usize>,
     ) -> Lookout {
-        Lookout { search, breakpoints, watchpoints, only, is_holding: false, found: None }
+        Lookout { search, breakpoints, watchpoints, only_hart, is_holding: false, found: None }
     }
 
-    /// Whether the run was ended before the instruction at pc.
+    /// Returns whether the hook stopped the run before the instruction at pc.
     pub(crate) fn is_holding(&self) -> bool {
         self.is_holding
     }
 
-    /// Where to stop for what was found, and what it was. Forwards that is before the
-    /// instruction. Backwards one comes from the other side: an access is met behind it.
+    /// Returns the hit and the icount at which the debugger should stop for it. A forward search stops before
+    /// the instruction. A reverse search approaches from the other side, so it stops after an instruction
+    /// that triggers a watchpoint.
     pub(crate) fn found(&self) -> Option<(u64, Found)> {
         self.found
     }
 
-    /// Whether [`Lookout::look`] wants the instruction's bits.
+    /// Returns whether the hook needs each instruction's encoding, which only watchpoints require.
     pub(super) fn reads_code(&self) -> bool {
         !self.watchpoints.is_empty()
     }
 
-    /// The instruction at pc is the next one, by the hart of this number; whether to hold
-    /// before it.
+    /// Checks the instruction that hart `number` is about to execute. Returns whether to stop before it.
     pub(super) fn look(&mut self, icount: u64, number: usize, hart: &Hart, bits: Option<u32>) -> bool {
-        let is_meant = self.only.is_none_or(|only| only == number);
-        let is_breakpoint = is_meant && self.breakpoints.binary_search(&hart.pc).is_ok();
-        let access = bits.filter(|_| is_meant).and_then(|bits| Access::of(bits, &hart.x[..]));
+        let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == number);
+        let is_breakpoint = is_selected && self.breakpoints.binary_search(&hart.pc).is_ok();
+        let access = bits.filter(|_| is_selected).and_then(|bits| Access::of(bits, &hart.x[..]));
         let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.touches(w)));
         match self.search {
             Search::Here => self.is_holding = true,
@@ -118,7 +120,7 @@ impl Lookout {
     }
 }
 
-/// What an instruction is about to access.
+/// The memory access that an instruction is about to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Access {
     address: u64,
@@ -127,8 +129,9 @@ struct Access {
 }
 
 impl Access {
-    /// From the instruction's bits, and not from how it was decoded: floating-point loads
-    /// and stores are accesses whether this machine has them or not.
+    /// Returns the access that the instruction `bits` makes, given the integer registers `x`. This uses the
+    /// raw encoding instead of the decoded operation, so floating-point loads and stores count even if the
+    /// machine cannot execute them.
     fn of(bits: u32, x: &[u64]) -> Option<Access> {
         if bits & 3 == 3 { Access::of_word(bits, x) } else { Access::of_compressed(bits, x) }
     }
@@ -152,7 +155,7 @@ impl Access {
     }
 
     fn of_compressed(bits: u32, x: &[u64]) -> Option<Access> {
-        // Bits `from..from + count` of the instruction, at `to` in the offset.
+        // Extracts `count` instruction bits starting at bit `from`, and moves them to bit `to` of the offset.
         let field = |from: u32, count: u32, to: u32| u64::from(bits >> from & ((1 << count) - 1)) << to;
         let (is_stack, function) = (bits & 3 == 2, bits >> 13 & 7);
         if bits & 3 == 1 {
@@ -175,10 +178,10 @@ impl Access {
     fn touches(&self, watchpoint: &Watchpoint) -> bool {
         let overlaps = watchpoint.address.wrapping_sub(self.address) < self.bytes
             || self.address.wrapping_sub(watchpoint.address) < watchpoint.bytes;
-        let is_wanted = self.kind == watchpoint.kind
+        let kind_matches = self.kind == watchpoint.kind
             || self.kind == AccessKind::Any
             || watchpoint.kind == AccessKind::Any;
-        overlaps && is_wanted
+        overlaps && kind_matches
     }
 }
 
@@ -187,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_access_is_read_from_its_bits() {
+    fn decodes_every_kind_of_memory_access() {
         let x: Vec<u64> = (0..64).map(|n| n * 0x1000).collect();
         let cases: [(u32, Option<(u64, u64, AccessKind)>); 14] = [
             (0xff85_3783, Some((0xa000 - 8, 8, AccessKind::Read))), // ld a5, -8(a0)

@@ -1,8 +1,11 @@
-//! The built-in machine: RV64GC harts with Zba, Zbb, Zbc and Zbs on QEMU `virt`'s memory map.
+//! The built-in machine: RV64GC harts with Zba, Zbb, Zbc and Zbs, and the memory map of QEMU's `virt` board.
 //!
-//! [`Machine::run`] executes guest code up to an icount and never past it. All
-//! that comes from outside the instruction stream goes through [`Outside`] or
-//! arrives between runs. Nothing here reads a clock, a file or a thread.
+//! [`Machine::run`] executes guest code up to a given instruction count (icount) and never past it. External
+//! input either goes through the `HostInterface` trait or is delivered between runs. This module does not
+//! read clocks or files and does not depend on thread timing, so execution is deterministic.
+//!
+//! In these modules, *guest state* means the data that snapshots store and digests cover. Caches and
+//! host-side buffers are not guest state.
 
 mod astray;
 mod board;
@@ -55,19 +58,20 @@ use serde::Serialize;
 use uart::Uart;
 use virtio_block::VirtioBlock;
 
-/// Where RAM begins.
+/// The guest-physical address at which RAM starts.
 pub const RAM_BASE: u64 = 0x8000_0000;
 
-/// What the machine asks of the world in the middle of a run.
+/// The host services that the machine calls while it executes guest code.
 pub trait Outside {
-    /// The value of a recorded clock, read by the instruction at `icount`.
-    /// The virtual clock shows `now`.
+    /// Returns the value of a recorded clock for the instruction at `icount`. `now` is the current virtual
+    /// time in nanoseconds.
     fn read_clock(&mut self, clock: ClockKind, now: i64, icount: u64, hart: &Hart) -> i64;
-    /// Whether the run must end here; asked at least every 131,072 instructions and a block.
+    /// Returns whether the host wants the run to stop. The machine polls this method every 131,072
+    /// instructions, at the next basic block boundary.
     fn must_stop(&mut self) -> bool;
 }
 
-/// Nobody outside, for checks of the machine alone: clocks show the icount, and nothing ends a run.
+/// A stub host for testing the machine in isolation. Its clocks return the icount, and it never stops a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Nobody;
 
@@ -81,85 +85,87 @@ impl Outside for Nobody {
     }
 }
 
-/// Why a run ended.
+/// The reason why [`Machine::run`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The icount asked for is reached.
+    /// The machine reached the requested icount.
     Budget,
-    /// Every hart waits in WFI.
+    /// All harts are waiting in WFI.
     Idle,
-    /// Something the caller bounds runs by has changed: a deadline, a bottom half.
+    /// The caller has new work to handle, such as a changed timer deadline or a scheduled bottom half.
     Work,
-    /// The guest switched the machine off.
+    /// The guest powered off the machine.
     Shutdown,
-    /// [`Outside::must_stop`], or a debugger holds it.
+    /// The host asked the run to stop, or a debugger stopped it.
     Stopped,
 }
 
-/// The clock that guests see: `icount << shift`, plus the warp bias.
+/// The guest's virtual clock. Its value is `(icount << shift) + bias` nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct VirtualClock {
-    /// Nanoseconds an instruction, as a power of two.
+    /// Each instruction advances the clock by 2^`shift` nanoseconds.
     pub shift: u32,
-    /// Idle time added so far.
+    /// The accumulated offset in nanoseconds, mainly idle time that clock warps have skipped.
     pub bias: i64,
 }
 
 stored!(VirtualClock { shift, bias });
 
 impl VirtualClock {
-    /// Nanoseconds at `icount`.
+    /// Returns the virtual time at `icount`, in nanoseconds.
     pub fn now(&self, icount: u64) -> i64 {
         ((icount << self.shift) as i64).wrapping_add(self.bias)
     }
 
-    /// The first icount at which the clock shows at least `ns`; rounds up, as QEMU does.
+    /// Returns the first icount at which the clock is at least `ns`. Rounds up, as QEMU does.
     pub fn icount_at(&self, ns: i64) -> u64 {
         let ns = ns.saturating_sub(self.bias).max(0) as u64;
         ns.div_ceil(1 << self.shift)
     }
 }
 
-/// Deferred work of a virtio device: look at a queue.
+/// A deferred request to process one queue of a virtio device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct BottomHalf {
-    /// Counts up from zero.
+    /// The sequence number of this bottom half, starting at zero.
     pub id: u64,
-    /// The device's slot.
+    /// The virtio-mmio slot of the device.
     pub slot: usize,
-    /// Which of its queues.
+    /// The index of the virtqueue to process.
     pub queue: u16,
 }
 
 stored!(BottomHalf { id, slot, queue });
 
-/// A disk and its controller.
+/// A disk and its virtio-blk controller.
 #[derive(Clone, Debug)]
 pub(crate) struct Drive {
     pub(crate) controller: VirtioBlock,
     pub(crate) disk: Disk,
 }
 
-/// The machine. What the inner loop goes to all the time comes first, and close together, at the same
-/// place within a page wherever a machine is: a CPU that asks whether a load must wait for a store
-/// takes addresses with the same low twelve bits for the same, and chance shall not decide on that.
+/// A complete RISC-V machine: harts, RAM and devices.
+///
+/// The fields that the interpreter's inner loop uses come first so that they share cache lines. The struct is
+/// page-aligned to keep performance repeatable: a host CPU can stall a load after a store whose address has
+/// the same low 12 bits (4K aliasing), and that must not depend on where the machine is allocated.
 #[repr(C, align(4096))]
 pub struct Machine {
-    /// Instructions executed, by all harts together.
+    /// The total number of instructions executed by all harts.
     pub(crate) icount: u64,
-    /// The virtual page that the code cache's current one is at, while it is known.
+    /// The virtual page number of the code cache's current page, or `NO_PAGE` if it is unknown.
     here: u64,
-    /// What is left of the run, when blocks have come to an end.
+    /// The instruction budget that was left when the inner loop last returned.
     left: u64,
-    /// No other block begins where not more is left.
+    /// The inner loop stops chaining blocks once the remaining instruction budget falls to this value.
     pause: u64,
     fast: FastTlb,
     pub(crate) ram: Ram,
-    /// Look up before the next instruction: interrupts, or a reason to leave.
+    /// Whether the run loop must check for interrupts and exit conditions before the next instruction.
     attention: bool,
-    /// A reason for the caller to look, see [`Exit::Work`].
+    /// Whether the run must return [`Exit::Work`] at the next check.
     work: bool,
-    /// The hart whose turn it is; the others are in `harts`.
+    /// The currently scheduled hart. The other harts are parked in `scheduler`.
     pub(crate) hart: Hart,
     harts: Harts,
     rom: Rom,
@@ -175,47 +181,46 @@ pub struct Machine {
     pub(crate) next_bottom_half: u64,
     pub(crate) next_request: u64,
     pub(crate) shutdown: Option<u16>,
-    /// Requests put in flight since they were last taken; not state.
+    /// The ids of block requests submitted since the host last took this list. Not guest state.
     pub(crate) submitted: Vec<u64>,
-    /// Bytes that UART and virtio console have sent since they were last taken, in their
-    /// order; not state.
+    /// Output of the UART and the virtio console that the host has not taken yet, in order. Not guest state.
     pub(crate) console: Vec<u8>,
-    /// At which icounts bytes were printed, since somebody wants to know; not state.
+    /// The icount of each console byte, if the host has enabled tracking. Not guest state.
     printed_at: Option<Vec<u64>>,
-    /// Frames sent since they were last taken; not state.
+    /// Network frames that the guest has sent and the host has not taken yet. Not guest state.
     pub(crate) frames: Vec<Vec<u8>>,
-    /// Registers folded before every instruction, when somebody looks for a
-    /// difference that does not last; not state.
+    /// A running checksum of the registers before every instruction, if tracing is enabled. It detects
+    /// register differences that disappear again before the next check. Not guest state.
     pub(crate) trace: Option<u64>,
-    /// What a debugger looks for, while it does; not state.
+    /// The breakpoints and watchpoints of an attached debugger. Not guest state.
     pub(crate) lookout: Option<Box<Lookout>>,
-    /// The doublewords that the guest's ELF names for HTIF; its contents are RAM.
+    /// The HTIF device, if the guest's ELF file defines `tohost`. Its registers are stored in guest RAM.
     htif: Option<Htif>,
-    /// Programs without firmware may call the host; not state.
+    /// Semihosting support, which is enabled only for guests without firmware. Not guest state.
     host_calls: Option<HostCalls>,
-    /// Not state.
+    /// The first trap of the latest chain of traps, used to diagnose trap loops. Not guest state.
     trapped: Option<astray::Trapped>,
-    /// The guest switched off by asking for a reset; not state.
+    /// Whether the guest shut down by requesting a reset. Not guest state.
     wants_reset: bool,
-    /// Instructions that could not be done, of those executed since the machine was made; not
-    /// state.
+    /// The number of instructions that have faulted since this `Machine` was created. Not guest state.
     faults: u64,
     code: CodeCache,
-    /// What PMP's entries come to.
+    /// The address ranges decoded from the current hart's PMP registers.
     regions: Regions,
-    /// Data accesses are translated or checked, with this mode's rights.
+    /// The privilege mode with which data accesses are translated and checked, or `None` if they need
+    /// neither.
     data_paging: Option<hart::Mode>,
-    /// Which of the machines this is.
+    /// The machine version being emulated.
     version: MachineVersion,
 }
 
 impl Machine {
-    /// The newest machine at power-on: `ram` loaded, and one hart about to execute.
+    /// Creates a machine of the newest version in its power-on state, with the given RAM and one hart.
     pub fn new(ram: Ram, hart: Hart, shift: u32, disks: Vec<Disk>) -> Machine {
         Machine::of_version(MachineVersion::NEWEST, ram, hart, shift, disks)
     }
 
-    /// The same of any version.
+    /// Creates a machine like [`Machine::new`], but of the given version.
     pub fn of_version(
         version: MachineVersion,
         ram: Ram,
@@ -270,39 +275,39 @@ impl Machine {
         machine
     }
 
-    /// Takes all the guest's RAM from the host at once: how long a host takes to find a page is then
-    /// no part of what the guest takes.
+    /// Makes the host allocate all guest RAM now, so that host page faults do not count towards the guest's
+    /// run time.
     pub fn preallocate(&self) {
         self.ram.preallocate();
     }
 
-    /// Which of the machines this is.
+    /// Returns the machine version being emulated.
     pub fn version(&self) -> MachineVersion {
         self.version
     }
 
-    /// Instructions executed so far.
+    /// Returns the number of instructions executed so far.
     pub fn icount(&self) -> u64 {
         self.icount
     }
 
-    /// How many of the instructions executed since the machine was made could not be done and
-    /// took no virtual time. QEMU's icount is without them.
+    /// Returns the number of instructions that have faulted since this `Machine` was created. They consume no
+    /// virtual time, and QEMU's icount does not include them.
     pub fn faults(&self) -> u64 {
         self.faults
     }
 
-    /// The hart whose turn it is.
+    /// Returns the currently scheduled hart.
     pub fn hart(&self) -> &Hart {
         &self.hart
     }
 
-    /// The hart whose turn it is, to plant a fault in.
+    /// Returns the currently scheduled hart for modification, for example to inject a fault.
     pub fn hart_mut(&mut self) -> &mut Hart {
         &mut self.hart
     }
 
-    /// State was put in from outside: what is derived from it is made anew.
+    /// Rebuilds the caches and other derived data after guest state has been restored.
     pub(crate) fn refresh(&mut self) {
         self.code = CodeCache::new(self.ram.len() / ram::PAGE);
         self.here = NO_PAGE;
@@ -313,91 +318,92 @@ impl Machine {
         self.update_paging();
     }
 
-    /// Guest RAM.
+    /// Returns the guest's RAM.
     pub fn ram(&self) -> &Ram {
         &self.ram
     }
 
-    /// Pages of RAM written since the last call.
+    /// Returns the RAM pages written since the last call, and marks them clean.
     pub(crate) fn take_dirty(&mut self) -> Vec<u32> {
         self.fast.forget_stores();
         self.ram.take_dirty()
     }
 
-    /// The virtual clock now, in nanoseconds.
+    /// Returns the current virtual time in nanoseconds.
     pub fn virtual_now(&self) -> i64 {
         self.clock.now(self.icount)
     }
 
-    /// The guest's exit code, once it has switched the machine off.
+    /// Returns the guest's exit code, or `None` if the guest has not powered off.
     pub fn shutdown(&self) -> Option<u16> {
         self.shutdown
     }
 
-    /// Whether the guest switched the machine off by asking for a reset.
+    /// Returns whether the guest shut down by requesting a reset.
     pub fn wants_reset(&self) -> bool {
         self.wants_reset
     }
 
-    /// Whether every hart waits in WFI with nothing to wake it, and the machine is on.
+    /// Returns whether the machine is powered on and all harts are waiting in WFI with no wakeup pending.
     pub fn is_idle(&self) -> bool {
         self.shutdown.is_none() && self.all_harts().all(Hart::is_waiting)
     }
 
-    /// Whether a block request or a bottom half is outstanding.
+    /// Returns whether any block request or bottom half is still pending.
     pub fn has_outstanding(&self) -> bool {
         !self.bottom_halves.is_empty()
             || self.drives.iter().any(|drive| !drive.controller.in_flight.is_empty())
     }
 
-    /// Executes until `until` instructions have been executed in all, or a reason to leave.
+    /// Executes guest code until the icount reaches `until` or another [`Exit`] condition occurs.
     ///
-    /// A pending kick is taken first, by [`Machine::take_kick`].
-    pub fn run(&mut self, until: u64, outside: &mut dyn Outside) -> Exit {
-        self.run_within(Bounds { until, enough: until }, outside)
+    /// The caller must first handle any pending kick with [`Machine::take_kick`].
+    pub fn run(&mut self, until: u64, host: &mut dyn Outside) -> Exit {
+        self.run_within(Bounds { until, enough: until }, host)
     }
 
-    /// The same, but `enough` are enough: it then ends some instructions later, where that is
-    /// cheaper. Never past `until`.
-    pub(crate) fn run_about(&mut self, enough: u64, until: u64, outside: &mut dyn Outside) -> Exit {
-        self.run_within(Bounds { until, enough: enough.min(until) }, outside)
+    /// Runs like [`Machine::run`], but stops at the first basic block boundary at or after icount `target`,
+    /// which is cheaper than stopping exactly. Never runs past `until`.
+    pub(crate) fn run_about(&mut self, target: u64, until: u64, host: &mut dyn Outside) -> Exit {
+        self.run_within(Bounds { until, enough: target.min(until) }, host)
     }
 
-    fn run_within(&mut self, bounds: Bounds, outside: &mut dyn Outside) -> Exit {
-        assert!(!self.hart.kick_pending, "account_warp_timer takes kicks before guest code runs");
+    fn run_within(&mut self, bounds: Bounds, host: &mut dyn Outside) -> Exit {
+        assert!(!self.hart.kick_pending, "a pending kick must be handled before guest code runs");
         if self.icount >= bounds.enough {
             return Exit::Budget;
         }
         self.attention = true;
         match (&self.trace, &self.lookout) {
-            (None, None) => self.run_loop::<false>(bounds, outside),
-            _ => self.run_loop::<true>(bounds, outside),
+            (None, None) => self.run_loop::<false>(bounds, host),
+            _ => self.run_loop::<true>(bounds, host),
         }
     }
 
-    /// Shows the next instruction to the lookout; whether the run is held before it.
+    /// Passes the next instruction to the debug hook. Returns whether to stop before that instruction.
     fn look_out(&mut self) -> bool {
-        let Some(lookout) = &self.lookout else { return false };
-        let bits = if lookout.reads_code() { self.view().bits(self.hart.pc) } else { None };
+        let Some(hook) = &self.lookout else { return false };
+        let bits = if hook.reads_code() { self.view().bits(self.hart.pc) } else { None };
         let (icount, number, hart) = (self.icount, self.current_hart(), &self.hart);
-        self.lookout.as_mut().is_some_and(|lookout| lookout.look(icount, number, hart, bits))
+        self.lookout.as_mut().is_some_and(|hook| hook.look(icount, number, hart, bits))
     }
 
-    /// Whether a lookout has ended the run before the instruction at pc.
+    /// Returns whether the debug hook stopped the run before the instruction at pc.
     pub(crate) fn is_held(&self) -> bool {
-        self.lookout.as_ref().is_some_and(|lookout| lookout.is_holding())
+        self.lookout.as_ref().is_some_and(|hook| hook.is_holding())
     }
 
-    /// Wakes or takes an interrupt, or says why to leave the run. `asks`: it is time to ask whether the
-    /// run must end.
+    /// Handles pending events between blocks: invalidates stale code, switches or wakes harts, and takes
+    /// interrupts. Returns an [`Exit`] if the run must end. Polls the host for a stop request only if
+    /// `poll_host` is set.
     #[cold]
-    fn attend(&mut self, code: &mut CodeCache, outside: &mut dyn Outside, asks: bool) -> Option<Exit> {
+    fn attend(&mut self, code: &mut CodeCache, host: &mut dyn Outside, poll_host: bool) -> Option<Exit> {
         self.attention = false;
         if self.ram.has_stale_code() {
             code.forget(self.ram.take_stale_code());
             self.here = NO_PAGE;
         }
-        if asks && outside.must_stop() {
+        if poll_host && host.must_stop() {
             return Some(Exit::Stopped);
         }
         if self.shutdown.is_some() {
@@ -422,8 +428,8 @@ impl Machine {
         None
     }
 
-    /// If the iothread kicked the hart out of its run, the hart now looks at its
-    /// lines, and so do the others; its reservation does not survive that.
+    /// Handles a pending kick from the iothread, if there is one. This updates the interrupt lines of all
+    /// harts and clears the current hart's LR/SC reservation.
     pub fn take_kick(&mut self) {
         if !std::mem::take(&mut self.hart.kick_pending) {
             return;
@@ -433,40 +439,40 @@ impl Machine {
         self.carry_lines();
     }
 
-    /// The id that the next bottom half or block request would get, whichever is larger.
+    /// Returns the id of the next bottom half or of the next block request, whichever is larger.
     pub fn next_async(&self) -> u64 {
         self.next_bottom_half.max(self.next_request)
     }
 
-    /// From now on it is noted at which icount each byte of the console is sent.
+    /// Starts tracking the icount at which each console byte is written.
     pub fn note_console(&mut self) {
         self.printed_at = Some(vec![]);
     }
 
-    /// What was noted: for each byte the icount behind the instruction that sent it.
+    /// Stops tracking console output. Returns, for each byte, the icount after the instruction that wrote it.
     pub fn take_printed_at(&mut self) -> Vec<u64> {
         self.printed_at.take().unwrap_or_default()
     }
 
-    /// Bytes that the guest sends to its console.
+    /// Appends guest output to the console buffer.
     fn show(&mut self, bytes: &[u8]) {
         self.console.extend_from_slice(bytes);
-        if let Some(printed_at) = &mut self.printed_at {
-            printed_at.extend(bytes.iter().map(|_| self.icount + 1));
+        if let Some(icounts) = &mut self.printed_at {
+            icounts.extend(bytes.iter().map(|_| self.icount + 1));
         }
     }
 
-    /// Console bytes sent since the last call.
+    /// Returns the console output written since the last call.
     pub fn take_console(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.console)
     }
 
-    /// Whether there are requests or frames to take that somebody waits for.
+    /// Returns whether any block requests or network frames are waiting for the host to take them.
     pub(crate) fn has_sent(&self) -> bool {
         !self.submitted.is_empty() || !self.frames.is_empty()
     }
 
-    /// Requests put in flight since the last call.
+    /// Returns the ids of the block requests submitted since the last call.
     pub fn take_submitted(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.submitted)
     }

@@ -1,50 +1,50 @@
-//! The machine's versions, as QEMU's machine types have them.
+//! Versions of the built-in machine, similar to QEMU's versioned machine types.
 //!
-//! A version fixes all that a guest, a log, a check or a digest can tell of the machine:
-//! instructions, devices, the device tree, the TLB, where and in which order the roles meet, and how
-//! its state is encoded. Whatever a change makes one of them tell, it is a new version's alone: a
-//! recording replays on the machine that it was made on, in every later release.
+//! A version freezes everything that a guest, a log, a check or a digest can observe: instructions, devices,
+//! the device tree, the TLB, the points and order in which the vCPU thread and the iothread synchronize, and
+//! the encoding of guest state. Any observable change must go into a new version, so that every later release
+//! can replay a recording on the machine version that made it.
 //!
-//! | machine | since | differs from the one before in |
+//! | machine | first release | changes from the previous version |
 //! |---|---|---|
 //! | 1 | 0.4.0 | |
-//! | 2 | 0.5.0 | Sv48 and Sv57; semihosting for programs without firmware; the UART's overruns, and when it takes what is typed; `virtio-blk`'s segments a request, requests of any layout, an id for each disk |
+//! | 2 | 0.5.0 | Sv48 and Sv57; semihosting for guests without firmware; UART overrun errors and input timing; for `virtio-blk`, multiple segments per request, any descriptor layout, and a unique id per disk |
 //!
-//! Code asks [`MachineVersion::is_at_least`] where they differ; fields of the state say so in
-//! [`stored`](crate::stored).
+//! Code that differs between versions checks [`MachineVersion::is_at_least`]. Fields of the guest state
+//! declare the version that added them with the [`stored`](crate::stored) macro.
 
 /// A version of the built-in machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachineVersion(u32);
 
-/// Each version's name as a build: that of the release that brought it.
+/// The emulator name of each machine version, which contains the release that introduced the version.
 const BUILDS: [&str; 2] = ["builtin-0.4.0", "builtin-0.5.0"];
 
 impl MachineVersion {
-    /// What new recordings are made on.
+    /// The version used for new recordings.
     pub const NEWEST: MachineVersion = MachineVersion(BUILDS.len() as u32);
 
-    /// All of them, the oldest first.
+    /// Returns all versions, oldest first.
     pub fn all() -> impl Iterator<Item = MachineVersion> {
         (1..=MachineVersion::NEWEST.0).map(MachineVersion)
     }
 
-    /// The version of this number, if there is one.
+    /// Returns the version with the given number, or `None` if this release does not support it.
     pub fn new(number: u32) -> Option<MachineVersion> {
         MachineVersion::all().find(|version| version.0 == number)
     }
 
-    /// Its number.
+    /// Returns the version number, starting at 1.
     pub fn number(self) -> u32 {
         self.0
     }
 
-    /// Its name as a build, in manifests and on the command line.
+    /// Returns the name of this version in manifests and on the command line, such as `builtin-0.5.0`.
     pub fn build(self) -> &'static str {
         BUILDS[self.0 as usize - 1]
     }
 
-    /// Whether what machine `number` brought is there.
+    /// Returns whether this version is `number` or newer.
     pub fn is_at_least(self, number: u32) -> bool {
         self.0 >= number
     }
@@ -58,6 +58,6 @@ impl Default for MachineVersion {
 
 #[cfg(test)]
 impl MachineVersion {
-    /// One that is yet to come.
+    /// A future version that this release does not support.
     pub(crate) const NEXT: MachineVersion = MachineVersion(BUILDS.len() as u32 + 1);
 }

@@ -1,6 +1,6 @@
-//! Memory as a hart sees it, for whoever only looks: a walk to begin with, and a debugger.
+//! Read-only access to guest memory through a hart's page table, for the MMU and for debuggers.
 //!
-//! Nothing here leaves a trace in TLB, page table or device.
+//! These functions have no side effects on the TLB, the page tables or devices.
 
 use super::hart::{Hart, Trap};
 use super::mode::Mode;
@@ -8,7 +8,7 @@ use super::page_table::{self, Access, Leaf, PPN, pte};
 use super::pmp::Regions;
 use super::{Machine, RAM_BASE, decode, disasm};
 
-/// What a hart sees: through its page table, with its rights.
+/// A read-only view of memory that uses one hart's page table and PMP settings.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     machine: &'a Machine,
@@ -17,59 +17,62 @@ pub struct View<'a> {
 }
 
 impl Machine {
-    /// What the hart sees whose turn it is.
+    /// Returns the memory view of the currently scheduled hart.
     pub fn view(&self) -> View<'_> {
         View { machine: self, hart: &self.hart, regions: &self.regions }
     }
 
-    /// What a hart sees, by its number.
+    /// Returns the memory view of the hart with the given number, if it exists.
     pub fn view_of(&self, number: usize) -> Option<View<'_>> {
         let (hart, regions) = self.hart_and_regions(number)?;
         Some(View { machine: self, hart, regions })
     }
 
-    /// Physical addresses of code that was executed, a basic block each. Code that was overwritten since is
-    /// forgotten, and so is all of it when it becomes too much.
+    /// Returns the physical start addresses of the executed basic blocks that are still in the code cache.
+    /// The list can be incomplete, because the cache drops overwritten code and is flushed when it is full.
     pub fn executed(&self) -> Vec<u64> {
         self.code.begun().into_iter().map(|at| RAM_BASE + at).collect()
     }
 
-    /// The instruction at `pc`, if its page is mapped. Looking changes nothing.
+    /// Disassembles the instruction at `pc` for the current hart, without side effects.
     pub fn instruction_at(&self, pc: u64) -> String {
         self.view().instruction(pc)
     }
 
-    /// See [`View::read`], of the hart whose turn it is.
+    /// Reads the current hart's virtual memory into `out`, without side effects. Returns the number of bytes
+    /// read.
     pub fn peek(&self, va: u64, out: &mut [u8]) -> usize {
         self.view().read(va, out)
     }
 }
 
 impl<'a> View<'a> {
-    /// Who sees it.
+    /// Returns the hart that this view belongs to.
     pub fn hart(&self) -> &'a Hart {
         self.hart
     }
 
-    /// Where a virtual address is in physical memory: as the hart would access it now, or
-    /// would with other rights, since a debugger is nobody. By the page table, also where the
-    /// TLB still has an older translation.
+    /// Translates a virtual address to a physical address.
+    ///
+    /// Any page that S-mode or U-mode can read or execute is accepted, because a debugger is not limited to
+    /// the hart's current privilege mode. This always walks the page table, even if the TLB holds an older
+    /// translation.
     pub fn address(&self, va: u64) -> Option<u64> {
         if self.hart.is_bare(self.hart.data_mode().min(self.hart.mode)) {
             return Some(va);
         }
-        let ways = [
+        let attempts = [
             (Access::Load, Mode::Supervisor),
             (Access::Load, Mode::User),
             (Access::Fetch, Mode::Supervisor),
             (Access::Fetch, Mode::User),
         ];
-        let leaf = ways.into_iter().find_map(|(access, mode)| self.find_leaf(va, access, mode).ok())?;
+        let leaf = attempts.into_iter().find_map(|(access, mode)| self.find_leaf(va, access, mode).ok())?;
         Some(leaf.address(va))
     }
 
-    /// Reads RAM or ROM at a virtual address; how many bytes could be read. Devices are not read,
-    /// since they could tell.
+    /// Reads RAM or ROM at a virtual address, and returns the number of bytes read. Stops at device memory,
+    /// because reading a device register can have side effects.
     pub fn read(&self, va: u64, out: &mut [u8]) -> usize {
         let ram = &self.machine.ram;
         let mut done = 0;
@@ -88,7 +91,7 @@ impl<'a> View<'a> {
         done
     }
 
-    /// The instruction at `pc`, if its page is mapped.
+    /// Disassembles the instruction at `pc`. Returns `(not mapped)` if the instruction cannot be fetched.
     pub fn instruction(&self, pc: u64) -> String {
         match self.bits(pc) {
             Some(bits) => disasm::disassemble(&decode::decode(bits), pc),
@@ -96,7 +99,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The instruction bits at `pc`.
+    /// Returns the encoding of the instruction at `pc`, or `None` if it cannot be fetched.
     pub(super) fn bits(&self, pc: u64) -> Option<u32> {
         let mode = self.hart.mode;
         let half = |va: u64| {
@@ -114,7 +117,8 @@ impl<'a> View<'a> {
         Some(low | half(pc.wrapping_add(2))? << 16)
     }
 
-    /// The leaf entry that maps `va`.
+    /// Walks the page table and returns the leaf entry that maps `va`, or the trap that the access would
+    /// raise.
     pub(super) fn find_leaf(&self, va: u64, access: Access, mode: Mode) -> Result<Leaf, Trap> {
         let fault = access.page_fault(va);
         let levels = page_table::levels(self.hart.satp);
@@ -129,9 +133,9 @@ impl<'a> View<'a> {
             let entry = self.check_table(at, Access::Load).and_then(|()| self.machine.ram.load::<8>(at));
             let entry = entry.ok_or(access.access_fault(va))?;
             let is_pointer = entry & (pte::R | pte::W | pte::X) == 0;
-            let bad =
+            let is_invalid =
                 entry & pte::V == 0 || entry & (pte::R | pte::W) == pte::W || entry & pte::RESERVED != 0;
-            if bad || (is_pointer && entry & (pte::U | pte::A | pte::D) != 0) {
+            if is_invalid || (is_pointer && entry & (pte::U | pte::A | pte::D) != 0) {
                 return Err(fault);
             }
             if is_pointer {
@@ -147,11 +151,12 @@ impl<'a> View<'a> {
         Err(fault)
     }
 
-    /// Whether PMP lets a walk, which is S-mode's, access the page-table entry at `at` in RAM.
+    /// Checks that PMP allows access to the page-table entry at RAM offset `at`. Page-table walks use S-mode
+    /// permissions.
     pub(super) fn check_table(&self, at: u64, access: Access) -> Option<()> {
         let from = at.wrapping_add(RAM_BASE);
-        let rights = self.regions.rights(from, from.saturating_add(7), Mode::Supervisor)?;
-        (u64::from(rights) & access.right() != 0).then_some(())
+        let permissions = self.regions.permissions(from, from.saturating_add(7), Mode::Supervisor)?;
+        (u64::from(permissions) & access.right() != 0).then_some(())
     }
 }
 
@@ -161,10 +166,10 @@ mod tests {
     use super::*;
 
     const ROOT: u64 = 0x4000;
-    /// A page of 1 GiB, which has all of RAM at its beginning.
+    /// The virtual address of a 1 GiB page that maps the start of RAM.
     const VA: u64 = 0x4000_0000;
     const ENTRY: u64 = RAM_BASE >> 12 << 10 | 0xcf;
-    /// ebreak
+    /// The encoding of `ebreak`.
     const EBREAK: u32 = 0x0010_0073;
 
     fn hart(satp: u64, may_walk: bool) -> Hart {
@@ -178,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn each_hart_sees_by_its_own_page_table_and_its_own_pmp() {
+    fn each_hart_uses_its_own_page_table_and_pmp() {
         let mut ram = Ram::new(1 << 20);
         ram.write(ROOT + 8, &ENTRY.to_le_bytes()).unwrap();
         ram.write(0x124, &EBREAK.to_le_bytes()).unwrap();
@@ -198,11 +203,11 @@ mod tests {
         assert_eq!((read(0, VA + 0x124), read(0, RAM_BASE + 0x124)), ((0, 0), (4, EBREAK)));
         let mut bytes = [0; 4];
         assert_eq!((machine.peek(VA, &mut bytes), machine.peek(RAM_BASE, &mut bytes)), (0, 4));
-        let is_seen = |number: usize| {
+        let is_mapped = |number: usize| {
             let text = machine.view_of(number).unwrap().instruction(VA + 0x124);
             text != "(not mapped)"
         };
-        assert_eq!([0, 1, 2].map(is_seen), [false, true, false]);
+        assert_eq!([0, 1, 2].map(is_mapped), [false, true, false]);
         assert_eq!(machine.view_of(1).unwrap().hart().satp, satp);
         assert!(machine.view_of(3).is_none());
     }

@@ -1,13 +1,13 @@
-//! A disk: an image that is never written, and an overlay of the blocks that were.
+//! A copy-on-write disk: a read-only base image plus an in-memory overlay of modified blocks.
 
 use crate::machine::ram::PAGE;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes of a sector.
+/// The size of a sector in bytes.
 pub const SECTOR: u64 = 512;
 
-/// Image and overlay.
+/// A read-only base image and the page-sized blocks that the guest has overwritten.
 #[derive(Clone, Debug)]
 pub struct Disk {
     base: Bytes,
@@ -16,22 +16,22 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A disk that shows `base`.
+    /// Creates an unmodified disk with `base` as its contents.
     pub fn new(base: Bytes) -> Disk {
         Disk { base, overlay: BTreeMap::new(), dirty: BTreeSet::new() }
     }
 
-    /// Sectors; a partial one at the end is not offered.
+    /// Returns the capacity in sectors. A partial sector at the end of the image is not counted.
     pub fn sectors(&self) -> u64 {
         self.base.len() as u64 / SECTOR
     }
 
-    /// Overlay blocks that the disk can have.
+    /// Returns the maximum number of overlay blocks, which is the image size in pages, rounded up.
     pub fn blocks(&self) -> usize {
         self.base.len().div_ceil(PAGE)
     }
 
-    /// Reads at byte `at`; what lies beyond the end reads as zeros.
+    /// Reads from byte offset `at`. Bytes past the end of the disk read as zero.
     pub fn read(&self, at: u64, out: &mut [u8]) {
         let mut done = 0;
         while done < out.len() {
@@ -44,8 +44,8 @@ impl Disk {
                 None => {
                     to.fill(0);
                     if let Some(rest) = self.base.get(from..) {
-                        let have = rest.len().min(len);
-                        to[..have].copy_from_slice(&rest[..have]);
+                        let available = rest.len().min(len);
+                        to[..available].copy_from_slice(&rest[..available]);
                     }
                 }
             }
@@ -53,7 +53,7 @@ impl Disk {
         }
     }
 
-    /// Writes at byte `at`, to the overlay.
+    /// Writes `bytes` to the overlay at byte offset `at`.
     pub fn write(&mut self, at: u64, bytes: &[u8]) {
         let mut done = 0;
         while done < bytes.len() {
@@ -65,24 +65,24 @@ impl Disk {
                 self.read(u64::from(block) * PAGE as u64, &mut fresh[..]);
                 self.overlay.insert(block, fresh);
             }
-            let page = self.overlay.get_mut(&block).expect("inserted above");
+            let page = self.overlay.get_mut(&block).expect("the block was added to the overlay above");
             page[offset..offset + len].copy_from_slice(&bytes[done..done + len]);
             self.dirty.insert(block);
             done += len;
         }
     }
 
-    /// Puts back an overlay block of a snapshot.
+    /// Restores an overlay block from a snapshot.
     pub fn restore_block(&mut self, block: u32, bytes: &[u8; PAGE]) {
         self.overlay.insert(block, Box::new(*bytes));
     }
 
-    /// An overlay block.
+    /// Returns the contents of an overlay block, or `None` if the block was never written.
     pub fn overlay_block(&self, block: u32) -> Option<&[u8]> {
         self.overlay.get(&block).map(|bytes| &bytes[..])
     }
 
-    /// Overlay blocks written since the last call.
+    /// Returns the overlay blocks written since the last call, and marks them clean.
     pub fn take_dirty(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.dirty).into_iter().collect()
     }

@@ -1,4 +1,5 @@
-//! The device tree, made at start: what QEMU's `virt` says of the same devices.
+//! Generates the flattened device tree (FDT), which describes the devices in the same way as QEMU's `virt`
+//! board.
 
 use crate::machine::devices::bus::map;
 use crate::machine::{MachineVersion, RAM_BASE};
@@ -7,39 +8,62 @@ use vm_fdt::{Error, FdtWriter};
 const PLIC_PHANDLE: u32 = 1;
 const TEST_PHANDLE: u32 = 3;
 const FDT_MAGIC: u32 = 0xd00d_feed;
-/// Bytes of a blob's head.
-const FDT_HEAD: u32 = 40;
-/// Most bytes of a blob: what Linux maps for it.
-const FDT_MAX: u32 = 2 << 20;
-/// What sets the bytes of `rng-seed` apart from all else that is derived from a number.
+/// The size of the FDT header in bytes.
+const FDT_HEADER_BYTES: u32 = 40;
+/// The maximum size of a device tree blob in bytes, which is the amount that Linux maps for it.
+const FDT_BYTES_MAX: u32 = 2 << 20;
+/// The BLAKE3 context string that separates `rng-seed` from other values derived from the same seed.
 const SEED_CONTEXT: &str = "heddle 2026-12-01 /chosen/rng-seed of the built-in machine";
-/// CLINT ticks a second.
+/// The frequency of the CLINT's `mtime` counter.
 const TIMEBASE_HZ: u32 = 10_000_000;
-/// The instruction set: its base, the extensions that have a letter, and the others in their
-/// canonical order.
+/// The base ISA. In the ISA string, `LETTERS` and then `EXTENSIONS` follow it in canonical order.
 const BASE: &str = "rv64i";
 const LETTERS: [&str; 5] = ["m", "a", "f", "d", "c"];
 const EXTENSIONS: [&str; 9] = ["zicntr", "zicsr", "zifencei", PAUSE, "zba", "zbb", "zbc", "zbs", "sstc"];
-/// The hint that ends a turn: nothing to a hart that is alone.
+/// The extension for the `pause` hint, which ends a hart's time slice. It is advertised only if there are
+/// several harts.
 const PAUSE: &str = "zihintpause";
 
-/// The interrupt controller of a hart; the first one's number is the lowest that is free.
+/// The reason why a file is not a valid device tree blob.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidFdt {
+    /// The file has only this many bytes, which is too few for the magic number.
+    #[error("the file is too short for a header (length {0})")]
+    TooShort(usize),
+    /// The file starts with this value instead of the magic number, or ends right after the magic number.
+    #[error("the file starts with {0:#010x}; expected a header with magic number {FDT_MAGIC:#010x}")]
+    Magic(u32),
+    /// The header specifies this size, which is out of range.
+    #[error("the header specifies a size of {0}; expected {FDT_HEADER_BYTES} to {FDT_BYTES_MAX} bytes")]
+    Size(u32),
+    /// The file is shorter than its header specifies.
+    #[error("the file is truncated: the header specifies {total} bytes, but the file has {file_bytes}")]
+    Truncated {
+        /// The size in the header, in bytes.
+        total: u32,
+        /// The size of the file, in bytes.
+        file_bytes: usize,
+    },
+}
+
+/// Returns the phandle of a hart's interrupt controller. Hart 0 uses the lowest free phandle.
 fn intc_phandle(hart: u32) -> u32 {
     if hart == 0 { 2 } else { 0x100 + hart }
 }
 
-/// A hart's, for the map of them.
+/// Returns the phandle of a hart's `cpu` node, which `cpu-map` refers to.
 fn cpu_phandle(hart: u32) -> u32 {
     0x200 + hart
 }
 
-/// Interrupts of all harts, as a controller names them that drives each hart's two.
-fn extended(harts: u32, interrupts: [u32; 2]) -> Vec<u32> {
+/// Returns the `interrupts-extended` property of a controller that drives the same two interrupts on every
+/// hart.
+fn interrupts_extended(harts: u32, interrupts: [u32; 2]) -> Vec<u32> {
     (0..harts).flat_map(|hart| interrupts.map(|number| [intc_phandle(hart), number])).flatten().collect()
 }
 
-/// The blob for a machine of so many harts and `memory_bytes`, with an initrd at `initrd` (from,
-/// to), and with [`rng_seed`] of `seed` for the kernel's random numbers, if there is one.
+/// Builds the device tree blob for a machine. `initrd` is the start and end address of the initrd. If `seed`
+/// is set, the tree includes an [`rng_seed`] for the kernel's random number generator.
 pub fn build(
     version: MachineVersion,
     harts: u32,
@@ -79,28 +103,26 @@ pub fn build(
     fdt.finish()
 }
 
-/// The bytes of `/chosen/rng-seed`, as many as QEMU's `virt` has: BLAKE3's `derive_key` in the
-/// context `SEED_CONTEXT`, of the seed's eight bytes, little-endian. A manifest has the number
-/// alone, from which a replay makes them again, so that they never change.
+/// Derives the value of `/chosen/rng-seed`, which is 32 bytes long as on QEMU's `virt` board.
+///
+/// The value is BLAKE3's `derive_key` of the seed's eight little-endian bytes, with context `SEED_CONTEXT`.
+/// This derivation must never change, because the manifest stores only the seed and each replay derives the
+/// bytes again.
 pub fn rng_seed(seed: u64) -> [u8; 32] {
     blake3::derive_key(SEED_CONTEXT, &seed.to_le_bytes())
 }
 
-/// The blob that a file holds, without what follows it: by the head that the Devicetree
-/// Specification 0.4, 5.2, gives it.
-pub fn check(bytes: &[u8]) -> Result<&[u8], String> {
+/// Validates the header of a device tree file (Devicetree Specification 0.4, section 5.2). Returns the blob
+/// without any trailing bytes.
+pub fn check(bytes: &[u8]) -> Result<&[u8], InvalidFdt> {
     let word = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_be_bytes);
     match (word(0), word(4)) {
-        (Some(FDT_MAGIC), Some(total)) if (FDT_HEAD..=FDT_MAX).contains(&total) => bytes
-            .get(..total as usize)
-            .ok_or_else(|| format!("it is {total} bytes by its head, the file has {}", bytes.len())),
-        (Some(FDT_MAGIC), Some(total)) => {
-            Err(format!("it is {total} bytes by its head; {FDT_HEAD} to {FDT_MAX} can be"))
+        (Some(FDT_MAGIC), Some(total)) if (FDT_HEADER_BYTES..=FDT_BYTES_MAX).contains(&total) => {
+            bytes.get(..total as usize).ok_or(InvalidFdt::Truncated { total, file_bytes: bytes.len() })
         }
-        (Some(magic), _) => {
-            Err(format!("it begins with {magic:#010x}, a device tree with {FDT_MAGIC:#010x}"))
-        }
-        (None, _) => Err(format!("it has {} bytes", bytes.len())),
+        (Some(FDT_MAGIC), Some(total)) => Err(InvalidFdt::Size(total)),
+        (Some(magic), _) => Err(InvalidFdt::Magic(magic)),
+        (None, _) => Err(InvalidFdt::TooShort(bytes.len())),
     }
 }
 
@@ -112,7 +134,7 @@ fn cpus(fdt: &mut FdtWriter, version: MachineVersion, harts: u32) -> Result<(), 
     for hart in 0..harts {
         cpu(fdt, version, hart, harts)?;
     }
-    // One that is alone needs no place among others.
+    // A single hart needs no topology description.
     if harts > 1 {
         cpu_map(fdt, harts)?;
     }
@@ -130,7 +152,7 @@ fn cpu(fdt: &mut FdtWriter, version: MachineVersion, hart: u32, harts: u32) -> R
     fdt.property_string("compatible", "riscv")?;
     let named: Vec<&str> = EXTENSIONS.into_iter().filter(|name| harts > 1 || *name != PAUSE).collect();
     fdt.property_string("riscv,isa", &format!("{BASE}{}_{}", LETTERS.concat(), named.join("_")))?;
-    // The same once more, as newer kernels read it.
+    // Newer kernels read the ISA from these two properties instead of `riscv,isa`.
     fdt.property_string("riscv,isa-base", BASE)?;
     let extensions = ["i"].iter().chain(&LETTERS).chain(&named).map(|name| String::from(*name)).collect();
     fdt.property_string_list("riscv,isa-extensions", extensions)?;
@@ -145,7 +167,7 @@ fn cpu(fdt: &mut FdtWriter, version: MachineVersion, hart: u32, harts: u32) -> R
     fdt.end_node(cpu)
 }
 
-/// All harts are cores of one cluster.
+/// Writes the `cpu-map` node, which describes all harts as cores of one cluster.
 fn cpu_map(fdt: &mut FdtWriter, harts: u32) -> Result<(), Error> {
     let map = fdt.begin_node("cpu-map")?;
     let cluster = fdt.begin_node("cluster0")?;
@@ -188,14 +210,14 @@ fn soc(fdt: &mut FdtWriter, harts: u32) -> Result<(), Error> {
     let compatible = ["sifive,clint0", "riscv,clint0"].map(String::from).to_vec();
     fdt.property_string_list("compatible", compatible)?;
     fdt.property_array_u64("reg", &[map::CLINT, map::CLINT_BYTES])?;
-    fdt.property_array_u32("interrupts-extended", &extended(harts, [3, 7]))?;
+    fdt.property_array_u32("interrupts-extended", &interrupts_extended(harts, [3, 7]))?;
     fdt.end_node(clint)?;
 
     let plic = fdt.begin_node(&format!("plic@{:x}", map::PLIC))?;
     let compatible = ["sifive,plic-1.0.0", "riscv,plic0"].map(String::from).to_vec();
     fdt.property_string_list("compatible", compatible)?;
     fdt.property_array_u64("reg", &[map::PLIC, map::PLIC_BYTES])?;
-    fdt.property_array_u32("interrupts-extended", &extended(harts, [11, 9]))?;
+    fdt.property_array_u32("interrupts-extended", &interrupts_extended(harts, [11, 9]))?;
     fdt.property_null("interrupt-controller")?;
     fdt.property_u32("#interrupt-cells", 1)?;
     fdt.property_u32("#address-cells", 0)?;
@@ -255,7 +277,7 @@ mod tests {
         std::str::from_utf8(bytes).unwrap()
     }
 
-    /// All properties of a blob: the path, and the value.
+    /// Returns the path and value of every property in a blob.
     fn properties(blob: &[u8]) -> Vec<(String, &[u8])> {
         let (mut at, strings) = (word(blob, 8), word(blob, 12));
         let (mut path, mut found) = (vec![], vec![]);
@@ -281,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_adds_its_bytes_to_chosen_and_changes_nothing_else() {
+    fn seed_adds_only_the_rng_seed_property() {
         let (without, with) = (tree(None), tree(Some(7)));
         let (without, mut with) = (properties(&without), properties(&with));
         let is_seed = |(path, _): &(String, &[u8])| path == "/chosen/rng-seed";
@@ -292,11 +314,11 @@ mod tests {
         assert_ne!(tree(Some(7)), tree(Some(8)));
     }
 
-    /// As another implementation of BLAKE3 has them. With other bytes, what is recorded would no
-    /// longer replay.
+    /// The expected values come from an independent BLAKE3 implementation. If they change, existing
+    /// recordings no longer replay.
     #[test]
-    fn the_bytes_of_a_seed_stay_what_they_are() {
-        let hex = |seed| -> String { rng_seed(seed).iter().map(|byte| format!("{byte:02x}")).collect() };
+    fn rng_seed_derivation_is_stable() {
+        let hex = |seed| hex::encode(rng_seed(seed));
         assert_eq!(hex(0), "efb53a66d5436985dcdac23ca69e5bc8a2c6c382adc0e53ad9f24c511313cccd");
         assert_eq!(hex(7), "b5cd87cf61d19243413c2e0d815edc30567d9b28c32cea9ca1c6b9dbb1a182dd");
         assert_eq!(hex(u64::MAX), "e2c553420d8f7e272658730f595bed4311a531581e73d82ec12ccd1522ab9461");

@@ -1,11 +1,11 @@
-//! Loading: firmware, kernel, initrd and device tree, laid out as QEMU's `virt` does.
+//! Loads the firmware, kernel, initrd and device tree at the same addresses as QEMU's `virt` board.
 //!
 //! ```text
-//! RAM base          firmware, or the bare ELF at its own addresses
-//! next 2 MiB        kernel
-//! half of RAM on    initrd, from the kernel's entry
-//! last 2 MiB down   device tree
-//! 0x1000            the reset vector, and fw_dynamic's info
+//! 0x1000                          reset vector and fw_dynamic_info (ROM)
+//! start of RAM                    firmware, or a bare-metal ELF file at its own addresses
+//! next 2 MiB boundary             kernel
+//! kernel entry + half of RAM      initrd (at most 512 MiB after the entry)
+//! last 2 MiB boundary that fits   device tree
 //! ```
 
 use crate::machine::MachineVersion;
@@ -22,10 +22,10 @@ use heddle_proto::manifest::MachineSpec;
 use std::ops::Range;
 
 const ALIGN: u64 = 2 << 20;
-/// Where the largest RAM ends.
+/// The end address of the largest supported RAM.
 pub(super) const RAM_END_MAX: u64 = RAM_BASE + (4 << 30);
 
-/// The bytes of the files that a manifest names.
+/// The contents of the image files that a manifest refers to.
 #[derive(Clone, Default)]
 #[allow(missing_docs)]
 pub struct Images {
@@ -36,83 +36,84 @@ pub struct Images {
     pub drives: Vec<Bytes>,
 }
 
-/// Why a machine can't be built.
+/// An error that prevents building a machine.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// No firmware and no kernel.
-    #[error("nothing to run: give a kernel, or firmware, or both")]
+    /// Neither firmware nor a kernel was given.
+    #[error("nothing to run: specify a kernel, firmware, or both")]
     Nothing,
-    /// A file does not fit.
+    /// An image does not fit into guest RAM.
     #[error(
-        "{what} does not fit: it needs {from:#x}..{to:#x}, RAM is {RAM_BASE:#x}..{end:#x}; {}",
-        if *from < RAM_BASE { "link it to begin there, with all that it loads" } else { "give more memory" }
+        "{image} does not fit: it needs {from:#x}..{to:#x}, but RAM is {RAM_BASE:#x}..{end:#x}; {}",
+        if *from < RAM_BASE { "link it so that all its segments are in RAM" } else { "increase --memory" }
     )]
     DoesNotFit {
-        /// The file.
-        what: &'static str,
-        /// Where it would begin.
+        /// The kind of image, such as "kernel".
+        image: &'static str,
+        /// The start address of the image.
         from: u64,
-        /// Where it would end.
+        /// The end address of the image.
         to: u64,
-        /// RAM's end.
+        /// The end address of RAM.
         end: u64,
     },
-    /// Two files want the same place.
-    #[error("{what} at {from:#x}..{to:#x} would overwrite the {other}; give more memory")]
+    /// Two images overlap in guest RAM.
+    #[error("{image} at {from:#x}..{to:#x} would overwrite the {other}; increase --memory")]
     Overlap {
-        /// The file.
-        what: &'static str,
-        /// What lies there.
+        /// The kind of image being loaded, such as "initrd".
+        image: &'static str,
+        /// The kind of image that already occupies the addresses.
         other: &'static str,
-        /// Where it would begin.
+        /// The start address of the image being loaded.
         from: u64,
-        /// Where it would end.
+        /// The end address of the image being loaded.
         to: u64,
     },
-    /// A bad ELF.
-    #[error("{what} is not a 64-bit little-endian RISC-V ELF: {why}")]
+    /// An ELF file is malformed or is for another architecture.
+    #[error("{image} is not a 64-bit little-endian RISC-V ELF: {reason}")]
     Elf {
-        /// The file.
-        what: &'static str,
-        /// What is wrong.
-        why: String,
+        /// The kind of image, such as "kernel".
+        image: &'static str,
+        /// A description of the problem.
+        reason: String,
     },
-    /// The host has no room for the RAM.
-    #[error("the host has no {0} bytes of memory for the guest's RAM")]
+    /// The host cannot allocate this many bytes of guest RAM.
+    #[error("cannot allocate {0} bytes of memory for the guest's RAM")]
     Memory(u64),
-    /// Without firmware, the kernel must be an ELF.
-    #[error("without firmware the kernel must be an ELF; give --bios for a raw image")]
+    /// A raw kernel image was given without firmware to start it.
+    #[error("without firmware the kernel must be an ELF file; use --bios to boot a raw image")]
     RawWithoutFirmware,
-    /// A device tree that is none.
-    #[error("the file given as device tree is none: {0}")]
-    BadFdt(String),
-    /// The device tree could not be written.
-    #[error("build the device tree: {0}")]
+    /// The user-supplied device tree is invalid.
+    #[error("--dtb: not a valid device tree: {0}")]
+    BadFdt(fdt::InvalidFdt),
+    /// Generating the device tree failed.
+    #[error("cannot build the device tree: {0}")]
     Fdt(#[from] vm_fdt::Error),
 }
 
-fn ram_of(spec: &MachineSpec) -> Result<Ram, LoadError> {
+fn allocate_ram(spec: &MachineSpec) -> Result<Ram, LoadError> {
     Ram::allocate(spec.memory_bytes as usize).ok_or(LoadError::Memory(spec.memory_bytes))
 }
 
-/// Builds the machine of this version at power-on.
+/// Builds a machine of the given version in its power-on state.
 pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Result<Machine, LoadError> {
-    let mut layout = Layout { ram: ram_of(spec)?, taken: vec![] };
-    let Placed { entry, kernel_entry, initrd } = layout.place_images(spec, images)?;
-    let fdt = device_tree_of(version, spec, images, initrd)?;
+    let mut layout = Layout { ram: allocate_ram(spec)?, reserved: vec![] };
+    let Placement { entry, kernel_entry, initrd } = layout.place_images(spec, images)?;
+    let fdt = select_device_tree(version, spec, images, initrd)?;
     let end = RAM_BASE + spec.memory_bytes;
-    let fdt_at = end.saturating_sub(fdt.len() as u64) / ALIGN * ALIGN;
-    layout.put("device tree", fdt_at, &Bytes::from(fdt))?;
+    let fdt_address = end.saturating_sub(fdt.len() as u64) / ALIGN * ALIGN;
+    layout.load_raw("device tree", fdt_address, &Bytes::from(fdt))?;
 
     let disks = images.drives.iter().map(|base| Disk::new(base.clone())).collect();
     let mut machine = Machine::of_version(version, layout.ram, Hart::new(ROM), spec.shift, disks);
     (1..spec.harts).for_each(|_| machine.add_hart(Hart::new(ROM)));
-    machine.rom = Rom::new(entry, fdt_at, kernel_entry);
+    machine.rom = Rom::new(entry, fdt_address, kernel_entry);
     spec.devices.iter().for_each(|device| machine.plug(*device));
     if let (None, Some(kernel)) = (&images.bios, &images.kernel) {
         let tohost = symbol(kernel, "tohost");
         if tohost.is_some() || signature(kernel).is_some() {
-            // Written for machines where A and D of page tables are software's at first.
+            // These test programs assume that software manages the A and D bits of page-table entries after
+            // reset.
             for number in 0..machine.hart_count() {
                 machine.hart_at_mut(number).into_iter().for_each(|hart| hart.menvcfg &= !envcfg::ADUE);
             }
@@ -120,7 +121,7 @@ pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Re
         if let Some(tohost) = tohost {
             machine.watch_tohost(tohost, symbol(kernel, "fromhost"));
         }
-        // Firmware looks for it, and then uses no UART: it is there for programs that stand alone.
+        // Semihosting is only for bare-metal programs, because firmware that detects it stops using the UART.
         if version.is_at_least(2) {
             machine.serve_host_calls(&spec.append);
         }
@@ -128,18 +129,18 @@ pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Re
     Ok(machine)
 }
 
-/// The device tree that a guest of this version gets: the one given, as it is, or else the machine's own.
+/// Returns the device tree that the guest receives: the user-supplied one unchanged, or else a generated one.
 pub fn device_tree(
     version: MachineVersion,
     spec: &MachineSpec,
     images: &Images,
 ) -> Result<Vec<u8>, LoadError> {
-    let mut layout = Layout { ram: ram_of(spec)?, taken: vec![] };
+    let mut layout = Layout { ram: allocate_ram(spec)?, reserved: vec![] };
     let placed = layout.place_images(spec, images)?;
-    device_tree_of(version, spec, images, placed.initrd)
+    select_device_tree(version, spec, images, placed.initrd)
 }
 
-fn device_tree_of(
+fn select_device_tree(
     version: MachineVersion,
     spec: &MachineSpec,
     images: &Images,
@@ -151,56 +152,63 @@ fn device_tree_of(
     }
 }
 
-/// Where an architectural test leaves its results, physically: from its ELF's symbol
-/// `begin_signature` to `end_signature`. None where it has not both, in this order.
+/// Returns the physical address range in which an architectural test writes its results.
+///
+/// The ELF symbols `begin_signature` and `end_signature` delimit the range. Returns `None` if either symbol
+/// is missing or if they are out of order.
 pub fn signature(bytes: &[u8]) -> Option<Range<u64>> {
     let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).ok()?;
-    // The end may be a segment's, and so in none.
+    // The end symbol may point just past its segment, where it cannot be translated, so use the length
+    // instead.
     let length =
         symbol_value(&file, "end_signature")?.checked_sub(symbol_value(&file, "begin_signature")?)?;
     let begin = symbol(bytes, "begin_signature")?;
     Some(begin..begin.checked_add(length)?)
 }
 
-/// The physical address of an ELF's symbol; none where the file has none, or a damaged table.
+/// Returns the physical address of an ELF symbol, or `None` if the symbol is missing or the symbol table is
+/// corrupt.
 fn symbol(bytes: &[u8], name: &str) -> Option<u64> {
     let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).ok()?;
     let at = symbol_value(&file, name)?;
-    // Where the program has it, which may be elsewhere than where it is loaded, and in no segment.
+    // An address in RAM is used as it is. The program accesses the symbol there even if the symbol is outside
+    // every segment or its segment is loaded elsewhere.
     if (RAM_BASE..RAM_END_MAX).contains(&at) {
         return Some(at);
     }
-    let holds = |s: &ProgramHeader| s.p_type == abi::PT_LOAD && at.wrapping_sub(s.p_vaddr) < s.p_memsz;
-    let segment = file.segments()?.iter().find(holds)?;
+    let contains_symbol =
+        |s: &ProgramHeader| s.p_type == abi::PT_LOAD && at.wrapping_sub(s.p_vaddr) < s.p_memsz;
+    let segment = file.segments()?.iter().find(contains_symbol)?;
     Some(segment.p_paddr.wrapping_add(at.wrapping_sub(segment.p_vaddr)))
 }
 
-/// A symbol's address as the program has it.
+/// Returns the link-time (virtual) address of a symbol.
 fn symbol_value(file: &ElfBytes<'_, LittleEndian>, name: &str) -> Option<u64> {
     let (symbols, names) = file.symbol_table().ok()??;
-    let is_it = |symbol: &Symbol| {
+    let has_name = |symbol: &Symbol| {
         symbol.st_shndx != abi::SHN_UNDEF
             && names.get(symbol.st_name as usize).is_ok_and(|found| found == name)
     };
-    Some(symbols.iter().find(is_it)?.st_value)
+    Some(symbols.iter().find(has_name)?.st_value)
 }
 
-/// How many of a segment's first bytes lie below RAM and are nothing of the program's: linkers put
-/// the ELF's headers in front of its text, and notes where they like. 0 where anything else would be
-/// left out, too.
+/// Returns the number of leading bytes of a segment that are below RAM and can be skipped.
+///
+/// Linkers may put ELF headers and notes in front of the text section. Returns 0 if the bytes below RAM
+/// include any code or data.
 fn headers_below_ram(file: &ElfBytes<'_, LittleEndian>, segment: &ProgramHeader) -> u64 {
     let below = RAM_BASE.saturating_sub(segment.p_paddr).min(segment.p_memsz);
     if below == 0 {
         return 0;
     }
-    let is_programs = |section: &SectionHeader| {
+    let is_needed_below_ram = |section: &SectionHeader| {
         let is_loaded = section.sh_flags & u64::from(abi::SHF_ALLOC) != 0 && section.sh_type != abi::SHT_NOTE;
-        let begins = section.sh_addr.wrapping_sub(segment.p_vaddr) < below;
-        let reaches = segment.p_vaddr.wrapping_sub(section.sh_addr) < section.sh_size;
-        is_loaded && section.sh_size > 0 && (begins || reaches)
+        let starts_below = section.sh_addr.wrapping_sub(segment.p_vaddr) < below;
+        let covers_segment_start = segment.p_vaddr.wrapping_sub(section.sh_addr) < section.sh_size;
+        is_loaded && section.sh_size > 0 && (starts_below || covers_segment_start)
     };
     match file.section_headers() {
-        Some(sections) if !sections.iter().any(|section| is_programs(&section)) => below,
+        Some(sections) if !sections.iter().any(|section| is_needed_below_ram(&section)) => below,
         _ => 0,
     }
 }
@@ -209,29 +217,30 @@ fn is_elf(bytes: &[u8]) -> bool {
     bytes.starts_with(b"\x7fELF")
 }
 
-/// Where the files lie.
-struct Placed {
+/// The addresses at which the images were loaded.
+struct Placement {
     entry: u64,
-    /// What firmware goes on with; 0 where there is no kernel behind firmware.
+    /// The address that the firmware jumps to, or 0 unless both firmware and a kernel are loaded.
     kernel_entry: u64,
     initrd: Option<(u64, u64)>,
 }
 
-/// Where an ELF lies.
-struct PlacedElf {
+/// The entry point and address range of a loaded ELF file.
+struct ElfPlacement {
     entry: u64,
     lowest: u64,
     top: u64,
 }
 
+/// Guest RAM while images are being loaded into it.
 struct Layout {
     ram: Ram,
-    /// What lies where already.
-    taken: Vec<(&'static str, u64, u64)>,
+    /// The kind, start address and end address of each range that is already in use.
+    reserved: Vec<(&'static str, u64, u64)>,
 }
 
 impl Layout {
-    fn place_images(&mut self, spec: &MachineSpec, images: &Images) -> Result<Placed, LoadError> {
+    fn place_images(&mut self, spec: &MachineSpec, images: &Images) -> Result<Placement, LoadError> {
         let (entry, kernel_entry) = match (&images.bios, &images.kernel) {
             (None, None) => return Err(LoadError::Nothing),
             (None, Some(kernel)) if !is_elf(kernel) => return Err(LoadError::RawWithoutFirmware),
@@ -244,26 +253,28 @@ impl Layout {
         };
         let mut initrd = None;
         if let Some(bytes) = &images.initrd {
-            // QEMU's rule: half of RAM behind the kernel's entry, but at most 512 MiB.
+            // As in QEMU, the initrd's offset from the kernel entry is half the RAM size, but at most 512
+            // MiB.
             let from = kernel_entry.max(RAM_BASE).saturating_add((spec.memory_bytes / 2).min(512 << 20));
-            self.put("initrd", from, bytes)?;
+            self.load_raw("initrd", from, bytes)?;
             initrd = Some((from, from + bytes.len() as u64));
         }
-        Ok(Placed { entry, kernel_entry, initrd })
+        Ok(Placement { entry, kernel_entry, initrd })
     }
 
-    /// Places an ELF at its own addresses or a raw image at `at`; entry and top.
-    fn place(&mut self, what: &'static str, bytes: &Bytes, at: u64) -> Result<(u64, u64), LoadError> {
+    /// Loads an ELF file at its own addresses, or a raw image at `at`. Returns the entry point and the end
+    /// address.
+    fn place(&mut self, image: &'static str, bytes: &Bytes, at: u64) -> Result<(u64, u64), LoadError> {
         if is_elf(bytes) {
-            let PlacedElf { entry, top, .. } = self.place_elf(what, bytes)?;
+            let ElfPlacement { entry, top, .. } = self.place_elf(image, bytes)?;
             return Ok((entry, top));
         }
-        self.put(what, at, bytes)?;
+        self.load_raw(image, at, bytes)?;
         Ok((at, at + bytes.len() as u64))
     }
 
-    /// Places a kernel behind firmware; what firmware goes on with. Of an ELF, that is its lowest
-    /// address, as on QEMU, where it would be a raw image's first byte.
+    /// Loads a kernel that firmware will start, and returns the address that the firmware jumps to. As in
+    /// QEMU, this is the lowest address of an ELF file, or the first byte of a raw image.
     fn place_kernel(&mut self, kernel: &Bytes, at: u64) -> Result<u64, LoadError> {
         if !is_elf(kernel) {
             return Ok(self.place("kernel", kernel, at)?.0);
@@ -271,108 +282,110 @@ impl Layout {
         Ok(self.place_elf("kernel", kernel)?.lowest)
     }
 
-    fn place_elf(&mut self, what: &'static str, bytes: &Bytes) -> Result<PlacedElf, LoadError> {
-        let bad = |why: String| LoadError::Elf { what, why };
-        let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).map_err(|e| bad(e.to_string()))?;
+    fn place_elf(&mut self, image: &'static str, bytes: &Bytes) -> Result<ElfPlacement, LoadError> {
+        let invalid = |reason: String| LoadError::Elf { image, reason };
+        let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).map_err(|e| invalid(e.to_string()))?;
         if file.ehdr.class != elf::file::Class::ELF64 {
-            return Err(bad("its class, at offset 4, is 32-bit".into()));
+            return Err(invalid("its ELF class (offset 4) is 32-bit".into()));
         }
         if file.ehdr.e_machine != abi::EM_RISCV {
             let (found, wanted) = (file.ehdr.e_machine, abi::EM_RISCV);
-            return Err(bad(format!("its machine, at offset 18, is {found}; RISC-V is {wanted}")));
+            return Err(invalid(format!("its e_machine (offset 18) is {found}, but RISC-V is {wanted}")));
         }
-        let segments = file.segments().ok_or_else(|| bad("no program headers".into()))?;
-        // Linkers write 0 where they were told of no entry: it is the lowest address then.
-        // A kernel that is linked for virtual addresses may name a physical one.
+        let segments = file.segments().ok_or_else(|| invalid("it has no program headers".into()))?;
+        // Linkers write 0 if no entry point was specified, in which case the lowest address is used. A kernel
+        // that is linked at virtual addresses may specify a physical entry point.
         let (mut lowest, mut top, mut entry, mut physical) = (u64::MAX, 0, None, None);
         let loaded: Vec<ProgramHeader> =
             segments.iter().filter(|s| s.p_type == abi::PT_LOAD && s.p_memsz > 0).collect();
         let end = loaded.iter().map(|s| s.p_offset.saturating_add(s.p_filesz)).max().unwrap_or(0);
-        // What debuggers want lies behind, and may be most of the file.
+        // Debug information follows the loaded segments and may be most of the file, so avoid keeping it in
+        // memory.
         let kept = match bytes.get(..end as usize) {
             Some(head) if head.len() < bytes.len() / 2 => Bytes::copy_from_slice(head),
             _ => bytes.clone(),
         };
-        let mut empty = vec![];
+        let mut bss_ranges = vec![];
         for segment in loaded {
-            let data = file.segment_data(&segment).map_err(|e| bad(e.to_string()))?;
+            let data = file.segment_data(&segment).map_err(|e| invalid(e.to_string()))?;
             if data.len() as u64 > segment.p_memsz {
-                return Err(bad("a segment is larger in the file than in memory".into()));
+                return Err(invalid("a segment is larger in the file than in memory".into()));
             }
             let to = segment.p_paddr.checked_add(segment.p_memsz);
-            let to = to.ok_or_else(|| bad("a segment wraps around".into()))?;
+            let to =
+                to.ok_or_else(|| invalid("a segment extends past the end of the address space".into()))?;
             let below = headers_below_ram(&file, &segment);
             if below == segment.p_memsz {
                 continue;
             }
             let (at, data) = (segment.p_paddr + below, data.get(below as usize..).unwrap_or(&[]));
-            // GNU ld gives memory that has no bytes in the file addresses among those that have: the
-            // program clears it where it uses it.
-            self.take(what, at, at + data.len() as u64)?;
-            empty.push((at + data.len() as u64, to));
-            self.fill(what, at, data)?;
+            // GNU ld can give zero-initialized memory (bss) load addresses that overlap other segments, so
+            // bss is reserved separately below. The program clears its own bss at the run-time address.
+            self.reserve(image, at, at + data.len() as u64)?;
+            bss_ranges.push((at + data.len() as u64, to));
+            self.write_ram(image, at, data)?;
             let from = (segment.p_offset + below) as usize;
             if !data.is_empty() {
                 self.ram.remember(at - RAM_BASE, kept.slice(from..from + data.len()));
             }
             lowest = lowest.min(at);
             top = top.max(to);
-            let into = file.ehdr.e_entry.wrapping_sub(segment.p_vaddr);
-            if (below..segment.p_memsz).contains(&into) {
-                entry = Some(segment.p_paddr + into);
+            let entry_offset = file.ehdr.e_entry.wrapping_sub(segment.p_vaddr);
+            if (below..segment.p_memsz).contains(&entry_offset) {
+                entry = Some(segment.p_paddr + entry_offset);
             }
             if (at..to).contains(&file.ehdr.e_entry) {
                 physical = Some(file.ehdr.e_entry);
             }
         }
         if top == 0 {
-            return Err(bad("nothing to load".into()));
+            return Err(invalid("it has no loadable segments".into()));
         }
-        for (from, to) in empty.into_iter().filter(|(from, to)| from < to) {
-            self.take_memory(what, from, to)?;
+        for (from, to) in bss_ranges.into_iter().filter(|(from, to)| from < to) {
+            self.reserve_bss(image, from, to)?;
         }
-        Ok(PlacedElf { entry: entry.or(physical).unwrap_or(lowest), lowest, top })
+        Ok(ElfPlacement { entry: entry.or(physical).unwrap_or(lowest), lowest, top })
     }
 
-    fn put(&mut self, what: &'static str, at: u64, bytes: &Bytes) -> Result<(), LoadError> {
-        self.take(what, at, at.saturating_add(bytes.len() as u64))?;
-        self.fill(what, at, bytes)?;
+    fn load_raw(&mut self, image: &'static str, at: u64, bytes: &Bytes) -> Result<(), LoadError> {
+        self.reserve(image, at, at.saturating_add(bytes.len() as u64))?;
+        self.write_ram(image, at, bytes)?;
         self.ram.remember(at - RAM_BASE, bytes.clone());
         Ok(())
     }
 
-    fn fill(&mut self, what: &'static str, at: u64, bytes: &[u8]) -> Result<(), LoadError> {
+    fn write_ram(&mut self, image: &'static str, at: u64, bytes: &[u8]) -> Result<(), LoadError> {
         let (to, end) = (at.saturating_add(bytes.len() as u64), RAM_BASE + self.ram.len() as u64);
         let placed = at.checked_sub(RAM_BASE).and_then(|offset| self.ram.write(offset, bytes));
-        placed.ok_or(LoadError::DoesNotFit { what, from: at, to, end })
+        placed.ok_or(LoadError::DoesNotFit { image, from: at, to, end })
     }
 
-    /// Claims a range: it must lie in RAM, and nothing else may lie there.
-    fn take(&mut self, what: &'static str, from: u64, to: u64) -> Result<(), LoadError> {
-        self.take_beside(what, from, to, |_| true)
+    /// Reserves an address range. Fails if the range is outside RAM or overlaps another reserved range.
+    fn reserve(&mut self, image: &'static str, from: u64, to: u64) -> Result<(), LoadError> {
+        self.reserve_range(image, from, to, |_| true)
     }
 
-    /// The same of memory that has no bytes in its file: others of that file may lie there.
-    fn take_memory(&mut self, what: &'static str, from: u64, to: u64) -> Result<(), LoadError> {
-        self.take_beside(what, from, to, |other| other != what)
+    /// Reserves a zero-initialized range, which may overlap other segments of the same image.
+    fn reserve_bss(&mut self, image: &'static str, from: u64, to: u64) -> Result<(), LoadError> {
+        self.reserve_range(image, from, to, |other| other != image)
     }
 
-    fn take_beside(
+    fn reserve_range(
         &mut self,
-        what: &'static str,
+        image: &'static str,
         from: u64,
         to: u64,
-        is_other: impl Fn(&str) -> bool,
+        can_conflict: impl Fn(&str) -> bool,
     ) -> Result<(), LoadError> {
         let end = RAM_BASE + self.ram.len() as u64;
         if from < RAM_BASE || to > end {
-            return Err(LoadError::DoesNotFit { what, from, to, end });
+            return Err(LoadError::DoesNotFit { image, from, to, end });
         }
-        let mut others = self.taken.iter().filter(|(other, ..)| is_other(other));
+        let mut others = self.reserved.iter().filter(|(other, ..)| can_conflict(other));
         if let Some((other, ..)) = others.find(|(_, a, b)| from < *b && *a < to) {
-            return Err(LoadError::Overlap { what, other, from, to });
+            return Err(LoadError::Overlap { image, other, from, to });
         }
-        self.taken.push((what, from, to));
+        self.reserved.push((image, from, to));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! What the machine is made of at power-on: RAM, ROM, disks, the device tree, what is loaded.
+//! The machine's power-on contents: RAM, ROM, disks, the device tree and the image loader.
 
 pub(in crate::machine) mod disk;
 pub mod fdt;

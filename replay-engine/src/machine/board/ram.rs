@@ -1,4 +1,4 @@
-//! Guest RAM: bytes, which pages were written, which hold decoded code, and what was loaded.
+//! Guest RAM, with tracking of dirty pages, decoded code and the images loaded at boot.
 
 use bytes::Bytes;
 use memmap2::{MmapMut, MmapOptions};
@@ -6,29 +6,35 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut, Range};
 
-/// Bytes of a page.
+/// The size of a page in bytes.
 pub const PAGE: usize = 4096;
 
+/// Page flag: the page was written since the last [`Ram::take_dirty`].
 const DIRTY: u8 = 1;
+/// Page flag: the code cache holds instructions decoded from the page.
 const CODE: u8 = 2;
+/// Page flag: the page contains the range passed to [`Ram::watch`].
 const WATCHED: u8 = 4;
-/// Written since there is this RAM; what is not is zero.
+/// Page flag: the page was written at least once. Pages without this flag are all zero.
 const USED: u8 = 8;
-/// What a page is that takes any store: see [`Ram::takes_any_store`].
-const PLAIN: u8 = DIRTY | USED;
+/// The flags of a page whose stores need no tracking. See [`Ram::allows_fast_stores`].
+const FAST_STORES: u8 = DIRTY | USED;
 
-/// A mapping of their own, in huge pages where the host has them: a guest that writes all over its
-/// RAM is faster by a sixth. They are asked for here and not of the allocator, since one that is
-/// touched first can take milliseconds, which what a recorder allocates for a moment is not worth.
+/// A dedicated memory mapping for guest RAM, backed by huge pages if the host supports them.
+///
+/// Huge pages speed up a guest that writes all over its RAM by about a sixth. They are enabled here instead
+/// of in the global allocator because the first access to a huge page can take milliseconds, which is too
+/// slow for the recorder's short-lived allocations.
 #[derive(Debug)]
 struct Pages(MmapMut);
 
 impl Pages {
-    /// Zeros, which cost nothing until they are touched; none, if the host does not give so much.
+    /// Maps zeroed pages that use no host memory until they are touched. Returns `None` if the mapping fails.
     fn zeroed(bytes: usize) -> Option<Pages> {
-        // A guest may have more than the host, if it does not touch it all.
+        // Do not reserve swap, so that a guest can have more RAM than the host as long as it does not touch
+        // all of it.
         let map = MmapOptions::new().len(bytes).no_reserve_swap().map_anon().ok()?;
-        // A kernel may be built without huge pages.
+        // Ignore errors, because the host kernel may not support huge pages.
         #[cfg(target_os = "linux")]
         let _ = map.advise(memmap2::Advice::HugePage);
         Some(Pages(map))
@@ -53,7 +59,7 @@ impl DerefMut for Pages {
 
 impl Clone for Pages {
     fn clone(&self) -> Pages {
-        let mut copy = Pages::zeroed(self.0.len()).expect("the host has room for a copy of a guest's RAM");
+        let mut copy = Pages::zeroed(self.0.len()).expect("cannot allocate a copy of the guest's RAM");
         for (to, from) in copy.iter_mut().zip(self.iter()).filter(|(_, from)| **from != [0; PAGE]) {
             *to = *from;
         }
@@ -61,89 +67,91 @@ impl Clone for Pages {
     }
 }
 
-/// RAM with page tracking. Addresses are offsets from its base.
+/// Guest RAM with per-page write tracking. All addresses are offsets from the start of RAM.
 #[derive(Clone, Debug)]
 pub struct Ram {
     pages: Pages,
     flags: Vec<u8>,
-    /// Pages written since [`Ram::take_dirty`], each once.
+    /// The pages written since the last [`Ram::take_dirty`], without duplicates.
     dirty: Vec<u32>,
-    /// By page: from where to where it has decoded code, if it has any.
+    /// For each page with the `CODE` flag, the start and end offsets of its decoded instructions.
     code: Vec<[u16; 2]>,
-    /// What is watched.
+    /// The byte range whose writes are reported through `stale_code`.
     watched: Range<usize>,
-    /// Pages whose decoded code a write has outdated, and watched ones that were written.
+    /// Pages in which decoded code or the watched range has been overwritten.
     stale_code: Vec<u32>,
-    /// What was loaded from files, by where it begins; none lies over another.
+    /// The images loaded at boot, keyed by start offset. They do not overlap.
     loaded: BTreeMap<usize, Bytes>,
 }
 
 impl Ram {
-    /// `bytes` of zeros, a multiple of [`PAGE`], for checks: panics where the host has no room.
+    /// Allocates zeroed RAM like [`Ram::allocate`], but panics if the allocation fails. Intended for tests.
     pub fn new(bytes: usize) -> Ram {
-        Ram::allocate(bytes).unwrap_or_else(|| panic!("no {bytes} bytes of memory for a guest's RAM"))
+        Ram::allocate(bytes).unwrap_or_else(|| panic!("cannot allocate {bytes} bytes of guest RAM"))
     }
 
-    /// The same; none, if the host does not give so much. Pages cost nothing until they are
-    /// touched.
+    /// Allocates `bytes` of zeroed RAM, which must be a multiple of [`PAGE`]. Pages use no host memory until
+    /// they are touched. Returns `None` if the host refuses the allocation.
     pub fn allocate(bytes: usize) -> Option<Ram> {
-        assert!(bytes % PAGE == 0, "the manifest bounds memory to whole pages");
+        assert!(bytes % PAGE == 0, "RAM size {bytes} is not a multiple of the page size");
         let pages = Pages::zeroed(bytes)?;
         let (flags, code) = (vec![0; pages.len()], vec![[0; 2]; pages.len()]);
         let (dirty, stale_code, loaded) = (vec![], vec![], BTreeMap::new());
         Some(Ram { pages, flags, dirty, code, watched: 0..0, stale_code, loaded })
     }
 
-    /// Takes all of it from the host at once, and not as the guest touches it. Where the host can't
-    /// do that, it stays as it was.
+    /// Makes the host allocate all pages now instead of on first access. If the host cannot, the pages are
+    /// still allocated on demand.
     pub(in crate::machine) fn preallocate(&self) {
-        // Piece by piece: a process can't be stopped in the middle of one.
-        const PIECE: usize = 2 << 20;
+        // Populate in small steps, because the process cannot be stopped during an `madvise` call.
+        const STEP_BYTES: usize = 2 << 20;
         #[cfg(target_os = "linux")]
-        for from in (0..self.len()).step_by(PIECE) {
-            let bytes = PIECE.min(self.len() - from);
+        for from in (0..self.len()).step_by(STEP_BYTES) {
+            let bytes = STEP_BYTES.min(self.len() - from);
             if self.pages.0.advise_range(memmap2::Advice::PopulateWrite, from, bytes).is_err() {
                 return;
             }
         }
     }
 
-    /// Its size.
+    /// Returns the size of RAM in bytes.
     pub fn len(&self) -> usize {
         self.pages.len() * PAGE
     }
 
-    /// Whether it has no bytes.
+    /// Returns whether the size of RAM is zero.
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
 
-    /// Little-endian load of `N` bytes, `None` beyond the end.
+    /// Loads an `N`-byte little-endian value. Returns `None` if the address is out of range.
     #[inline(always)]
     pub fn load<const N: usize>(&self, at: u64) -> Option<u64> {
-        Some(value(self.slice(at, N)?.first_chunk::<N>()?))
+        Some(read_le(self.slice(at, N)?.first_chunk::<N>()?))
     }
 
-    /// The same of aligned bytes of a page, by its number.
+    /// Loads an aligned `N`-byte value from RAM page `page`, at the page offset of `va`.
     #[inline(always)]
     pub(in crate::machine) fn load_in<const N: usize>(&self, page: usize, va: u64) -> Option<u64> {
         let bytes = &self.pages.get(page)?[(va as usize % PAGE) & !(N - 1)..];
-        Some(value(bytes.first_chunk::<N>()?))
+        Some(read_le(bytes.first_chunk::<N>()?))
     }
 
-    /// Little-endian store of `N` bytes, `None` beyond the end. May not cross a page.
+    /// Stores an `N`-byte little-endian value. Returns `None` if the address is out of range or the store
+    /// crosses a page boundary.
     #[inline(always)]
     pub fn store<const N: usize>(&mut self, at: u64, value: u64) -> Option<()> {
         let at = usize::try_from(at).ok()?;
         let to = self.pages.get_mut(at / PAGE)?.get_mut(at % PAGE..at % PAGE + N)?;
         *to.first_chunk_mut::<N>()? = *value.to_le_bytes().first_chunk::<N>()?;
-        if self.flags[at / PAGE] != PLAIN {
+        if self.flags[at / PAGE] != FAST_STORES {
             self.mark_written(at..at + N);
         }
         Some(())
     }
 
-    /// Stores aligned bytes in a page, by its number, which [`Ram::takes_any_store`].
+    /// Stores an aligned `N`-byte value in RAM page `page`, at the page offset of `va`. The write is not
+    /// tracked, so [`Ram::allows_fast_stores`] must be true for the page.
     #[inline(always)]
     pub(in crate::machine) fn store_in<const N: usize>(&mut self, page: usize, va: u64, value: u64) -> bool {
         let to = self.pages.get_mut(page).map(|page| &mut page[(va as usize % PAGE) & !(N - 1)..]);
@@ -156,14 +164,14 @@ impl Ram {
         }
     }
 
-    /// Whether nobody is to be told of a store to a page: it is known to be written, has no
-    /// decoded code, and is not watched. Until [`Ram::take_dirty`], [`Ram::mark_code`] or
-    /// [`Ram::watch`].
+    /// Returns whether stores to a page can skip write tracking, because the page is already dirty, has no
+    /// decoded code and is not watched. The result is valid until the next call of [`Ram::take_dirty`],
+    /// [`Ram::mark_code`] or [`Ram::watch`].
     pub(in crate::machine) fn takes_any_store(&self, page: usize) -> bool {
-        self.flags.get(page) == Some(&PLAIN)
+        self.flags.get(page) == Some(&FAST_STORES)
     }
 
-    /// These bytes, which lie in one page, were written.
+    /// Updates the write tracking for a written byte range, which must be within one page.
     #[cold]
     fn mark_written(&mut self, bytes: Range<usize>) {
         let page = bytes.start / PAGE;
@@ -171,23 +179,23 @@ impl Ram {
         if *flags & DIRTY == 0 {
             self.dirty.push(page as u32);
         }
-        let meets = |from: usize, to: usize| bytes.start < to && from < bytes.end;
+        let overlaps = |from: usize, to: usize| bytes.start < to && from < bytes.end;
         let [from, to] = self.code[page].map(|at| page * PAGE + at as usize);
-        let is_code = *flags & CODE != 0 && meets(from, to);
-        if is_code || *flags & WATCHED != 0 && meets(self.watched.start, self.watched.end) {
+        let is_code = *flags & CODE != 0 && overlaps(from, to);
+        if is_code || *flags & WATCHED != 0 && overlaps(self.watched.start, self.watched.end) {
             self.stale_code.push(page as u32);
         }
-        // Data beside code leaves the code as it is.
-        *flags = *flags & if is_code { WATCHED } else { WATCHED | CODE } | PLAIN;
+        // A write to data that only shares a page with code does not invalidate the code.
+        *flags = *flags & if is_code { WATCHED } else { WATCHED | CODE } | FAST_STORES;
     }
 
-    /// The bytes at `at`, `None` if any lies beyond the end.
+    /// Returns `len` bytes at offset `at`, or `None` if the range extends past the end of RAM.
     pub fn slice(&self, at: u64, len: usize) -> Option<&[u8]> {
         let at = usize::try_from(at).ok()?;
         self.pages.as_flattened().get(at..at.checked_add(len)?)
     }
 
-    /// Writes bytes, across pages if need be; `None` if any lies beyond the end.
+    /// Writes bytes that may span several pages. Returns `None` if the range extends past the end of RAM.
     pub fn write(&mut self, at: u64, from: &[u8]) -> Option<()> {
         let at = usize::try_from(at).ok()?;
         let to = self.pages.as_flattened_mut().get_mut(at..at.checked_add(from.len())?)?;
@@ -195,7 +203,7 @@ impl Ram {
         if !from.is_empty() {
             let end = at + from.len();
             for page in at / PAGE..=(end - 1) / PAGE {
-                if self.flags[page] != PLAIN {
+                if self.flags[page] != FAST_STORES {
                     self.mark_written(at.max(page * PAGE)..end.min((page + 1) * PAGE));
                 }
             }
@@ -203,17 +211,19 @@ impl Ram {
         Some(())
     }
 
-    /// Keeps what was written from a file, where none was before: see [`Ram::loaded_page`].
+    /// Keeps the original bytes of an image loaded at offset `at`, for [`Ram::loaded_page`]. The image must
+    /// not overlap an earlier one.
     pub fn remember(&mut self, at: u64, bytes: Bytes) {
         self.loaded.insert(at as usize, bytes);
     }
 
-    /// Lets go of what was loaded, where no snapshot will be taken.
+    /// Frees the original bytes of the loaded images. Only snapshots need them.
     pub(crate) fn forget_files(&mut self) {
         self.loaded.clear();
     }
 
-    /// A page as files were loaded to it; none, if nothing is kept of one there.
+    /// Returns the contents of a page as they were loaded at boot, or `None` if no kept image covers the
+    /// page.
     pub fn loaded_page(&self, page: u32) -> Option<Cow<'_, [u8; PAGE]>> {
         let (from, to) = (page as usize * PAGE, (page as usize + 1) * PAGE);
         let mut bytes = None;
@@ -232,17 +242,17 @@ impl Ram {
         bytes.map(Cow::Owned)
     }
 
-    /// The bytes of all pages.
+    /// Returns all pages of RAM.
     pub fn pages(&self) -> &[[u8; PAGE]] {
         &self.pages
     }
 
-    /// The bytes of a page.
+    /// Returns the contents of one page.
     pub fn page(&self, page: u32) -> &[u8; PAGE] {
         &self.pages[page as usize]
     }
 
-    /// Pages written since the last call.
+    /// Returns the pages written since the last call, and marks them clean.
     pub(in crate::machine) fn take_dirty(&mut self) -> Vec<u32> {
         for page in &self.dirty {
             self.flags[*page as usize] &= !DIRTY;
@@ -250,18 +260,18 @@ impl Ram {
         std::mem::take(&mut self.dirty)
     }
 
-    /// Pages that were ever written: all others are zero.
+    /// Returns the pages that have ever been written. All other pages are zero.
     pub(crate) fn used(&self) -> impl Iterator<Item = u32> {
         (0u32..).zip(&self.flags).filter(|(_, flags)| **flags & USED != 0).map(|(page, _)| page)
     }
 
-    /// Pages written since the last [`Ram::take_dirty`].
+    /// Returns the dirty pages without marking them clean.
     pub fn dirty(&self) -> &[u32] {
         &self.dirty
     }
 
-    /// Notes that these bytes of a page are decoded code, so that a write to them is told; whether
-    /// it is the page's first.
+    /// Marks bytes `from..to` of a page as decoded code, so that writes to them are reported. Returns `true`
+    /// if the page had no decoded code before.
     pub(in crate::machine) fn mark_code(&mut self, page: u32, from: usize, to: usize) -> bool {
         let (flags, code) = (&mut self.flags[page as usize], &mut self.code[page as usize]);
         let is_new = *flags & CODE == 0;
@@ -271,25 +281,27 @@ impl Ram {
         is_new
     }
 
-    /// Has every write to these bytes, which lie in one page, told, as if they were code.
+    /// Watches a byte range within one page. Writes to the range are reported in the same way as writes to
+    /// decoded code.
     pub(in crate::machine) fn watch(&mut self, at: u64, len: usize) {
         self.flags[at as usize / PAGE] |= WATCHED;
         self.watched = at as usize..at as usize + len;
     }
 
-    /// Whether decoded code was outdated since the last [`Ram::take_stale_code`].
+    /// Returns whether decoded code or the watched range was overwritten since the last
+    /// [`Ram::take_stale_code`].
     #[inline(always)]
     pub fn has_stale_code(&self) -> bool {
         !self.stale_code.is_empty()
     }
 
-    /// Pages whose decoded code is outdated.
+    /// Returns and clears the list of pages whose decoded code or watched range was overwritten.
     pub fn take_stale_code(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.stale_code)
     }
 }
 
-fn value<const N: usize>(bytes: &[u8; N]) -> u64 {
+fn read_le<const N: usize>(bytes: &[u8; N]) -> u64 {
     let mut wide = [0; 8];
     for (to, from) in wide.iter_mut().zip(bytes) {
         *to = *from;

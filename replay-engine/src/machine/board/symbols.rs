@@ -1,4 +1,4 @@
-//! The functions of a program, by its symbol table.
+//! Maps physical addresses to function names, using an ELF symbol table.
 
 use super::loader::RAM_END_MAX;
 use crate::machine::RAM_BASE;
@@ -7,7 +7,8 @@ use elf::abi;
 use elf::endian::LittleEndian;
 use std::collections::BTreeSet;
 
-/// The functions of an ELF that have one of these physical addresses; none, if it is no ELF, or has no symbols.
+/// Returns the names of the functions that contain any of the given physical addresses. The result is empty
+/// if `bytes` is not an ELF file or has no symbol table.
 pub fn functions_at(bytes: &[u8], addresses: &[u64]) -> BTreeSet<String> {
     names_at(&functions(bytes).unwrap_or_default(), addresses)
 }
@@ -15,17 +16,17 @@ pub fn functions_at(bytes: &[u8], addresses: &[u64]) -> BTreeSet<String> {
 fn names_at(functions: &[(u64, u64, String)], addresses: &[u64]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for address in addresses {
-        let at = functions.partition_point(|(begin, ..)| begin <= address);
-        let Some((begin, size, name)) = at.checked_sub(1).and_then(|at| functions.get(at)) else { continue };
-        // Assembly says no sizes: such a function reaches to the next one.
-        if *size == 0 || address - begin < *size {
+        let at = functions.partition_point(|(start, ..)| start <= address);
+        let Some((start, size, name)) = at.checked_sub(1).and_then(|at| functions.get(at)) else { continue };
+        // Symbols from assembly code have size 0. Such a function is assumed to extend to the next symbol.
+        if *size == 0 || address - start < *size {
             found.insert(name.clone());
         }
     }
     found
 }
 
-/// Beginning, size and name of each, in the order of their physical addresses.
+/// Returns the physical address, size and name of each function, sorted by address.
 fn functions(bytes: &[u8]) -> Option<Vec<(u64, u64, String)>> {
     let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).ok()?;
     let (symbols, names) = file.symbol_table().ok()??;
@@ -42,7 +43,7 @@ fn functions(bytes: &[u8]) -> Option<Vec<(u64, u64, String)>> {
         is_code && symbol.st_shndx != abi::SHN_UNDEF && symbol.st_shndx != abi::SHN_ABS
     });
     let functions = functions.filter_map(|symbol| {
-        // Mapping symbols ($x) and local labels are no functions.
+        // Skip mapping symbols (`$x`) and local labels, which are not functions.
         let name = names.get(symbol.st_name as usize).ok().filter(|name| !name.is_empty())?;
         let is_named = !name.starts_with(['$', '.']);
         is_named.then_some((physical(symbol.st_value)?, symbol.st_size, name.to_string()))
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_in_a_function_has_its_name() {
+    fn resolves_addresses_to_function_names() {
         let functions = [(100, 0, "start".to_string()), (200, 50, "main".into()), (300, 10, "last".into())];
         let names = |addresses: &[u64]| names_at(&functions, addresses).into_iter().collect::<Vec<_>>();
         assert_eq!(names(&[150, 199]), ["start"]);

@@ -1,25 +1,25 @@
-//! Control and status registers.
+//! Reads and writes of the control and status registers (CSRs).
 
 use crate::machine::Machine;
 use crate::machine::hart::{Hart, envcfg, inhibit, irq, status};
 use crate::machine::mode::Mode;
 use crate::machine::page_table::{SV39, SV48, SV57};
 
-/// RV64GCB (ABCDFIM) with S and U.
+/// The value of `misa`: RV64 with extensions A, B, C, D, F, I and M, plus supervisor and user mode.
 const MISA: u64 = 2 << 62 | 1 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 5 | 1 << 8 | 1 << 12 | 1 << 18 | 1 << 20;
-/// Exceptions that can be delegated: all but M-mode's own environment call.
+/// The writable bits of `medeleg`. Every exception can be delegated except an environment call from M-mode.
 const MEDELEG: u64 = 0xb3ff;
-/// `fcsr`'s lower part; `frm` is the rest.
+/// The `fflags` bits of `fcsr`. The bits above them are `frm`.
 const FFLAGS: u8 = 0x1f;
 const FRM_SHIFT: u32 = 5;
-/// TM of `mcounteren`.
+/// The TM bit of `mcounteren`.
 const TIME: u64 = 1 << 1;
-/// `tinfo` of a trigger that is not there: `tselect` stays at the first one, whose `tdata1` has
-/// type 0. A program that looks for triggers finds none, and does not trap on the way.
+/// The value of `tinfo` for a trigger that does not exist. `tselect` and `tdata1` always read as 0, so
+/// software that probes for debug triggers finds none and does not trap.
 const NO_TRIGGER: u64 = 1;
 
 impl Machine {
-    /// Reads a CSR; `None` is an illegal instruction.
+    /// Reads a CSR. Returns `None` if the access must raise an illegal-instruction exception.
     pub(in crate::machine) fn csr_read(&self, csr: u32) -> Option<u64> {
         let h = &self.hart;
         if Mode::from_bits(u64::from(csr >> 8 & 3)) > h.mode {
@@ -40,7 +40,7 @@ impl Machine {
             0x142 => h.scause,
             0x143 => h.stval,
             0x144 => h.mip() & h.mideleg,
-            0x14d if !may_compare(h) => return None,
+            0x14d if !can_access_stimecmp(h) => return None,
             0x14d => h.stimecmp,
             0x180 if self.satp_is_trapped() => return None,
             0x180 => h.satp,
@@ -95,7 +95,7 @@ impl Machine {
         self.hart.mode == Mode::Supervisor && self.hart.mstatus & status::TVM != 0
     }
 
-    /// Writes a CSR; `None` is an illegal instruction.
+    /// Writes a CSR. Returns `None` if the access must raise an illegal-instruction exception.
     pub(in crate::machine) fn csr_write(&mut self, csr: u32, value: u64) -> Option<()> {
         if csr >> 10 == 3 || Mode::from_bits(u64::from(csr >> 8 & 3)) > self.hart.mode {
             return None;
@@ -117,7 +117,7 @@ impl Machine {
             0x142 => h.scause = value,
             0x143 => h.stval = value,
             0x144 => h.mip_soft = masked(h.mip_soft, h.mideleg & irq::SSI),
-            0x14d if !may_compare(h) => return None,
+            0x14d if !can_access_stimecmp(h) => return None,
             0x14d => {
                 h.stimecmp = value;
                 self.follow_stimecmp();
@@ -134,8 +134,8 @@ impl Machine {
                 h.menvcfg = value & (envcfg::FIOM | envcfg::ADUE | envcfg::STCE);
                 self.follow_stimecmp();
             }
-            // As if behind this instruction: the next one reads what is written to a counter,
-            // or where it stopped.
+            // Counter writes take effect after this instruction (`icount + 1`), so the next instruction reads
+            // exactly the written or frozen value.
             0x320 => h.inhibit_counters(value, icount + 1),
             0x340 => h.mscratch = value,
             0x341 => h.mepc = value & !1,
@@ -161,7 +161,8 @@ impl Machine {
         Some(())
     }
 
-    /// No mode or translation depends on these: nothing more is to be updated.
+    /// Writes `fflags`, `frm` or `fcsr`. These do not affect address translation, so `update_paging` is not
+    /// needed.
     fn write_float_csr(&mut self, csr: u32, value: u8) -> Option<()> {
         let h = &mut self.hart;
         if h.mstatus & status::FS == 0 {
@@ -216,7 +217,7 @@ impl Machine {
     }
 }
 
-/// Whether `stimecmp` is there for this mode.
-fn may_compare(hart: &Hart) -> bool {
+/// Returns whether the hart may access `stimecmp` in its current privilege mode.
+fn can_access_stimecmp(hart: &Hart) -> bool {
     hart.mode == Mode::Machine || (hart.mcounteren & TIME != 0 && hart.menvcfg & envcfg::STCE != 0)
 }

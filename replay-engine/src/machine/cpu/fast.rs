@@ -1,49 +1,50 @@
-//! Translations that loads and stores find with one compare: a cache of the TLB, or of the
-//! identity where nothing is translated.
+//! The fast TLB, which lets a load or store find its RAM page with a single comparison.
 //!
-//! Nothing here is state. An entry is only ever what the slow path has allowed under the same
-//! rights, and goes as soon as the TLB's own entry does, so the guest can't tell.
+//! It caches entries of the architectural TLB, or identity mappings if translation is off. It is not guest
+//! state, and the guest cannot observe it: an entry is added only after the slow path has allowed the access
+//! with the same privileges, and is removed together with its architectural TLB entry.
 
 use crate::machine::hart::TLB_ENTRIES;
 use crate::machine::mode::Mode;
 
-/// A page of RAM as it is seen.
+/// A mapping from a virtual page to a RAM page.
 #[derive(Clone, Copy)]
 struct Entry {
-    /// The virtual address of its first byte; one that no access has, if empty.
+    /// The virtual address of the page. An empty entry has a value that matches no access.
     tag: u64,
-    /// Its number in RAM.
+    /// The page number in RAM.
     page: usize,
 }
 
-/// What is compared has at most three of the low twelve bits.
+/// An entry that never matches, because a lookup key has at most three of its low 12 bits set.
 const EMPTY: Entry = Entry { tag: u64::MAX, page: 0 };
 
-/// Under whose rights data is accessed: a set of entries for each.
+/// The privileges of a data access, like QEMU's `mmu_idx`. Each variant has its own set of entries, and its
+/// discriminant is the index of the first one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub(in crate::machine) enum Rights {
-    /// No translation.
+    /// Addresses are neither translated nor checked.
     Bare = 0,
     User = TLB_ENTRIES,
     Supervisor = 2 * TLB_ENTRIES,
-    /// Supervisor that may access user pages.
+    /// Supervisor mode with `mstatus.SUM` set, which allows access to user pages.
     SupervisorSum = 3 * TLB_ENTRIES,
-    /// Anything that is rare: never cached.
+    /// Rare combinations of privileges, which are never cached.
     Other = 4 * TLB_ENTRIES,
 }
 
 const SETS: usize = 5;
 const ENTRIES: usize = SETS * TLB_ENTRIES;
-const _: () = assert!(ENTRIES <= 1 << 16, "a place is a u16");
+const _: () = assert!(ENTRIES <= 1 << 16, "an entry index must fit in a u16");
 
 impl Rights {
-    /// Of this mode of translated accesses, or of none.
+    /// Selects the set of entries for the privilege mode `paging` and the `mstatus` bits SUM and MXR.
     pub(in crate::machine) fn of(paging: Option<Mode>, sum: bool, mxr: bool) -> Rights {
         match paging {
             None => Rights::Bare,
             Some(_) if mxr => Rights::Other,
-            // Checked at each access: the TLB has none of it.
+            // The architectural TLB has no M-mode entries, so PMP must check every access.
             Some(Mode::Machine) => Rights::Other,
             Some(Mode::User) => Rights::User,
             Some(_) if sum => Rights::SupervisorSum,
@@ -52,18 +53,18 @@ impl Rights {
     }
 }
 
-/// Entries, and which of them are not empty: most flushes come when the guest has touched few
-/// pages since the last.
-struct Entries {
+/// A table of entries that tracks which ones are in use. This makes flushes cheap, because a guest usually
+/// touches few pages between them.
+struct Table {
     all: Box<[Entry; ENTRIES]>,
-    /// Places that were filled since all were empty; a place that was emptied alone may be here
-    /// twice. With [`ENTRIES`] of them it says nothing any more.
+    /// The indices filled since the last full flush. An index can appear twice if its entry was invalidated
+    /// and refilled. The list stops growing at [`ENTRIES`] elements and is then incomplete.
     used: Vec<u16>,
 }
 
-impl Entries {
-    fn new() -> Entries {
-        Entries { all: Box::new([EMPTY; ENTRIES]), used: Vec::with_capacity(ENTRIES) }
+impl Table {
+    fn new() -> Table {
+        Table { all: Box::new([EMPTY; ENTRIES]), used: Vec::with_capacity(ENTRIES) }
     }
 
     fn put(&mut self, slot: usize, entry: Entry) {
@@ -83,29 +84,29 @@ impl Entries {
     }
 }
 
-/// The entries, of loads and of stores apart.
+/// The fast TLB of one hart, with separate tables for loads and stores.
 pub(in crate::machine) struct FastTlb {
-    loads: Entries,
-    /// Only of pages that take any store without telling anybody.
-    stores: Entries,
-    rights: Rights,
+    loads: Table,
+    /// Contains only pages whose stores need no write tracking.
+    stores: Table,
+    mmu_index: Rights,
 }
 
 impl FastTlb {
     pub(in crate::machine) fn new() -> FastTlb {
-        FastTlb { loads: Entries::new(), stores: Entries::new(), rights: Rights::Other }
+        FastTlb { loads: Table::new(), stores: Table::new(), mmu_index: Rights::Other }
     }
 
-    /// From now on accesses have these rights.
-    pub(in crate::machine) fn set_rights(&mut self, rights: Rights) {
-        self.rights = rights;
+    /// Selects the set of entries that later lookups and insertions use.
+    pub(in crate::machine) fn set_rights(&mut self, mmu_index: Rights) {
+        self.mmu_index = mmu_index;
     }
 
     fn slot(&self, va: u64) -> usize {
-        self.rights as usize + (va >> 12) as usize % TLB_ENTRIES
+        self.mmu_index as usize + (va >> 12) as usize % TLB_ENTRIES
     }
 
-    /// The page of RAM that `N` aligned bytes at `va` lie in, if that is known.
+    /// Returns the RAM page for an `N`-byte access at `va`, or `None` if the access is misaligned or misses.
     #[inline(always)]
     pub(in crate::machine) fn find<const N: usize>(&self, va: u64, is_store: bool) -> Option<usize> {
         let entries = if is_store { &self.stores } else { &self.loads };
@@ -114,36 +115,36 @@ impl FastTlb {
         (page_and_low_bits == entry.tag).then_some(entry.page)
     }
 
-    /// `va` was allowed, and lies in this page of RAM.
+    /// Caches that an access to `va` was allowed and maps to RAM page `page`.
     pub(in crate::machine) fn learn(&mut self, va: u64, page: usize, is_store: bool) {
         let slot = self.slot(va);
         let entries = if is_store { &mut self.stores } else { &mut self.loads };
-        if self.rights != Rights::Other {
+        if self.mmu_index != Rights::Other {
             entries.put(slot, Entry { tag: va & !0xfff, page });
         }
     }
 
-    /// The TLB's entry of `vpn` is another one now.
+    /// Invalidates the entries derived from the architectural TLB slot for `vpn`, which has been replaced.
     pub(in crate::machine) fn forget_entry(&mut self, vpn: u64) {
         for entries in [&mut self.loads, &mut self.stores] {
-            for rights in [Rights::User, Rights::Supervisor, Rights::SupervisorSum] {
-                entries.all[rights as usize + vpn as usize % TLB_ENTRIES] = EMPTY;
+            for mmu_index in [Rights::User, Rights::Supervisor, Rights::SupervisorSum] {
+                entries.all[mmu_index as usize + vpn as usize % TLB_ENTRIES] = EMPTY;
             }
         }
     }
 
-    /// Nothing is known any more.
+    /// Invalidates all entries.
     pub(in crate::machine) fn forget(&mut self) {
         self.loads.clear();
         self.stores.clear();
     }
 
-    /// Which pages take any store is not known any more.
+    /// Invalidates all entries for stores.
     pub(in crate::machine) fn forget_stores(&mut self) {
         self.stores.clear();
     }
 
-    /// This page does not take any store any more.
+    /// Invalidates the store entries for one RAM page, whose writes must now be tracked.
     pub(in crate::machine) fn forget_stores_to(&mut self, page: usize) {
         for entry in self.stores.all.iter_mut().filter(|entry| entry.page == page) {
             *entry = EMPTY;
@@ -156,81 +157,82 @@ mod tests {
     use super::*;
     use crate::schedule::Seeded;
 
-    /// Those whose entries go with the TLB's.
+    /// The sets whose entries are derived from the architectural TLB.
     const TRANSLATED: [Rights; 3] = [Rights::User, Rights::Supervisor, Rights::SupervisorSum];
 
-    /// What a page is found under, by loads and by stores.
-    fn found(fast: &mut FastTlb, rights: Rights, va: u64) -> [Option<usize>; 2] {
-        fast.set_rights(rights);
+    /// Looks up `va` for a load and for a store.
+    fn lookup(fast: &mut FastTlb, mmu_index: Rights, va: u64) -> [Option<usize>; 2] {
+        fast.set_rights(mmu_index);
         [false, true].map(|is_store| fast.find::<8>(va, is_store))
     }
 
-    /// Fills so often, and forgets; `forgets`: each place is emptied before it is filled.
-    fn fill_and_forget(fast: &mut FastTlb, random: &mut Seeded, puts: usize, forgets: bool) {
-        let mut learnt = vec![];
-        for put in 0..puts {
-            let rights = TRANSLATED[random.below(3) as usize];
+    /// Inserts `count` random entries, flushes, and checks that none remains. If `invalidate_first` is set,
+    /// each slot is invalidated before it is filled.
+    fn fill_and_flush(fast: &mut FastTlb, random: &mut Seeded, count: usize, invalidate_first: bool) {
+        let mut inserted = vec![];
+        for n in 0..count {
+            let mmu_index = TRANSLATED[random.below(3) as usize];
             let va = random.below(2 * TLB_ENTRIES as u64) << 12;
-            if forgets {
+            if invalidate_first {
                 fast.forget_entry(va >> 12);
-                for rights in TRANSLATED {
-                    assert_eq!(found(fast, rights, va), [None; 2], "put {put} of {puts}");
+                for mmu_index in TRANSLATED {
+                    assert_eq!(lookup(fast, mmu_index, va), [None; 2], "insertion {n} of {count}");
                 }
             }
-            fast.set_rights(rights);
-            fast.learn(va, put, false);
-            fast.learn(va, put, true);
-            assert_eq!(found(fast, rights, va), [Some(put); 2], "put {put} of {puts}");
-            learnt.push((rights, va));
+            fast.set_rights(mmu_index);
+            fast.learn(va, n, false);
+            fast.learn(va, n, true);
+            assert_eq!(lookup(fast, mmu_index, va), [Some(n); 2], "insertion {n} of {count}");
+            inserted.push((mmu_index, va));
         }
-        if forgets {
+        if invalidate_first {
             assert_eq!(
                 (fast.loads.used.len(), fast.stores.used.len()),
-                (puts.min(ENTRIES), puts.min(ENTRIES))
+                (count.min(ENTRIES), count.min(ENTRIES))
             );
         }
         fast.forget();
-        for (rights, va) in learnt {
-            assert_eq!(found(fast, rights, va), [None; 2], "{rights:?} {va:#x}, {puts} puts");
+        for (mmu_index, va) in inserted {
+            assert_eq!(lookup(fast, mmu_index, va), [None; 2], "{mmu_index:?} {va:#x}, {count} insertions");
         }
         let all = fast.loads.all.iter().chain(fast.stores.all.iter());
-        assert_eq!(all.filter(|entry| entry.tag != EMPTY.tag).count(), 0, "{puts} puts");
+        assert_eq!(all.filter(|entry| entry.tag != EMPTY.tag).count(), 0, "{count} insertions");
     }
 
-    /// However many places are known to be filled, and where they are too many to be known.
+    /// Covers both ways of flushing: using the list of filled indices, and clearing the whole table.
     #[test]
-    fn what_is_forgotten_is_not_found() {
+    fn flush_removes_all_entries() {
         let mut random = Seeded::new(1);
         let mut fast = FastTlb::new();
         let half = ENTRIES / 2;
-        for puts in [0, 1, 100, half - 1, half, half + 1, ENTRIES - 1, ENTRIES, ENTRIES + 1, 3 * ENTRIES] {
-            for forgets in [false, true] {
-                fill_and_forget(&mut fast, &mut random, puts, forgets);
+        for count in [0, 1, 100, half - 1, half, half + 1, ENTRIES - 1, ENTRIES, ENTRIES + 1, 3 * ENTRIES] {
+            for invalidate_first in [false, true] {
+                fill_and_flush(&mut fast, &mut random, count, invalidate_first);
             }
         }
     }
 
     #[test]
-    fn a_page_is_forgotten_with_all_its_stores_and_nothing_else() {
-        let rights = [Rights::Bare, Rights::User, Rights::Supervisor, Rights::SupervisorSum];
+    fn flushing_stores_to_a_page_keeps_other_entries() {
+        let sets = [Rights::Bare, Rights::User, Rights::Supervisor, Rights::SupervisorSum];
         let mut fast = FastTlb::new();
         let page_of = |number: u64| number as usize % 5;
-        for rights in rights {
-            fast.set_rights(rights);
+        for mmu_index in sets {
+            fast.set_rights(mmu_index);
             for number in 0..100u64 {
                 fast.learn(number << 12, page_of(number), false);
                 fast.learn(number << 12, page_of(number), true);
             }
         }
         fast.forget_stores_to(3);
-        for rights in rights {
+        for mmu_index in sets {
             for number in 0..100u64 {
                 let page = page_of(number);
                 let expected = [Some(page), (page != 3).then_some(page)];
-                assert_eq!(found(&mut fast, rights, number << 12), expected, "{rights:?} {number}");
+                assert_eq!(lookup(&mut fast, mmu_index, number << 12), expected, "{mmu_index:?} {number}");
             }
         }
         fast.forget_stores();
-        assert_eq!(found(&mut fast, Rights::User, 1 << 12), [Some(1), None]);
+        assert_eq!(lookup(&mut fast, Rights::User, 1 << 12), [Some(1), None]);
     }
 }

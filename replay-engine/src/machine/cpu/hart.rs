@@ -1,4 +1,4 @@
-//! A hart's architectural state: registers, CSRs, TLB, reservation.
+//! The architectural state of a hart: registers, CSRs, TLB and LR/SC reservation.
 
 use crate::machine::MachineVersion;
 pub use crate::machine::mode::Mode;
@@ -8,7 +8,7 @@ use crate::stored::{Stored, stored};
 use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 
-/// Bits of `mip`/`mie`.
+/// The interrupt bits of `mip` and `mie`.
 #[allow(missing_docs)]
 pub mod irq {
     pub const SSI: u64 = 1 << 1;
@@ -21,7 +21,7 @@ pub mod irq {
     pub const ALL: u64 = SUPERVISOR | MSI | MTI | MEI;
 }
 
-/// Bits of `mstatus`.
+/// The fields of `mstatus`.
 #[allow(missing_docs)]
 pub mod status {
     pub const SIE: u64 = 1 << 1;
@@ -31,7 +31,7 @@ pub mod status {
     pub const SPP: u64 = 1 << 8;
     pub const MPP: u64 = 3 << 11;
     pub const MPP_SHIFT: u32 = 11;
-    /// The state of floating point: off, initial, clean, or (all ones) dirty.
+    /// The floating-point unit's status: off, initial, clean or dirty (both bits set).
     pub const FS: u64 = 3 << 13;
     pub const MPRV: u64 = 1 << 17;
     pub const SUM: u64 = 1 << 18;
@@ -39,84 +39,87 @@ pub mod status {
     pub const TVM: u64 = 1 << 20;
     pub const TW: u64 = 1 << 21;
     pub const TSR: u64 = 1 << 22;
-    /// UXL and SXL, both 64-bit, read-only.
+    /// The read-only UXL and SXL fields, both set to 64 bits.
     pub const XL: u64 = 2 << 32 | 2 << 34;
-    /// Some state is dirty; read-only, and made when it is read.
+    /// The read-only summary bit that is set when FS is dirty. It is computed on each read.
     pub const SD: u64 = 1 << 63;
     pub const SSTATUS: u64 = SIE | SPIE | SPP | FS | SUM | MXR | 3 << 32;
 }
 
-/// Bits of `menvcfg` and `senvcfg`; the extensions that have the others are not there.
+/// The implemented bits of `menvcfg` and `senvcfg`. The other bits belong to unsupported extensions.
 #[allow(missing_docs)]
 pub mod envcfg {
-    /// Fences of devices order memory too, which here they always do.
+    /// Makes I/O fences also order memory accesses, which this machine always does anyway.
     pub const FIOM: u64 = 1;
-    /// A walk sets A and D of a page-table entry; without it an access that needs them set is a
-    /// page fault, and they are software's (Svadu's, and Svade's).
+    /// Makes the page-table walk set the A and D bits (Svadu). If this bit is clear, an access that needs
+    /// them raises a page fault so that software can set them (Svade).
     pub const ADUE: u64 = 1 << 61;
-    /// `stimecmp` drives STIP.
+    /// Enables `stimecmp` (Sstc), which then drives STIP.
     pub const STCE: u64 = 1 << 63;
 }
 
-/// Bits of `mcountinhibit`.
+/// The bits of `mcountinhibit`.
 #[allow(missing_docs)]
 pub mod inhibit {
     pub const CY: u64 = 1;
     pub const IR: u64 = 1 << 2;
 }
 
-/// An exception: what `*cause` and `*tval` will hold.
+/// A trap, as the values to write to `mcause` and `mtval` or to `scause` and `stval`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trap {
-    /// Exception code.
+    /// The exception code.
     pub cause: u64,
-    /// Trap value.
+    /// The trap value, such as the faulting address.
     pub tval: u64,
 }
 
-/// Entries of the TLB; direct-mapped by the low bits of the page number.
+/// The number of TLB entries. The TLB is direct-mapped by the low bits of the virtual page number.
 pub const TLB_ENTRIES: usize = 256;
 
-/// One translation. Guest-visible until `sfence.vma`, so part of every snapshot.
+/// A cached address translation. Snapshots include the TLB, because a guest can observe stale entries until
+/// it executes `sfence.vma`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TlbEntry {
-    /// Virtual page number, `u64::MAX` for an empty entry.
+    /// The virtual page number, or `u64::MAX` if the entry is empty.
     pub vpn: u64,
-    /// Physical page number.
+    /// The physical page number.
     pub ppn: u64,
-    /// R 2, W 4, X 8, U 16 as in a PTE; W only once D is set, and none that PMP denies.
+    /// The R, W, X and U bits of the page-table entry, without any permissions that PMP denies. W is included
+    /// only if the page's D bit is set.
     pub permissions: u8,
-    /// Of the leaf entry it was made from: 0 for a page of 4 KiB, 1 for 2 MiB, and 512 times as much each.
+    /// The page-table level of the leaf entry: 0 for a 4 KiB page, 1 for 2 MiB, 2 for 1 GiB, and so on.
     pub level: u8,
 }
 
 stored!(TlbEntry { vpn, ppn, permissions, level });
 
 impl TlbEntry {
-    /// No translation.
+    /// An entry that matches no address.
     pub const EMPTY: TlbEntry = TlbEntry { vpn: u64::MAX, ppn: 0, permissions: 0, level: 0 };
 }
 
-/// The hart. Everything in here is state; nothing is a cache that may be dropped. Its registers
-/// are at its beginning.
+/// A RISC-V hardware thread. Every field is guest state, including the TLB, so none may be discarded like a
+/// cache. The integer registers come first in memory because the interpreter uses them most.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[repr(C)]
 #[allow(missing_docs)]
 pub struct Hart {
     pub x: Registers,
     pub pc: u64,
-    /// f0..f31; a binary32 has ones above it.
+    /// The floating-point registers f0 to f31. Single-precision values are NaN-boxed.
     pub f: [u64; 32],
-    /// `frm` and `fflags`.
+    /// The rounding mode (`frm`) and the accrued exception flags (`fflags`).
     pub fcsr: u8,
     pub mode: Mode,
-    /// LR's physical address and the value loaded there.
+    /// The RAM offset and the loaded value of the last LR instruction, while its reservation is valid.
     pub reservation: Option<(u64, u64)>,
     pub mstatus: u64,
     pub mie: u64,
-    /// SSIP, STIP and SEIP as software wrote them.
+    /// The SSIP, STIP and SEIP bits of `mip` as written by software.
     pub mip_soft: u64,
-    /// MSIP, MTIP, MEIP and SEIP as the devices drive them, and STIP as `stimecmp` does.
+    /// The bits of `mip` that hardware drives: MSIP, MTIP, MEIP and SEIP from devices, and STIP from
+    /// `stimecmp`.
     pub lines: u64,
     pub medeleg: u64,
     pub mideleg: u64,
@@ -138,24 +141,24 @@ pub struct Hart {
     pub senvcfg: u64,
     pub satp: u64,
     pub stimecmp: u64,
-    /// `menvcfg.STCE` is set, and virtual time has come to `stimecmp`.
+    /// Whether `menvcfg.STCE` is set and the timer has reached `stimecmp`.
     pub stimecmp_passed: bool,
-    /// Added to icount by `mcycle`; all it has while it is inhibited. It counts what all harts
-    /// execute, as QEMU's does under icount: a counter that stood still in other harts' turns
-    /// would not be time for whoever takes it as that.
+    /// The value added to the icount to get `mcycle`, or the whole value of `mcycle` while the counter is
+    /// inhibited. As in QEMU's icount mode, `mcycle` counts the instructions of all harts, so that guests can
+    /// use it as a clock.
     pub cycle_offset: u64,
-    /// The same of `minstret`, which counts what this hart retires: in other harts' turns it is all
-    /// that `minstret` has.
+    /// The value added to the icount to get `minstret`, which counts only this hart's retired instructions.
+    /// While the counter is inhibited or another hart is running, this is the whole value of `minstret`.
     pub instret_offset: u64,
-    /// Waits in WFI.
+    /// Whether the hart has executed WFI and has not resumed yet.
     pub is_idle: bool,
-    /// The iothread wants the hart out of its run, to look at its lines.
+    /// Whether the iothread has kicked the hart so that it rereads its interrupt lines.
     pub kick_pending: bool,
-    /// How often that happened: `mhpmcounter3`.
+    /// The number of kicks handled so far. The guest can read it as `mhpmcounter3`.
     pub kicks: u64,
-    /// The page being fetched from: virtual and physical number.
+    /// The virtual and physical page numbers of the page that instructions are being fetched from.
     pub fetch_page: Option<(u64, u64)>,
-    #[serde(serialize_with = "known")]
+    #[serde(serialize_with = "serialize_valid_entries")]
     pub tlb: Vec<TlbEntry>,
 }
 
@@ -200,16 +203,16 @@ stored!(Hart {
     tlb,
 });
 
-/// The entries that there are.
-fn known<S: Serializer>(tlb: &[TlbEntry], serializer: S) -> Result<S::Ok, S::Error> {
+/// Serializes the TLB without its empty entries.
+fn serialize_valid_entries<S: Serializer>(tlb: &[TlbEntry], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(tlb.iter().filter(|entry| **entry != TlbEntry::EMPTY))
 }
 
-/// Registers with the sink and padding: any byte is an index.
+/// The length of the register array. It is padded so that any `u8` is a valid index.
 const REGISTERS: usize = 256;
 
-/// x0..x31, then the sink of writes to x0, then padding, so that no index needs a check. The sink
-/// is no state: only the 32 are compared, and serialized.
+/// The integer registers x0 to x31, followed by a scratch slot that receives writes to x0, and by padding
+/// that makes bounds checks unnecessary. Only the 32 registers are compared and serialized.
 #[derive(Clone, Debug)]
 pub struct Registers([u64; REGISTERS]);
 
@@ -258,7 +261,7 @@ impl Stored for Registers {
 }
 
 impl Hart {
-    /// After reset, about to execute at `pc`.
+    /// Creates a hart in its reset state, about to execute the instruction at `pc`.
     pub fn new(pc: u64) -> Hart {
         Hart {
             x: Registers([0; REGISTERS]),
@@ -280,7 +283,7 @@ impl Hart {
             mscratch: 0,
             mcounteren: 0,
             mcountinhibit: 0,
-            // As QEMU's hart begins: many kernels for it never set A and D.
+            // Match QEMU's reset value, because many kernels written for QEMU never set the A and D bits.
             menvcfg: envcfg::ADUE,
             pmp: Pmp::default(),
             stvec: 0,
@@ -303,18 +306,18 @@ impl Hart {
         }
     }
 
-    /// `mstatus` as the guest reads it.
+    /// Returns `mstatus` as the guest reads it, including the SD bit.
     pub fn status(&self) -> u64 {
         let is_dirty = self.mstatus & status::FS == status::FS;
         self.mstatus | if is_dirty { status::SD } else { 0 }
     }
 
-    /// The tick that drives STIP; none, while `stimecmp` does not.
+    /// Returns `stimecmp`, or `None` if `menvcfg.STCE` disables it.
     pub(in crate::machine) fn supervisor_compare(&self) -> Option<u64> {
         (self.menvcfg & envcfg::STCE != 0).then_some(self.stimecmp)
     }
 
-    /// `mip` as the guest reads it.
+    /// Returns `mip` as the guest reads it.
     pub fn mip(&self) -> u64 {
         let mut soft = self.mip_soft;
         if self.menvcfg & envcfg::STCE != 0 {
@@ -323,32 +326,33 @@ impl Hart {
         soft | self.lines
     }
 
-    /// `mcycle`, read by the instruction at `icount`.
+    /// Returns the value of `mcycle` for the instruction at `icount`.
     pub fn cycle(&self, icount: u64) -> u64 {
         self.counted(inhibit::CY, icount).wrapping_add(self.cycle_offset)
     }
 
-    /// `minstret`, read by the instruction at `icount`.
+    /// Returns the value of `minstret` for the instruction at `icount`.
     pub fn instret(&self, icount: u64) -> u64 {
         self.counted(inhibit::IR, icount).wrapping_add(self.instret_offset)
     }
 
-    /// Its turn is over at `icount`: `instret` stays, and is that of icount 0, until its next one.
+    /// Freezes `minstret` when the hart is descheduled at `icount`. Until the hart runs again, `instret(0)`
+    /// returns the frozen value.
     pub(in crate::machine) fn stop_retiring(&mut self, icount: u64) {
         self.instret_offset = self.instret(icount);
     }
 
-    /// Its turn begins at `icount`.
+    /// Resumes `minstret` when the hart is scheduled again at `icount`.
     pub(in crate::machine) fn go_on_retiring(&mut self, icount: u64) {
         self.instret_offset = self.instret_offset.wrapping_sub(self.counted(inhibit::IR, icount));
     }
 
-    /// What counts of `icount` in a counter by its bit of `mcountinhibit`.
+    /// Returns `icount`, or 0 if the counter with the given `mcountinhibit` bit is inhibited.
     pub(in crate::machine) fn counted(&self, bit: u64, icount: u64) -> u64 {
         if self.mcountinhibit & bit == 0 { icount } else { 0 }
     }
 
-    /// Writes `mcountinhibit`; the counters go on from, or stay at, what they are at `icount`.
+    /// Writes `mcountinhibit`. Each counter stops at, or continues from, its value at `icount`.
     pub(in crate::machine) fn inhibit_counters(&mut self, value: u64, icount: u64) {
         let (cycle, instret) = (self.cycle(icount), self.instret(icount));
         self.mcountinhibit = value & (inhibit::CY | inhibit::IR);
@@ -356,17 +360,18 @@ impl Hart {
         self.instret_offset = instret.wrapping_sub(self.counted(inhibit::IR, icount));
     }
 
-    /// Whether WFI ends: an enabled interrupt is pending, even if masked globally.
+    /// Returns whether the hart should resume from WFI. This requires a kick or a pending interrupt that is
+    /// enabled in `mie`, even if interrupts are globally disabled.
     pub fn has_wakeup(&self) -> bool {
         self.kick_pending || self.mip() & self.mie != 0
     }
 
-    /// Whether it waits in WFI with nothing to wake it.
+    /// Returns whether the hart is in WFI with no wakeup pending.
     pub fn is_waiting(&self) -> bool {
         self.is_idle && !self.has_wakeup()
     }
 
-    /// The interrupt to take now, by cause number.
+    /// Returns the cause number of the highest-priority interrupt that the hart can take now.
     pub fn pending_interrupt(&self) -> Option<u64> {
         let pending = self.mip() & self.mie;
         if pending == 0 {
@@ -387,12 +392,13 @@ impl Hart {
         [11, 3, 7, 9, 1, 5].into_iter().find(|cause| chosen >> cause & 1 != 0)
     }
 
-    /// Enters the handler of an exception or (top bit of `cause`) an interrupt.
+    /// Enters the trap handler. The top bit of `cause` distinguishes an interrupt from an exception.
     pub fn enter_trap(&mut self, cause: u64, tval: u64) {
         let is_interrupt = cause >> 63 != 0;
         let code = cause & 63;
         let delegated = if is_interrupt { self.mideleg } else { self.medeleg };
-        // An instruction that raises an exception does not retire: icount counts it, `minstret` not.
+        // An instruction that raises an exception does not retire, so `minstret` must not count it although
+        // the icount does.
         if !is_interrupt && self.mcountinhibit & inhibit::IR == 0 {
             self.instret_offset = self.instret_offset.wrapping_sub(1);
         }
@@ -424,7 +430,7 @@ impl Hart {
         self.is_idle = false;
     }
 
-    /// `mret`.
+    /// Updates the privilege mode and `mstatus` for `mret`. The caller sets pc.
     pub fn return_machine(&mut self) {
         let mode = Mode::from_bits(self.mstatus >> status::MPP_SHIFT);
         let mie = if self.mstatus & status::MPIE != 0 { status::MIE } else { 0 };
@@ -437,7 +443,7 @@ impl Hart {
         self.fetch_page = None;
     }
 
-    /// `sret`.
+    /// Updates the privilege mode and `mstatus` for `sret`. The caller sets pc.
     pub fn return_supervisor(&mut self) {
         let mode = if self.mstatus & status::SPP != 0 { Mode::Supervisor } else { Mode::User };
         let sie = if self.mstatus & status::SPIE != 0 { status::SIE } else { 0 };
@@ -447,13 +453,13 @@ impl Hart {
         self.fetch_page = None;
     }
 
-    /// Forgets all translations.
+    /// Invalidates all TLB entries.
     pub fn flush_tlb(&mut self) {
         self.tlb.fill(TlbEntry::EMPTY);
         self.fetch_page = None;
     }
 
-    /// Forgets the translations of the page that `va` lies in: a large one has many here.
+    /// Invalidates the TLB entries for the page that contains `va`. A superpage can have many entries.
     pub fn flush_page(&mut self, va: u64) {
         let vpn = va >> 12;
         for entry in &mut self.tlb {
@@ -465,8 +471,10 @@ impl Hart {
         self.fetch_page = None;
     }
 
-    /// pc and registers summed to 64 bits, each times an odd number of its own, so
-    /// that one flipped bit always shows. Without a dependency from one to the next.
+    /// Returns a checksum of pc and the registers that is fast enough to compute before every instruction.
+    ///
+    /// Each value is multiplied by its own odd constant, so a single flipped bit always changes the sum. The
+    /// multiplications are independent, so the host CPU can run them in parallel.
     #[inline]
     pub fn quick_fold(&self) -> u64 {
         let times = |sum: u64, (value, n): (&u64, u64)| {
@@ -478,7 +486,7 @@ impl Hart {
         self.usable_floats().iter().chain([&fcsr]).zip(u64::from(SINK)..).fold(sum, times)
     }
 
-    /// pc and registers folded to 64 bits: the cheap check.
+    /// Returns a 64-bit checksum of pc and the registers, which replays use as a cheap divergence check.
     pub fn fold(&self) -> u64 {
         let mut sum = self.pc.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         for value in self.x[1..SINK as usize].iter().chain(self.usable_floats()) {
@@ -488,8 +496,8 @@ impl Hart {
         sum ^ sum >> 29
     }
 
-    /// The floating-point registers, none while they are switched off: nothing reads
-    /// or writes them then, and most code that is checked runs so.
+    /// Returns the floating-point registers, or an empty slice while `mstatus.FS` is off. The registers
+    /// cannot change in that state, and skipping them speeds up the checksum for most guest code.
     fn usable_floats(&self) -> &[u64] {
         if self.mstatus & status::FS == 0 { &[] } else { &self.f }
     }

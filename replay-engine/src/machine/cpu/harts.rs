@@ -1,18 +1,19 @@
-//! Several harts on one thread: they have turns, one after the other by their numbers.
+//! Round-robin scheduling of several harts on one host thread.
 //!
 //! ```text
-//! hart 0  ########............########    # executes   . waits for its turn
-//! hart 1  ........########    ........      waits in WFI
-//! hart 2  ................####               (or said `pause`)
-//! icount  0      20k     40k 50k          counts what all of them have executed
+//! hart 0  ########............########    #        running
+//! hart 1  ........########    ........    .        waiting for its time slice
+//! hart 2  ................####            (blank)  in WFI, or yielded with `pause`
+//! icount  0      20k     40k 50k          total instructions of all harts
 //! ```
-//! The hart whose turn it is is the machine's `hart`. The others are parked here, each with
-//! what is derived from it, so that a turn begins with what the hart's last one has learnt.
+//! The running hart is stored in `Machine::hart`. The other harts are parked here together with their fast
+//! TLB and PMP regions, so that each time slice starts with warm caches.
 //!
-//! - A turn passes when another instruction is about to run, and never at a run's end: a run
-//!   leaves a turn that is over as it is. So where runs are cut changes nothing.
-//! - Where every hart waits nothing passes, since nobody may ever look there.
-//! - With one hart there are no turns.
+//! - Harts are switched only just before an instruction executes, never at the end of a run. The schedule
+//!   therefore does not depend on how execution is split into runs.
+//! - No switch happens while all harts are in WFI, because the scheduler is not guaranteed to be called in
+//!   that state.
+//! - A machine with one hart has no time slices.
 
 use crate::machine::Machine;
 use crate::machine::fast::FastTlb;
@@ -23,32 +24,34 @@ use crate::stored::stored;
 use heddle_proto::manifest;
 use serde::Serialize;
 
-/// Most harts.
+/// The maximum number of harts.
 const HARTS_MAX: usize = manifest::HARTS_MAX as usize;
 
-/// Instructions of a turn, 160 us at the usual shift. Long enough that what a turn costs, a
-/// fraction of a microsecond and some cold lines of the host's cache, is lost in it; short
-/// enough that a hart which spins for another, or waits for the answer to its IPI, gets it
-/// while a guest's own tick, of milliseconds, lasts.
+/// The length of a time slice in instructions, which is 160 µs of virtual time at the default shift.
+///
+/// This is long enough to amortize a hart switch, which costs a fraction of a microsecond and some host cache
+/// misses. It is short enough that a hart spinning on a lock or waiting for an IPI reply makes progress
+/// within one guest timer tick, which lasts milliseconds.
 pub(crate) const QUANTUM: u64 = 20_000;
 
-/// A hart that waits for its turn, with what is derived from it.
-struct Parked {
+/// A hart that is not running, together with its cached data.
+struct ParkedHart {
     hart: Hart,
     fast: FastTlb,
     regions: Regions,
 }
 
-/// The harts whose turn it is not, and the one whose it is.
+/// The parked harts and the current time slice.
 pub(in crate::machine) struct Harts {
-    /// By number; there is none for the current one.
-    parked: Vec<Option<Box<Parked>>>,
+    /// The parked harts, indexed by hart number. The running hart's entry is `None`.
+    parked: Vec<Option<Box<ParkedHart>>>,
     current: usize,
-    /// The icount at which the current one's turn is over.
-    turn_end: u64,
+    /// The icount at which the current time slice ends.
+    slice_end: u64,
 }
 
-/// Whose turn it is, and up to which icount: state, where there are several harts.
+/// The running hart and the icount at which its time slice ends. This is guest state if the machine has
+/// several harts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Turn {
     hart: usize,
@@ -57,52 +60,62 @@ pub(crate) struct Turn {
 
 stored!(Turn { hart, end });
 
+/// A restored time slice that does not fit the machine's harts or icount.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid time slice: hart {hart} until icount {end}, with hart count {count} and icount {icount}")]
+pub(crate) struct InvalidTimeSlice {
+    hart: usize,
+    end: u64,
+    count: usize,
+    icount: u64,
+}
+
 impl Harts {
-    /// One hart, whose turn never ends.
+    /// Creates a scheduler for a single hart, whose time slice never ends.
     pub(in crate::machine) fn one() -> Harts {
-        Harts { parked: vec![None], current: 0, turn_end: u64::MAX }
+        Harts { parked: vec![None], current: 0, slice_end: u64::MAX }
     }
 
-    /// See [`Harts::turn_end`]: no run goes on past it without a look at whose turn is next.
+    /// Returns the icount at which the current time slice ends. The run loop must reschedule there.
     #[inline(always)]
-    pub(in crate::machine) fn turn_end(&self) -> u64 {
-        self.turn_end
+    pub(in crate::machine) fn slice_end(&self) -> u64 {
+        self.slice_end
     }
 }
 
 impl Machine {
-    /// Adds a hart, which gets the next number. Before the first instruction.
+    /// Adds a hart with the next free number. Must be called before the first instruction executes.
     pub fn add_hart(&mut self, hart: Hart) {
-        assert!(self.hart_count() < HARTS_MAX, "the manifest bounds the harts");
+        assert!(self.hart_count() < HARTS_MAX, "a machine can have at most {HARTS_MAX} harts");
         let regions = Regions::of(&hart.pmp);
-        self.harts.parked.push(Some(Box::new(Parked { hart, fast: FastTlb::new(), regions })));
-        self.harts.turn_end = self.icount + QUANTUM;
+        self.harts.parked.push(Some(Box::new(ParkedHart { hart, fast: FastTlb::new(), regions })));
+        self.harts.slice_end = self.icount + QUANTUM;
         self.clint.add_hart();
         self.plic.add_hart();
         self.carry_lines();
     }
 
-    /// How many harts there are.
+    /// Returns the number of harts.
     pub fn hart_count(&self) -> usize {
         self.harts.parked.len()
     }
 
-    /// Whose turn it is: the number of [`Machine::hart`].
+    /// Returns the number of the running hart, [`Machine::hart`].
     pub fn current_hart(&self) -> usize {
         self.harts.current
     }
 
-    /// The same for reports, which name a hart only where there are several.
+    /// Returns the running hart's number for use in reports, or `None` if the machine has only one hart.
     pub fn named_hart(&self) -> Option<u32> {
         (self.hart_count() > 1).then_some(self.harts.current as u32)
     }
 
-    /// A hart by its number.
+    /// Returns the hart with the given number, if it exists.
     pub fn hart_at(&self, number: usize) -> Option<&Hart> {
         self.hart_and_regions(number).map(|(hart, _)| hart)
     }
 
-    /// A hart by its number, and what its PMP's entries come to.
+    /// Returns the hart with the given number and its decoded PMP regions.
     pub(in crate::machine) fn hart_and_regions(&self, number: usize) -> Option<(&Hart, &Regions)> {
         match self.harts.parked.get(number)? {
             Some(parked) => Some((&parked.hart, &parked.regions)),
@@ -110,7 +123,7 @@ impl Machine {
         }
     }
 
-    /// A hart by its number, to put state in.
+    /// Returns the hart with the given number for modification, for example to restore its state.
     pub fn hart_at_mut(&mut self, number: usize) -> Option<&mut Hart> {
         match self.harts.parked.get_mut(number)? {
             Some(parked) => Some(&mut parked.hart),
@@ -118,7 +131,7 @@ impl Machine {
         }
     }
 
-    /// All harts, by number.
+    /// Returns all harts in order of their numbers.
     pub fn all_harts(&self) -> impl Iterator<Item = &Hart> {
         self.harts.parked.iter().map(move |parked| match parked {
             Some(parked) => &parked.hart,
@@ -126,60 +139,62 @@ impl Machine {
         })
     }
 
-    /// Passes the turn, if it is over or the hart waits, to the next hart that does not wait.
-    /// Only when nothing ends the run here any more but that all of them wait: then nothing
-    /// may change.
+    /// Switches to the next runnable hart if the time slice has ended or the current hart is in WFI. Changes
+    /// nothing if all harts are in WFI.
+    ///
+    /// Call this only after checking every other reason to end the run, so that a switch is always followed
+    /// by an instruction.
     pub(in crate::machine) fn pass_turn(&mut self) {
-        let waits = self.hart.is_waiting();
-        if self.icount < self.harts.turn_end && !waits {
+        let is_waiting = self.hart.is_waiting();
+        if self.icount < self.harts.slice_end && !is_waiting {
             return;
         }
         match self.next_hart() {
             Some(next) => {
-                // What the others do meanwhile to the place reserved is not watched.
+                // Stores by other harts to the reserved address are not tracked, so drop the reservation.
                 self.hart.reservation = None;
                 self.hart.stop_retiring(self.icount);
                 self.make_current(next);
                 self.hart.go_on_retiring(self.icount);
             }
-            None if waits => return,
+            None if is_waiting => return,
             None => {}
         }
-        self.harts.turn_end = self.icount.saturating_add(QUANTUM);
+        self.harts.slice_end = self.icount.saturating_add(QUANTUM);
     }
 
-    /// The next hart that has something to execute, by turns; not the current one.
+    /// Returns the next runnable hart in round-robin order, excluding the current hart.
     fn next_hart(&self) -> Option<usize> {
         let (count, current) = (self.hart_count(), self.harts.current);
         let has_work = |number: &usize| self.hart_at(*number).is_some_and(|hart| !hart.is_waiting());
         (1..count).map(|ahead| (current + ahead) % count).find(has_work)
     }
 
-    /// Parks the current hart, and puts this one in its place.
+    /// Parks the current hart and makes hart `number` the running one.
     fn make_current(&mut self, number: usize) {
         let Some(mut next) = self.harts.parked.get_mut(number).and_then(Option::take) else { return };
         std::mem::swap(&mut self.hart, &mut next.hart);
         std::mem::swap(&mut self.fast, &mut next.fast);
         std::mem::swap(&mut self.regions, &mut next.regions);
-        let before = std::mem::replace(&mut self.harts.current, number);
-        self.harts.parked[before] = Some(next);
-        // The page being executed was the other's.
+        let previous = std::mem::replace(&mut self.harts.current, number);
+        self.harts.parked[previous] = Some(next);
+        // The cached code page belongs to the previous hart's address space.
         self.here = NO_PAGE;
-        // Nobody has told the parked one which pages ceased to take any store.
+        // Pages may have stopped allowing fast stores while this hart was parked.
         self.fast.forget_stores();
         self.update_paging();
     }
 
-    /// `pause`: what the hart waits for, another may do now. Its turn is over behind this
-    /// instruction.
+    /// Ends the time slice after the current instruction. This implements `pause`, so that the hart being
+    /// waited for can run.
     pub(in crate::machine) fn end_turn(&mut self) {
         if self.hart_count() > 1 {
-            self.harts.turn_end = self.icount + 1;
+            self.harts.slice_end = self.icount + 1;
             self.attention = true;
         }
     }
 
-    /// State of parked harts was put in from outside: what is derived from it is made anew.
+    /// Rebuilds the cached data of the parked harts after their state has been restored.
     pub(in crate::machine) fn refresh_parked(&mut self) {
         for parked in self.harts.parked.iter_mut().flatten() {
             parked.regions = Regions::of(&parked.hart.pmp);
@@ -187,25 +202,27 @@ impl Machine {
         }
     }
 
-    /// The turn, where there are several harts.
+    /// Returns the current time slice, or `None` if the machine has only one hart.
     pub(crate) fn turn(&self) -> Option<Turn> {
-        let Harts { current, turn_end, .. } = self.harts;
-        (self.hart_count() > 1).then_some(Turn { hart: current, end: turn_end })
+        let Harts { current, slice_end, .. } = self.harts;
+        (self.hart_count() > 1).then_some(Turn { hart: current, end: slice_end })
     }
 
-    /// Puts a turn in that comes from outside, and may be none of this machine's. Behind its
-    /// icount and its harts.
-    pub(crate) fn set_turn(&mut self, turn: Turn) -> Result<(), String> {
-        let Turn { hart, end } = turn;
-        let left = end.checked_sub(self.icount);
-        if hart >= self.hart_count() || left.is_none_or(|left| left > QUANTUM) {
+    /// Validates and restores a time slice from a snapshot. The icount and the harts must be restored first.
+    pub(crate) fn restore_time_slice(&mut self, slice: Turn) -> Result<(), InvalidTimeSlice> {
+        let Turn { hart, end } = slice;
+        let remaining = end.checked_sub(self.icount);
+        if hart >= self.hart_count() || remaining.is_none_or(|remaining| remaining > QUANTUM) {
             let (count, icount) = (self.hart_count(), self.icount);
-            return Err(format!(
-                "a turn of hart {hart} up to icount {end} is none of {count} harts' at icount {icount}"
-            ));
+            return Err(InvalidTimeSlice { hart, end, count, icount });
         }
         self.make_current(hart);
-        self.harts.turn_end = end;
+        self.harts.slice_end = end;
         Ok(())
+    }
+
+    // TEMPORARY: callers should use `restore_time_slice`.
+    pub(crate) fn set_turn(&mut self, slice: Turn) -> Result<(), String> {
+        self.restore_time_slice(slice).map_err(|error| error.to_string())
     }
 }

@@ -1,7 +1,8 @@
-//! Memory accesses: translation and PMP through the TLB, then RAM or a device.
+//! Loads, stores and instruction fetches: address translation and PMP checks, then RAM or device access.
 //!
-//! The TLB has what translation and PMP together allow S and U in a whole page, also while
-//! nothing is translated. A page that a PMP border cuts is not in it: each access is checked.
+//! For S-mode and U-mode, the TLB caches the combined page-table and PMP permissions of a whole page, even if
+//! translation is off. A page that contains a PMP region boundary is never cached, so every access to it is
+//! checked.
 
 use crate::machine::fast::Rights;
 use crate::machine::hart::{Hart, TLB_ENTRIES, TlbEntry, Trap, envcfg, status};
@@ -12,11 +13,12 @@ use crate::machine::ram::PAGE;
 use crate::machine::{Machine, Outside, RAM_BASE};
 
 impl Machine {
-    /// Follows `mstatus`, `satp` and the mode: under whose rights data is accessed.
+    /// Recomputes how data accesses are translated. Call this after `mstatus`, `satp` or the privilege mode
+    /// changes.
     pub(in crate::machine) fn update_paging(&mut self) {
         let mode = self.hart.data_mode();
-        let is_free = mode == Mode::Machine && !self.regions.deny_machine();
-        self.data_paging = (!is_free).then_some(mode);
+        let is_unchecked = mode == Mode::Machine && !self.regions.deny_machine();
+        self.data_paging = (!is_unchecked).then_some(mode);
         let has = |bit| self.hart.mstatus & bit != 0;
         self.fast.set_rights(Rights::of(self.data_paging, has(status::SUM), has(status::MXR)));
         if self.hart.fetch_page.is_none() {
@@ -25,14 +27,15 @@ impl Machine {
         self.attention = true;
     }
 
-    /// Follows the PMP entries, which the TLB's rights are made from.
+    /// Rebuilds the PMP regions after a PMP register changes, and flushes the TLB because it caches PMP
+    /// permissions.
     pub(in crate::machine) fn follow_pmp(&mut self) {
         self.regions = Regions::of(&self.hart.pmp);
         self.flush_translations();
         self.update_paging();
     }
 
-    /// Where an access of `len` bytes, which lie in one page, goes.
+    /// Returns the physical address for a data access of `len` bytes, which must be within one page.
     #[inline(always)]
     pub(in crate::machine) fn translate(&mut self, va: u64, access: Access, len: u64) -> Result<u64, Trap> {
         match self.data_paging {
@@ -42,7 +45,7 @@ impl Machine {
         }
     }
 
-    /// Where the two bytes of an instruction at `va` are.
+    /// Returns the physical address for fetching two instruction bytes at `va`.
     fn translate_fetch(&mut self, va: u64) -> Result<u64, Trap> {
         match self.hart.mode {
             Mode::Machine if !self.regions.deny_machine() => Ok(va),
@@ -61,49 +64,51 @@ impl Machine {
         self.walk(va, access, len, mode)
     }
 
-    /// Notes where an access was found to go, if it holds for the page: it then has no
-    /// translation, or one that the TLB has.
+    /// Adds a successful access at RAM offset `at` to the fast TLB, if the result is valid for the whole
+    /// page. That is the case if the access is unchecked or the architectural TLB allows it.
     fn learn(&mut self, va: u64, at: u64, access: Access) {
         let vpn = va >> 12;
         let entry = self.hart.tlb[vpn as usize % TLB_ENTRIES];
-        let holds = self.data_paging.is_none_or(|mode| {
+        let is_cacheable = self.data_paging.is_none_or(|mode| {
             entry.vpn == vpn && self.hart.allows(u64::from(entry.permissions), access, mode)
         });
         let (page, is_store) = (at as usize / PAGE, access == Access::Store);
-        if holds && (!is_store || self.ram.takes_any_store(page)) {
+        if is_cacheable && (!is_store || self.ram.takes_any_store(page)) {
             self.fast.learn(va, page, is_store);
         }
     }
 
-    /// Empties the TLB.
+    /// Flushes both the architectural TLB and the fast TLB.
     pub(in crate::machine) fn flush_translations(&mut self) {
         self.hart.flush_tlb();
         self.fast.forget();
     }
 
-    /// What the TLB does not know: walks the page table, asks PMP, and fills the TLB with what
-    /// holds for the whole page.
+    /// Handles a TLB miss: walks the page table, checks PMP, and fills the TLB if the permissions apply to
+    /// the whole page.
     #[cold]
     fn walk(&mut self, va: u64, access: Access, len: u64, mode: Mode) -> Result<u64, Trap> {
-        let mut found =
+        let mut entry =
             if self.hart.is_bare(mode) { bare_page(va, mode) } else { self.walk_table(va, access, mode)? };
-        let pa = found.ppn << 12 | va & 0xfff;
-        let in_page = self.regions.rights(found.ppn << 12, found.ppn << 12 | 0xfff, mode);
-        let here = in_page.or_else(|| self.regions.rights(pa, pa + (len - 1), mode)).unwrap_or(0);
-        if u64::from(here) & access.right() == 0 {
+        let pa = entry.ppn << 12 | va & 0xfff;
+        let page_permissions = self.regions.permissions(entry.ppn << 12, entry.ppn << 12 | 0xfff, mode);
+        let permissions =
+            page_permissions.or_else(|| self.regions.permissions(pa, pa + (len - 1), mode)).unwrap_or(0);
+        if u64::from(permissions) & access.right() == 0 {
             return Err(access.access_fault(va));
         }
-        // Under MXR the TLB takes X for R, which PMP does not.
-        let is_unreadable = u64::from(here) & (pte::R | pte::X) == pte::X;
-        if in_page.is_some() && mode != Mode::Machine && !is_unreadable {
-            found.permissions &= here | pte::U as u8;
-            self.hart.tlb[found.vpn as usize % TLB_ENTRIES] = found;
-            self.fast.forget_entry(found.vpn);
+        // Do not cache pages that PMP makes execute-only. With `mstatus.MXR` set, a TLB hit would allow
+        // reading them, but PMP does not.
+        let is_unreadable = u64::from(permissions) & (pte::R | pte::X) == pte::X;
+        if page_permissions.is_some() && mode != Mode::Machine && !is_unreadable {
+            entry.permissions &= permissions | pte::U as u8;
+            self.hart.tlb[entry.vpn as usize % TLB_ENTRIES] = entry;
+            self.fast.forget_entry(entry.vpn);
         }
         Ok(pa)
     }
 
-    /// Walks the page table, and sets A and D if that is the hardware's.
+    /// Walks the page table and sets the A and D bits, or raises a page fault if software manages those bits.
     fn walk_table(&mut self, va: u64, access: Access, mode: Mode) -> Result<TlbEntry, Trap> {
         let leaf = self.view().find_leaf(va, access, mode)?;
         let Leaf { at, entry, level, .. } = leaf;
@@ -127,13 +132,13 @@ impl Machine {
         Ok(TlbEntry { vpn, ppn, permissions, level })
     }
 
-    /// Loads `N` aligned bytes, zero-extended, if it is known where from.
+    /// Loads an aligned `N`-byte value, zero-extended, through the fast TLB. Returns `None` on a miss.
     #[inline(always)]
     pub(in crate::machine) fn load_known<const N: usize>(&self, va: u64) -> Option<u64> {
         self.ram.load_in::<N>(self.fast.find::<N>(va, false)?, va)
     }
 
-    /// Stores `N` aligned bytes, if it is known where to, and that nobody is to be told.
+    /// Stores an aligned `N`-byte value through the fast TLB. Returns `false` on a miss.
     #[inline(always)]
     pub(in crate::machine) fn store_known<const N: usize>(&mut self, va: u64, value: u64) -> bool {
         match self.fast.find::<N>(va, true) {
@@ -142,22 +147,22 @@ impl Machine {
         }
     }
 
-    /// Loads `N` bytes, zero-extended.
+    /// Loads an `N`-byte value, zero-extended, from virtual address `va`.
     pub(in crate::machine) fn load<const N: usize>(
         &mut self,
         va: u64,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<u64, Trap> {
         if let Some(value) = self.load_known::<N>(va) {
             return Ok(value);
         }
-        self.load_slow::<N>(va, outside)
+        self.load_slow::<N>(va, host)
     }
 
     #[inline(never)]
-    fn load_slow<const N: usize>(&mut self, va: u64, outside: &mut dyn Outside) -> Result<u64, Trap> {
+    fn load_slow<const N: usize>(&mut self, va: u64, host: &mut dyn Outside) -> Result<u64, Trap> {
         if va as usize & (N - 1) != 0 && (va as usize & 0xfff) + N > 4096 {
-            return self.load_across(va, N);
+            return self.load_across_pages(va, N);
         }
         let pa = self.translate(va, Access::Load, N as u64)?;
         let at = pa.wrapping_sub(RAM_BASE);
@@ -166,21 +171,21 @@ impl Machine {
                 self.learn(va, at, Access::Load);
                 Ok(value)
             }
-            None => self.load_device(va, pa, N, outside),
+            None => self.load_device(va, pa, N, host),
         }
     }
 
-    /// Stores `N` bytes.
+    /// Stores the low `N` bytes of `value` at virtual address `va`.
     pub(in crate::machine) fn store<const N: usize>(
         &mut self,
         va: u64,
         value: u64,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<(), Trap> {
         if self.store_known::<N>(va, value) {
             return Ok(());
         }
-        self.store_slow::<N>(va, value, outside)
+        self.store_slow::<N>(va, value, host)
     }
 
     #[inline(never)]
@@ -188,10 +193,10 @@ impl Machine {
         &mut self,
         va: u64,
         value: u64,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<(), Trap> {
         if va as usize & (N - 1) != 0 && (va as usize & 0xfff) + N > 4096 {
-            return self.store_across(va, value, N);
+            return self.store_across_pages(va, value, N);
         }
         let pa = self.translate(va, Access::Store, N as u64)?;
         let at = pa.wrapping_sub(RAM_BASE);
@@ -203,17 +208,17 @@ impl Machine {
                 }
                 Ok(())
             }
-            None => self.store_device(va, pa, N, value, outside),
+            None => self.store_device(va, pa, N, value, host),
         }
     }
 
-    /// A load that crosses a page: both pages are translated before a byte moves. The trap
-    /// value is the address of the first byte that can't be had.
+    /// Performs a load that crosses a page boundary. Both pages are translated before any byte is read. On a
+    /// fault, the trap value is the address of the first inaccessible byte.
     #[cold]
-    fn load_across(&mut self, va: u64, len: usize) -> Result<u64, Trap> {
-        let pieces = self.across(va, len, Access::Load)?;
+    fn load_across_pages(&mut self, va: u64, len: usize) -> Result<u64, Trap> {
+        let addresses = self.translate_bytes(va, len, Access::Load)?;
         let mut value = 0;
-        for (i, pa) in pieces.into_iter().take(len).enumerate() {
+        for (i, pa) in addresses.into_iter().take(len).enumerate() {
             let byte = self.ram.load::<1>(pa.wrapping_sub(RAM_BASE));
             value |= byte.ok_or(Access::Load.access_fault(va.wrapping_add(i as u64)))? << (8 * i);
         }
@@ -221,16 +226,16 @@ impl Machine {
     }
 
     #[cold]
-    fn store_across(&mut self, va: u64, value: u64, len: usize) -> Result<(), Trap> {
-        let pieces = self.across(va, len, Access::Store)?;
+    fn store_across_pages(&mut self, va: u64, value: u64, len: usize) -> Result<(), Trap> {
+        let addresses = self.translate_bytes(va, len, Access::Store)?;
         let end = self.ram.len() as u64;
-        let outside = pieces.iter().take(len).position(|pa| pa.wrapping_sub(RAM_BASE) >= end);
-        if let Some(i) = outside {
+        let first_outside_ram = addresses.iter().take(len).position(|pa| pa.wrapping_sub(RAM_BASE) >= end);
+        if let Some(i) = first_outside_ram {
             return Err(Access::Store.access_fault(va.wrapping_add(i as u64)));
         }
-        for (i, pa) in pieces.into_iter().take(len).enumerate() {
+        for (i, pa) in addresses.into_iter().take(len).enumerate() {
             let stored = self.ram.store::<1>(pa.wrapping_sub(RAM_BASE), value >> (8 * i));
-            stored.expect("it was seen to be in RAM");
+            stored.expect("the address was checked to be in RAM");
             if self.ram.has_stale_code() {
                 self.store_is_told(pa, 1);
             }
@@ -238,17 +243,18 @@ impl Machine {
         Ok(())
     }
 
-    fn across(&mut self, va: u64, len: usize, access: Access) -> Result<[u64; 8], Trap> {
-        let mut pieces = [0; 8];
-        for (i, piece) in pieces.iter_mut().enumerate().take(len) {
+    fn translate_bytes(&mut self, va: u64, len: usize, access: Access) -> Result<[u64; 8], Trap> {
+        let mut addresses = [0; 8];
+        for (i, piece) in addresses.iter_mut().enumerate().take(len) {
             *piece = self.translate(va.wrapping_add(i as u64), access, 1)?;
         }
-        Ok(pieces)
+        Ok(addresses)
     }
 
-    /// The physical page that `pc` is fetched from. The last one is state, since
-    /// it holds even where the TLB has since forgotten it. There is none behind an instruction
-    /// in a page that a PMP border cuts.
+    /// Returns the physical page number for fetching the instruction at `pc`.
+    ///
+    /// The result is cached in `Hart::fetch_page`. That field is guest state because it stays valid even
+    /// after the TLB evicts the translation. A page that contains a PMP region boundary is not cached.
     pub(in crate::machine) fn fetch_ppn(&mut self, pc: u64) -> Result<u64, Trap> {
         let vpn = pc >> 12;
         if let Some((page, ppn)) = self.hart.fetch_page
@@ -261,13 +267,13 @@ impl Machine {
         Ok(ppn)
     }
 
-    /// Two bytes of an instruction, of RAM or ROM.
+    /// Reads two instruction bytes from RAM or ROM.
     pub(in crate::machine) fn half(&self, pa: u64) -> Option<u32> {
         let bits = self.ram.load::<2>(pa.wrapping_sub(RAM_BASE)).or_else(|| self.rom.load(pa, 2));
         bits.map(|bits| bits as u32)
     }
 
-    /// The instruction bits at `pc`; the upper half may lie on the next page.
+    /// Fetches the encoding of the instruction at `pc`, whose upper half may be on the next page.
     pub(in crate::machine) fn fetch_bits(&mut self, pc: u64) -> Result<u32, Trap> {
         let fault = Access::Fetch.access_fault(pc);
         let pa = self.fetch_ppn(pc)? << 12 | pc & 0xfff;
@@ -276,8 +282,8 @@ impl Machine {
             return Ok(low);
         }
         let upper = pc.wrapping_add(2);
-        let is_known = upper & 0xfff != 0 && self.hart.fetch_page.is_some();
-        let pa = if is_known { pa + 2 } else { self.translate_fetch(upper)? };
+        let is_translated = upper & 0xfff != 0 && self.hart.fetch_page.is_some();
+        let pa = if is_translated { pa + 2 } else { self.translate_fetch(upper)? };
         let fault = Access::Fetch.access_fault(upper);
         let high = self.half(pa).ok_or(fault)?;
         Ok(low | high << 16)
@@ -285,7 +291,7 @@ impl Machine {
 }
 
 impl Hart {
-    /// Under whose rights data is accessed.
+    /// Returns the effective privilege mode for loads and stores, taking `mstatus.MPRV` into account.
     pub(in crate::machine) fn data_mode(&self) -> Mode {
         if self.mstatus & status::MPRV != 0 {
             Mode::from_bits(self.mstatus >> status::MPP_SHIFT)
@@ -294,29 +300,29 @@ impl Hart {
         }
     }
 
-    /// Whether a mode's addresses are physical ones.
+    /// Returns whether address translation is off for `mode`.
     pub(in crate::machine) fn is_bare(&self, mode: Mode) -> bool {
         mode == Mode::Machine || self.satp >> 60 == 0
     }
 
-    /// Whether a page-table entry's bits allow an access.
+    /// Returns whether the permission bits of a page-table entry allow an access in `mode`.
     #[inline(always)]
     pub(in crate::machine) fn allows(&self, bits: u64, access: Access, mode: Mode) -> bool {
         let readable = if self.mstatus & status::MXR != 0 { pte::R | pte::X } else { pte::R };
-        let right = if access == Access::Load { readable } else { access.right() };
+        let required = if access == Access::Load { readable } else { access.right() };
         let user_page = bits & pte::U != 0;
-        let owner = match mode {
+        let mode_allowed = match mode {
             Mode::User => user_page,
             _ if access == Access::Fetch => !user_page,
             _ => !user_page || self.mstatus & status::SUM != 0,
         };
-        bits & right != 0 && owner
+        bits & required != 0 && mode_allowed
     }
 }
 
-/// The page of `va` where nothing is translated, before PMP is asked.
+/// Returns an identity mapping for the page of `va` with all permissions. The caller still has to apply PMP.
 fn bare_page(va: u64, mode: Mode) -> TlbEntry {
-    let owner = if mode == Mode::User { pte::U } else { 0 };
-    let permissions = (pte::R | pte::W | pte::X | owner) as u8;
+    let user_bit = if mode == Mode::User { pte::U } else { 0 };
+    let permissions = (pte::R | pte::W | pte::X | user_bit) as u8;
     TlbEntry { vpn: va >> 12, ppn: va >> 12, permissions, level: 0 }
 }

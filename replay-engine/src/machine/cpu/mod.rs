@@ -1,4 +1,4 @@
-//! Harts: registers, CSRs, floating point, memory protection and translation, their turns.
+//! The harts: registers, CSRs, floating point, memory protection, address translation and scheduling.
 
 pub(in crate::machine) mod csr;
 pub(in crate::machine) mod fast;

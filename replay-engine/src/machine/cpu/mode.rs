@@ -1,9 +1,9 @@
-//! Privilege modes.
+//! RISC-V privilege modes.
 
 use crate::stored::stored_whole;
 use serde::{Deserialize, Serialize};
 
-/// Privilege modes by their encoding.
+/// A privilege mode. The discriminant is its architectural encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[repr(u8)]
 #[allow(missing_docs)]
@@ -16,7 +16,8 @@ pub enum Mode {
 stored_whole!(Mode);
 
 impl Mode {
-    /// From `mstatus.MPP`; the reserved value 2 is never stored.
+    /// Decodes a mode from the low two bits, as stored in `mstatus.MPP`. That field never holds the reserved
+    /// value 2.
     pub fn from_bits(bits: u64) -> Mode {
         match bits & 3 {
             0 => Mode::User,

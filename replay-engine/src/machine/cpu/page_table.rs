@@ -1,11 +1,11 @@
-//! Page tables of Sv39, Sv48 and Sv57: what an entry says, and what an access needs of it.
+//! Page-table entries for Sv39, Sv48 and Sv57, and the permission that each kind of access requires.
 
 use crate::machine::hart::Trap;
 
-/// Page numbers have 52 bits.
+/// A sentinel that differs from every page number, because page numbers have at most 52 bits.
 pub(in crate::machine) const NO_PAGE: u64 = u64::MAX;
 
-/// PTE bits.
+/// The bits of a page-table entry (PTE).
 pub(in crate::machine) mod pte {
     pub const V: u64 = 1;
     pub const R: u64 = 2;
@@ -14,16 +14,16 @@ pub(in crate::machine) mod pte {
     pub const U: u64 = 16;
     pub const A: u64 = 64;
     pub const D: u64 = 128;
-    /// Reserved without Svnapot and Svpbmt.
+    /// Bits that must be zero, because the machine implements neither Svnapot nor Svpbmt.
     pub const RESERVED: u64 = 0x3ff << 54;
 }
 
-/// `satp`'s modes.
+/// The value of `satp.MODE` that selects Sv39.
 pub(in crate::machine) const SV39: u64 = 8;
 pub(in crate::machine) const SV48: u64 = 9;
 pub(in crate::machine) const SV57: u64 = 10;
 
-/// How many levels the tables have that `satp` speaks of.
+/// Returns the number of page-table levels for the translation mode in `satp`.
 pub(in crate::machine) fn levels(satp: u64) -> u32 {
     match satp >> 60 {
         SV57 => 5,
@@ -32,7 +32,7 @@ pub(in crate::machine) fn levels(satp: u64) -> u32 {
     }
 }
 
-/// What an access is for.
+/// The type of a memory access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::machine) enum Access {
     Fetch,
@@ -44,7 +44,7 @@ impl Access {
     pub(in crate::machine) fn page_fault(self, va: u64) -> Trap {
         Trap { cause: [12, 13, 15][self as usize], tval: va }
     }
-    /// Its right in a PTE or a PMP entry.
+    /// Returns the PTE permission bit that this access requires. Decoded PMP regions use the same bits.
     #[inline(always)]
     pub(in crate::machine) fn right(self) -> u64 {
         match self {
@@ -61,19 +61,21 @@ impl Access {
     }
 }
 
-/// The bits of a physical page number.
+/// The mask for a 44-bit physical page number.
 pub(in crate::machine) const PPN: u64 = 0xfff_ffff_ffff;
 
-/// A leaf entry: where it lies, what it is, and the page-number bits below its level.
+/// A leaf page-table entry found by a page-table walk.
 pub(in crate::machine) struct Leaf {
+    /// The offset of the entry in RAM.
     pub(in crate::machine) at: u64,
     pub(in crate::machine) entry: u64,
+    /// The mask of page-number bits that come from the virtual address. Nonzero only for superpages.
     pub(in crate::machine) low: u64,
     pub(in crate::machine) level: u8,
 }
 
 impl Leaf {
-    /// Where it maps `va` to.
+    /// Returns the physical address to which this entry maps `va`.
     pub(in crate::machine) fn address(&self, va: u64) -> u64 {
         (self.entry >> 10 & PPN | va >> 12 & self.low) << 12 | va & 0xfff
     }

@@ -1,21 +1,20 @@
-//! Physical memory protection: 16 entries with a grain of 4 bytes, as QEMU has them.
+//! Physical memory protection (PMP), with 16 entries and a granularity of 4 bytes as in QEMU.
 //!
-//! The first entry that an access touches decides about it, and one that it touches
-//! only in part denies it, in M-mode, too, and unlocked. An access is what lies in one page: a
-//! misaligned one across two is one for each byte. What no entry decides about, M-mode may
-//! access, S and U may not.
-//! There is no `mseccfg`.
+//! The lowest-numbered entry that overlaps an access determines whether it is allowed. If that entry covers
+//! only part of the access, the access fails, even in M-mode and even if the entry is unlocked. A misaligned
+//! access that crosses a page boundary is checked byte by byte. If no entry matches, the access is allowed in
+//! M-mode and denied in S-mode and U-mode. The `mseccfg` register is not implemented.
 
 use crate::machine::mode::Mode;
 use crate::stored::stored;
 use serde::Serialize;
 
-/// Entries.
+/// The number of PMP entries.
 pub const ENTRIES: usize = 16;
-/// Bits of an address register: bits 55..2 of a physical address.
+/// The writable bits of a `pmpaddr` register, which holds bits 55..2 of a physical address.
 const ADDRESS: u64 = (1 << 54) - 1;
 
-/// Bits of an entry's configuration.
+/// The bits of an entry's configuration byte in `pmpcfg`.
 mod config {
     pub(in crate::machine) const R: u8 = 1;
     pub(in crate::machine) const W: u8 = 2;
@@ -28,7 +27,7 @@ mod config {
     pub(in crate::machine) const ALL: u8 = RWX | MATCH | LOCKED;
 }
 
-/// The entries, as the guest wrote them.
+/// The PMP registers of a hart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Pmp {
     configs: [u8; ENTRIES],
@@ -38,13 +37,14 @@ pub struct Pmp {
 stored!(Pmp { configs, addresses });
 
 impl Pmp {
-    /// The configurations of eight entries from `first` on: `pmpcfg0` or `pmpcfg2`.
+    /// Returns the configuration bytes of the eight entries starting at `first`, as in `pmpcfg0` or
+    /// `pmpcfg2`.
     pub fn configs(&self, first: usize) -> u64 {
         (0..8).fold(0, |all, n| all | u64::from(self.configs[first + n]) << (8 * n))
     }
 
-    /// Writes them; an entry that is locked stays as it is, and none is writable without being
-    /// readable.
+    /// Writes the configuration bytes of the eight entries starting at `first`. Locked entries are not
+    /// changed, and the W bit is cleared unless the R bit is also set.
     pub fn set_configs(&mut self, first: usize, value: u64) {
         for (old, new) in self.configs[first..first + 8].iter_mut().zip(value.to_le_bytes()) {
             let unwritable = if new & config::R == 0 { config::W } else { 0 };
@@ -54,12 +54,13 @@ impl Pmp {
         }
     }
 
-    /// `pmpaddr` of an entry.
+    /// Returns the `pmpaddr` register of an entry.
     pub fn address(&self, entry: usize) -> u64 {
         self.addresses[entry]
     }
 
-    /// Writes it, unless it belongs to a locked entry: its own, or as the next one's base.
+    /// Writes the `pmpaddr` register of an entry. The write is ignored if the entry is locked, or if the next
+    /// entry is a locked top-of-range (TOR) entry that uses this address as its base.
     pub fn set_address(&mut self, entry: usize, value: u64) {
         let locked_top = config::LOCKED | config::TOR;
         let is_base = self
@@ -80,74 +81,80 @@ impl Pmp {
             }
             config::NA4 => (address << 2, address << 2 | 3),
             config::NAPOT => {
-                // So many ones at the end double the smallest size, 8 bytes.
+                // The minimum size is 8 bytes, and each trailing one bit doubles it.
                 let ones = address.trailing_ones();
                 let first = (address & !((1u64 << ones) - 1)) << 2;
                 (first, first + ((8u64 << ones) - 1))
             }
             _ => return None,
         };
-        // R, W and X are those of a page-table entry, one bit lower.
-        let rights = (config & config::RWX) << 1;
-        (first <= last).then_some(Region { first, last, rights, is_locked: config & config::LOCKED != 0 })
+        // Shift R, W and X to the positions that they have in a page-table entry.
+        let permissions = (config & config::RWX) << 1;
+        (first <= last).then_some(Region {
+            first,
+            last,
+            permissions,
+            is_locked: config & config::LOCKED != 0,
+        })
     }
 }
 
-/// What an entry matches: `first..=last`.
+/// The address range `first..=last` and the permissions of one PMP entry.
 #[derive(Clone, Copy, Debug)]
 struct Region {
     first: u64,
     last: u64,
-    rights: u8,
+    permissions: u8,
     is_locked: bool,
 }
 
 impl Region {
-    fn has_grain(&self, bytes: u64) -> bool {
+    fn is_aligned_to(&self, bytes: u64) -> bool {
         self.first % bytes == 0 && (self.last + 1) % bytes == 0
     }
 }
 
-/// R 2, W 4 and X 8, as in a page-table entry.
-const RIGHTS: u8 = 0b1110;
+/// Read, write and execute permission, in the bit positions of a page-table entry.
+const ALL_PERMISSIONS: u8 = 0b1110;
 
-/// The regions that the entries make, in their order; derived, and so no state.
+/// The active PMP regions in priority order. They are derived from [`Pmp`] and are not guest state.
 #[derive(Debug)]
 pub(in crate::machine) struct Regions {
     list: Vec<Region>,
-    cut_pages: bool,
+    splits_pages: bool,
     deny_machine: bool,
 }
 
 impl Regions {
     pub(in crate::machine) fn of(pmp: &Pmp) -> Regions {
         let list: Vec<Region> = (0..ENTRIES).filter_map(|entry| pmp.region(entry)).collect();
-        let cut_pages = list.iter().any(|region| !region.has_grain(4096));
-        let denies = |region: &Region| region.is_locked && region.rights != RIGHTS;
-        Regions { cut_pages, deny_machine: cut_pages || list.iter().any(denies), list }
+        let splits_pages = list.iter().any(|region| !region.is_aligned_to(4096));
+        let denies = |region: &Region| region.is_locked && region.permissions != ALL_PERMISSIONS;
+        Regions { splits_pages, deny_machine: splits_pages || list.iter().any(denies), list }
     }
 
-    /// Whether M-mode can be denied anything: by a locked entry, or an access across a border
-    /// in a page by any. If not, it need not ask.
+    /// Returns whether PMP can deny any M-mode access, either through a locked entry or because a region
+    /// boundary falls inside a page. If it cannot, M-mode accesses skip the PMP check.
     pub(in crate::machine) fn deny_machine(&self) -> bool {
         self.deny_machine
     }
 
-    /// Which rights a mode has in all of `first..=last`; none if a border cuts it.
-    pub(in crate::machine) fn rights(&self, first: u64, last: u64, mode: Mode) -> Option<u8> {
+    /// Returns the permissions that `mode` has for `first..=last`, or `None` if the matching region covers
+    /// only part of that range.
+    pub(in crate::machine) fn permissions(&self, first: u64, last: u64, mode: Mode) -> Option<u8> {
         let is_machine = mode == Mode::Machine;
         let touched = self.list.iter().find(|region| region.first <= last && first <= region.last);
         match touched {
-            None => Some(if is_machine { RIGHTS } else { 0 }),
+            None => Some(if is_machine { ALL_PERMISSIONS } else { 0 }),
             Some(region) if first < region.first || region.last < last => None,
-            Some(region) if is_machine && !region.is_locked => Some(RIGHTS),
-            Some(region) => Some(region.rights),
+            Some(region) if is_machine && !region.is_locked => Some(ALL_PERMISSIONS),
+            Some(region) => Some(region.permissions),
         }
     }
 
-    /// Whether what holds for one instruction in a page holds for all.
+    /// Returns whether the same PMP permissions apply to every address in the physical page.
     pub(in crate::machine) fn is_whole(&self, page: u64, mode: Mode) -> bool {
-        !self.cut_pages || self.rights(page << 12, page << 12 | 0xfff, mode).is_some()
+        !self.splits_pages || self.permissions(page << 12, page << 12 | 0xfff, mode).is_some()
     }
 }
 
@@ -165,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_are_where_their_entries_say() {
+    fn decodes_entries_into_address_ranges() {
         let ones = u64::MAX;
         let cases: [(&[(u8, u64)], Option<(u64, u64)>); 9] = [
             (&[(0x00, 5)], None),
@@ -186,29 +193,30 @@ mod tests {
     }
 
     #[test]
-    fn the_first_entry_touched_decides() {
-        // 0x1000..0x1fff of nobody, 0x1000..0x2fff to read, all to execute, locked.
+    fn first_overlapping_entry_determines_permissions() {
+        // In priority order: no access to 0x1000..=0x1fff, read-only access to 0x1000..=0x2fff, and a locked
+        // execute-only entry for all addresses.
         let napot = |from: u64, bytes: u64| from >> 2 | (bytes / 8 - 1);
         let regions =
             Regions::of(&pmp(&[(0x18, napot(0x1000, 0x1000)), (0, 0x400), (0x09, 0xc00), (0x9c, u64::MAX)]));
         let cases = [
-            (0x1000, 8, Some(0), Some(RIGHTS)),
-            (0x2000, 8, Some(2), Some(RIGHTS)),
-            (0x2fff, 1, Some(2), Some(RIGHTS)),
+            (0x1000, 8, Some(0), Some(ALL_PERMISSIONS)),
+            (0x2000, 8, Some(2), Some(ALL_PERMISSIONS)),
+            (0x2fff, 1, Some(2), Some(ALL_PERMISSIONS)),
             (0x3000, 8, Some(8), Some(8)),
             (0x0fff, 1, Some(8), Some(8)),
             (0x0ffc, 8, None, None),
             (0x2ffc, 8, None, None),
         ];
         for (at, bytes, supervisor, machine) in cases {
-            assert_eq!(regions.rights(at, at + bytes - 1, Mode::Supervisor), supervisor, "S at {at:#x}");
-            assert_eq!(regions.rights(at, at + bytes - 1, Mode::Machine), machine, "M at {at:#x}");
+            assert_eq!(regions.permissions(at, at + bytes - 1, Mode::Supervisor), supervisor, "S at {at:#x}");
+            assert_eq!(regions.permissions(at, at + bytes - 1, Mode::Machine), machine, "M at {at:#x}");
         }
         assert!(regions.deny_machine() && regions.is_whole(1, Mode::User));
     }
 
     #[test]
-    fn only_what_can_deny_machine_mode_makes_it_ask() {
+    fn machine_mode_is_checked_only_if_an_entry_can_deny_it() {
         let page = 0x1ff;
         let cases = [
             (0x18, page, false),
@@ -226,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_locked_entry_stays_with_its_base_and_none_is_writable_alone() {
+    fn ignores_writes_to_locked_entries_and_write_only_permissions() {
         let mut pmp = pmp(&[(0, 1), (0x8f, 2), (0x1f, 3)]);
         for entry in 0..3 {
             pmp.set_address(entry, u64::MAX);

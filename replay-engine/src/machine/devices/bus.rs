@@ -1,6 +1,6 @@
-//! Device accesses, interrupt lines, and what timers and async events do.
+//! Dispatches memory-mapped I/O, routes interrupt lines, and handles timers and async events.
 //!
-//! The memory map is QEMU `virt`'s.
+//! The memory map is that of QEMU's `virt` board.
 
 use crate::machine::clint::{ClintWrite, TICK_NS};
 use crate::machine::hart::{Hart, Trap, irq};
@@ -11,7 +11,7 @@ use crate::role;
 use crate::timer::{TimerClock, TimerId};
 use heddle_proto::{AsyncEvent, ClockKind, Role};
 
-/// Device addresses.
+/// The physical addresses, sizes and interrupt numbers of the devices.
 #[allow(missing_docs)]
 pub mod map {
     pub const TEST: u64 = 0x10_0000;
@@ -29,11 +29,11 @@ pub mod map {
     pub const VIRTIO_IRQ: u32 = 1;
 }
 
-/// The guest asked for a reset; like `-no-reboot`, that ends the run, with this code.
+/// The exit code of a guest that requests a reset. A reset ends the run, as with QEMU's `-no-reboot`.
 pub const RESET_CODE: u16 = 0;
 
-/// Deadlines behind this do not come in 146 years of virtual time, and are none: no sum of two
-/// times overflows.
+/// Deadlines later than this (about 146 years of virtual time) are ignored, so that adding two times cannot
+/// overflow.
 const NEVER: i64 = i64::MAX / 2;
 
 impl Machine {
@@ -42,7 +42,7 @@ impl Machine {
         va: u64,
         pa: u64,
         size: usize,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<u64, Trap> {
         let value = match pa {
             map::CLINT..=0x200_ffff => self.clint.load(pa - map::CLINT, size, self.mtime()),
@@ -51,7 +51,7 @@ impl Machine {
                 self.update_lines();
                 Some(u64::from(value))
             }
-            // An access of any size is one of the register where it begins.
+            // An aligned access of any size reads only the one-byte register at its address.
             map::UART..=0x1000_00ff if pa % size as u64 == 0 => {
                 let value = self.uart.load(pa - map::UART, self.version);
                 self.update_lines();
@@ -59,7 +59,7 @@ impl Machine {
             }
             map::RTC..=0x10_1fff if size == 4 => {
                 let offset = pa - map::RTC;
-                let now = if Rtc::load_reads_clock(offset) { self.read_host_clock(outside) } else { 0 };
+                let now = if Rtc::load_reads_clock(offset) { self.read_host_clock(host) } else { 0 };
                 Some(u64::from(self.rtc.load(offset, now)))
             }
             _ if self.rom.has(pa) => self.rom.load(pa, size),
@@ -76,7 +76,7 @@ impl Machine {
         pa: u64,
         size: usize,
         value: u64,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<(), Trap> {
         let done = match pa {
             map::CLINT..=0x200_ffff => self.store_clint(pa - map::CLINT, size, value),
@@ -93,7 +93,7 @@ impl Machine {
                 Some(())
             }
             map::RTC..=0x10_1fff if size == 4 => {
-                self.store_rtc(pa - map::RTC, value as u32, outside);
+                self.store_rtc(pa - map::RTC, value as u32, host);
                 Some(())
             }
             map::TEST => {
@@ -113,7 +113,7 @@ impl Machine {
                 self.store_virtio(pa - map::VIRTIO, value as u32);
                 Some(())
             }
-            // Nothing is written, and nothing said, as on QEMU.
+            // As in QEMU, writes to the ROM and to the rest of the test device are silently ignored.
             _ if (map::TEST..=0x10_0fff).contains(&pa) || self.rom.has(pa) => Some(()),
             _ => None,
         };
@@ -125,8 +125,8 @@ impl Machine {
         match self.clint.store(offset, size, value, now)? {
             ClintWrite::Time => self.follow_mtime(),
             ClintWrite::Compare(hart) => {
-                let has_come = self.set_timer(TimerId::Clint(hart), Some(self.clint.compare(hart)));
-                self.clint.set_timer_line(hart, has_come);
+                let has_expired = self.set_timer(TimerId::Clint(hart), Some(self.clint.compare(hart)));
+                self.clint.set_timer_line(hart, has_expired);
             }
             ClintWrite::Software | ClintWrite::Ignored => {}
         }
@@ -134,7 +134,7 @@ impl Machine {
         Some(())
     }
 
-    /// `stimecmp`, or whether it drives STIP, was written.
+    /// Rearms the supervisor timer after a write to `stimecmp` or `menvcfg.STCE`.
     pub(in crate::machine) fn follow_stimecmp(&mut self) {
         let compare = self.hart.supervisor_compare();
         let id = TimerId::Supervisor(self.current_hart());
@@ -142,20 +142,23 @@ impl Machine {
         self.update_lines();
     }
 
-    /// The virtual clock as the instruction sees it that is being executed: behind it, as on
-    /// QEMU, where an instruction counts before it is done.
+    /// Returns the virtual time that the executing instruction observes. As in QEMU, this time already
+    /// includes the instruction itself.
     pub(in crate::machine) fn seen_now(&self) -> i64 {
         self.clock.now(self.icount + 1)
     }
 
-    /// What the CLINT's `mtime` shows to the instruction that is being executed.
+    /// Returns the value of the CLINT's `mtime` that the executing instruction observes.
     pub(in crate::machine) fn mtime(&self) -> u64 {
         self.clint.mtime((self.seen_now() / TICK_NS) as u64)
     }
 
-    /// Whether time has come to tick `compare`, if there is one; until then a timer is armed for
-    /// it, unless it is too far away ever to come. By QEMU's rule for when that is, which counts
-    /// whole ticks from now: up to a tick late.
+    /// Arms timer `id` for the `mtime` value `compare`, and returns whether that value has already been
+    /// reached. Disarms the timer instead if `compare` is `None`, has been reached, or is too far in the
+    /// future.
+    ///
+    /// As in QEMU, the deadline is a whole number of ticks from now, so the timer can fire up to one tick
+    /// late.
     fn set_timer(&mut self, id: TimerId, compare: Option<u64>) -> bool {
         let ticks = compare.map(|compare| compare.saturating_sub(self.mtime()));
         let wait = ticks.map(|ticks| i64::try_from(ticks).unwrap_or(i64::MAX).saturating_mul(TICK_NS));
@@ -168,21 +171,21 @@ impl Machine {
         ticks == Some(0)
     }
 
-    /// `mtime` was written: every hart's compare registers are met at other times.
+    /// Rearms the machine and supervisor timers of every hart after a write to `mtime`.
     fn follow_mtime(&mut self) {
         for number in 0..self.hart_count() {
-            let has_come = self.set_timer(TimerId::Clint(number), Some(self.clint.compare(number)));
-            self.clint.set_timer_line(number, has_come);
+            let has_expired = self.set_timer(TimerId::Clint(number), Some(self.clint.compare(number)));
+            self.clint.set_timer_line(number, has_expired);
             let compare = self.hart_at(number).and_then(Hart::supervisor_compare);
-            let has_come = self.set_timer(TimerId::Supervisor(number), compare);
+            let has_expired = self.set_timer(TimerId::Supervisor(number), compare);
             if let Some(hart) = self.hart_at_mut(number) {
-                hart.stimecmp_passed = has_come;
+                hart.stimecmp_passed = has_expired;
             }
         }
     }
 
-    fn store_rtc(&mut self, offset: u64, value: u32, outside: &mut dyn Outside) {
-        let now = if Rtc::store_reads_clock(offset) { self.read_host_clock(outside) } else { 0 };
+    fn store_rtc(&mut self, offset: u64, value: u32, host: &mut dyn Outside) {
+        let now = if Rtc::store_reads_clock(offset) { self.read_host_clock(host) } else { 0 };
         let timer = self.rtc.store(offset, value, now);
         match timer {
             Some(AlarmTimer::Arm(at)) => self.timers.arm(TimerClock::Host, TimerId::RtcAlarm, at),
@@ -195,24 +198,25 @@ impl Machine {
         self.update_lines();
     }
 
-    fn read_host_clock(&mut self, outside: &mut dyn Outside) -> i64 {
-        // The read may end a replay, which is for the caller to see.
+    fn read_host_clock(&mut self, host: &mut dyn Outside) -> i64 {
+        // Return to the caller after this instruction, because the clock read may have ended a replay.
         self.leave_for_work();
-        outside.read_clock(ClockKind::Host, self.seen_now(), self.icount, &self.hart)
+        host.read_clock(ClockKind::Host, self.seen_now(), self.icount, &self.hart)
     }
 
+    /// Makes the run return `Exit::Work` after the current instruction.
     pub(in crate::machine) fn leave_for_work(&mut self) {
         self.work = true;
         self.attention = true;
     }
 
-    /// A hart's lines as all devices drive them now.
+    /// Returns the `mip` bits that the devices are currently driving for a hart.
     fn device_lines(&self, number: usize, hart: &Hart) -> u64 {
         let supervisor = if hart.stimecmp_passed { irq::STI } else { 0 };
         self.clint.lines(number) | supervisor | self.plic.lines(number)
     }
 
-    /// Every hart has its lines as they are driven now.
+    /// Copies the devices' current interrupt lines to every hart.
     pub(in crate::machine) fn carry_lines(&mut self) {
         let harts = self.all_harts().enumerate();
         let lines: Vec<u64> = harts.map(|(number, hart)| self.device_lines(number, hart)).collect();
@@ -223,9 +227,10 @@ impl Machine {
         }
     }
 
-    /// Carries device lines to the harts. What this does depends on the thread:
-    /// the vCPU thread sets them directly; the iothread has to kick the vCPU
-    /// out of its run, which then looks itself. The kick is that of the hart whose turn it is.
+    /// Updates the PLIC's inputs and propagates changed interrupt lines to the harts.
+    ///
+    /// The vCPU thread sets the harts' lines directly. The iothread instead kicks the running hart, and the
+    /// vCPU thread updates the lines when it handles the kick.
     pub(in crate::machine) fn update_lines(&mut self) {
         self.plic.set_level(map::UART_IRQ, self.uart.has_input());
         if self.uart.take_sent() {
@@ -235,8 +240,8 @@ impl Machine {
         for (source, line) in (map::VIRTIO_IRQ..).zip(self.virtio_lines()) {
             self.plic.set_level(source, line);
         }
-        let follows = |(number, hart): (usize, &Hart)| hart.lines == self.device_lines(number, hart);
-        if self.all_harts().enumerate().all(follows) {
+        let is_up_to_date = |(number, hart): (usize, &Hart)| hart.lines == self.device_lines(number, hart);
+        if self.all_harts().enumerate().all(is_up_to_date) {
             return;
         }
         match role::current() {
@@ -248,7 +253,8 @@ impl Machine {
         }
     }
 
-    /// Whether an async event has its counterpart: its request is in flight.
+    /// Returns whether the machine can run an async event. A bottom half or block completion must match a
+    /// pending one, while console input is always accepted.
     pub fn expects(&self, event: &AsyncEvent) -> bool {
         match event {
             AsyncEvent::BottomHalf { id } => self.bottom_halves.iter().any(|half| half.id == *id),
@@ -259,8 +265,8 @@ impl Machine {
         }
     }
 
-    /// Runs an async event on the current role. `false`: no such bottom half or
-    /// request is outstanding.
+    /// Runs an async event on the calling thread. Returns `false` if the event's bottom half or block request
+    /// is not pending.
     pub fn run_async(&mut self, event: &AsyncEvent) -> bool {
         match event {
             AsyncEvent::BottomHalf { id } => {
@@ -286,7 +292,7 @@ impl Machine {
         true
     }
 
-    /// Runs the virtual clock's expired timers, on the vCPU.
+    /// Runs the expired timers of the virtual clock. Called on the vCPU thread.
     pub fn run_virtual_timers(&mut self) {
         let now = self.virtual_now();
         while let Some(id) = self.timers.take_expired(TimerClock::Virtual, now) {
@@ -304,7 +310,7 @@ impl Machine {
         self.update_lines();
     }
 
-    /// The RTC's alarm went off, on the iothread.
+    /// Fires the RTC's alarm. Called on the iothread.
     pub fn expire_alarm(&mut self) {
         self.rtc.expire();
         self.update_lines();

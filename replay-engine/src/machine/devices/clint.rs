@@ -1,75 +1,76 @@
-//! CLINT: software interrupts and the machine timers, at QEMU `virt`'s address.
+//! The core-local interruptor (CLINT), which provides software interrupts and machine timers.
 //!
 //! ```text
 //! 0x0    + 4 * hart   msip
 //! 0x4000 + 8 * hart   mtimecmp
-//! 0xbff8              mtime; a tick is 100 ns of virtual time, from where it was set
+//! 0xbff8              mtime, which advances once per 100 ns of virtual time
 //! ```
-//! What would be another hart's reads as zero, and is not written.
+//! The registers of nonexistent harts read as zero and ignore writes.
 
 use crate::machine::hart::irq;
 use crate::stored::stored;
 use serde::Serialize;
 
-/// Nanoseconds a tick: a 10 MHz timebase, as QEMU `virt` has.
+/// The length of an `mtime` tick in nanoseconds. This is the 10 MHz timebase of QEMU's `virt` board.
 pub const TICK_NS: i64 = 100;
 
-/// A hart's registers.
+/// The CLINT registers of one hart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Registers {
-    /// Bit 0 drives MSIP.
+    /// The software interrupt register. Bit 0 drives MSIP.
     msip: u32,
-    /// MTIP is high from this tick on.
+    /// The value of `mtime` at which MTIP is raised.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     mtimecmp: u64,
-    /// MTIP as it is driven now.
+    /// The current level of MTIP.
     timer_line: bool,
 }
 
 stored!(Registers { msip, mtimecmp, timer_line });
 
-/// Registers of all harts, by their numbers.
+/// The state of the CLINT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Clint {
+    /// The registers of each hart, indexed by hart number.
     harts: Vec<Registers>,
-    /// What `mtime` is ahead of virtual time, in ticks; it wraps.
+    /// The offset of `mtime` from virtual time, in ticks, with wrapping arithmetic.
     ahead: u64,
 }
 
 stored!(Clint { harts, ahead });
 
-/// What a write asks of the machine.
+/// The effect of a write to a CLINT register, which the machine must act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClintWrite {
-    /// The compare register of this hart changed: set the line and the timer anew.
+    /// This hart's `mtimecmp` changed, so its timer and MTIP must be updated.
     Compare(usize),
-    /// `mtime` changed: set all lines and timers anew.
+    /// `mtime` changed, so the timers and interrupt lines of all harts must be updated.
     Time,
-    /// MSIP of a hart changed.
+    /// A hart's `msip` register was written.
     Software,
-    /// Nothing.
+    /// The write had no effect.
     Ignored,
 }
 
 impl Clint {
-    /// Of one hart, after reset: its time has come, as on QEMU.
+    /// Creates a CLINT for one hart in its reset state. As in QEMU, `mtimecmp` is 0, so MTIP starts high.
     pub fn new() -> Clint {
         let mut clint = Clint { harts: vec![], ahead: 0 };
         clint.add_hart();
         clint
     }
 
-    /// One hart more, after reset.
+    /// Adds the registers for another hart, in their reset state.
     pub fn add_hart(&mut self) {
         self.harts.push(Registers { msip: 0, mtimecmp: 0, timer_line: true });
     }
 
-    /// Whether it is of so many harts: one from outside may not be.
+    /// Returns whether the CLINT has registers for exactly `harts` harts. Used to validate snapshots.
     pub fn is_whole(&self, harts: usize) -> bool {
         self.harts.len() == harts
     }
 
-    /// MSIP and MTIP of a hart as they are driven.
+    /// Returns the MSIP and MTIP bits that the CLINT drives for a hart.
     pub fn lines(&self, hart: usize) -> u64 {
         let Some(registers) = self.harts.get(hart) else { return 0 };
         let software = if registers.msip != 0 { irq::MSI } else { 0 };
@@ -77,24 +78,24 @@ impl Clint {
         software | timer
     }
 
-    /// `mtime` after so many ticks of virtual time.
+    /// Returns the value of `mtime` after `ticks` ticks of virtual time.
     pub fn mtime(&self, ticks: u64) -> u64 {
         ticks.wrapping_add(self.ahead)
     }
 
-    /// The tick that a hart's timer is set for.
+    /// Returns a hart's `mtimecmp`, or `u64::MAX` if the hart does not exist.
     pub fn compare(&self, hart: usize) -> u64 {
         self.harts.get(hart).map_or(u64::MAX, |registers| registers.mtimecmp)
     }
 
-    /// Whether the time that a hart's timer is set for has come.
-    pub fn set_timer_line(&mut self, hart: usize, has_come: bool) {
+    /// Sets the level of a hart's MTIP line.
+    pub fn set_timer_line(&mut self, hart: usize, has_expired: bool) {
         if let Some(registers) = self.harts.get_mut(hart) {
-            registers.timer_line = has_come;
+            registers.timer_line = has_expired;
         }
     }
 
-    /// Reads `size` bytes at `offset`; `mtime` as it is now.
+    /// Reads `size` bytes at `offset`, given the current `mtime`. Returns `None` for an invalid access.
     pub fn load(&self, offset: u64, size: usize, mtime: u64) -> Option<u64> {
         let part = |value: u64| match (size, offset % 8) {
             (8, 0) => Some(value),
@@ -116,7 +117,7 @@ impl Clint {
         }
     }
 
-    /// Writes `size` bytes at `offset`, while `mtime` shows `now`.
+    /// Writes `size` bytes at `offset`. `now` is the current `mtime`. Returns `None` for an invalid access.
     pub fn store(&mut self, offset: u64, size: usize, value: u64, now: u64) -> Option<ClintWrite> {
         let part = |old: u64| match (size, offset % 8) {
             (8, _) => value,
@@ -141,7 +142,8 @@ impl Clint {
                 self.ahead = self.ahead.wrapping_add(part(now).wrapping_sub(now));
                 Some(ClintWrite::Time)
             }
-            // Only a whole register, or half of one of eight bytes; where there is none, anything.
+            // An existing register must be written whole or as an aligned 32-bit half. For nonexistent harts,
+            // any 4-byte or 8-byte write is ignored.
             (0..=0xbff7, 4 | 8) if !self.has_register(offset) => Some(ClintWrite::Ignored),
             _ => None,
         }
@@ -163,15 +165,15 @@ impl Default for Clint {
 mod tests {
     use super::*;
 
-    fn of(harts: usize) -> Clint {
+    fn with_harts(harts: usize) -> Clint {
         let mut clint = Clint::new();
         (1..harts).for_each(|_| clint.add_hart());
         clint
     }
 
     #[test]
-    fn each_hart_has_its_registers_and_no_other_is_there() {
-        let mut clint = of(3);
+    fn harts_have_separate_registers_and_missing_ones_read_as_zero() {
+        let mut clint = with_harts(3);
         for hart in 0..3u64 {
             assert_eq!(clint.store(4 * hart, 4, 3, 0), Some(ClintWrite::Software));
             let compare = clint.store(0x4000 + 8 * hart, 8, 1000 + hart, 0);
@@ -189,8 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn halves_of_a_compare_register_and_of_the_time_are_apart() {
-        let mut clint = of(2);
+    fn halves_of_mtimecmp_and_mtime_are_accessed_separately() {
+        let mut clint = with_harts(2);
         clint.store(0x4008, 4, 7, 0);
         clint.store(0x400c, 4, 5, 0);
         assert_eq!(clint.compare(1), 5 << 32 | 7);
@@ -204,7 +206,7 @@ mod tests {
         for (offset, size) in [(0, 8), (1, 4), (0x4004, 8), (0x4001, 4), (0, 1), (0xbffc, 8), (0xc000, 4)] {
             assert_eq!(clint.store(offset, size, 1, 0), None, "{offset:#x}");
         }
-        // Time goes on from where it is set.
+        // After a write, `mtime` continues counting from the written value.
         assert_eq!(clint.store(0xbff8, 8, 50, 1000), Some(ClintWrite::Time));
         assert_eq!((clint.mtime(1000), clint.mtime(1007)), (50, 57));
         assert_eq!(clint.store(0xbffc, 4, 2, 57), Some(ClintWrite::Time));
@@ -212,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_the_harts_own() {
-        let mut clint = of(2);
+    fn interrupt_lines_are_per_hart() {
+        let mut clint = with_harts(2);
         clint.store(4, 4, 1, 0);
         (0..2).for_each(|hart| clint.set_timer_line(hart, false));
         clint.set_timer_line(0, true);

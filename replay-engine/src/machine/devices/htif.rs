@@ -1,50 +1,51 @@
-//! HTIF: how bare programs, RISC-V's own suites among them, end and print: by a store to
-//! the doubleword that their ELF names `tohost`.
+//! The host-target interface (HTIF), which bare-metal programs such as the RISC-V test suites use to print
+//! and to exit. A program makes a request by writing to the 64-bit word at its ELF symbol `tohost`.
 //!
 //! ```text
 //!  63    56 55     48 47                 0
 //! |  device | command |      payload      |
-//!    not 1, and odd: the end; the exit code is the whole, shifted right by one
-//!    1, 1            : print the payload's byte
-//!    0, 0            : a system call; the payload points at its number and arguments
 //! ```
 //!
-//! A request is taken by the store that completes it, so its icount is the store's, where that is
-//! known: one of 8 bytes, or one of 4 to the upper half behind one to the lower. Any other may be all
-//! there is or the first of several: what the word then holds is taken some instructions later, as by
-//! a host that looks at it from time to time.
+//! | request | meaning |
+//! |---|---|
+//! | bit 0 set, device other than 1 | exit; the exit code is the whole word shifted right by one |
+//! | device 1, command 1 | print the low byte of the payload |
+//! | device 0, command 0 | system call; the payload is the address of its number and arguments |
 //!
-//! The word itself is RAM, and that somebody is to look at it is a timer; nothing here is state of
-//! its own.
+//! An 8-byte store completes a request, and so does a 4-byte store to the upper half after one to the lower
+//! half. Such a request is handled at the icount of that store. Any other store may be only a part of the
+//! request, so the word is read after a delay, as if the host were polling it.
+//!
+//! HTIF has no guest state of its own: `tohost` is in RAM, and the delay is an ordinary timer.
 
 use crate::machine::harts::QUANTUM;
 use crate::machine::ram::PAGE;
 use crate::machine::{Machine, RAM_BASE};
 use crate::timer::{TimerClock, TimerId};
 
-/// The console's device number.
+/// The HTIF device number of the console.
 const CONSOLE: u64 = 1;
 const CONSOLE_GET: u64 = 0;
 const CONSOLE_PUT: u64 = 1;
-/// System calls, by the numbers of RISC-V's proxy kernel.
+/// The number of the `write` system call in the RISC-V proxy kernel.
 const WRITE: u64 = 64;
 const EXIT: u64 = 93;
 const WORD: usize = 8;
 
-/// The two doublewords, as offsets in RAM.
+/// The RAM offsets of `tohost` and `fromhost`, and the outcome of the guest's last request.
 #[derive(Clone, Debug)]
 pub(in crate::machine) struct Htif {
     tohost: u64,
     fromhost: Option<u64>,
-    /// The exit code in full.
+    /// The guest's exit code, not truncated to 16 bits.
     exit: Option<u64>,
-    /// Why the machine was switched off, if the guest did not ask for that.
+    /// The error message if an invalid request powered off the machine.
     complaint: Option<String>,
 }
 
 impl Machine {
-    /// Watches the doubleword at physical address `tohost`, and answers at `fromhost`. One
-    /// that is not in RAM, or lies in two pages, is nobody's.
+    /// Enables HTIF with `tohost` and `fromhost` at the given physical addresses. An address is ignored if
+    /// its word is outside RAM or crosses a page boundary.
     pub fn watch_tohost(&mut self, tohost: u64, fromhost: Option<u64>) {
         let is_word = |at: &u64| *at as usize % PAGE <= PAGE - WORD && self.ram.load::<WORD>(*at).is_some();
         let tohost = Some(tohost.wrapping_sub(RAM_BASE)).filter(is_word);
@@ -53,7 +54,7 @@ impl Machine {
         self.watch_again();
     }
 
-    /// RAM is another one: the word is watched there.
+    /// Makes RAM report writes to `tohost`. Call this again whenever the machine's RAM is replaced.
     pub(in crate::machine) fn watch_again(&mut self) {
         if let Some(htif) = &self.htif {
             self.ram.watch(htif.tohost, WORD);
@@ -61,53 +62,56 @@ impl Machine {
         }
     }
 
-    /// The guest's exit code, once it has switched the machine off; HTIF's and semihosting's in full.
+    /// Returns the guest's exit code, or `None` if the guest has not powered off. Unlike
+    /// [`Machine::shutdown`], this does not limit HTIF and semihosting exit codes to 16 bits.
     pub fn exit_code(&self) -> Option<u64> {
-        let in_full = self.htif.as_ref().and_then(|htif| htif.exit).or(self.called_exit());
-        self.shutdown.map(|code| in_full.unwrap_or(code.into()))
+        let full_code = self.htif.as_ref().and_then(|htif| htif.exit).or(self.called_exit());
+        self.shutdown.map(|code| full_code.unwrap_or(code.into()))
     }
 
-    /// Why the machine was switched off without being asked to, if it was.
+    /// Returns and clears the error message if an invalid HTIF request powered off the machine.
     pub fn take_complaint(&mut self) -> Option<String> {
         self.htif.as_mut()?.complaint.take()
     }
 
-    /// A store of `len` bytes at physical address `pa` has met what is told of.
+    /// Handles a store of `len` bytes at physical address `pa` that overwrote decoded code or `tohost`.
     #[cold]
     pub(in crate::machine) fn store_is_told(&mut self, pa: u64, len: usize) {
         self.attention = true;
         let Some(htif) = &self.htif else { return };
         let request = self.ram.load::<WORD>(htif.tohost).unwrap_or(0);
-        let into = pa.wrapping_sub(RAM_BASE).wrapping_sub(htif.tohost);
+        let offset = pa.wrapping_sub(RAM_BASE).wrapping_sub(htif.tohost);
         let has_lower_half = request as u32 != 0;
-        match (into, len) {
-            (0, WORD) => self.take_request(request),
-            (4, 4) if has_lower_half => self.take_request(request),
-            _ if request == 0 => self.take_request(0),
-            _ if into < WORD as u64 || into.wrapping_neg() < len as u64 => self.await_rest(),
+        match (offset, len) {
+            (0, WORD) => self.handle_htif_request(request),
+            (4, 4) if has_lower_half => self.handle_htif_request(request),
+            _ if request == 0 => self.handle_htif_request(0),
+            _ if offset < WORD as u64 || offset.wrapping_neg() < len as u64 => self.schedule_htif_poll(),
             _ => {}
         }
     }
 
-    /// Time for the rest of a request: until the hart has had its next turn. It is not given again
-    /// for every store of a loop.
-    fn await_rest(&mut self) {
+    /// Arms a timer that reads `tohost` after a partial write. The delay lets the hart finish the request in
+    /// its next time slice. Later stores do not extend the deadline.
+    fn schedule_htif_poll(&mut self) {
         if !self.timers.is_armed(TimerClock::Virtual, TimerId::Htif) {
-            let patience = (QUANTUM * self.hart_count() as u64) << self.clock.shift;
-            let due = self.seen_now().saturating_add(patience as i64);
+            let timeout_ns = (QUANTUM * self.hart_count() as u64) << self.clock.shift;
+            let due = self.seen_now().saturating_add(timeout_ns as i64);
             self.timers.arm(TimerClock::Virtual, TimerId::Htif, due);
             self.leave_for_work();
         }
     }
 
-    /// That time is over, or will never be, for a guest that is run no further or does nothing but
-    /// trap, which takes no virtual time: what is there is all.
+    /// Handles the current value of `tohost` as a complete request.
+    ///
+    /// This is called when the poll timer expires. Callers also use it if the timer can never expire, because
+    /// the guest will not run again or is in a trap loop, which consumes no virtual time.
     pub fn take_rest(&mut self) {
         let request = self.htif.as_ref().and_then(|htif| self.ram.load::<WORD>(htif.tohost));
-        self.take_request(request.unwrap_or(0));
+        self.handle_htif_request(request.unwrap_or(0));
     }
 
-    fn take_request(&mut self, request: u64) {
+    fn handle_htif_request(&mut self, request: u64) {
         self.timers.disarm(TimerClock::Virtual, TimerId::Htif);
         if request == 0 || self.shutdown.is_some() {
             return;
@@ -117,74 +121,78 @@ impl Machine {
         match (device, command) {
             (CONSOLE, CONSOLE_PUT) => {
                 self.print(&[payload as u8]);
-                // As QEMU's: firmware looks at whose answer it is.
-                self.answer(request & !0xffff_ffff_ffff | 0x100 | payload & 0xff);
+                // Echo the device and command in the reply, as QEMU does, because firmware checks them.
+                self.htif_reply(request & !0xffff_ffff_ffff | 0x100 | payload & 0xff);
             }
-            // Nothing is ever typed here: no answer.
-            (CONSOLE, CONSOLE_GET) => self.answer(0),
-            _ if device != CONSOLE && request & 1 != 0 => self.leave(request >> 1),
-            (0, 0) => self.call(payload),
-            _ => self.refuse(format!("no command {command} of device {device}: tohost is {request:#x}")),
+            // HTIF console input is not supported, so clear the request without replying.
+            (CONSOLE, CONSOLE_GET) => self.htif_reply(0),
+            _ if device != CONSOLE && request & 1 != 0 => self.htif_exit(request >> 1),
+            (0, 0) => self.htif_syscall(payload),
+            _ => self.htif_fail(format!("no command {command} of device {device}: tohost is {request:#x}")),
         }
     }
 
-    /// A system call, whose number and arguments are at `block`; the result goes to its head.
-    fn call(&mut self, block: u64) {
+    /// Executes the system call whose number and arguments are at address `block`. The result overwrites the
+    /// call number.
+    fn htif_syscall(&mut self, block: u64) {
         let at = block.wrapping_sub(RAM_BASE);
         let words = [0, 8, 16, 24].map(|n| self.ram.load::<8>(at.wrapping_add(n)));
         let [Some(number), Some(first), Some(address), Some(bytes)] = words else {
-            return self.refuse(format!("a system call's arguments are not in RAM: {block:#x}"));
+            return self.htif_fail(format!("a system call's arguments are not in RAM: {block:#x}"));
         };
         match number {
-            EXIT => self.leave(first),
+            EXIT => self.htif_exit(first),
             WRITE if first == 1 || first == 2 => {
                 let text = self.ram.slice(address.wrapping_sub(RAM_BASE), bytes as usize).map(<[u8]>::to_vec);
                 let Some(text) = text else {
-                    return self.refuse(format!("{bytes} bytes to print at {address:#x} are not in RAM"));
+                    return self.htif_fail(format!("{bytes} bytes to print at {address:#x} are not in RAM"));
                 };
                 self.print(&text);
-                self.put(Some(at), bytes);
-                self.answer(1);
+                self.write_htif_word(Some(at), bytes);
+                self.htif_reply(1);
             }
-            _ => self.refuse(format!("no system call {number} with {first:#x}, {address:#x}, {bytes:#x}")),
+            _ => self.htif_fail(format!("no system call {number} with {first:#x}, {address:#x}, {bytes:#x}")),
         }
     }
 
-    /// To the console; like what the UART sends, it counts in the checks.
+    /// Writes text to the console, and adds it to the UART's output checksum.
     pub(in crate::machine) fn print(&mut self, text: &[u8]) {
         text.iter().for_each(|byte| self.uart.output.byte(*byte));
         self.show(text);
     }
 
-    /// The request is done; a program waits for the one word to change, or the other.
-    fn answer(&mut self, value: u64) {
+    /// Completes a request by clearing `tohost` and writing a nonzero `value` to `fromhost`. Programs may
+    /// poll either word.
+    fn htif_reply(&mut self, value: u64) {
         let Some(htif) = &self.htif else { return };
         let (tohost, fromhost) = (htif.tohost, htif.fromhost);
-        self.put(Some(tohost), 0);
+        self.write_htif_word(Some(tohost), 0);
         if value != 0 {
-            self.put(fromhost, value);
+            self.write_htif_word(fromhost, value);
         }
     }
 
-    fn put(&mut self, at: Option<u64>, value: u64) {
+    fn write_htif_word(&mut self, at: Option<u64>, value: u64) {
         if let Some(at) = at {
-            // Both words were seen to be in RAM; an unaligned block of a call may cross a page.
+            // Callers have checked that the address is in RAM. Use `write` instead of `store`, because an
+            // unaligned system call block may cross a page boundary.
             let _ = self.ram.write(at, &value.to_le_bytes());
         }
     }
 
-    fn leave(&mut self, code: u64) {
+    fn htif_exit(&mut self, code: u64) {
         self.shutdown = Some(u16::try_from(code).unwrap_or(u16::MAX));
         if let Some(htif) = &mut self.htif {
             htif.exit = Some(code);
         }
     }
 
-    /// What is asked for is not there: better to end than to let the program wait.
-    fn refuse(&mut self, why: String) {
+    /// Powers off the machine after an invalid or unsupported request, because the guest would otherwise wait
+    /// forever for a reply. The recorder appends `reason` to the recording's console output.
+    fn htif_fail(&mut self, reason: String) {
         self.shutdown = Some(1);
         if let Some(htif) = &mut self.htif {
-            htif.complaint = Some(format!("HTIF: {why}"));
+            htif.complaint = Some(format!("HTIF: {reason}"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The devices of the memory map, and how they reach the harts.
+//! The memory-mapped devices and their interrupt wiring.
 
 pub(in crate::machine) mod bus;
 pub(in crate::machine) mod clint;

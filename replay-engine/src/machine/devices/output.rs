@@ -1,34 +1,35 @@
-//! What a device has sent out of the machine, as a check sees it.
+//! A running checksum of a device's output, which replays compare with the recording.
 
 use crate::stored::stored;
 use serde::Serialize;
 
-/// A fold of all that was sent. It is state, so that it goes on from a snapshot.
+/// A checksum of all output of one device. It is guest state, so it continues correctly after a snapshot is
+/// restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Output {
-    /// Bytes sent, folded in their order: the output check.
+    /// An order-dependent checksum of the bytes sent.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     pub fold: u64,
-    /// Number of bytes sent.
+    /// The number of bytes sent.
     pub bytes: u64,
 }
 
 stored!(Output { fold, bytes });
 
 impl Output {
-    /// A byte was sent.
+    /// Adds one output byte to the checksum.
     pub fn byte(&mut self, byte: u8) {
         self.bytes = self.bytes.wrapping_add(1);
         self.mix(u64::from(byte));
     }
 
-    /// A frame was sent: where it ends counts, too.
+    /// Adds a network frame to the checksum, including its length so that frame boundaries matter.
     pub fn frame(&mut self, frame: &[u8]) {
         frame.iter().for_each(|byte| self.byte(*byte));
         self.mix(1 << 32 | frame.len() as u64);
     }
 
-    /// Takes what another device has sent so far into this fold.
+    /// Returns this checksum combined with the checksum of another device.
     pub fn with(mut self, other: Output) -> Output {
         self.mix(other.fold);
         self

@@ -1,26 +1,30 @@
-//! PLIC: 95 sources, and of each hart a machine and a supervisor context.
+//! The platform-level interrupt controller (PLIC), with 95 sources and two contexts per hart.
 //!
 //! ```text
-//! 0x4      + 4 * source      priority            0x1000     pending
-//! 0x2000   + 0x80 * context  enable              context    2 * hart machine, + 1 supervisor
-//! 0x200000 + 0x1000 * context  threshold, then claim and complete
+//! 0x0      + 4 * source         priority
+//! 0x1000                        pending bits
+//! 0x2000   + 0x80 * context     enable bits
+//! 0x200000 + 0x1000 * context   threshold, then claim/complete
 //! ```
+//! Context `2 * hart` is for machine mode, and context `2 * hart + 1` is for supervisor mode.
 //!
-//! A source's gateway is level-triggered: while its line is high it is pending
-//! again as soon as its last claim was completed. A line that rises while the source is claimed
-//! makes it pending, too, even if it has fallen when the claim is completed, as on QEMU. (QEMU never
-//! looks at a line again, but is told by its devices more often: a handler that does not lower it is
-//! interrupted once there, and for ever here. Only the UART's room to send is no level here either.)
+//! Gateways are level-triggered: if a source's line is still high when its claim is completed, the source
+//! becomes pending again. As in QEMU, a rising edge while the source is claimed also makes it pending, even
+//! if the line falls before the completion.
+//!
+//! QEMU differs in that it never samples a line again on completion, and relies on devices to signal again. A
+//! handler that does not lower the line is therefore interrupted once on QEMU, but repeatedly here. The
+//! exception is the UART's transmitter-empty interrupt, which is edge-triggered here too.
 
 use crate::machine::hart::irq;
 use crate::stored::stored;
 use serde::{Serialize, Serializer};
 
-/// Sources, number 0 included, which never interrupts.
+/// The number of interrupt sources, including the reserved source 0.
 pub const SOURCES: usize = 96;
 const WORDS: usize = SOURCES / 32;
 
-/// Registers and gateways.
+/// The PLIC's registers and gateway state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Plic {
     #[serde(serialize_with = "priorities")]
@@ -31,13 +35,13 @@ pub struct Plic {
     pending: [u32; WORDS],
     #[serde(serialize_with = "sources")]
     claimed: [u32; WORDS],
-    /// Two of each hart.
+    /// The machine and supervisor contexts of each hart.
     contexts: Vec<Context>,
 }
 
 stored!(Plic { priority, level, pending, claimed, contexts });
 
-/// Whom a source may interrupt.
+/// An interrupt target, which is one privilege mode of one hart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct Context {
     #[serde(serialize_with = "sources")]
@@ -47,37 +51,37 @@ struct Context {
 
 stored!(Context { enable, threshold });
 
-/// Contexts of a hart.
-const OF_A_HART: usize = 2;
+const CONTEXTS_PER_HART: usize = 2;
 
 impl Plic {
-    /// Of one hart, after reset.
+    /// Creates a PLIC for one hart in its reset state.
     pub fn new() -> Plic {
         Plic {
             priority: vec![0; SOURCES],
             level: [0; WORDS],
             pending: [0; WORDS],
             claimed: [0; WORDS],
-            contexts: vec![Context::default(); OF_A_HART],
+            contexts: vec![Context::default(); CONTEXTS_PER_HART],
         }
     }
 
-    /// One hart more, after reset.
+    /// Adds the contexts for another hart, in their reset state.
     pub fn add_hart(&mut self) {
-        self.contexts.resize(self.contexts.len() + OF_A_HART, Context::default());
+        self.contexts.resize(self.contexts.len() + CONTEXTS_PER_HART, Context::default());
     }
 
-    /// Whether it has all its sources, and is of so many harts: one from outside may not be.
+    /// Returns whether the PLIC has the right number of sources and contexts for `harts` harts. Used to
+    /// validate snapshots.
     pub fn is_whole(&self, harts: usize) -> bool {
-        self.priority.len() == SOURCES && self.contexts.len() == OF_A_HART * harts
+        self.priority.len() == SOURCES && self.contexts.len() == CONTEXTS_PER_HART * harts
     }
 
-    /// A source interrupts once more, whatever its line.
+    /// Makes a source pending regardless of its line level, as an edge-triggered interrupt does.
     pub fn interrupt(&mut self, source: u32) {
         self.pending[source as usize / 32] |= 1 << (source % 32);
     }
 
-    /// Drives a source's line.
+    /// Sets the level of a source's interrupt line.
     pub fn set_level(&mut self, source: u32, high: bool) {
         let (word, bit) = (source as usize / 32, 1 << (source % 32));
         if high {
@@ -91,15 +95,17 @@ impl Plic {
         }
     }
 
-    /// MEIP and SEIP of a hart as its contexts drive them.
+    /// Returns the MEIP and SEIP bits that the PLIC drives for a hart.
     pub fn lines(&self, hart: usize) -> u64 {
-        let machine = if self.best(OF_A_HART * hart).is_some() { irq::MEI } else { 0 };
-        let supervisor = if self.best(OF_A_HART * hart + 1).is_some() { irq::SEI } else { 0 };
+        let machine = if self.highest_priority(CONTEXTS_PER_HART * hart).is_some() { irq::MEI } else { 0 };
+        let supervisor =
+            if self.highest_priority(CONTEXTS_PER_HART * hart + 1).is_some() { irq::SEI } else { 0 };
         machine | supervisor
     }
 
-    /// The pending source to serve first: highest priority, then lowest number.
-    fn best(&self, context: usize) -> Option<u32> {
+    /// Returns the claimable source with the highest priority for a context. The lowest source number wins a
+    /// tie.
+    fn highest_priority(&self, context: usize) -> Option<u32> {
         let context = self.contexts.get(context)?;
         let mut best: Option<(u32, u32)> = None;
         for word in 0..WORDS {
@@ -117,7 +123,7 @@ impl Plic {
     }
 
     fn claim(&mut self, context: usize) -> u32 {
-        let Some(source) = self.best(context) else { return 0 };
+        let Some(source) = self.highest_priority(context) else { return 0 };
         let (word, bit) = (source as usize / 32, 1 << (source % 32));
         self.pending[word] &= !bit;
         self.claimed[word] |= bit;
@@ -138,7 +144,7 @@ impl Plic {
         }
     }
 
-    /// Reads the word at `offset`.
+    /// Reads the 32-bit register at `offset`.
     pub fn load(&mut self, offset: u64) -> u32 {
         match offset {
             0..=0xfff => self.priority.get(offset as usize / 4).copied().unwrap_or(0),
@@ -160,7 +166,7 @@ impl Plic {
         }
     }
 
-    /// Writes the word at `offset`.
+    /// Writes the 32-bit register at `offset`.
     pub fn store(&mut self, offset: u64, value: u32) {
         match offset {
             4..=0xfff => {
@@ -200,13 +206,13 @@ impl Default for Plic {
     }
 }
 
-/// A set of sources, by their numbers.
+/// Serializes a bit set as a list of source numbers.
 fn sources<S: Serializer>(words: &[u32; WORDS], serializer: S) -> Result<S::Ok, S::Error> {
     let has = |source: &usize| words[source / 32] >> (source % 32) & 1 != 0;
     serializer.collect_seq((0..SOURCES).filter(has))
 }
 
-/// The sources' that have one.
+/// Serializes the nonzero priorities as a map keyed by source number.
 fn priorities<S: Serializer>(priority: &[u32], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map(priority.iter().enumerate().filter(|(_, priority)| **priority != 0))
 }
@@ -215,7 +221,7 @@ fn priorities<S: Serializer>(priority: &[u32], serializer: S) -> Result<S::Ok, S
 mod tests {
     use super::*;
 
-    fn of(harts: usize) -> Plic {
+    fn with_harts(harts: usize) -> Plic {
         let mut plic = Plic::new();
         (1..harts).for_each(|_| plic.add_hart());
         plic
@@ -230,8 +236,8 @@ mod tests {
     }
 
     #[test]
-    fn each_context_has_its_registers_and_no_other_is_there() {
-        let mut plic = of(3);
+    fn contexts_have_separate_registers_and_missing_ones_read_as_zero() {
+        let mut plic = with_harts(3);
         for context in 0..6 {
             for word in 0..4 {
                 plic.store(enable(context) + 4 * word, 0x100 * word as u32 + context as u32 * 2 + 1);
@@ -240,7 +246,7 @@ mod tests {
         }
         for context in 0..6 {
             let words = [0, 1, 2, 3].map(|word| plic.load(enable(context) + 4 * word));
-            // Source 0 is never enabled, and there are no more than 96.
+            // Source 0 cannot be enabled, and the fourth word is past the last source.
             let low = context as u32 * 2;
             assert_eq!(words, [low, 0x100 + low + 1, 0x200 + low + 1, 0]);
             assert_eq!(plic.load(threshold(context)), context as u32);
@@ -253,19 +259,23 @@ mod tests {
     }
 
     #[test]
-    fn a_source_interrupts_the_contexts_that_enable_it_and_is_claimed_once() {
-        let mut plic = of(2);
+    fn source_interrupts_enabled_contexts_and_is_claimed_once() {
+        let mut plic = with_harts(2);
         plic.store(4 * 10, 2);
         plic.store(enable(3), 1 << 10);
         plic.set_level(10, true);
         assert_eq!((plic.lines(0), plic.lines(1), plic.lines(2)), (0, irq::SEI, 0));
         plic.store(enable(0), 1 << 10);
         assert_eq!((plic.lines(0), plic.lines(1)), (irq::MEI, irq::SEI));
-        assert_eq!(plic.load(threshold(1) + 4), 0, "it is not enabled there");
+        assert_eq!(plic.load(threshold(1) + 4), 0, "context 1 has not enabled the source");
         assert_eq!(plic.load(threshold(3) + 4), 10);
-        assert_eq!((plic.lines(0), plic.lines(1)), (0, 0), "whoever claims it has it");
+        assert_eq!(
+            (plic.lines(0), plic.lines(1)),
+            (0, 0),
+            "a claim must clear the interrupt for all contexts"
+        );
         assert_eq!(plic.load(threshold(0) + 4), 0);
-        // Completed by a context that does not enable it, it stays claimed.
+        // A completion from a context that has not enabled the source is ignored.
         plic.store(threshold(1) + 4, 10);
         assert_eq!(plic.lines(1), 0);
         plic.store(threshold(3) + 4, 10);

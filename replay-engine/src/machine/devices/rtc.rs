@@ -1,18 +1,18 @@
-//! Goldfish RTC: the host's wall clock, and an alarm on it.
+//! The Goldfish real-time clock (RTC), which provides the host's wall-clock time and an alarm.
 //!
 //! ```text
 //! 0x00  TIME_LOW      0x08  ALARM_LOW      0x10  IRQ_ENABLED      0x18  ALARM_STATUS
 //! 0x04  TIME_HIGH     0x0c  ALARM_HIGH     0x14  CLEAR_ALARM      0x1c  CLEAR_INTERRUPT
 //! ```
-//! Times are nanoseconds, in two words. As on QEMU:
-//! - A read of `TIME_LOW` latches what `TIME_HIGH` then reads.
-//! - A write of either sets that half of the time: the guest's time is the host clock plus an offset.
-//! - A write of `ALARM_LOW` sets the alarm; its upper half was written before. If its time has
-//!   come, it goes off at once. The registers keep it when it has gone off or was cleared.
-//! - An alarm that is set stays where it is on the host clock, also when the time is set.
+//! Times are 64-bit nanosecond values, split into two registers. The device behaves as in QEMU:
+//! - Reading `TIME_LOW` latches the upper half for the next read of `TIME_HIGH`.
+//! - Writing either register sets that half of the time. The guest's time is the host clock plus an offset.
+//! - Writing `ALARM_LOW` arms the alarm, using the upper half written earlier. An alarm in the past fires
+//!   immediately. The alarm registers keep their value after the alarm fires or is cleared.
+//! - An armed alarm keeps its deadline on the host clock even if the guest changes the time.
 //!
-//! Each of these reads the host clock, which is an event. QEMU's time begins at a whole second;
-//! here it is the host's, to the nanosecond, until the guest sets it.
+//! Each access that needs the current time reads the host clock, which is a recorded event. QEMU's RTC starts
+//! at a whole second, whereas this one matches the host clock to the nanosecond until the guest sets it.
 
 use crate::stored::stored;
 use serde::Serialize;
@@ -26,14 +26,14 @@ const CLEAR_ALARM: u64 = 0x14;
 const ALARM_STATUS: u64 = 0x18;
 const CLEAR_INTERRUPT: u64 = 0x1c;
 
-/// Registers.
+/// The registers of the RTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Rtc {
-    /// The guest's time less the host clock; wraps.
+    /// The guest's time minus the host clock, in nanoseconds, with wrapping arithmetic.
     time_offset: u64,
-    /// What `TIME_HIGH` reads.
+    /// The upper half of the time, latched by the last read of `TIME_LOW`.
     time_high: u32,
-    /// The guest's time at which the alarm goes off, or went off last.
+    /// The alarm time on the guest's clock, in nanoseconds.
     alarm: u64,
     is_alarm_set: bool,
     irq_enabled: bool,
@@ -42,27 +42,27 @@ pub struct Rtc {
 
 stored!(Rtc { time_offset, time_high, alarm, is_alarm_set, irq_enabled, irq_pending });
 
-/// What becomes of the alarm's timer, which is on the host clock.
+/// A change that the machine must make to the alarm's timer, which runs on the host clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlarmTimer {
-    /// It is armed for this time, which is never negative.
+    /// Arm the timer for this host time, which is never negative.
     Arm(i64),
-    /// It is disarmed.
+    /// Disarm the timer.
     Disarm,
 }
 
 impl Rtc {
-    /// Whether a read of the register at `offset` reads the host clock.
+    /// Returns whether reading the register at `offset` needs the host clock.
     pub fn load_reads_clock(offset: u64) -> bool {
         offset == TIME_LOW
     }
 
-    /// Whether a write to the register at `offset` reads the host clock.
+    /// Returns whether writing the register at `offset` needs the host clock.
     pub fn store_reads_clock(offset: u64) -> bool {
         matches!(offset, TIME_LOW | TIME_HIGH | ALARM_LOW)
     }
 
-    /// Reads a register; `now` is the host clock where [`Rtc::load_reads_clock`] says so.
+    /// Reads a register. `now` must be the host time if [`Rtc::load_reads_clock`] is true for `offset`.
     pub fn load(&mut self, offset: u64, now: i64) -> u32 {
         match offset {
             TIME_LOW => {
@@ -79,8 +79,8 @@ impl Rtc {
         }
     }
 
-    /// Writes a register; `now` is the host clock where [`Rtc::store_reads_clock`] says so. The
-    /// interrupt line may have changed.
+    /// Writes a register, which may change the interrupt line. `now` must be the host time if
+    /// [`Rtc::store_reads_clock`] is true for `offset`.
     pub fn store(&mut self, offset: u64, value: u32, now: i64) -> Option<AlarmTimer> {
         match offset {
             TIME_LOW => self.set_time(with_low(self.time(now), value), now),
@@ -101,18 +101,18 @@ impl Rtc {
         None
     }
 
-    /// The alarm went off.
+    /// Fires the alarm, which makes the interrupt pending.
     pub fn expire(&mut self) {
         self.is_alarm_set = false;
         self.irq_pending = true;
     }
 
-    /// Whether the interrupt line is high.
+    /// Returns whether the interrupt line is asserted.
     pub fn line(&self) -> bool {
         self.irq_enabled && self.irq_pending
     }
 
-    /// The guest's time when the host clock shows `now`.
+    /// Returns the guest's time at host time `now`.
     fn time(&self, now: i64) -> u64 {
         self.time_offset.wrapping_add(now as u64)
     }
@@ -127,7 +127,7 @@ impl Rtc {
             return AlarmTimer::Disarm;
         }
         self.is_alarm_set = true;
-        // What the host clock can't show is in the past, as it is for QEMU's timers.
+        // As with QEMU's timers, a deadline that overflows the host clock is treated as being in the past.
         AlarmTimer::Arm((self.alarm.wrapping_sub(self.time_offset) as i64).max(0))
     }
 }
@@ -145,8 +145,8 @@ mod tests {
     use super::*;
 
     const NOW: i64 = 0x1797_9cff_e25c_0000;
-    /// What a guest may set the time to: other than the host's in both words.
-    const THEN: u64 = 0x0100_0000_ffff_0000;
+    /// A guest time that differs from [`NOW`] in both 32-bit halves.
+    const GUEST_TIME: u64 = 0x0100_0000_ffff_0000;
 
     fn time(rtc: &mut Rtc, now: i64) -> u64 {
         let low = rtc.load(TIME_LOW, now);
@@ -162,17 +162,17 @@ mod tests {
         rtc.store(ALARM_LOW, at as u32, now)
     }
 
-    /// One whose time was set to [`THEN`] at [`NOW`], and whose interrupt is enabled.
-    fn of_another_time() -> Rtc {
+    /// Returns an RTC with its interrupt enabled, whose time was set to [`GUEST_TIME`] at host time [`NOW`].
+    fn rtc_with_guest_time() -> Rtc {
         let mut rtc = Rtc::default();
-        assert_eq!(rtc.store(TIME_HIGH, (THEN >> 32) as u32, NOW), None);
-        assert_eq!(rtc.store(TIME_LOW, THEN as u32, NOW), None);
+        assert_eq!(rtc.store(TIME_HIGH, (GUEST_TIME >> 32) as u32, NOW), None);
+        assert_eq!(rtc.store(TIME_LOW, GUEST_TIME as u32, NOW), None);
         assert_eq!(rtc.store(IRQ_ENABLED, 1, 0), None);
         rtc
     }
 
     #[test]
-    fn the_time_is_the_host_clock_and_its_upper_half_is_latched() {
+    fn time_follows_host_clock_and_upper_half_is_latched() {
         let mut rtc = Rtc::default();
         assert_eq!(rtc.load(TIME_HIGH, NOW), 0);
         assert_eq!(time(&mut rtc, NOW), NOW as u64);
@@ -184,17 +184,17 @@ mod tests {
     }
 
     #[test]
-    fn a_half_of_the_time_is_set_and_goes_on_from_there() {
+    fn time_continues_from_written_half() {
         let mut rtc = Rtc::default();
         assert_eq!(rtc.store(TIME_HIGH, 2, NOW), None);
-        assert_eq!(rtc.load(TIME_HIGH, 0), 0, "only a read of TIME_LOW latches it");
+        assert_eq!(rtc.load(TIME_HIGH, 0), 0, "only reading TIME_LOW may latch TIME_HIGH");
         assert_eq!(time(&mut rtc, NOW), 2 << 32 | 0xe25c_0000);
         assert_eq!(rtc.store(TIME_LOW, 5, NOW + 10), None);
         assert_eq!(time(&mut rtc, NOW + 10), 2 << 32 | 5);
         assert_eq!(time(&mut rtc, NOW + 1010), 2 << 32 | 1005);
-        let mut rtc = of_another_time();
+        let mut rtc = rtc_with_guest_time();
         assert_eq!(time(&mut rtc, NOW + 0x1_0000), 0x0100_0001_0000_0000);
-        // Ahead of the host's, as far as it goes.
+        // Set the largest possible time, which then wraps around to zero.
         for half in [TIME_LOW, TIME_HIGH] {
             rtc.store(half, u32::MAX, NOW);
         }
@@ -202,42 +202,47 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_is_on_the_host_clock_and_its_registers_outlast_it() {
-        let mut rtc = of_another_time();
-        assert_eq!(set_alarm(&mut rtc, THEN + 70_000, NOW + 500), Some(AlarmTimer::Arm(NOW + 70_000)));
-        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0), rtc.line()), (THEN + 70_000, 1, false));
-        // The time being set moves it in the guest's eyes, not on the host clock.
+    fn alarm_uses_host_clock_and_keeps_registers_after_firing() {
+        let mut rtc = rtc_with_guest_time();
+        assert_eq!(set_alarm(&mut rtc, GUEST_TIME + 70_000, NOW + 500), Some(AlarmTimer::Arm(NOW + 70_000)));
+        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0), rtc.line()), (GUEST_TIME + 70_000, 1, false));
+        // Setting the time changes neither the alarm's registers nor its deadline on the host clock.
         assert_eq!(rtc.store(TIME_HIGH, 7, NOW + 600), None);
-        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0)), (THEN + 70_000, 1));
+        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0)), (GUEST_TIME + 70_000, 1));
         rtc.expire();
-        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0), rtc.line()), (THEN + 70_000, 0, true));
+        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0), rtc.line()), (GUEST_TIME + 70_000, 0, true));
         assert_eq!(rtc.store(CLEAR_INTERRUPT, 0, 0), None);
         assert!(!rtc.line());
     }
 
     #[test]
-    fn an_alarm_whose_time_has_come_goes_off_at_once() {
-        for (at, is_at_once) in [(THEN - 1, true), (THEN, true), (THEN + 1, false), (0, true)] {
-            let mut rtc = of_another_time();
+    fn alarm_in_the_past_fires_immediately() {
+        for (at, fires_immediately) in
+            [(GUEST_TIME - 1, true), (GUEST_TIME, true), (GUEST_TIME + 1, false), (0, true)]
+        {
+            let mut rtc = rtc_with_guest_time();
             let timer = set_alarm(&mut rtc, at, NOW);
-            assert_eq!(timer == Some(AlarmTimer::Disarm), is_at_once, "{at:#x}");
-            assert_eq!((rtc.line(), rtc.load(ALARM_STATUS, 0)), (is_at_once, u32::from(!is_at_once)));
+            assert_eq!(timer == Some(AlarmTimer::Disarm), fires_immediately, "{at:#x}");
+            assert_eq!(
+                (rtc.line(), rtc.load(ALARM_STATUS, 0)),
+                (fires_immediately, u32::from(!fires_immediately))
+            );
             assert_eq!(alarm(&mut rtc), at);
         }
-        // Beyond what the host clock can show: set, for a time that has passed.
+        // An alarm beyond the range of the host clock is armed with a deadline in the past.
         let mut rtc = Rtc::default();
         assert_eq!(set_alarm(&mut rtc, u64::MAX, NOW), Some(AlarmTimer::Arm(0)));
         assert_eq!(rtc.load(ALARM_STATUS, 0), 1);
     }
 
     #[test]
-    fn clearing_the_alarm_clears_no_interrupt() {
-        let mut rtc = of_another_time();
-        set_alarm(&mut rtc, THEN, NOW);
-        set_alarm(&mut rtc, THEN + 9, NOW);
+    fn clearing_alarm_keeps_interrupt_pending() {
+        let mut rtc = rtc_with_guest_time();
+        set_alarm(&mut rtc, GUEST_TIME, NOW);
+        set_alarm(&mut rtc, GUEST_TIME + 9, NOW);
         assert_eq!(rtc.store(CLEAR_ALARM, 0, 0), Some(AlarmTimer::Disarm));
-        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0), rtc.line()), (THEN + 9, 0, true));
-        // Disabled it is pending still; of the value only the lowest bit counts.
+        assert_eq!((alarm(&mut rtc), rtc.load(ALARM_STATUS, 0), rtc.line()), (GUEST_TIME + 9, 0, true));
+        // The interrupt stays pending while it is disabled. Only bit 0 of `IRQ_ENABLED` is used.
         rtc.store(IRQ_ENABLED, 2, 0);
         assert_eq!((rtc.load(IRQ_ENABLED, 0), rtc.line()), (0, false));
         rtc.store(IRQ_ENABLED, 3, 0);

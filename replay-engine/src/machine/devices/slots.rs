@@ -1,9 +1,9 @@
-//! The virtio-mmio slots: which device is in which, and what reaches it from both sides.
+//! Assigns virtio devices to virtio-mmio slots, and routes guest accesses and host input to them.
 //!
 //! ```text
-//! slot    0x1000_1000 + slot * 0x1000, PLIC source 1 + slot
-//! disks   from slot 0 up, in their order
-//! others  from slot 7 down, in the manifest's order, as QEMU hands its slots out
+//! slot N          address 0x1000_1000 + N * 0x1000, PLIC source 1 + N
+//! disks           from slot 0 upwards, in manifest order
+//! other devices   from slot 7 downwards, in manifest order, as in QEMU
 //! ```
 
 use crate::machine::output::Output;
@@ -19,14 +19,14 @@ use crate::stored::Stored;
 use heddle_proto::QemuEvent;
 use heddle_proto::manifest::{Device, VIRTIO_SLOTS};
 
-/// A virtio device that has no image.
+/// A virtio device other than a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Card {
-    /// A network card.
+    /// A network device.
     Net(VirtioNet),
-    /// A source of entropy.
+    /// An entropy device.
     Rng(VirtioRng),
-    /// A console.
+    /// A console device.
     Console(VirtioConsole),
 }
 
@@ -59,7 +59,7 @@ impl Stored for Card {
 }
 
 impl Card {
-    /// After reset.
+    /// Creates a device of the given type in its reset state.
     fn new(device: Device) -> Card {
         match device {
             Device::Net => Card::Net(VirtioNet::new()),
@@ -68,7 +68,7 @@ impl Card {
         }
     }
 
-    /// Its name as a leaf of the state.
+    /// Returns the name under which snapshots and state digests store this device.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Card::Net(_) => "virtio-net",
@@ -77,12 +77,13 @@ impl Card {
         }
     }
 
-    /// Whether it is the same kind of device as `other` and has its kind's queues.
+    /// Returns whether this device has the same type as `other` and has valid queues. Used to validate
+    /// snapshots.
     pub(crate) fn is_like(&self, other: &Card) -> bool {
         self.name() == other.name() && self.transport().is_whole(self.identity())
     }
 
-    /// What it has sent out of the machine, if it can.
+    /// Returns the device's output checksum, or `None` if the device produces no output.
     fn output(&self) -> Option<Output> {
         match self {
             Card::Net(net) => Some(net.output),
@@ -120,40 +121,40 @@ impl Card {
     }
 }
 
-/// What is in a slot, by its place among its like.
+/// The device in a slot, as an index into the machine's list of drives or of other virtio devices.
 #[derive(Clone, Copy)]
 enum Slot {
     Drive(usize),
     Card(usize),
 }
 
-/// An empty slot has the magic, version and vendor, and device id 0.
+/// The identity of an empty slot. It reports the usual magic value, version and vendor, but device id 0.
 const EMPTY: Identity = Identity { id: 0, features: 0, required: 0, queues: 0 };
 
 impl Machine {
-    /// Puts a device into the last free slot. Before the first instruction.
+    /// Adds a device in the highest free slot. Must be called before the first instruction executes.
     pub fn plug(&mut self, device: Device) {
-        assert!(self.drives.len() + self.cards.len() < VIRTIO_SLOTS, "the manifest bounds the devices");
+        assert!(self.drives.len() + self.cards.len() < VIRTIO_SLOTS, "all virtio-mmio slots are in use");
         self.cards.push(Card::new(device));
     }
 
     fn slot(&self, slot: usize) -> Option<Slot> {
-        let card = (VIRTIO_SLOTS - 1).checked_sub(slot)?;
+        let device = (VIRTIO_SLOTS - 1).checked_sub(slot)?;
         if slot < self.drives.len() {
             Some(Slot::Drive(slot))
-        } else if card < self.cards.len() {
-            Some(Slot::Card(card))
+        } else if device < self.cards.len() {
+            Some(Slot::Card(device))
         } else {
             None
         }
     }
 
-    /// Whether a bottom half is of a queue that is there: one from outside may not be.
+    /// Returns whether the slot and queue of a bottom half exist. Used to validate snapshots.
     pub(crate) fn has_queue(&self, half: &BottomHalf) -> bool {
         let identity = match self.slot(half.slot) {
             None => return false,
             Some(Slot::Drive(_)) => virtio_block::identity(self.version),
-            Some(Slot::Card(card)) => self.cards[card].identity(),
+            Some(Slot::Card(device)) => self.cards[device].identity(),
         };
         usize::from(half.queue) < identity.queues
     }
@@ -167,9 +168,9 @@ impl Machine {
                 let config = virtio_block::config(self.version, drive.disk.sectors());
                 (&drive.controller.transport, virtio_block::identity(self.version), config)
             }
-            Some(Slot::Card(card)) => {
-                let card = &self.cards[card];
-                (card.transport(), card.identity(), card.config())
+            Some(Slot::Card(device)) => {
+                let device = &self.cards[device];
+                (device.transport(), device.identity(), device.config())
             }
         };
         let load = |register: u64| u64::from(transport.load(register, identity, config));
@@ -190,10 +191,10 @@ impl Machine {
                 let controller = &mut self.drives[drive].controller;
                 controller.transport.store(register, value, virtio_block::identity(self.version))
             }
-            Some(Slot::Card(card)) => {
-                let card = &mut self.cards[card];
-                let identity = card.identity();
-                card.transport_mut().store(register, value, identity)
+            Some(Slot::Card(device)) => {
+                let device = &mut self.cards[device];
+                let identity = device.identity();
+                device.transport_mut().store(register, value, identity)
             }
         };
         match write {
@@ -208,12 +209,13 @@ impl Machine {
     }
 
     fn notify(&mut self, slot: usize, queue: u16) {
-        let card = match self.slot(slot) {
-            Some(Slot::Card(card)) => Some(&self.cards[card]),
+        let device = match self.slot(slot) {
+            Some(Slot::Card(device)) => Some(&self.cards[device]),
             _ => None,
         };
-        // New buffers for frames need no work of the device's: whoever has frames must look.
-        if !(matches!(card, Some(Card::Net(_))) && queue == virtio_net::RECEIVE) {
+        // New network receive buffers need no bottom half. The run only has to return, so that the host can
+        // deliver waiting frames.
+        if !(matches!(device, Some(Card::Net(_))) && queue == virtio_net::RECEIVE) {
             self.bottom_halves.push(BottomHalf { id: self.next_bottom_half, slot, queue });
             self.next_bottom_half = self.next_bottom_half.wrapping_add(1);
         }
@@ -223,9 +225,10 @@ impl Machine {
     fn reset_slot(&mut self, slot: usize) {
         match self.slot(slot) {
             Some(Slot::Drive(drive)) => self.drives[drive].controller.reset(),
-            Some(Slot::Card(card)) => {
-                // What was typed is the terminal's, and still waits.
-                if let Card::Rng(rng) = &mut self.cards[card] {
+            Some(Slot::Card(device)) => {
+                // Only the entropy device has requests to drop. Buffered console input belongs to the
+                // terminal and survives a reset.
+                if let Card::Rng(rng) = &mut self.cards[device] {
                     rng.reset();
                 }
             }
@@ -233,19 +236,19 @@ impl Machine {
         }
     }
 
-    /// The interrupt lines, by slot.
+    /// Returns the level of each slot's interrupt line.
     pub(in crate::machine) fn virtio_lines(&self) -> [bool; VIRTIO_SLOTS] {
         let mut lines = [false; VIRTIO_SLOTS];
         for (slot, drive) in self.drives.iter().enumerate() {
             lines[slot] = drive.controller.transport.line();
         }
-        for (card, line) in self.cards.iter().zip(lines.iter_mut().rev()) {
-            *line = card.transport().line();
+        for (device, line) in self.cards.iter().zip(lines.iter_mut().rev()) {
+            *line = device.transport().line();
         }
         lines
     }
 
-    /// A bottom half: looks at a device's queue.
+    /// Runs a bottom half, which processes one queue of a virtio device.
     pub(in crate::machine) fn run_queue(&mut self, half: BottomHalf) {
         match self.slot(half.slot) {
             None => {}
@@ -254,9 +257,9 @@ impl Machine {
                 let popped = controller.pop_requests(&self.ram, &mut self.next_request, self.version);
                 self.submitted.extend(popped);
             }
-            Some(Slot::Card(card)) => {
+            Some(Slot::Card(device)) => {
                 let ram = &mut self.ram;
-                match &mut self.cards[card] {
+                match &mut self.cards[device] {
                     Card::Net(net) if half.queue != virtio_net::RECEIVE => {
                         self.frames.append(&mut net.transmit(ram));
                     }
@@ -272,19 +275,20 @@ impl Machine {
         }
     }
 
-    /// Something came from outside for a virtio device. `false`: no such device.
+    /// Delivers a network frame or console input to its virtio device. Returns `false` if the machine has no
+    /// such device.
     pub fn receive(&mut self, event: &QemuEvent) -> bool {
         let ram = &mut self.ram;
         let mut cards = self.cards.iter_mut();
-        let is_taken = match event {
-            QemuEvent::Net { data, .. } => cards.any(|card| match card {
+        let is_delivered = match event {
+            QemuEvent::Net { data, .. } => cards.any(|device| match device {
                 Card::Net(net) => {
                     net.receive(ram, data);
                     true
                 }
                 _ => false,
             }),
-            QemuEvent::CharRead { device: CONSOLE_NUMBER, data } => cards.any(|card| match card {
+            QemuEvent::CharRead { device: CONSOLE_NUMBER, data } => cards.any(|device| match device {
                 Card::Console(console) => {
                     console.receive(ram, data);
                     true
@@ -294,47 +298,50 @@ impl Machine {
             _ => false,
         };
         self.update_lines();
-        is_taken
+        is_delivered
     }
 
-    /// Bytes of entropy that a request waits for. Each is answered before the guest runs on.
+    /// Returns the number of random bytes that the oldest pending entropy request needs. The caller must
+    /// complete all such requests before the guest continues.
     pub fn entropy_wanted(&self) -> Option<usize> {
-        self.cards.iter().find_map(|card| if let Card::Rng(rng) = card { rng.wanted() } else { None })
+        self.cards.iter().find_map(|device| if let Card::Rng(rng) = device { rng.wanted() } else { None })
     }
 
-    /// Answers the request that [`Machine::entropy_wanted`] speaks of.
+    /// Completes the request reported by [`Machine::entropy_wanted`].
     pub fn give_entropy(&mut self, entropy: &[u8]) {
-        for card in &mut self.cards {
-            if let Card::Rng(rng) = card {
+        for device in &mut self.cards {
+            if let Card::Rng(rng) = device {
                 rng.answer(&mut self.ram, entropy);
             }
         }
         self.update_lines();
     }
 
-    /// What the guest has room for now. What is typed goes to the virtio console if there is one.
+    /// Returns the kinds of input that the guest can accept now. Console input goes to the virtio console if
+    /// there is one, and otherwise to the UART.
     pub(crate) fn room(&self) -> Room {
-        let mut room = Room { typed: None, frames: false };
+        let mut capacity = Room { typed: None, frames: false };
         let mut backlog = (Port::Uart, self.uart.backlog());
-        for card in &self.cards {
-            match card {
-                Card::Net(net) => room.frames = net.takes_frames(&self.ram),
+        for device in &self.cards {
+            match device {
+                Card::Net(net) => capacity.frames = net.takes_frames(&self.ram),
                 Card::Rng(_) => {}
                 Card::Console(console) => backlog = (Port::Virtio, console.backlog()),
             }
         }
         let (port, bytes) = backlog;
-        room.typed = (bytes < TYPED_BYTES_MAX).then_some(port);
-        room
+        capacity.typed = (bytes < TYPED_BYTES_MAX).then_some(port);
+        capacity
     }
 
-    /// What was sent so far, on all ways out; the UART's alone where there is no other.
+    /// Returns the combined checksum of all device output so far. It equals the UART's checksum if no other
+    /// device can produce output.
     pub(crate) fn output(&self) -> u64 {
         let others = self.cards.iter().filter_map(Card::output);
         others.fold(self.uart.output, Output::with).fold
     }
 
-    /// Frames that the guest has sent since the last call.
+    /// Returns the network frames that the guest has sent since the last call.
     pub fn take_frames(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.frames)
     }

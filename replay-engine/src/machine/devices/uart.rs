@@ -1,4 +1,4 @@
-//! 16550 UART: the console. Sending takes no time, as with QEMU's.
+//! The 16550 UART, which serves as the guest's console. As in QEMU, transmission is instantaneous.
 
 use crate::machine::MachineVersion;
 use crate::machine::output::Output;
@@ -6,23 +6,25 @@ use crate::stored::stored;
 use serde::Serialize;
 use std::collections::VecDeque;
 
-/// Depth of the receive FIFO.
+/// The capacity of the receive FIFO in bytes.
 const FIFO: usize = 16;
-/// Typed bytes that wait for room in the FIFO; more are dropped, as a terminal does.
+/// The maximum number of input bytes buffered while the FIFO is full. Further input is dropped, as a terminal
+/// would drop it.
 pub const BACKLOG_BYTES_MAX: usize = 64 << 10;
 
 const LSR_DATA: u8 = 1;
 const LSR_OVERRUN: u8 = 2;
 const LSR_IDLE: u8 = 0x60;
-/// What is sent is received, and the modem's lines are those that the UART itself drives.
+/// Loopback mode: transmitted bytes are received again, and the modem status inputs mirror the modem control
+/// outputs.
 const MCR_LOOP: u8 = 0x10;
-/// On after reset, as on QEMU.
+/// The OUT2 output, which is set after reset as in QEMU.
 const MCR_OUT2: u8 = 8;
 const IER_DATA: u8 = 1;
-const IER_SENT: u8 = 2;
+const IER_THR_EMPTY: u8 = 2;
 const IER_STATUS: u8 = 4;
 
-/// Registers, FIFO, and what was sent.
+/// The state of the UART: registers, receive buffers and output checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Uart {
     #[serde(serialize_with = "crate::machine::shown::hex")]
@@ -36,17 +38,19 @@ pub struct Uart {
     fifo_on: bool,
     #[serde(serialize_with = "crate::machine::shown::bytes")]
     divisor: [u8; 2],
-    /// The transmitter-empty interrupt waits to be seen.
+    /// Whether the transmitter-empty interrupt is pending.
     sent_pending: bool,
     #[serde(serialize_with = "crate::machine::shown::bytes")]
     fifo: VecDeque<u8>,
     #[serde(serialize_with = "crate::machine::shown::bytes")]
     backlog: VecDeque<u8>,
-    /// What was sent.
+    /// The checksum of all transmitted bytes.
     pub output: Output,
-    /// More has come than there was room for. What is typed waits, but what the UART sends to itself does not.
+    /// Whether the receive FIFO has overrun. This happens only in loopback mode, because console input waits
+    /// in `backlog`.
     overrun: bool,
-    /// See [`Uart::take_sent`].
+    /// Whether the transmitter-empty interrupt may need to be signaled again. See
+    /// [`Uart::take_transmit_interrupt`].
     #[serde(skip)]
     has_sent: bool,
 }
@@ -67,7 +71,7 @@ stored!(Uart {
 });
 
 impl Uart {
-    /// After reset.
+    /// Creates a UART in its reset state.
     pub fn new() -> Uart {
         Uart {
             ier: 0,
@@ -85,42 +89,46 @@ impl Uart {
         }
     }
 
-    /// Whether it is to interrupt since there is room to send, again or for the first time since the
-    /// last call. That is no level, as on QEMU: xv6's handler never reads what would lower it.
+    /// Returns whether a new transmitter-empty interrupt has occurred since the last call.
+    ///
+    /// As in QEMU, this interrupt is edge-triggered, because xv6's handler never reads the register that
+    /// would clear it.
     pub fn take_sent(&mut self) -> bool {
-        std::mem::take(&mut self.has_sent) && self.ier & IER_SENT != 0 && self.sent_pending
+        std::mem::take(&mut self.has_sent) && self.ier & IER_THR_EMPTY != 0 && self.sent_pending
     }
 
-    /// Whether it interrupts, for as long as that is so, since something typed waits to be read, or
-    /// was lost.
+    /// Returns the level of the receive interrupt, which is high while input is available or an overrun is
+    /// unacknowledged.
     pub fn has_input(&self) -> bool {
-        self.ier & IER_DATA != 0 && !self.fifo.is_empty() || self.has_lost()
+        self.ier & IER_DATA != 0 && !self.fifo.is_empty() || self.has_overrun_interrupt()
     }
 
-    fn has_lost(&self) -> bool {
+    fn has_overrun_interrupt(&self) -> bool {
         self.ier & IER_STATUS != 0 && self.overrun
     }
 
-    /// Bytes typed at the console.
+    /// Buffers console input for the guest to read.
     pub fn receive(&mut self, data: &[u8], machine: MachineVersion) {
-        let room = BACKLOG_BYTES_MAX.saturating_sub(self.backlog.len());
-        self.backlog.extend(&data[..data.len().min(room)]);
-        self.fill_for_reader(machine);
+        let free_bytes = BACKLOG_BYTES_MAX.saturating_sub(self.backlog.len());
+        self.backlog.extend(&data[..data.len().min(free_bytes)]);
+        self.fill_if_driver_ready(machine);
     }
 
-    /// A driver that does not want to read yet may flush what is in the FIFO.
-    fn fill_for_reader(&mut self, machine: MachineVersion) {
+    /// Moves buffered input into the FIFO. Since machine 2, this waits until the receive interrupt is
+    /// enabled, because a driver that is still initializing may flush the FIFO.
+    fn fill_if_driver_ready(&mut self, machine: MachineVersion) {
         if self.ier & IER_DATA != 0 || !machine.is_at_least(2) {
             self.fill();
         }
     }
 
-    /// Typed bytes that wait.
+    /// Returns the number of input bytes that are waiting to enter the FIFO.
     pub fn backlog(&self) -> usize {
         self.backlog.len()
     }
 
-    /// The next typed byte, for who reads the console past the UART.
+    /// Removes and returns the next input byte without going through the registers. Semihosting uses this to
+    /// read the console.
     pub fn take_typed(&mut self) -> Option<u8> {
         self.fifo.pop_front().or_else(|| self.backlog.pop_front())
     }
@@ -129,7 +137,7 @@ impl Uart {
         if self.fifo_on { FIFO } else { 1 }
     }
 
-    /// A byte that the UART has sent to itself.
+    /// Receives a byte that was transmitted in loopback mode.
     fn loop_back(&mut self, byte: u8) {
         if self.fifo.len() < self.depth() {
             self.fifo.push_back(byte);
@@ -148,7 +156,7 @@ impl Uart {
         }
     }
 
-    /// Reads register `offset`.
+    /// Reads the register at `offset`.
     pub fn load(&mut self, offset: u64, machine: MachineVersion) -> u8 {
         let divisor_on = self.lcr & 0x80 != 0;
         match offset {
@@ -179,13 +187,13 @@ impl Uart {
     }
 
     fn interrupt_identity(&mut self, machine: MachineVersion) -> u8 {
-        self.fill_for_reader(machine);
+        self.fill_if_driver_ready(machine);
         let fifo_bits = if self.fifo_on { 0xc0 } else { 0 };
-        if self.has_lost() {
+        if self.has_overrun_interrupt() {
             fifo_bits | 6
         } else if self.has_input() {
             fifo_bits | 4
-        } else if self.ier & IER_SENT != 0 && self.sent_pending {
+        } else if self.ier & IER_THR_EMPTY != 0 && self.sent_pending {
             self.sent_pending = false;
             fifo_bits | 2
         } else {
@@ -193,7 +201,7 @@ impl Uart {
         }
     }
 
-    /// Writes register `offset`; returns the byte sent, if one was.
+    /// Writes the register at `offset`. Returns the transmitted byte, if the write sent one.
     pub fn store(&mut self, offset: u64, value: u8, machine: MachineVersion) -> Option<u8> {
         let divisor_on = self.lcr & 0x80 != 0;
         match offset {
@@ -212,7 +220,7 @@ impl Uart {
             }
             1 if divisor_on => self.divisor[1] = value,
             1 => {
-                if value & IER_SENT != 0 && self.ier & IER_SENT == 0 {
+                if value & IER_THR_EMPTY != 0 && self.ier & IER_THR_EMPTY == 0 {
                     self.sent_pending = true;
                 }
                 self.has_sent |= self.ier != value & 15;
@@ -227,8 +235,8 @@ impl Uart {
                 }
                 self.sent_pending |= flushes || value & 4 != 0;
                 self.has_sent = true;
-                // A driver flushes several times as it starts. What was typed before waits until it
-                // wants to read, or all of it would be lost.
+                // Drivers flush the FIFO several times during initialization. Hold back earlier input until
+                // the receive interrupt is enabled, so that the flushes do not discard it.
                 if self.ier & IER_DATA != 0 {
                     self.fill();
                 }

@@ -1,8 +1,8 @@
-//! virtio-mmio, version 2: the registers that every virtio device has.
+//! The virtio-mmio transport (version 2), which implements the registers that all virtio devices share.
 //!
-//! A device is a [`Transport`] and what it does with its queues. A driver that breaks the
-//! rules gets `DEVICE_NEEDS_RESET` and a configuration interrupt; until it resets the
-//! device, that takes no more requests.
+//! Each device consists of a [`Transport`] and its own queue handling. If the driver violates the
+//! specification, the device sets `DEVICE_NEEDS_RESET`, raises a configuration interrupt, and ignores
+//! requests until the driver resets it.
 
 use crate::machine::ram::Ram;
 use crate::machine::virtqueue::{Broken, Chain, QUEUE_MAX, Virtqueue};
@@ -12,42 +12,43 @@ use serde::Serialize;
 const STATUS_DRIVER_OK: u32 = 4;
 const STATUS_FEATURES_OK: u32 = 8;
 const STATUS_NEEDS_RESET: u32 = 64;
-/// A device without it would be a legacy one. Drivers may take it or not, as on QEMU: xv6's does not.
+/// `VIRTIO_F_VERSION_1`, which marks a non-legacy device. As in QEMU, drivers need not accept it, and xv6's
+/// driver does not.
 pub const FEATURE_VERSION_1: u64 = 1 << 32;
 
-/// "QEMU": drivers that are written for its `virt` look for it.
+/// The vendor id "QEMU", which some drivers written for QEMU's `virt` board require.
 const VENDOR: u32 = 0x554d_4551;
 
 const INTERRUPT_USED: u32 = 1;
 const INTERRUPT_CONFIGURATION: u32 = 2;
 
-/// What a device says of itself and never changes.
+/// The fixed properties of a virtio device type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The device's number in the specification.
+    /// The device id from the virtio specification.
     pub id: u32,
-    /// Features offered.
+    /// The feature bits that the device offers.
     pub features: u64,
-    /// Those of them that it does not work without.
+    /// The feature bits that the driver must accept.
     pub required: u64,
-    /// Number of queues.
+    /// The number of virtqueues.
     pub queues: usize,
 }
 
-/// What a register write asks of the machine.
+/// The action that the machine must take after a write to a virtio register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VirtioWrite {
-    /// Look at this queue, in a bottom half.
+    /// Schedule a bottom half to process this queue.
     Notify(u16),
-    /// The driver has reset the transport: the device behind it follows.
+    /// Reset the device, because the driver has reset its transport.
     Reset,
-    /// The interrupt line may have changed.
+    /// Update the interrupt line, which may have changed.
     Line,
-    /// Nothing.
+    /// No action is needed.
     Nothing,
 }
 
-/// Registers and queues.
+/// The virtio-mmio registers and virtqueues of one device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Transport {
     #[serde(serialize_with = "crate::machine::shown::hex")]
@@ -73,7 +74,7 @@ stored!(Transport {
 });
 
 impl Transport {
-    /// After reset.
+    /// Creates a transport in its reset state.
     pub fn new(identity: &Identity) -> Transport {
         Transport {
             status: 0,
@@ -86,22 +87,23 @@ impl Transport {
         }
     }
 
-    /// Whether it has the queues of its kind, within their bounds: one from outside may not.
+    /// Returns whether the number and sizes of the queues are valid for the device type. Used to validate
+    /// snapshots.
     pub fn is_whole(&self, identity: &Identity) -> bool {
         self.queues.len() == identity.queues && self.queues.iter().all(|queue| queue.size <= QUEUE_MAX)
     }
 
-    /// Whether the interrupt line is high.
+    /// Returns whether the interrupt line is asserted.
     pub fn line(&self) -> bool {
         self.interrupt_status != 0
     }
 
-    /// Whether the device may look at its queues.
+    /// Returns whether the device may process its queues: the driver is ready and no reset is needed.
     pub fn is_running(&self) -> bool {
         self.status & (STATUS_DRIVER_OK | STATUS_NEEDS_RESET) == STATUS_DRIVER_OK
     }
 
-    /// Reads register `offset`; `config` is the device's first 16 bytes of configuration.
+    /// Reads the register at `offset`. `config` holds the first 16 bytes of the device's configuration space.
     pub fn load(&self, offset: u64, identity: &Identity, config: u128) -> u32 {
         let queue = self.queues.get(self.queue_select as usize);
         match offset {
@@ -119,7 +121,7 @@ impl Transport {
         }
     }
 
-    /// Writes register `offset`.
+    /// Writes the register at `offset`, and returns the action that the machine must take.
     pub fn store(&mut self, offset: u64, value: u32, identity: &Identity) -> VirtioWrite {
         match offset {
             0x014 => self.features_select = value,
@@ -150,29 +152,32 @@ impl Transport {
     }
 
     fn set_status(&mut self, value: u32, identity: &Identity) {
-        // Only a reset takes back that one is needed.
+        // Only a reset clears `DEVICE_NEEDS_RESET`.
         let mut status = value & 0xff | self.status & STATUS_NEEDS_RESET;
         let is_offered = self.driver_features & !identity.features == 0;
         if !is_offered || identity.required & !self.driver_features != 0 {
-            // The driver reads the status back, and sees that its choice was refused.
+            // The driver detects that its features were rejected by reading the status back.
             status &= !STATUS_FEATURES_OK;
         }
         self.status = status;
     }
 
-    /// The driver broke the rules: until it resets the device, that takes no more requests.
+    /// Marks the device as broken after a driver error. It ignores requests until the driver resets it.
     pub fn fail(&mut self) {
         self.status |= STATUS_NEEDS_RESET;
         self.interrupt_status |= INTERRUPT_CONFIGURATION;
     }
 
-    /// Chains that wait in queue `queue`, as far as the device may look.
+    /// Returns the number of available descriptor chains in a queue, or 0 if the device is not running.
     pub fn waiting(&self, queue: u16, ram: &Ram) -> Result<u16, Broken> {
         if self.is_running() { self.queues[usize::from(queue)].waiting(ram) } else { Ok(0) }
     }
 
-    /// The same for who will pop them: how often, since what is given back may overwrite the
-    /// ring that is being read, and a ring that grows as fast as it is read has no end.
+    /// Returns the number of chains that the caller may pop, and marks the device as broken if the ring is
+    /// invalid.
+    ///
+    /// Callers loop over this count instead of popping until the queue is empty. A driver can overlap its
+    /// rings so that each completion makes another chain available, and such a loop would never end.
     pub fn offered(&mut self, queue: u16, ram: &Ram) -> u16 {
         let waiting = self.waiting(queue, ram);
         if waiting == Err(Broken) {
@@ -181,7 +186,8 @@ impl Transport {
         waiting.unwrap_or(0)
     }
 
-    /// Takes the next chain of queue `queue`.
+    /// Pops the next available descriptor chain from a queue. Marks the device as broken if the chain is
+    /// invalid.
     pub fn pop(&mut self, queue: u16, ram: &Ram) -> Option<Chain> {
         if !self.is_running() {
             return None;
@@ -195,13 +201,13 @@ impl Transport {
         }
     }
 
-    /// Takes the last pop of queue `queue` back.
+    /// Undoes the last pop from a queue.
     pub fn unpop(&mut self, queue: u16) {
         self.queues[usize::from(queue)].unpop();
     }
 
-    /// Gives a chain of queue `queue` back and raises the interrupt. `written` bytes are in
-    /// it, or the driver broke the rules.
+    /// Adds a chain to the used ring and raises the interrupt. `written` is the number of bytes written to
+    /// the chain. If it is an error, the device is marked as broken instead of using the chain.
     pub fn give_back(&mut self, queue: u16, ram: &mut Ram, head: u16, written: Result<u32, Broken>) {
         let queue = &mut self.queues[usize::from(queue)];
         let done = written.and_then(|written| queue.give_back(ram, head, written));
@@ -211,7 +217,7 @@ impl Transport {
         }
     }
 
-    /// Entries of queue `queue`.
+    /// Returns the number of entries in a queue.
     pub fn queue_size(&self, queue: u16) -> u16 {
         self.queues[usize::from(queue)].size
     }

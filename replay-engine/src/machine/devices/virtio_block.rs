@@ -1,8 +1,7 @@
-//! virtio block device with one queue.
+//! The virtio block device, with one request queue.
 //!
-//! A notification schedules a bottom half; the bottom half pops requests and
-//! puts them in flight; a completion, which is an async event, moves the data
-//! and tells the guest.
+//! A queue notification schedules a bottom half, which pops the requests and marks them as in flight. Each
+//! request later completes in an async event, which transfers the data and interrupts the guest.
 
 use crate::machine::disk::{Disk, SECTOR};
 use crate::machine::ram::Ram;
@@ -13,42 +12,44 @@ use crate::stored::stored;
 use serde::Serialize;
 
 const FEATURE_FLUSH: u64 = 1 << 9;
-/// The configuration says how many parts of memory a request may have: a driver that is not told takes one.
-const FEATURE_SEGMENTS: u64 = 1 << 2;
-const FIRST: Identity =
+/// `VIRTIO_BLK_F_SEG_MAX`: the configuration specifies the maximum number of segments per request. Without
+/// it, drivers use one segment.
+const FEATURE_SEG_MAX: u64 = 1 << 2;
+const MACHINE_1_IDENTITY: Identity =
     Identity { id: 2, features: FEATURE_VERSION_1 | FEATURE_FLUSH, required: 0, queues: 1 };
-const IDENTITY: Identity = Identity { features: FIRST.features | FEATURE_SEGMENTS, ..FIRST };
-/// Beside header and status.
+const IDENTITY: Identity =
+    Identity { features: MACHINE_1_IDENTITY.features | FEATURE_SEG_MAX, ..MACHINE_1_IDENTITY };
+/// The maximum number of data segments in a request. The header and the status need one descriptor each.
 const SEGMENTS_MAX: u32 = QUEUE_MAX as u32 - 2;
 const QUEUE: u16 = 0;
-/// Most bytes a request may move; a larger one fails with an I/O error.
+/// The maximum number of bytes that one request can transfer. A larger request fails with an I/O error.
 const REQUEST_BYTES_MAX: u64 = 16 << 20;
 const HEADER_BYTES: u32 = 16;
-const NAME_BYTES: usize = 20;
+const SERIAL_BYTES: usize = 20;
 
-/// What a disk's controller is.
+/// Returns the device id, features and queue count of the block device in the given machine version.
 pub fn identity(machine: MachineVersion) -> &'static Identity {
-    if machine.is_at_least(2) { &IDENTITY } else { &FIRST }
+    if machine.is_at_least(2) { &IDENTITY } else { &MACHINE_1_IDENTITY }
 }
 
-/// The configuration: the capacity, and from machine 2 on most segments behind it.
+/// Returns the start of the configuration space: `capacity` and, since machine 2, `seg_max`.
 pub fn config(machine: MachineVersion, sectors: u64) -> u128 {
     let segments = if machine.is_at_least(2) { SEGMENTS_MAX } else { 0 };
     u128::from(sectors) | u128::from(segments) << 96
 }
 
-/// What the guest is told of which disk it is, by its number.
-pub fn name(machine: MachineVersion, number: usize) -> [u8; NAME_BYTES] {
+/// Returns the serial string that `VIRTIO_BLK_T_GET_ID` reports for the disk with the given number.
+pub fn name(machine: MachineVersion, number: usize) -> [u8; SERIAL_BYTES] {
     let text = if machine.is_at_least(2) { format!("heddle-disk-{number}") } else { "heddle-disk".into() };
-    let mut name = [0; NAME_BYTES];
-    name.iter_mut().zip(text.bytes()).for_each(|(to, byte)| *to = byte);
-    name
+    let mut serial = [0; SERIAL_BYTES];
+    serial.iter_mut().zip(text.bytes()).for_each(|(to, byte)| *to = byte);
+    serial
 }
 
-/// A request that was popped and has not completed.
+/// A block request that has been popped from the queue but has not completed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Request {
-    /// Counts up from zero over all disks.
+    /// The sequence number of the request, starting at zero and shared by all disks.
     pub id: u64,
     head: u16,
     kind: u32,
@@ -61,43 +62,43 @@ pub struct Request {
 
 stored!(Request { id, head, kind, sector, data, data_is_writable, status_at });
 
-/// The transport, and requests in flight.
+/// The state of a virtio block device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VirtioBlock {
-    /// Registers and queue.
+    /// The virtio-mmio registers and the request queue.
     pub transport: Transport,
-    /// Requests popped and not completed, oldest first.
+    /// Requests that have been popped but not completed, oldest first.
     pub in_flight: Vec<Request>,
 }
 
 stored!(VirtioBlock { transport, in_flight });
 
 impl VirtioBlock {
-    /// After reset.
+    /// Creates the device in its reset state.
     pub fn new() -> VirtioBlock {
-        VirtioBlock { transport: Transport::new(&FIRST), in_flight: vec![] }
+        VirtioBlock { transport: Transport::new(&MACHINE_1_IDENTITY), in_flight: vec![] }
     }
 
-    /// Whether it has its queue: one from outside may not.
+    /// Returns whether the device has exactly one queue of a valid size. Used to validate snapshots.
     pub fn is_whole(&self) -> bool {
-        self.transport.is_whole(&FIRST)
+        self.transport.is_whole(&MACHINE_1_IDENTITY)
     }
 
-    /// The driver has reset the transport: what was in flight is dropped.
+    /// Drops the requests in flight after the driver has reset the device.
     pub fn reset(&mut self) {
         self.in_flight.clear();
     }
 
-    /// Pops all available requests; each gets an id from `next_id`.
+    /// Pops all available requests, numbers them from `next_id`, and returns their ids.
     pub fn pop_requests(&mut self, ram: &Ram, next_id: &mut u64, machine: MachineVersion) -> Vec<u64> {
         let mut popped = vec![];
-        // More in flight than the queue has entries means the driver broke the rules.
+        // A correct driver cannot have more requests in flight than the queue has entries.
         while self.in_flight.len() < usize::from(self.transport.queue_size(QUEUE)) {
             let Some(chain) = self.transport.pop(QUEUE, ram) else { break };
             let parsed = if machine.is_at_least(2) {
                 Request::parse(&chain, ram)
             } else {
-                Request::parse_first(&chain, ram)
+                Request::parse_machine_1(&chain, ram)
             };
             let Ok(mut request) = parsed else {
                 self.transport.fail();
@@ -111,14 +112,14 @@ impl VirtioBlock {
         popped
     }
 
-    /// Completes request `id`: moves its data, writes its status, uses its descriptor.
-    /// `false` if no such request is in flight.
-    pub fn complete(&mut self, id: u64, ram: &mut Ram, disk: &mut Disk, name: &[u8]) -> bool {
+    /// Completes request `id`: transfers its data, writes its status, and adds it to the used ring. Returns
+    /// `false` if the request is not in flight.
+    pub fn complete(&mut self, id: u64, ram: &mut Ram, disk: &mut Disk, serial: &[u8]) -> bool {
         let Some(at) = self.in_flight.iter().position(|request| request.id == id) else {
             return false;
         };
         let request = self.in_flight.remove(at);
-        let outcome = request.transfer(ram, disk, name);
+        let outcome = request.transfer(ram, disk, serial);
         let (status, written) = outcome.map_or((1u8, 1), |bytes| (0, bytes + 1));
         let written = store(ram, request.status_at, &[status]).map(|()| written);
         self.transport.give_back(QUEUE, ram, request.head, written);
@@ -133,8 +134,8 @@ impl Default for VirtioBlock {
 }
 
 impl Request {
-    /// The header's bytes come first, the status is the last one, and data are what lies between: the
-    /// driver may put all of it into as many parts of memory as it likes.
+    /// Parses a request with any descriptor layout. The first 16 bytes are the header, the last byte is the
+    /// status, and the bytes in between are data.
     fn parse(chain: &Chain, ram: &Ram) -> Result<Request, Broken> {
         let (mut header, mut to_write, mut to_read) = (vec![], vec![], chain.writable.clone());
         for segment in &chain.readable {
@@ -166,12 +167,13 @@ impl Request {
         })
     }
 
-    /// Machine 1's: header and status have parts of their own, and what else is in these is not seen.
-    fn parse_first(chain: &Chain, ram: &Ram) -> Result<Request, Broken> {
+    /// Parses a request as machine 1 does. The header and the status must each have their own descriptor, and
+    /// extra bytes in those descriptors are ignored.
+    fn parse_machine_1(chain: &Chain, ram: &Ram) -> Result<Request, Broken> {
         let (header, to_write) = chain.readable.split_first().ok_or(Broken)?;
         let (status, to_read) = chain.writable.split_last().ok_or(Broken)?;
-        let is_two_sided = !to_write.is_empty() && !to_read.is_empty();
-        if header.len < HEADER_BYTES || status.len == 0 || is_two_sided {
+        let is_bidirectional = !to_write.is_empty() && !to_read.is_empty();
+        if header.len < HEADER_BYTES || status.len == 0 || is_bidirectional {
             return Err(Broken);
         }
         let word = |at: u64| {
@@ -189,8 +191,8 @@ impl Request {
         })
     }
 
-    /// Moves the data; bytes written to the guest, or `None` for an I/O error.
-    fn transfer(&self, ram: &mut Ram, disk: &mut Disk, name: &[u8]) -> Option<u32> {
+    /// Performs the request. Returns the number of bytes written to guest memory, or `None` for an I/O error.
+    fn transfer(&self, ram: &mut Ram, disk: &mut Disk, serial: &[u8]) -> Option<u32> {
         let total: u64 = self.data.iter().map(|segment| u64::from(segment.len)).sum();
         let end = self.sector.checked_mul(SECTOR)?.checked_add(total)?;
         match self.kind {
@@ -212,11 +214,11 @@ impl Request {
                 }
                 Some(if self.kind == 0 { total as u32 } else { 0 })
             }
-            4 => Some(0), // Flush: the overlay lives as long as the machine.
+            4 => Some(0), // A flush has nothing to do, because the overlay is only in memory.
             8 => {
                 let segment = self.data.first().filter(|_| self.data_is_writable)?;
-                let len = (segment.len as usize).min(name.len());
-                store(ram, segment.address, &name[..len]).ok()?;
+                let len = (segment.len as usize).min(serial.len());
+                store(ram, segment.address, &serial[..len]).ok()?;
                 Some(len as u32)
             }
             _ => None,

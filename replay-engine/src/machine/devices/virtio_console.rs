@@ -1,7 +1,7 @@
-//! virtio console: one port, without multiport.
+//! The virtio console device, with a single port.
 //!
-//! What is typed comes as async events and waits here for the driver's buffers; what the
-//! guest prints is sent by a bottom half, as QEMU's is.
+//! Input arrives in async events and is buffered until the driver provides receive buffers. As in QEMU, a
+//! bottom half sends the guest's output.
 
 use crate::machine::output::Output;
 use crate::machine::ram::Ram;
@@ -10,49 +10,49 @@ use crate::stored::stored;
 use serde::Serialize;
 use std::collections::VecDeque;
 
-/// What it is.
+/// The device id, features and queue count of the console device.
 pub const IDENTITY: Identity = Identity { id: 3, features: FEATURE_VERSION_1, required: 0, queues: 2 };
-/// The queue of buffers for what is typed.
+/// The index of the receive queue, which carries console input.
 pub const RECEIVE: u16 = 0;
 const TRANSMIT: u16 = 1;
-/// Typed bytes that wait for buffers; more are dropped, as the UART does.
+/// The maximum number of buffered input bytes. Further input is dropped, as in the UART.
 const BACKLOG_BYTES_MAX: usize = 64 << 10;
-/// Most bytes a driver may print at once: twice what Linux writes to a port.
+/// The maximum size of one output request in bytes, which is twice the size of the largest write by Linux.
 const PRINT_BYTES_MAX: usize = 64 << 10;
 
-/// The transport, what is typed, and what was printed.
+/// The state of a virtio console device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VirtioConsole {
-    /// Registers and queues.
+    /// The virtio-mmio registers and the two queues.
     pub transport: Transport,
     #[serde(serialize_with = "crate::machine::shown::bytes")]
     backlog: VecDeque<u8>,
-    /// What was printed.
+    /// The checksum of all console output.
     pub output: Output,
 }
 
 stored!(VirtioConsole { transport, backlog, output });
 
 impl VirtioConsole {
-    /// After reset.
+    /// Creates the device in its reset state.
     pub fn new() -> VirtioConsole {
         let transport = Transport::new(&IDENTITY);
         VirtioConsole { transport, backlog: VecDeque::new(), output: Output::default() }
     }
 
-    /// Typed bytes that wait.
+    /// Returns the number of input bytes that are waiting for receive buffers.
     pub fn backlog(&self) -> usize {
         self.backlog.len()
     }
 
-    /// Bytes typed at the console.
+    /// Buffers console input, and delivers as much of it to the guest as possible.
     pub fn receive(&mut self, ram: &mut Ram, data: &[u8]) {
-        let room = BACKLOG_BYTES_MAX.saturating_sub(self.backlog.len());
-        self.backlog.extend(&data[..data.len().min(room)]);
+        let free_bytes = BACKLOG_BYTES_MAX.saturating_sub(self.backlog.len());
+        self.backlog.extend(&data[..data.len().min(free_bytes)]);
         self.fill(ram);
     }
 
-    /// Puts what waits into the driver's buffers.
+    /// Copies buffered input into the driver's receive buffers.
     pub fn fill(&mut self, ram: &mut Ram) {
         for _ in 0..self.transport.offered(RECEIVE, ram) {
             if self.backlog.is_empty() {
@@ -60,13 +60,13 @@ impl VirtioConsole {
             }
             let Some(chain) = self.transport.pop(RECEIVE, ram) else { break };
             let count = chain.capacity().min(self.backlog.len() as u64) as usize;
-            let typed: Vec<u8> = self.backlog.drain(..count).collect();
-            let written = chain.write(ram, &typed);
+            let input: Vec<u8> = self.backlog.drain(..count).collect();
+            let written = chain.write(ram, &input);
             self.transport.give_back(RECEIVE, ram, chain.head, written);
         }
     }
 
-    /// Sends all that the driver wants printed; the bytes.
+    /// Pops all output that the driver has queued, and returns its bytes.
     pub fn transmit(&mut self, ram: &mut Ram) -> Vec<u8> {
         let mut printed = vec![];
         for _ in 0..self.transport.offered(TRANSMIT, ram) {

@@ -1,7 +1,7 @@
-//! virtio network card: two queues, no offloads, no merged buffers.
+//! The virtio network device, with two queues and without offloads or mergeable receive buffers.
 //!
-//! A frame from outside is an async event with its bytes. A frame that the guest sends is
-//! taken by a bottom half: recording, it goes out; replaying, only its fold counts.
+//! Each incoming frame is an async event that contains the frame's bytes. A bottom half collects outgoing
+//! frames. A recording sends them to the network, whereas a replay only adds them to the output checksum.
 
 use crate::machine::output::Output;
 use crate::machine::ram::Ram;
@@ -10,44 +10,48 @@ use crate::stored::stored;
 use serde::Serialize;
 
 const FEATURE_MAC: u64 = 1 << 5;
-/// What it is.
-/// Without `VERSION_1` a frame's header would be shorter.
+/// The device id, features and queue count of the network device. `VIRTIO_F_VERSION_1` is required because
+/// the legacy frame header is shorter.
 pub const IDENTITY: Identity =
     Identity { id: 1, features: FEATURE_VERSION_1 | FEATURE_MAC, required: FEATURE_VERSION_1, queues: 2 };
-/// The queue of buffers for frames from outside.
+/// The index of the receive queue.
 pub const RECEIVE: u16 = 0;
 const TRANSMIT: u16 = 1;
-/// QEMU's default for its first card, 52:54:00:12:34:56, as the configuration has it.
+/// The MAC address 52:54:00:12:34:56, in the byte order of the configuration space. It is QEMU's default for
+/// the first NIC.
 pub const MAC: u64 = u64::from_le_bytes([0x52, 0x54, 0x00, 0x12, 0x34, 0x56, 0, 0]);
-/// `struct virtio_net_hdr` with `num_buffers`; the offload fields before that stay zero.
+/// The size of `struct virtio_net_hdr`, including `num_buffers`. The offload fields are always zero.
 const HEADER_BYTES: usize = 12;
 const NUM_BUFFERS_AT: usize = 10;
-/// Largest frame: 1500 bytes, and the Ethernet header with a VLAN tag. A longer one is dropped.
+/// The maximum frame size: 1500 bytes of payload plus an Ethernet header with a VLAN tag. Longer frames are
+/// dropped.
 pub const FRAME_BYTES_MAX: usize = 1518;
 
-/// The transport, and what was sent.
+/// The state of a virtio network device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VirtioNet {
-    /// Registers and queues.
+    /// The virtio-mmio registers and the two queues.
     pub transport: Transport,
-    /// What was sent.
+    /// The checksum of all transmitted frames.
     pub output: Output,
 }
 
 stored!(VirtioNet { transport, output });
 
 impl VirtioNet {
-    /// After reset.
+    /// Creates the device in its reset state.
     pub fn new() -> VirtioNet {
         VirtioNet { transport: Transport::new(&IDENTITY), output: Output::default() }
     }
 
-    /// Whether the driver has a buffer for a frame. Of a broken ring the frame will tell.
+    /// Returns whether the driver has provided a receive buffer. Also returns `true` if the ring is invalid,
+    /// so that delivering a frame reports the error to the driver.
     pub fn takes_frames(&self, ram: &Ram) -> bool {
         self.transport.waiting(RECEIVE, ram) != Ok(0)
     }
 
-    /// A frame came in. Without a buffer that is large enough it is dropped.
+    /// Delivers an incoming frame to the guest. Drops the frame if there is no receive buffer or the next one
+    /// is too small.
     pub fn receive(&mut self, ram: &mut Ram, frame: &[u8]) {
         let Some(chain) = self.transport.pop(RECEIVE, ram) else { return };
         let mut bytes = vec![0; HEADER_BYTES];
@@ -60,7 +64,7 @@ impl VirtioNet {
         self.transport.give_back(RECEIVE, ram, chain.head, written);
     }
 
-    /// Takes all frames that the driver wants sent.
+    /// Pops and returns all frames that the driver has queued for transmission.
     pub fn transmit(&mut self, ram: &mut Ram) -> Vec<Vec<u8>> {
         let mut frames = vec![];
         for _ in 0..self.transport.offered(TRANSMIT, ram) {
@@ -71,7 +75,7 @@ impl VirtioNet {
                     self.output.frame(frame);
                     frames.push(frame.to_vec());
                 }
-                // Longer than any frame.
+                // Drop a frame that exceeds the maximum size.
                 Ok(None) => {}
                 _ => {
                     self.transport.fail();

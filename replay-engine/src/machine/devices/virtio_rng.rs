@@ -1,7 +1,7 @@
-//! virtio entropy device.
+//! The virtio entropy device.
 //!
-//! A notification schedules a bottom half; the bottom half pops requests, and each is
-//! answered at once, on the same role, by an event that has the bytes: as QEMU's does.
+//! A queue notification schedules a bottom half, which pops the requests. As in QEMU, the same thread then
+//! completes each request immediately with a recorded event that contains the random bytes.
 
 use crate::machine::ram::Ram;
 use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
@@ -9,36 +9,36 @@ use crate::machine::virtqueue::Chain;
 use crate::stored::stored;
 use serde::Serialize;
 
-/// What it is.
+/// The device id, features and queue count of the entropy device.
 pub const IDENTITY: Identity = Identity { id: 4, features: FEATURE_VERSION_1, required: 0, queues: 1 };
 const QUEUE: u16 = 0;
-/// Most bytes that answer one request: a device need not fill a buffer, and a driver that
-/// means harm must not fill the log. Linux asks for 64.
+/// The maximum number of bytes returned for one request. A device does not have to fill the buffer, and this
+/// limit stops a malicious driver from flooding the log. Linux requests 64 bytes.
 pub const ENTROPY_BYTES_MAX: usize = 1024;
 
-/// The transport, and requests that wait for their bytes.
+/// The state of a virtio entropy device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VirtioRng {
-    /// Registers and queue.
+    /// The virtio-mmio registers and the request queue.
     pub transport: Transport,
-    /// Requests popped and not answered, oldest first; none between two events.
+    /// Requests that have been popped but not completed, oldest first. Always empty while the guest runs.
     waiting: Vec<Chain>,
 }
 
 stored!(VirtioRng { transport, waiting });
 
 impl VirtioRng {
-    /// After reset.
+    /// Creates the device in its reset state.
     pub fn new() -> VirtioRng {
         VirtioRng { transport: Transport::new(&IDENTITY), waiting: vec![] }
     }
 
-    /// The driver has reset the transport.
+    /// Drops the pending requests after the driver has reset the device.
     pub fn reset(&mut self) {
         self.waiting.clear();
     }
 
-    /// Pops all available requests. One without room is given back as it is.
+    /// Pops all available requests. A request without any writable space is completed immediately.
     pub fn pop_requests(&mut self, ram: &mut Ram) {
         for _ in 0..self.transport.offered(QUEUE, ram) {
             match self.transport.pop(QUEUE, ram) {
@@ -51,12 +51,12 @@ impl VirtioRng {
         }
     }
 
-    /// Bytes that the oldest request takes, if there is one.
+    /// Returns the number of bytes that the oldest pending request needs, or `None` if no request is pending.
     pub fn wanted(&self) -> Option<usize> {
         self.waiting.first().map(|chain| chain.capacity().min(ENTROPY_BYTES_MAX as u64) as usize)
     }
 
-    /// Answers the oldest request.
+    /// Completes the oldest pending request with the bytes in `entropy`.
     pub fn answer(&mut self, ram: &mut Ram, entropy: &[u8]) {
         if self.waiting.is_empty() {
             return;

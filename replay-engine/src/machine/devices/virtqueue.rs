@@ -1,74 +1,74 @@
-//! A split virtqueue: rings and descriptors in guest memory, walked as if they meant harm.
+//! Split virtqueues, whose descriptor table and rings are in guest memory.
 //!
 //! ```text
-//! descriptors  address u64 | len u32 | flags u16 | next u16, by index
-//! available    flags u16 | index u16 | ring of heads u16    what the driver offers
-//! used         flags u16 | index u16 | ring of (head u32, written u32)
+//! descriptor table   array of (address u64, len u32, flags u16, next u16)
+//! available ring     flags u16 | index u16 | array of head u16
+//! used ring          flags u16 | index u16 | array of (head u32, written u32)
 //! ```
-//! All of it is the guest's. Every index, length and address is checked where it is used;
-//! [`Broken`] says that the driver broke the rules, and the device then asks for a reset.
+//! The guest controls all of this data, so every index, length and address is validated when it is used.
+//! Invalid data gives a [`DriverError`], after which the device needs a reset.
 
 use crate::machine::RAM_BASE;
 use crate::machine::ram::Ram;
 use crate::stored::stored;
 use serde::Serialize;
 
-/// Largest queue, as QEMU's block device has it.
+/// The maximum number of entries in a queue, the same as for QEMU's block device.
 pub const QUEUE_MAX: u16 = 256;
 
 const NEXT: u16 = 1;
 const WRITE: u16 = 2;
-/// No device here offers indirect descriptors, so a driver may not use them.
+/// The flag for indirect descriptors. No device offers that feature, so using the flag is a driver error.
 const INDIRECT: u16 = 4;
 
-/// The driver broke the rules of the queue.
+/// The guest's driver violated the virtqueue protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Broken;
 
-/// A part of guest memory named by a descriptor.
+/// The range of guest memory that one descriptor refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Segment {
-    /// Guest-physical.
+    /// The guest-physical start address.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     pub address: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u32,
 }
 
 stored!(Segment { address, len });
 
 impl Segment {
-    /// What lies behind its first `bytes`, of which it has that many at least.
+    /// Returns the segment without its first `bytes` bytes. The segment must be at least that long.
     pub fn behind(self, bytes: u32) -> Segment {
         Segment { address: self.address.wrapping_add(u64::from(bytes)), len: self.len - bytes }
     }
 
-    /// Its bytes, if all of them are RAM.
+    /// Returns the contents of the segment, or an error if any part of it is outside RAM.
     pub fn bytes(self, ram: &Ram) -> Result<&[u8], Broken> {
         ram.slice(self.address.wrapping_sub(RAM_BASE), self.len as usize).ok_or(Broken)
     }
 }
 
-/// Descriptors that belong together: what the device may read, then what it may write.
+/// A descriptor chain: device-readable segments followed by device-writable segments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Chain {
-    /// Index of the first descriptor: the chain's name in the used ring.
+    /// The index of the first descriptor, which identifies the chain in the used ring.
     pub head: u16,
-    /// For the device to read.
+    /// The segments that the device reads.
     pub readable: Vec<Segment>,
-    /// For the device to write.
+    /// The segments that the device writes.
     pub writable: Vec<Segment>,
 }
 
 stored!(Chain { head, readable, writable });
 
 impl Chain {
-    /// Bytes that the device may write.
+    /// Returns the total size of the writable segments in bytes.
     pub fn capacity(&self) -> u64 {
         self.writable.iter().map(|segment| u64::from(segment.len)).sum()
     }
 
-    /// What the driver put in. `None` if it is more than `bytes_max`.
+    /// Returns the concatenated contents of the readable segments, or `None` if they exceed `bytes_max`.
     pub fn read(&self, ram: &Ram, bytes_max: usize) -> Result<Option<Vec<u8>>, Broken> {
         let total: u64 = self.readable.iter().map(|segment| u64::from(segment.len)).sum();
         if total > bytes_max as u64 {
@@ -81,7 +81,7 @@ impl Chain {
         Ok(Some(bytes))
     }
 
-    /// Puts bytes in, as many as there is room for; how many.
+    /// Copies as much of `bytes` as fits into the writable segments, and returns the number of bytes copied.
     pub fn write(&self, ram: &mut Ram, bytes: &[u8]) -> Result<u32, Broken> {
         let mut rest = bytes;
         for segment in &self.writable {
@@ -96,20 +96,20 @@ impl Chain {
     }
 }
 
-/// Where a queue lies, and how far both sides have come.
+/// The addresses of a virtqueue's structures, and the device's position in each ring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Virtqueue {
-    /// Entries, at most [`QUEUE_MAX`].
+    /// The number of entries, at most [`QUEUE_MAX`].
     pub size: u16,
-    /// The driver has set it up.
+    /// Whether the driver has finished setting up the queue.
     pub is_ready: bool,
-    /// Address of the descriptors.
+    /// The guest-physical address of the descriptor table.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     pub descriptors: u64,
-    /// Address of the available ring.
+    /// The guest-physical address of the available ring.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     pub available: u64,
-    /// Address of the used ring.
+    /// The guest-physical address of the used ring.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     pub used: u64,
     next_available: u16,
@@ -119,18 +119,19 @@ pub struct Virtqueue {
 stored!(Virtqueue { size, is_ready, descriptors, available, used, next_available, next_used });
 
 impl Virtqueue {
-    /// Chains that the driver offers and the device has not popped; zero while there is no queue.
+    /// Returns the number of available chains that the device has not popped yet, or 0 if the queue is not
+    /// set up.
     pub fn waiting(&self, ram: &Ram) -> Result<u16, Broken> {
         if !self.is_ready || self.size == 0 {
             return Ok(0);
         }
         let index = load::<2>(ram, self.available.wrapping_add(2))? as u16;
         let waiting = index.wrapping_sub(self.next_available);
-        // A driver has no more descriptors to offer than the queue has entries.
+        // A correct driver cannot make more chains available than the queue has entries.
         if waiting > self.size { Err(Broken) } else { Ok(waiting) }
     }
 
-    /// The next chain that the driver offers.
+    /// Pops the next available descriptor chain, if there is one.
     pub fn pop(&mut self, ram: &Ram) -> Result<Option<Chain>, Broken> {
         if self.waiting(ram)? == 0 {
             return Ok(None);
@@ -142,7 +143,7 @@ impl Virtqueue {
         Ok(Some(chain))
     }
 
-    /// Takes the last pop back: the chain is offered still.
+    /// Undoes the last pop, so that the chain is available again.
     pub fn unpop(&mut self) {
         self.next_available = self.next_available.wrapping_sub(1);
     }
@@ -151,7 +152,7 @@ impl Virtqueue {
         let mut chain = Chain { head, readable: vec![], writable: vec![] };
         let mut next = Some(head);
         while let Some(index) = next {
-            // A chain longer than the queue goes in a circle.
+            // A chain that is longer than the queue must contain a cycle.
             let walked = chain.readable.len() + chain.writable.len();
             if index >= self.size || walked >= usize::from(self.size) {
                 return Err(Broken);
@@ -170,7 +171,7 @@ impl Virtqueue {
         Ok(chain)
     }
 
-    /// Gives a chain back, with the number of bytes that were written into it.
+    /// Adds the chain `head` to the used ring, with the number of bytes written to it.
     pub fn give_back(&mut self, ram: &mut Ram, head: u16, written: u32) -> Result<(), Broken> {
         let slot = u64::from(self.next_used % self.size.max(1));
         let entry = u64::from(head) | u64::from(written) << 32;
@@ -184,7 +185,7 @@ fn load<const N: usize>(ram: &Ram, at: u64) -> Result<u64, Broken> {
     ram.load::<N>(at.wrapping_sub(RAM_BASE)).ok_or(Broken)
 }
 
-/// Stores bytes at a guest-physical address, all of which must be RAM.
+/// Writes bytes at a guest-physical address. Fails if any part of the range is outside RAM.
 pub fn store(ram: &mut Ram, at: u64, bytes: &[u8]) -> Result<(), Broken> {
     ram.write(at.wrapping_sub(RAM_BASE), bytes).ok_or(Broken)
 }

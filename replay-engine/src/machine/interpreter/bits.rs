@@ -1,8 +1,9 @@
-//! Bit manipulation: Zba, Zbb, Zbc and Zbs.
+//! The bit-manipulation extensions Zba, Zbb, Zbc and Zbs.
 
 use crate::machine::op::Code;
 
-/// The operation and immediate of an instruction of opcode `OP`, `OP-32`, `OP-IMM` or `OP-IMM-32`.
+/// Decodes an instruction with opcode `OP`, `OP-32`, `OP-IMM` or `OP-IMM-32` into its operation and
+/// immediate.
 pub(in crate::machine) fn decode(w: u32) -> (Code, i32) {
     let f3 = w >> 12 & 7;
     match w & 0x7f {
@@ -85,27 +86,27 @@ fn immediate_word(imm12: u32, f3: u32) -> Code {
 }
 
 impl Code {
-    /// An instruction of Zba, Zbb, Zbc or Zbs.
+    /// Returns whether this instruction belongs to Zba, Zbb, Zbc or Zbs.
     #[inline(always)]
     pub fn is_bit_operation(self) -> bool {
         (Code::Sh1add as u8..Code::Flw as u8).contains(&(self as u8))
     }
 
-    /// An operation on one register.
+    /// Returns whether this is a bit-manipulation instruction with a single operand.
     pub(in crate::machine) fn is_unary(self) -> bool {
         use Code::*;
         matches!(self, Clz | Ctz | Cpop | Clzw | Ctzw | Cpopw | SextB | SextH | ZextH | OrcB | Rev8)
     }
 }
 
-/// The result of `code` on the values of `rs1` and `rs2`.
+/// Returns the result of a bit-manipulation instruction. `a` and `b` are the values of `rs1` and `rs2`.
 #[inline(never)]
 #[rustfmt::skip]
 pub(in crate::machine) fn execute(code: Code, a: u64, b: u64, imm: u64) -> u64 {
     use Code::*;
     let word = u64::from(a as u32);
     let bit = |n: u64| 1u64 << (n & 63);
-    let from_the_top = || carryless(a.reverse_bits(), b.reverse_bits()).reverse_bits();
+    let reversed_product = || carryless(a.reverse_bits(), b.reverse_bits()).reverse_bits();
     match code {
         Sh1add => (a << 1).wrapping_add(b),
         Sh2add => (a << 2).wrapping_add(b),
@@ -148,18 +149,20 @@ pub(in crate::machine) fn execute(code: Code, a: u64, b: u64, imm: u64) -> u64 {
         Binvi => a ^ bit(imm),
         Bexti => a >> (imm & 63) & 1,
         Clmul => carryless(a, b),
-        Clmulr => from_the_top(),
-        Clmulh => from_the_top() >> 1,
+        Clmulr => reversed_product(),
+        Clmulh => reversed_product() >> 1,
         _ => unreachable!("{code:?} is not a bit operation"),
     }
 }
 
-/// The lower half of the product without carries.
+/// Returns the low 64 bits of the carry-less product.
 ///
-/// Each factor is taken in four parts of every fourth bit. Where the parts' bits meet, up to 16 of
-/// them are added: too many for four bits only at the top, where the carry falls off.
+/// Each factor is split into four parts that hold every fourth bit, and the parts are multiplied as integers.
+/// The three zero bits between the data bits absorb the carries. A sum of 16 terms would overflow that gap,
+/// but it occurs only in the top position, where the carry is discarded.
 fn carryless(a: u64, b: u64) -> u64 {
     let part = |value: u64, n: u32| value & 0x1111_1111_1111_1111 << n;
-    let places = |n: u32| (0..4).fold(0, |sum, i| sum ^ part(a, i).wrapping_mul(part(b, (4 + n - i) % 4)));
-    (0..4).fold(0, |product, n| product | part(places(n), n))
+    let partial_product =
+        |n: u32| (0..4).fold(0, |sum, i| sum ^ part(a, i).wrapping_mul(part(b, (4 + n - i) % 4)));
+    (0..4).fold(0, |product, n| product | part(partial_product(n), n))
 }

@@ -1,6 +1,6 @@
-//! The code cache: of each page of RAM that was executed, its basic blocks, decoded once.
+//! The code cache, which holds the decoded basic blocks of each executed RAM page.
 //!
-//! Invisible to the guest: a store to such a page outdates it at once.
+//! The guest cannot observe the cache, because a store to decoded code invalidates its page immediately.
 
 use crate::machine::decode::decode;
 use crate::machine::hart::{Hart, status};
@@ -8,18 +8,20 @@ use crate::machine::op::{Code, Op, alone};
 use crate::machine::pairs::pair_up;
 use crate::machine::ram::PAGE;
 
-/// Places in a page that an instruction can begin at.
+/// The number of offsets in a page at which an instruction can start.
 const SLOTS: usize = PAGE / 2;
-/// Pages kept (32 MB of places); beyond it all are forgotten.
+/// The maximum number of cached pages (32 MB of block tables). Exceeding it flushes the whole cache.
 const PAGES_MAX: usize = 4096;
-/// Operations kept (48 MB), with those that were outdated since; beyond it all are forgotten.
+/// The maximum number of stored operations (48 MB), including invalidated ones. Exceeding it flushes the
+/// whole cache.
 const OPS_MAX: usize = 1 << 22;
-/// Operations in a block. Where a run ends in the middle of one it is cut, so this is no bound
-/// on how exact a run is.
+/// The maximum number of operations in a block. A run can still stop at any instruction, because its last
+/// block is truncated if necessary.
 pub(in crate::machine) const BLOCK_MAX: usize = (1 << Block::COUNT_BITS) - 1;
 const NONE: u32 = u32::MAX;
 
-/// Where a block lies among the operations, and how many it has: none, if it was not decoded yet.
+/// The start index and length of a block in the operation array, packed into 32 bits. A length of 0 means
+/// that the block has not been decoded.
 #[derive(Clone, Copy, Debug, Default)]
 struct Block(u32);
 
@@ -41,7 +43,8 @@ impl Block {
     }
 }
 
-/// The first `count` operations of a block. The last of them goes without the second of its pair.
+/// Returns a copy of the first `count` operations of a block. The last one is unfused, in case its partner
+/// was removed.
 #[cold]
 pub(in crate::machine) fn cut(ops: &[Op], count: usize) -> Vec<Op> {
     let mut ops = ops[..count].to_vec();
@@ -51,120 +54,126 @@ pub(in crate::machine) fn cut(ops: &[Op], count: usize) -> Vec<Op> {
     ops
 }
 
-/// The page being executed, as the inner loop sees it.
+/// The inner loop's view of the page being executed.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::machine) struct Page<'a> {
-    /// Where it begins, by pc.
+    /// The virtual address of the start of the page.
     pub at: u64,
     blocks: &'a [Block; SLOTS],
     ops: &'a [Op],
 }
 
 impl<'a> Page<'a> {
-    /// Around these operations, which no cache has, and which nothing else follows in it.
+    /// Creates a page for operations that are not in the cache. It has no blocks, so execution cannot chain
+    /// from it.
     pub(in crate::machine) fn apart(pc: u64, ops: &'a [Op]) -> Page<'a> {
         static NONE: [Block; SLOTS] = [Block(0); SLOTS];
         Page { at: pc & !(PAGE as u64 - 1), blocks: &NONE, ops }
     }
 
-    /// The block `at` bytes behind its begin; none or an empty one, if it was not decoded yet, or is
-    /// elsewhere.
+    /// Returns the block at offset `at` from the start of the page. Returns `None` if the offset is outside
+    /// the page, and an empty slice if the block has not been decoded.
     #[inline(always)]
     pub(in crate::machine) fn block(&self, at: u64) -> Option<&'a [Op]> {
-        self.ops_of(*self.blocks.get(at as usize / 2)?)
+        self.block_ops(*self.blocks.get(at as usize / 2)?)
     }
 
     #[inline(always)]
-    fn ops_of(&self, block: Block) -> Option<&'a [Op]> {
+    fn block_ops(&self, block: Block) -> Option<&'a [Op]> {
         self.ops.get(block.from()..block.from() + block.count())
     }
 
-    /// Where these operations of it lie, as a number that is 0 if there are none.
+    /// Encodes a subslice of this page's operations as an integer that fits in a register. An empty slice
+    /// gives 0.
     pub(in crate::machine) fn place(&self, ops: &[Op]) -> u64 {
         let from = (ops.as_ptr().addr() - self.ops.as_ptr().addr()) / size_of::<Op>();
         if ops.is_empty() { 0 } else { u64::from(Block::new(from, ops.len()).0) }
     }
 
-    /// The operations of a place.
-    pub(in crate::machine) fn ops_at(&self, place: u64) -> &'a [Op] {
-        self.ops_of(Block(place as u32)).unwrap_or(&[])
+    /// Returns the operations that [`Page::encode_range`] encoded as `range`.
+    pub(in crate::machine) fn ops_at(&self, range: u64) -> &'a [Op] {
+        self.block_ops(Block(range as u32)).unwrap_or(&[])
     }
 }
 
-/// Pages of blocks. Those that overlap have what they share twice.
+/// The decoded basic blocks of executed pages. Overlapping blocks each store their own copy of the shared
+/// operations.
 #[derive(Debug, Default)]
 pub(in crate::machine) struct CodeCache {
     ops: Vec<Op>,
-    /// By place in a page, page after page.
+    /// One block table per cached page, concatenated. Each table has an entry for every possible instruction
+    /// offset.
     blocks: Vec<Block>,
-    /// By RAM page: where its blocks begin, in pages.
-    places: Vec<u32>,
+    /// For each RAM page, the number of its block table, or `NONE`.
+    table_of_page: Vec<u32>,
+    /// The numbers of unused block tables.
     free: Vec<u32>,
-    /// The page being executed: its first block.
+    /// The index in `blocks` of the table for the page being executed.
     current: usize,
 }
 
 impl CodeCache {
     pub(in crate::machine) fn new(ram_pages: usize) -> CodeCache {
-        // Room for all there may be, which costs nothing until it is touched: growing would copy,
-        // and touch twice as much.
+        // Reserve the maximum capacity, which uses no memory until it is touched. Growing the vectors instead
+        // would copy them and touch twice as much memory.
         let (ops, blocks) = (Vec::with_capacity(OPS_MAX), Vec::with_capacity(PAGES_MAX * SLOTS));
-        CodeCache { ops, blocks, places: vec![NONE; ram_pages], free: vec![], current: 0 }
+        CodeCache { ops, blocks, table_of_page: vec![NONE; ram_pages], free: vec![], current: 0 }
     }
 
-    /// The block at `pc`, which lies in the current page; empty, if it was not decoded yet.
+    /// Returns the block at `pc`, which must be in the current page. The slice is empty if the block has not
+    /// been decoded.
     #[inline(always)]
     pub(in crate::machine) fn block(&self, pc: u64) -> &[Op] {
         self.page(pc).block(pc % PAGE as u64).unwrap_or(&[])
     }
 
-    /// The current page, which has `pc`.
+    /// Returns the current page, which must contain `pc`.
     #[inline(always)]
     pub(in crate::machine) fn page(&self, pc: u64) -> Page<'_> {
-        let apart = Page::apart(pc, &self.ops);
+        let uncached = Page::uncached(pc, &self.ops);
         match self.blocks.get(self.current..).and_then(|blocks| blocks.first_chunk()) {
-            Some(blocks) => Page { blocks, ..apart },
-            None => apart,
+            Some(blocks) => Page { blocks, ..uncached },
+            None => uncached,
         }
     }
 
-    /// Makes RAM page `ram_page` the current one.
+    /// Makes `ram_page` the current page, and allocates its block table if necessary.
     pub(in crate::machine) fn enter(&mut self, ram_page: u32) {
-        if self.places[ram_page as usize] == NONE {
+        if self.table_of_page[ram_page as usize] == NONE {
             self.add_page(ram_page);
         }
-        self.current = self.places[ram_page as usize] as usize * SLOTS;
+        self.current = self.table_of_page[ram_page as usize] as usize * SLOTS;
     }
 
     #[cold]
     fn add_page(&mut self, ram_page: u32) {
         let pages = self.blocks.len() / SLOTS;
         if self.free.is_empty() && pages >= PAGES_MAX {
-            self.forget_all();
+            self.flush();
         }
-        let place = match self.free.pop() {
-            Some(place) => place,
+        let table = match self.free.pop() {
+            Some(table) => table,
             None => {
                 self.blocks.resize((pages + 1) * SLOTS, Block::default());
                 pages as u32
             }
         };
-        self.places[ram_page as usize] = place;
+        self.table_of_page[ram_page as usize] = table;
     }
 
-    fn forget_all(&mut self) {
-        self.places.fill(NONE);
+    fn flush(&mut self) {
+        self.table_of_page.fill(NONE);
         self.blocks.fill(Block::default());
         self.ops.clear();
         self.free = (0..(self.blocks.len() / SLOTS) as u32).collect();
     }
 
-    /// Decodes the block at byte `at` of RAM page `ram_page`, the current one, which has these
-    /// bytes. `false`: its first instruction ends in the next page, so that it depends on more
-    /// than this one.
+    /// Decodes and caches the block at offset `at` of the current page, which is `ram_page` and contains
+    /// `bytes`. Returns `false` if the first instruction crosses into the next page and therefore cannot be
+    /// cached.
     pub(in crate::machine) fn decode_block(&mut self, ram_page: u32, bytes: &[u8], at: usize) -> bool {
         if self.ops.len() + BLOCK_MAX > OPS_MAX {
-            self.forget_all();
+            self.flush();
             self.enter(ram_page);
         }
         let from = self.ops.len();
@@ -190,25 +199,25 @@ impl CodeCache {
         count > 0
     }
 
-    /// Places in RAM at which blocks begin that were executed, as far as it remembers.
+    /// Returns the RAM offsets at which the cached blocks start.
     pub(in crate::machine) fn begun(&self) -> Vec<u64> {
-        let mut begun = vec![];
-        for (page, place) in self.places.iter().enumerate().filter(|(_, place)| **place != NONE) {
-            let blocks = &self.blocks[*place as usize * SLOTS..][..SLOTS];
+        let mut starts = vec![];
+        for (page, table) in self.table_of_page.iter().enumerate().filter(|(_, table)| **table != NONE) {
+            let blocks = &self.blocks[*table as usize * SLOTS..][..SLOTS];
             let at = |slot: usize| (page * PAGE + 2 * slot) as u64;
-            begun.extend(
+            starts.extend(
                 blocks.iter().enumerate().filter(|(_, block)| block.count() > 0).map(|(slot, _)| at(slot)),
             );
         }
-        begun
+        starts
     }
 
-    /// Forgets pages that were written.
+    /// Invalidates the blocks of the given pages, whose code has been overwritten.
     pub(in crate::machine) fn forget(&mut self, ram_pages: Vec<u32>) {
         for ram_page in ram_pages {
-            let place = std::mem::replace(&mut self.places[ram_page as usize], NONE);
-            if place != NONE {
-                self.blocks[place as usize * SLOTS..][..SLOTS].fill(Block::default());
+            let table = std::mem::replace(&mut self.table_of_page[ram_page as usize], NONE);
+            if table != NONE {
+                self.blocks[table as usize * SLOTS..][..SLOTS].fill(Block::default());
                 self.free.push(place);
             }
         }
@@ -216,11 +225,13 @@ impl CodeCache {
 }
 
 impl Op {
-    /// The operation at byte `at` of its page: what it says of pc is relative to the page.
+    /// Positions the operation at offset `at` of its page: sets `next`, and makes a pc-relative immediate
+    /// relative to the start of the page.
     pub(in crate::machine) fn placed(self, at: usize) -> Op {
         use Code::*;
         let imm = match self.code {
-            // At most 21 bits, or a multiple of a page: the sum fits.
+            // The sum cannot overflow, because the immediate either has at most 21 bits or is a multiple of
+            // the page size.
             Auipc | Jal | Beq | Bne | Blt | Bge | Bltu | Bgeu => self.imm.wrapping_add(at as i32),
             _ => self.imm,
         };
@@ -229,18 +240,18 @@ impl Op {
 }
 
 impl Code {
-    /// Whether it does nothing but trap on this hart: known when it is decoded, and so done when
-    /// it traps.
+    /// Returns whether the instruction is known at decode time to trap on this hart. Such an instruction
+    /// consumes virtual time, unlike one that faults during execution.
     pub(in crate::machine) fn traps_by_itself(self, hart: &Hart) -> bool {
         matches!(self, Code::Illegal | Code::Ecall | Code::Ebreak)
             || (self.is_float() && hart.mstatus & status::FS == 0)
     }
 
-    /// Whether what follows is another block: pc goes elsewhere, or what pc means may change.
+    /// Returns whether the instruction ends a basic block, because it may jump or change address translation.
     fn ends_block(self) -> bool {
         use Code::*;
-        let moves = (Jal as u8..=Bgeu as u8).contains(&(self as u8));
+        let is_jump = (Jal as u8..=Bgeu as u8).contains(&(self as u8));
         let is_system = (Illegal as u8..=Csrrci as u8).contains(&(self as u8));
-        moves || is_system
+        is_jump || is_system
     }
 }

@@ -1,9 +1,9 @@
-//! Decoding: 16- and 32-bit instructions to one small operation each.
+//! Decodes 16-bit and 32-bit instructions into the compact [`Op`] form.
 
 use crate::machine::op::{Code, Op, SINK, alone};
 use crate::machine::{bits, float};
 
-/// Zihintpause's hint: a fence of writes before nothing.
+/// The encoding of Zihintpause's `pause`: a `fence` with predecessor set W and an empty successor set.
 const PAUSE: u32 = 0x0100_000f;
 
 /// Decodes the instruction in the low bits of `bits`.
@@ -193,7 +193,7 @@ fn expand(h: u16) -> Option<u32> {
     let r = |f7: u32, rs2: u32, rs1: u32, f3: u32, rd: u32, op: u32| {
         f7 << 25 | rs2 << 20 | rs1 << 15 | f3 << 12 | rd << 7 | op
     };
-    // Makes an integer store one of floating point.
+    // Setting this opcode bit turns an integer store into a floating-point store.
     let float_store = 0x23 ^ 0x27;
     let cl_w = bits(10, 3, 3) | bit(6, 2) | bit(5, 6);
     let cl_d = bits(10, 3, 3) | bits(5, 2, 6);

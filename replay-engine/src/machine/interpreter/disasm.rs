@@ -1,4 +1,4 @@
-//! Disassembly, for verdicts and divergence cards.
+//! The disassembler, used in verdicts and divergence reports.
 
 use crate::machine::float;
 use crate::machine::op::{Code, Op, SINK};
@@ -8,7 +8,7 @@ const NAMES: [&str; 33] = [
     "a7", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6", "zero",
 ];
 
-/// The ABI name of register `n`.
+/// Returns the ABI name of integer register `n`.
 pub fn register_name(n: usize) -> &'static str {
     NAMES[n.min(SINK as usize)]
 }
@@ -19,12 +19,12 @@ const FLOAT_NAMES: [&str; 32] = [
     "ft9", "ft10", "ft11",
 ];
 
-/// The ABI name of floating-point register `n`.
+/// Returns the ABI name of floating-point register `n`.
 pub fn float_register_name(n: usize) -> &'static str {
     FLOAT_NAMES[n & 31]
 }
 
-/// The instruction as an assembler would write it, for the one at `pc`.
+/// Formats the instruction at address `pc` in assembler syntax.
 pub fn disassemble(op: &Op, pc: u64) -> String {
     use Code::*;
     let name = mnemonic(op.code);
@@ -56,7 +56,7 @@ pub fn disassemble(op: &Op, pc: u64) -> String {
     }
 }
 
-/// `AmoaddW` -> `amoadd.w`, `SfenceVma` -> `sfence.vma`.
+/// Derives the mnemonic from the variant name. For example, `AmoaddW` becomes `amoadd.w`.
 pub(in crate::machine) fn mnemonic(code: Code) -> String {
     let mut name = String::new();
     for c in format!("{code:?}").chars() {

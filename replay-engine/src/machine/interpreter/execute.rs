@@ -1,4 +1,4 @@
-//! Executing what the inner loop leaves: what can trap, wait or reach a device.
+//! The interpreter's slow path, for instructions that can trap, wait or access a device.
 
 use crate::machine::hart::{Trap, status};
 use crate::machine::mode::Mode;
@@ -20,60 +20,61 @@ impl Machine {
         self.hart.x[n as usize] = value;
     }
 
-    /// Executes an instruction that the inner loop does not: pc and icount are the hart's, `next`
-    /// is the place behind it. Where to go on.
+    /// Executes an instruction that the inner loop cannot handle, and returns the new pc. The hart's pc and
+    /// the icount must be up to date. `next` is the address of the following instruction.
     #[inline(never)]
     pub(in crate::machine) fn execute(
         &mut self,
         op: Op,
         next: u64,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<u64, Trap> {
         use Code::*;
         let pc = self.hart.pc;
         let at = self.x(op.rs1).wrapping_add(op.imm as i64 as u64);
         let value = match op.code {
-            Lb => self.load::<1>(at, outside)? as i8 as u64,
-            Lh => self.load::<2>(at, outside)? as i16 as u64,
-            Lw => self.load::<4>(at, outside)? as i32 as u64,
-            Ld => self.load::<8>(at, outside)?,
-            Lbu => self.load::<1>(at, outside)?,
-            Lhu => self.load::<2>(at, outside)?,
-            Lwu => self.load::<4>(at, outside)?,
+            Lb => self.load::<1>(at, host)? as i8 as u64,
+            Lh => self.load::<2>(at, host)? as i16 as u64,
+            Lw => self.load::<4>(at, host)? as i32 as u64,
+            Ld => self.load::<8>(at, host)?,
+            Lbu => self.load::<1>(at, host)?,
+            Lhu => self.load::<2>(at, host)?,
+            Lwu => self.load::<4>(at, host)?,
             Sb | Sh | Sw | Sd => {
                 let value = self.x(op.rs2);
                 match op.code {
-                    Sb => self.store::<1>(at, value, outside)?,
-                    Sh => self.store::<2>(at, value, outside)?,
-                    Sw => self.store::<4>(at, value, outside)?,
-                    _ => self.store::<8>(at, value, outside)?,
+                    Sb => self.store::<1>(at, value, host)?,
+                    Sh => self.store::<2>(at, value, host)?,
+                    Sw => self.store::<4>(at, value, host)?,
+                    _ => self.store::<8>(at, value, host)?,
                 }
                 return Ok(next);
             }
-            _ if op.code.is_float() => return self.execute_float(op, pc, next, outside),
-            _ => return self.execute_rare(op, pc, next, outside),
+            _ if op.code.is_float() => return self.execute_float(op, pc, next, host),
+            _ => return self.execute_rare(op, pc, next, host),
         };
         self.set(op.rd, value);
         Ok(next)
     }
 
-    /// Atomics, CSRs and privileged instructions: everything that is seldom or slow.
+    /// Executes the rare or slow instructions: atomics, CSR accesses and privileged instructions.
     #[inline(never)]
-    fn execute_rare(&mut self, op: Op, pc: u64, next: u64, outside: &mut dyn Outside) -> Result<u64, Trap> {
+    fn execute_rare(&mut self, op: Op, pc: u64, next: u64, host: &mut dyn Outside) -> Result<u64, Trap> {
         use Code::*;
         let code = op.code as u8;
         match op.code {
-            LrW | LrD | ScW | ScD => self.reserve(op)?,
-            _ if (AmoswapW as u8..=AmomaxuW as u8).contains(&code) => self.atomic::<4>(op, outside)?,
-            _ if (AmoswapD as u8..=AmomaxuD as u8).contains(&code) => self.atomic::<8>(op, outside)?,
+            LrW | LrD | ScW | ScD => self.execute_lr_sc(op)?,
+            _ if (AmoswapW as u8..=AmomaxuW as u8).contains(&code) => self.atomic::<4>(op, host)?,
+            _ if (AmoswapD as u8..=AmomaxuD as u8).contains(&code) => self.atomic::<8>(op, host)?,
             Csrrw | Csrrs | Csrrc | Csrrwi | Csrrsi | Csrrci => {
                 self.csr(op).ok_or_else(|| self.illegal(pc))?;
             }
             Ecall => return Err(Trap { cause: 8 + self.hart.mode as u64, tval: 0 }),
-            Ebreak if self.is_host_call(pc) => return Ok(self.call_host(outside)),
+            Ebreak if self.is_host_call(pc) => return Ok(self.call_host(host)),
             Ebreak => return Err(Trap { cause: BREAKPOINT, tval: pc }),
             FenceI => {
-                // Stores outdate decoded code at once: only the fetch translation is renewed.
+                // Stores already invalidate decoded code, so only the cached fetch translation needs to be
+                // dropped.
                 self.hart.fetch_page = None;
                 self.here = NO_PAGE;
             }
@@ -82,18 +83,18 @@ impl Machine {
                 self.update_paging();
                 return Ok(self.hart.mepc);
             }
-            Sret if self.may(status::TSR) => {
+            Sret if self.is_permitted(status::TSR) => {
                 self.hart.return_supervisor();
                 self.update_paging();
                 return Ok(self.hart.sepc);
             }
             Pause => self.end_turn(),
-            Wfi if self.may(status::TW) => {
+            Wfi if self.is_permitted(status::TW) => {
                 self.hart.is_idle = !self.hart.has_wakeup();
                 self.attention = true;
             }
-            SfenceVma if self.may(status::TVM) => {
-                // For whichever address space: TLB entries name none.
+            SfenceVma if self.is_permitted(status::TVM) => {
+                // The ASID operand is ignored, because TLB entries are not tagged with an address space.
                 match op.rs1 {
                     0 => self.flush_translations(),
                     register => {
@@ -108,14 +109,15 @@ impl Machine {
         Ok(next)
     }
 
-    /// The instruction at `pc` is illegal: the trap value has its bits.
+    /// Returns an illegal-instruction exception whose trap value is the encoding of the instruction at `pc`.
     #[cold]
     pub(in crate::machine) fn illegal(&mut self, pc: u64) -> Trap {
         Trap { cause: ILLEGAL, tval: self.fetch_bits(pc).map_or(0, u64::from) }
     }
 
-    /// Whether a supervisor instruction is allowed that `trap_bit` of `mstatus` can forbid.
-    fn may(&self, trap_bit: u64) -> bool {
+    /// Returns whether the current mode may execute a supervisor instruction that `trap_bit` of `mstatus` can
+    /// disable.
+    fn is_permitted(&self, trap_bit: u64) -> bool {
         match self.hart.mode {
             Mode::Machine => true,
             Mode::Supervisor => self.hart.mstatus & trap_bit == 0,
@@ -144,12 +146,13 @@ impl Machine {
         Some(())
     }
 
-    /// `mip`'s SEIP reads as software's bit or the device's; read-modify-write uses software's.
+    /// Returns the value that a CSR set or clear instruction modifies. Reading `mip` combines the software
+    /// and device SEIP bits, but a read-modify-write must use only the software bits.
     fn writable_value(&self, csr: u32, old: u64) -> u64 {
         if csr == 0x344 { self.hart.mip_soft } else { old }
     }
 
-    fn reserve(&mut self, op: Op) -> Result<(), Trap> {
+    fn execute_lr_sc(&mut self, op: Op) -> Result<(), Trap> {
         use Code::*;
         let is_load = matches!(op.code, LrW | LrD);
         let size = if matches!(op.code, LrW | ScW) { 4 } else { 8 };
@@ -163,14 +166,14 @@ impl Machine {
             4 => machine.ram.load::<4>(at).map(|v| v as i32 as u64),
             _ => machine.ram.load::<8>(at),
         };
-        let now = read(self).ok_or(access.access_fault(va))?;
+        let current = read(self).ok_or(access.access_fault(va))?;
         if is_load {
-            self.hart.reservation = Some((at, now));
-            self.set(op.rd, now);
+            self.hart.reservation = Some((at, current));
+            self.set(op.rd, current);
             return Ok(());
         }
-        // As QEMU: the store succeeds if address and value are still those loaded.
-        let succeeds = self.hart.reservation.take() == Some((at, now));
+        // As in QEMU, SC succeeds if the address and the value in memory are the same as at the LR.
+        let succeeds = self.hart.reservation.take() == Some((at, current));
         if succeeds {
             let value = self.x(op.rs2);
             let stored = match size {
@@ -186,15 +189,15 @@ impl Machine {
         Ok(())
     }
 
-    fn atomic<const N: usize>(&mut self, op: Op, outside: &mut dyn Outside) -> Result<(), Trap> {
+    fn atomic<const N: usize>(&mut self, op: Op, host: &mut dyn Outside) -> Result<(), Trap> {
         use Code::*;
         let va = self.x(op.rs1);
         if va as usize % N != 0 {
             return Err(Access::Store.misaligned(va));
         }
-        // Both rights are those of a store: a page that can't be written faults as one.
+        // An AMO needs store permission, and reports any fault as a store fault, even during its load.
         self.translate(va, Access::Store, N as u64)?;
-        let raw = self.load::<N>(va, outside).map_err(|_| Access::Store.access_fault(va))?;
+        let raw = self.load::<N>(va, host).map_err(|_| Access::Store.access_fault(va))?;
         let (old, value) = if N == 4 {
             (raw as i32 as i64, self.x(op.rs2) as i32 as i64)
         } else {
@@ -224,7 +227,7 @@ impl Machine {
                 }
             }
         };
-        self.store::<N>(va, new as u64, outside)?;
+        self.store::<N>(va, new as u64, host)?;
         self.set(op.rd, old as u64);
         Ok(())
     }

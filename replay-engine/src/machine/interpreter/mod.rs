@@ -1,4 +1,4 @@
-//! Guest code: decoded, and executed as threaded code.
+//! The interpreter, which decodes guest instructions into basic blocks and executes them as threaded code.
 
 pub(in crate::machine) mod bits;
 pub(in crate::machine) mod code;

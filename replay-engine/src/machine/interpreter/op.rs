@@ -1,10 +1,12 @@
-//! Decoded instructions, as they are executed.
+//! The decoded form of an instruction, which the interpreter executes.
 
-/// What an operation does.
+/// The operation that an instruction performs. The disassembler derives mnemonics from the variant names.
 ///
-/// The order has a meaning: what changes pc from `Jal` to `Bgeu`, what ends a block from
-/// `Illegal` to `Csrrci`, bit operations from `Sh1add`, then floating point from `Flw`,
-/// then, from `FcvtW`, the floating point that gives an integer.
+/// The order matters, because range checks classify the variants:
+/// - `Jal` to `Bgeu` are jumps and branches.
+/// - `Illegal` to `Csrrci` are system instructions, which end a basic block.
+/// - `Sh1add` to `Clmulh` are bit-manipulation instructions.
+/// - `Flw` to `Fclass` are floating-point instructions. From `FcvtW` on, they write an integer register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 #[rustfmt::skip]
@@ -34,14 +36,14 @@ pub enum Code {
     Fence,
 }
 
-/// A register number that swallows writes: x0 as a destination.
+/// The index of a scratch register that replaces x0 as a destination, so that writes to x0 are discarded.
 pub const SINK: u8 = 32;
 
 /// A decoded instruction.
 ///
-/// - `rd` is [`SINK`] for x0, so that executing needs no test.
-/// - `imm` is the sign-extended immediate; the CSR number for `Csr*`; the raw bits for `Illegal`;
-///   of floating point what `float/decode.rs` draws.
+/// - `rd` is [`SINK`] if the destination is x0, so that handlers need no special case.
+/// - `imm` is the sign-extended immediate. For `Csr*` it is the CSR number, and for `Illegal` it is the raw
+///   encoding. Floating-point instructions use the layout in `float/decode.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Op {
@@ -50,30 +52,30 @@ pub struct Op {
     pub rs1: u8,
     pub rs2: u8,
     pub imm: i32,
-    /// Bytes of the instruction, 2 or 4.
+    /// The length of the instruction in bytes, 2 or 4.
     pub len: u8,
-    /// In a block: where in its page the next one begins. Then `imm` of what adds it to pc is
-    /// relative to the page, too.
+    /// The page offset of the next instruction, set when the operation is added to a block. From then on, the
+    /// `imm` of a pc-relative instruction is relative to the start of the page.
     pub next: u16,
-    /// In a block: what is done here: `code`, or that and the next one's.
+    /// The index of the handler that executes this operation, either alone or fused with the next one.
     pub run: u8,
 }
 
-/// Numbers of handlers that are not an operation's own [`Code`]: the first that has none, and those
-/// for many codes. Pairs come behind.
-const OWN: u8 = Code::Remuw as u8 + 1;
-const APART: u8 = OWN;
-pub(in crate::machine) const BITS: u8 = OWN + 1;
-pub(in crate::machine) const FENCE: u8 = OWN + 2;
-/// The number of the first pair.
-pub(in crate::machine) const PAIR: u8 = OWN + 3;
+/// The number of [`Code`] variants with a dedicated handler, whose index is the variant's discriminant. The
+/// shared handlers come next, followed by the handlers for fused pairs.
+const DEDICATED_HANDLERS: u8 = Code::Remuw as u8 + 1;
+const SLOW_PATH: u8 = DEDICATED_HANDLERS;
+pub(in crate::machine) const BITS: u8 = DEDICATED_HANDLERS + 1;
+pub(in crate::machine) const FENCE: u8 = DEDICATED_HANDLERS + 2;
+/// The handler index of the first fused pair.
+pub(in crate::machine) const PAIR: u8 = DEDICATED_HANDLERS + 3;
 
-/// The number of what does this operation and no other.
+/// Returns the index of the handler that executes `code` without fusion.
 pub(in crate::machine) fn alone(code: Code) -> u8 {
     match code {
         Code::Fence => FENCE,
         _ if code.is_bit_operation() => BITS,
-        _ if (code as u8) < OWN => code as u8,
-        _ => APART,
+        _ if (code as u8) < DEDICATED_HANDLERS => code as u8,
+        _ => SLOW_PATH,
     }
 }

@@ -1,33 +1,35 @@
-//! What the operations do that most of any code consists of: what can neither trap, nor reach a
-//! device, nor change what pc means.
+//! The fast-path implementations of the most common instructions. These never trap, access a device or change
+//! address translation.
 
 use crate::machine::op::Op;
 use crate::machine::{Machine, bits};
 
-/// What comes of an operation.
+/// The result of executing an operation on the fast path.
 pub(in crate::machine) enum Done {
-    /// A value for `rd`.
+    /// A value to write to `rd`.
     Value(u64),
-    /// Nothing more.
+    /// The operation finished and writes no register.
     Nothing,
-    /// The block's end: it goes on so many bytes behind the page's begin.
+    /// The block ends, and execution continues at this offset from the start of the page.
     Jump(u64),
-    /// Nothing yet: there is more to do than can be done here.
+    /// The operation was not executed and needs the slow path.
     Not,
 }
 
-/// What an operation has to work with.
+/// The inputs of an operation.
 pub(in crate::machine) struct Operands<'a> {
     pub op: &'a Op,
-    /// The value of `rs1`, and of `rs2`.
+    /// The value of `rs1`.
     pub a: u64,
+    /// The value of `rs2`.
     pub b: u64,
     pub imm: u64,
-    /// Where its page begins, by pc.
+    /// The virtual address of the page that contains the instruction.
     pub page: u64,
 }
 
-/// An operation; its type has the name that it has in [`crate::machine::op::Code`].
+/// The fast path of one instruction. Each implementing type is named after its [`crate::machine::op::Code`]
+/// variant.
 pub(in crate::machine) trait Operation {
     fn run(machine: &mut Machine, operands: Operands) -> Done;
 }
@@ -162,9 +164,9 @@ operations! {
         Done::Jump((a.wrapping_add(imm) & !1).wrapping_sub(page))
     };
     Fence: |_, _| Done::Nothing;
-    // A call, so that code without these extensions pays for none of them.
+    // Bit manipulation is an out-of-line call, so that it does not slow down guests that never use it.
     Bits: |_, Operands { op, a, b, imm, .. }| Done::Value(bits::execute(op.code, a, b, imm));
-    Apart: |_, _| Done::Not;
+    SlowPath: |_, _| Done::Not;
 }
 
 fn divide_signed(a: i64, b: i64) -> i64 {

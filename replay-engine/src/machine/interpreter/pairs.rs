@@ -1,28 +1,28 @@
-//! Pairs of operations that often follow each other, and are dispatched as one.
+//! Fuses common pairs of adjacent operations, so that one handler dispatch executes both.
 //!
-//! Chosen by counting neighbours over the boot of a Linux and over an integer benchmark.
+//! The pairs were chosen by counting adjacent instructions in a Linux boot and in an integer benchmark.
 
 use crate::machine::op::{Code, Op, PAIR};
 use crate::machine::operations::*;
 use crate::machine::threaded::{Handler, double};
 
-/// What the second of a pair has the first's result as, if it is sure to.
+/// The operand of a pair's second operation that is known to be the first operation's result.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::machine) enum Link {
-    /// Nothing, or it is not known.
+    /// Neither operand is known to be the first operation's result.
     Neither,
-    /// Its first operand.
+    /// The `rs1` operand is the first operation's result.
     First,
-    /// Its second.
+    /// The `rs2` operand is the first operation's result.
     Second,
 }
 
-/// A pair.
+/// Two adjacent operations that can be fused.
 pub(in crate::machine) struct Pair {
     first: Code,
     second: Code,
     link: Link,
-    /// What does both.
+    /// The handler that executes both operations.
     pub handler: Handler,
 }
 
@@ -37,7 +37,7 @@ macro_rules! pairs {
     };
 }
 
-/// All pairs. No first one ends a block.
+/// All fused pairs. The first operation of a pair must not be one that ends a basic block.
 #[rustfmt::skip]
 pub(in crate::machine) const PAIRS: &[Pair] = pairs! {
     Neither:
@@ -58,11 +58,14 @@ pub(in crate::machine) const PAIRS: &[Pair] = pairs! {
 };
 
 const CODES: usize = 64;
-const _: () =
-    assert!(PAIR as usize + PAIRS.len() <= 256 && PAIR as usize <= CODES + 1, "a handler's number is a u8");
+const _: () = assert!(
+    PAIR as usize + PAIRS.len() <= 256 && PAIR as usize <= CODES + 1,
+    "a handler index must fit in a u8"
+);
 
-/// By link, first and second code: the pair's number among the handlers, or 0.
-static NUMBERS: [[[u8; CODES]; CODES]; 3] = {
+/// The handler index of each pair, or 0 if there is no such pair. Indexed by link, first code and second
+/// code.
+static PAIR_HANDLERS: [[[u8; CODES]; CODES]; 3] = {
     let mut numbers = [[[0; CODES]; CODES]; 3];
     let mut at = 0;
     while at < PAIRS.len() {
@@ -73,7 +76,8 @@ static NUMBERS: [[[u8; CODES]; CODES]; 3] = {
     numbers
 };
 
-/// Makes pairs of a block's operations, from the first on. Both operations stay as they are.
+/// Fuses pairs in a basic block, greedily from the start. Only the handler index of a pair's first operation
+/// changes.
 pub(in crate::machine) fn pair_up(ops: &mut [Op]) {
     let mut at = 0;
     while let [first, second, ..] = &mut ops[at..] {
@@ -89,7 +93,7 @@ pub(in crate::machine) fn pair_up(ops: &mut [Op]) {
 
 fn pair(first: &Op, second: &Op) -> Option<u8> {
     let number = |link: Link| {
-        let number = *NUMBERS[link as usize].get(first.code as usize)?.get(second.code as usize)?;
+        let number = *PAIR_HANDLERS[link as usize].get(first.code as usize)?.get(second.code as usize)?;
         (number != 0).then_some(number)
     };
     let linked = |link: Link, register: u8| if register == first.rd { number(link) } else { None };
@@ -109,13 +113,13 @@ mod tests {
     use crate::machine::{Machine, Nobody, RAM_BASE};
     use crate::schedule::Seeded;
 
-    /// The page that the data is in, from RAM's begin.
+    /// The RAM page that holds the test data.
     const DATA_PAGE: u32 = 16;
     const DATA: u64 = RAM_BASE + DATA_PAGE as u64 * 4096;
-    /// The instructions that are left of the run behind the pair.
-    const LEFT: u64 = 1000;
+    /// The instruction budget that remains after the pair.
+    const REMAINING: u64 = 1000;
 
-    /// An operation on few registers, so that two of them often have one in common.
+    /// Generates a random operation. It uses only five registers, so that two operations often share one.
     fn operation(code: Code, next: u16, random: &mut Seeded) -> Op {
         let mut register = || random.below(5) as u8;
         let (rd, rs1, rs2) = (register(), register(), register());
@@ -135,28 +139,28 @@ mod tests {
         }
     }
 
-    /// What the operations come to: all that can be seen behind them.
+    /// Executes the operations and returns all their observable effects.
     fn outcome(ops: &[Op], x: &[u64; 5], machine: &mut Machine) -> impl PartialEq + std::fmt::Debug + use<> {
         machine.hart.x[..5].copy_from_slice(x);
         machine.pause = u64::MAX;
         let data: Vec<u8> = (0..=u8::MAX).cycle().take(4096).collect();
         assert!(machine.ram.write(DATA - RAM_BASE, &data).is_some());
         let page = Page::apart(RAM_BASE, ops);
-        let undone = page.ops_at(go(machine, ops, &page, LEFT)).len();
-        let pc = (undone == 0).then_some(machine.hart.pc);
+        let unexecuted = page.ops_at(go(machine, ops, &page, REMAINING)).len();
+        let pc = (unexecuted == 0).then_some(machine.hart.pc);
         let registers = machine.hart.x[..32].to_vec();
-        (undone, machine.left, pc, registers, machine.ram.page(DATA_PAGE).to_vec())
+        (unexecuted, machine.left, pc, registers, machine.ram.page(DATA_PAGE).to_vec())
     }
 
     #[test]
-    fn a_pair_does_what_its_operations_do_one_by_one() {
+    fn fused_pairs_match_unfused_execution() {
         let mut random = Seeded::new(1);
         let mut machine = Machine::new(Ram::new(1 << 20), Hart::new(RAM_BASE), 0, vec![]);
-        // From now on it is known where the data is.
+        // Access the data page once to put it in the fast TLB.
         assert!(
             machine.store::<8>(DATA, 0, &mut Nobody).is_ok() && machine.load::<8>(DATA, &mut Nobody).is_ok()
         );
-        let mut done = [0; PAIRS.len()];
+        let mut counts = [0; PAIRS.len()];
         for round in 0..200 * PAIRS.len() {
             let Pair { first, second, link, .. } = PAIRS[round % PAIRS.len()];
             let mut ops = [operation(first, 4, &mut random), operation(second, 8, &mut random)];
@@ -167,12 +171,12 @@ mod tests {
                 Link::Second => (ops[0].rd, ops[1].rs2) = (result, result),
             }
             let x = [0, value(&mut random), value(&mut random), value(&mut random), value(&mut random)];
-            let apart = outcome(&ops, &x, &mut machine);
+            let unfused = outcome(&ops, &x, &mut machine);
             pair_up(&mut ops);
             let pair = usize::from(ops[0].run - PAIR);
-            done[pair] += 1;
-            assert_eq!(outcome(&ops, &x, &mut machine), apart, "{ops:?} with {x:x?}");
+            counts[pair] += 1;
+            assert_eq!(outcome(&ops, &x, &mut machine), unfused, "{ops:?} with {x:x?}");
         }
-        assert!(done.iter().all(|&times| times > 20), "{done:?}");
+        assert!(counts.iter().all(|&times| times > 20), "{counts:?}");
     }
 }

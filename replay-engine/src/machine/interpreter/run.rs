@@ -1,12 +1,10 @@
-//! The outer loop: from where a run begins to where it ends, block after block of decoded
-//! operations. Most of the time is spent in `threaded.rs`, which executes them, and goes on from
-//! block to block within a page.
+//! The interpreter's outer loop, which executes one decoded basic block after another until the run ends.
+//! Most of the time is spent in `threaded.rs`, which executes the blocks and chains them within a page.
 //!
-//! What is looked at is looked at between blocks: whether the run is to end, and whether something
-//! wants attention. A block that is longer than what is left of the run is cut. Whatever can
-//! raise attention, trap or change what pc means is executed apart, by [`Machine::execute`],
-//! and ends the block if it did: interrupts are taken and runs end exactly where they would,
-//! were everything looked at before each instruction.
+//! Interrupts and exit conditions are checked only between blocks. The result is still the same as checking
+//! before every instruction, for two reasons. First, a block that exceeds the remaining instruction budget is
+//! truncated. Second, every instruction that can trap, make an interrupt pending or change address
+//! translation runs on the slow path ([`Machine::execute`]), and ends the block if it does any of these.
 
 use crate::machine::code::{self, BLOCK_MAX, CodeCache, Page};
 use crate::machine::hart::Trap;
@@ -15,32 +13,34 @@ use crate::machine::page_table::NO_PAGE;
 use crate::machine::threaded::{self, CHAIN};
 use crate::machine::{Exit, Machine, Outside, RAM_BASE};
 
-/// Instructions between two looks at whether somebody wants the run to end: some tenths of a
-/// millisecond. A look takes as long as some hundred instructions, since no cache has its code.
+/// The number of instructions between polls for a stop request from the host, which is a fraction of a
+/// millisecond. Each poll costs as much as a few hundred instructions, because its code is not in the CPU's
+/// caches.
 pub(in crate::machine) const LOOK: u64 = 1 << 17;
 
-/// Where a run ends.
+/// The icounts at which a run ends.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::machine) struct Bounds {
-    /// Never behind this icount.
+    /// The hard limit. The run never goes past this icount.
     pub until: u64,
-    /// At the end of the first block that reaches this one, or at `until`: a block that is cut
-    /// costs its copy now, and the decoding of its rest when that is entered.
+    /// The soft limit. The run ends after the first block that reaches this icount. That is cheaper than
+    /// truncating the block, which requires copying it and later decoding its remainder.
     pub enough: u64,
 }
 
 impl Machine {
-    /// Runs until `until` instructions have been executed in all, or a reason to leave.
-    /// `TRACE`: somebody wants to see every instruction before it runs.
+    /// Runs until the icount reaches `bounds` or another [`Exit`] condition occurs. If `TRACE` is set, the
+    /// debug hook and the register trace see every instruction before it executes.
     #[inline(never)]
     pub(in crate::machine) fn run_loop<const TRACE: bool>(
         &mut self,
         bounds: Bounds,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Exit {
-        // Apart from the rest of the machine while blocks of it are executed.
+        // Move the code cache out of `self`, so that its blocks can be borrowed while the machine is
+        // modified.
         let mut cache = std::mem::take(&mut self.code);
-        let exit = self.run_blocks::<TRACE>(&mut cache, bounds, outside);
+        let exit = self.run_blocks::<TRACE>(&mut cache, bounds, host);
         self.code = cache;
         exit
     }
@@ -50,38 +50,39 @@ impl Machine {
         &mut self,
         cache: &mut CodeCache,
         Bounds { until, enough }: Bounds,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Exit {
-        // Here the run or the hart's turn ends. icount is `bound - left`; machine and hart have
-        // it, and pc, before anybody looks.
-        let mut bound = until.min(self.harts.turn_end());
-        let (mut pc, mut left) = (self.hart.pc, bound.saturating_sub(self.icount));
-        // The icount from which on the next look is due at whether the run is to end, and what is
-        // left of the run there, or where it is enough.
-        let (mut next_look, mut look) = (self.icount, left);
+        // `bound` is the icount at which the run or the time slice ends. The current icount is `bound -
+        // budget`. The icount and pc are kept in locals, and are written back before calling any code that
+        // reads them.
+        let mut bound = until.min(self.harts.slice_end());
+        let (mut pc, mut budget) = (self.hart.pc, bound.saturating_sub(self.icount));
+        // `next_poll` is the icount of the next poll for a stop request. `check_at` is the value of `budget`
+        // at that poll or at the soft limit, whichever comes first.
+        let (mut next_poll, mut check_at) = (self.icount, budget);
         let mut single;
         loop {
-            // Before anything is attended to: what the last instruction made pending is
-            // taken at the next run's start, whoever asked this run to end.
-            if self.attention || left <= look {
-                (self.hart.pc, self.icount) = (pc, bound - left);
+            // Check the icount before handling events. An interrupt that the last instruction made pending is
+            // then always taken at the start of the next run, regardless of why this run ends.
+            if self.attention || budget <= check_at {
+                (self.hart.pc, self.icount) = (pc, bound - budget);
                 if self.icount >= enough {
                     return Exit::Budget;
                 }
-                let asks = self.icount >= next_look;
-                if asks {
-                    next_look = self.icount + LOOK;
+                let poll_host = self.icount >= next_poll;
+                if poll_host {
+                    next_poll = self.icount + LOOK;
                 }
-                if let Some(exit) = self.attend(cache, outside, asks) {
+                if let Some(exit) = self.attend(cache, host, poll_host) {
                     return exit;
                 }
                 pc = self.hart.pc;
-                bound = until.min(self.harts.turn_end());
-                left = bound - self.icount;
-                look = left.saturating_sub(next_look.min(enough) - self.icount);
+                bound = until.min(self.harts.slice_end());
+                budget = bound - self.icount;
+                check_at = budget.saturating_sub(next_poll.min(enough) - self.icount);
             }
             if TRACE {
-                (self.hart.pc, self.icount) = (pc, bound - left);
+                (self.hart.pc, self.icount) = (pc, bound - budget);
                 if self.look_out() {
                     return Exit::Stopped;
                 }
@@ -89,61 +90,61 @@ impl Machine {
                     *trace = (trace.rotate_left(1) ^ self.hart.quick_fold()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 }
             }
-            // Whether the operations are not the cache's own.
-            let mut is_apart = false;
+            // Set if `ops` is a temporary copy instead of a block in the code cache.
+            let mut is_uncached = false;
             let mut ops = if pc >> 12 == self.here { cache.block(pc) } else { &[] };
             if ops.is_empty() {
-                (self.hart.pc, self.icount) = (pc, bound - left);
+                (self.hart.pc, self.icount) = (pc, bound - budget);
                 ops = match self.enter(cache, pc) {
                     Ok(None) => cache.block(pc),
                     Ok(Some(op)) => {
                         single = op;
-                        is_apart = true;
+                        is_uncached = true;
                         std::slice::from_ref(&single)
                     }
                     Err(trap) => {
-                        left -= 1;
-                        self.stop_clock();
+                        budget -= 1;
+                        self.account_fault();
                         pc = self.trap(trap);
                         continue;
                     }
                 };
             }
-            let cut;
-            let room = if TRACE { 1 } else { left };
-            if ops.len() as u64 > room {
-                cut = code::cut(ops, room as usize);
-                ops = &cut;
-                is_apart = true;
+            let truncated;
+            let max_ops = if TRACE { 1 } else { budget };
+            if ops.len() as u64 > max_ops {
+                truncated = code::cut(ops, max_ops as usize);
+                ops = &truncated;
+                is_uncached = true;
             }
-            left = left.wrapping_sub(ops.len() as u64);
-            let page = if is_apart { Page::apart(pc, ops) } else { cache.page(pc) };
-            // No block that would have to be cut, and none before which something is looked at.
-            let least = BLOCK_MAX as u64;
-            self.pause = if TRACE { u64::MAX } else { look.max(left.saturating_sub(CHAIN)).max(least) };
+            budget = budget.wrapping_sub(ops.len() as u64);
+            let page = if is_uncached { Page::apart(pc, ops) } else { cache.page(pc) };
+            // Stop chaining before a block might need truncating, and before the next check is due.
+            let min_budget = BLOCK_MAX as u64;
+            self.pause = if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN)).max(min_budget) };
             pc = loop {
-                let undone = page.ops_at(threaded::go(self, ops, &page, left));
-                left = self.left;
-                // What has to be executed apart, and what is behind it.
-                let [op, behind @ ..] = undone else { break self.hart.pc };
+                let unexecuted = page.ops_at(threaded::go(self, ops, &page, budget));
+                budget = self.left;
+                // `op` needs the slow path, and `rest` is the remainder of its block.
+                let [op, rest @ ..] = unexecuted else { break self.hart.pc };
                 let next = page.at.wrapping_add(u64::from(op.next));
                 self.hart.pc = next.wrapping_sub(u64::from(op.len));
-                self.icount = bound - left - undone.len() as u64;
-                match self.execute(*op, next, outside) {
+                self.icount = bound - budget - unexecuted.len() as u64;
+                match self.execute(*op, next, host) {
                     Ok(to) if to == next && !self.attention && self.here == page.at >> 12 => {
-                        if behind.is_empty() {
+                        if rest.is_empty() {
                             break next;
                         }
-                        ops = behind;
+                        ops = rest;
                     }
                     Ok(to) => {
-                        left += behind.len() as u64;
+                        budget += rest.len() as u64;
                         break to;
                     }
                     Err(trap) => {
-                        left += behind.len() as u64;
+                        budget += rest.len() as u64;
                         if !op.code.traps_by_itself(&self.hart) {
-                            self.stop_clock();
+                            self.account_fault();
                         }
                         break self.trap(trap);
                     }
@@ -152,15 +153,15 @@ impl Machine {
         }
     }
 
-    /// No virtual time passes for an instruction that was begun and could not be done: on QEMU
-    /// it does not count. Here it does, so that a machine that does nothing but trap comes to
-    /// the end of its run, and every icount is one place in its execution.
-    fn stop_clock(&mut self) {
+    /// Takes back the virtual time of an instruction that faulted, because QEMU does not count such
+    /// instructions. The icount still advances, so that a guest that only traps reaches the end of its run
+    /// and every icount identifies a unique point in the execution.
+    fn account_fault(&mut self) {
         self.faults += 1;
         self.clock.bias = self.clock.bias.wrapping_sub(1 << self.clock.shift);
     }
 
-    /// The handler's pc.
+    /// Takes a trap and returns the address of its handler.
     fn trap(&mut self, trap: Trap) -> u64 {
         self.note_trap(trap, self.icount + 1);
         self.hart.enter_trap(trap.cause, trap.tval);
@@ -168,13 +169,16 @@ impl Machine {
         self.hart.pc
     }
 
-    /// Enters pc's page and decodes the block there, or the instruction alone, if it can't be
-    /// kept: only it is known to be executable, not its page, or it ends in the next page.
+    /// Makes the page of `pc` current in the code cache, and decodes the block at `pc` if necessary.
+    ///
+    /// Returns `None` if the block is now cached. Returns the single instruction at `pc` if it cannot be
+    /// cached, because it is in ROM, crosses a page boundary, or is in a page that contains a PMP region
+    /// boundary.
     #[inline(never)]
     fn enter(&mut self, cache: &mut CodeCache, pc: u64) -> Result<Option<Op>, Trap> {
         let ppn = self.fetch_ppn(pc)?;
         if self.ram.has_stale_code() {
-            // The walk has set A in a page that was executed; it may be this one.
+            // The page-table walk has set an A bit in a page with decoded code, which could be this page.
             cache.forget(self.ram.take_stale_code());
         }
         let at = pc as usize & 0xfff;
@@ -185,7 +189,7 @@ impl Machine {
         let from = (ppn << 12).wrapping_sub(RAM_BASE);
         let ram_page = (from >> 12) as u32;
         let Some(bytes) = self.ram.slice(from, 4096) else {
-            // Of ROM, or a fault.
+            // The page is outside RAM, so the fetch either reads ROM or faults.
             let bits = self.fetch_bits(pc)?;
             self.here = NO_PAGE;
             return Ok(Some(crate::machine::decode::decode(bits).placed(at)));

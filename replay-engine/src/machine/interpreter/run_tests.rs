@@ -1,4 +1,4 @@
-//! Runs that end about somewhere, and those that somebody wants to end.
+//! Tests of runs with a soft limit, and of stop requests from the host.
 
 use crate::machine::hart::Hart;
 use crate::machine::harts::QUANTUM;
@@ -8,12 +8,12 @@ use crate::machine::{Exit, Machine, Nobody, Outside, RAM_BASE};
 use crate::schedule::Seeded;
 use heddle_proto::ClockKind;
 
-/// Where the guest's data is, from RAM's begin.
+/// The RAM offset of the guest's data.
 const DATA: u64 = 0x10_0000;
-/// Instructions by which a run may go on: all of the longest block but its first.
-const OVER: u64 = 62;
+/// The maximum number of instructions by which a run can overshoot: the longest block minus one.
+const OVERSHOOT_MAX: u64 = 62;
 
-/// Harts that all begin at the code's first word, each with registers of its own.
+/// Creates a machine whose harts all start at the first word of `code`, each with its hart number in x8.
 fn machine(code: &[u32], harts: u64) -> Machine {
     let mut ram = Ram::new(2 << 20);
     let bytes: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -29,14 +29,15 @@ fn machine(code: &[u32], harts: u64) -> Machine {
     machine
 }
 
-/// j from behind so many words to the first of them.
-fn back(words: usize) -> u32 {
+/// Encodes a jump backwards by `words` instructions.
+fn jump_back(words: usize) -> u32 {
     let to = (words as u32 * 4).wrapping_neg();
     (to >> 20 & 1) << 31 | (to >> 1 & 0x3ff) << 21 | (to >> 11 & 1) << 20 | (to >> 12 & 0xff) << 12 | 0x6f
 }
 
-/// A loop over two pages: straight code, short and long, each followed by a branch over one
-/// instruction, and a `pause` in every 32nd round, so that turns end by that and by their length.
+/// Generates a loop that spans two pages. It has short and long runs of straight-line code, each followed by
+/// a branch over one instruction. Every 32nd iteration executes `pause`, so time slices end both by yielding
+/// and by expiring.
 fn program(random: &mut Seeded) -> Vec<u32> {
     let mut code = vec![];
     for length in [1, 2, 150, 3, 63, 64, 20, 62, 700, 5, 130] {
@@ -48,7 +49,7 @@ fn program(random: &mut Seeded) -> Vec<u32> {
                 0 => at << 20 | a << 15 | rd << 7 | 0x13,           // addi
                 1 => b << 20 | a << 15 | rd << 7 | 0x33,            // add
                 2 => b << 20 | a << 15 | 4 << 12 | rd << 7 | 0x33,  // xor
-                3 => at << 20 | 4 << 15 | 3 << 12 | rd << 7 | 0x03, // ld, at x4
+                3 => at << 20 | 4 << 15 | 3 << 12 | rd << 7 | 0x03, // ld, relative to x4
                 _ => (at >> 5) << 25 | b << 20 | 4 << 15 | 3 << 12 | (at & 31) << 7 | 0x23, // sd
             });
         }
@@ -58,7 +59,7 @@ fn program(random: &mut Seeded) -> Vec<u32> {
     // addi x5, x5, 1; andi x6, x5, 31; bnez x6, .+8; pause
     code.extend([1 << 20 | 5 << 15 | 5 << 7 | 0x13, 31 << 20 | 5 << 15 | 7 << 12 | 6 << 7 | 0x13]);
     code.extend([6 << 15 | 1 << 12 | 4 << 8 | 0x63, 0x0100_000f]);
-    code.push(back(code.len()));
+    code.push(jump_back(code.len()));
     code
 }
 
@@ -80,38 +81,41 @@ fn assert_same(a: &Machine, b: &Machine) {
 }
 
 #[test]
-fn a_run_ends_about_where_it_should_and_in_the_state_that_is_there() {
+fn approximate_run_stops_near_target_and_matches_exact_run() {
     for harts in [1, 3] {
         let mut random = Seeded::new(harts);
         let code = program(&mut random);
-        let (mut about, mut exact) = (machine(&code, harts), machine(&code, harts));
-        let mut went_on = 0;
+        let (mut approximate, mut exact) = (machine(&code, harts), machine(&code, harts));
+        let mut overshoots = 0;
         for _ in 0..500 {
             let scale = random.below(14);
             let mut ahead = |from: u64, bound: u64| from + 1 + random.below(bound);
-            let enough = ahead(about.icount(), 1 << scale);
-            // Before it, in the midst of the block, and far away.
-            let until = match enough % 3 {
-                0 => ahead(about.icount(), 1 << scale),
-                1 => ahead(enough, OVER) - 1,
-                _ => enough + 100_000,
+            let target = ahead(approximate.icount(), 1 << scale);
+            // Put the hard limit near the current icount, inside the target's block, or far past the target.
+            let until = match target % 3 {
+                0 => ahead(approximate.icount(), 1 << scale),
+                1 => ahead(target, OVERSHOOT_MAX) - 1,
+                _ => target + 100_000,
             };
-            while about.run_about(enough, until, &mut Nobody) == Exit::Work {}
-            let (least, most) = (enough.min(until), until.min(enough + OVER));
-            let icount = about.icount();
+            while approximate.run_about(target, until, &mut Nobody) == Exit::Work {}
+            let (least, most) = (target.min(until), until.min(target + OVERSHOOT_MAX));
+            let icount = approximate.icount();
             assert!((least..=most).contains(&icount), "{icount} is not in {least}..={most}");
-            went_on += u64::from(icount > enough);
+            overshoots += u64::from(icount > target);
             run_to(&mut exact, icount);
-            assert_same(&about, &exact);
+            assert_same(&approximate, &exact);
         }
-        assert!(went_on > 50, "{went_on} runs went on");
-        assert!(about.icount() > 3 * QUANTUM, "every hart had its turn");
+        assert!(overshoots > 50, "{overshoots} runs overshot the target, expected more than 50");
+        assert!(
+            approximate.icount() > 3 * QUANTUM,
+            "the test is too short for every hart to get a time slice"
+        );
     }
 }
 
-/// Wants the run to end when it is asked so often.
+/// A host that requests a stop on poll number `at`.
 struct StopsAt {
-    asked: u64,
+    polls: u64,
     at: u64,
 }
 
@@ -121,32 +125,33 @@ impl Outside for StopsAt {
     }
 
     fn must_stop(&mut self) -> bool {
-        self.asked += 1;
-        self.asked == self.at
+        self.polls += 1;
+        self.polls == self.at
     }
 }
 
 #[test]
-fn a_run_is_asked_to_stop_in_time_and_stops_behind_a_block() {
-    // A block of 63, and one of the others: addi x5, x5, 1, and back.
+fn stop_request_is_polled_in_time_at_a_block_boundary() {
+    // A loop of 100 `addi x5, x5, 1` instructions and a jump, which decodes into blocks of 63 and 38
+    // instructions.
     let mut code = vec![1 << 20 | 5 << 15 | 5 << 7 | 0x13; 100];
-    code.push(back(code.len()));
+    code.push(jump_back(code.len()));
     let end = 16 * LOOK;
     for harts in [1, 3] {
         let mut uninterrupted = machine(&code, harts);
         run_to(&mut uninterrupted, end);
         for at in 2..7 {
             let mut m = machine(&code, harts);
-            let mut outside = StopsAt { asked: 0, at };
-            assert_eq!(m.run_about(12 * LOOK, 18 * LOOK, &mut outside), Exit::Stopped);
-            assert_eq!(outside.asked, at);
-            // The first look is before the first instruction.
+            let mut host = StopsAt { polls: 0, at };
+            assert_eq!(m.run_about(12 * LOOK, 18 * LOOK, &mut host), Exit::Stopped);
+            assert_eq!(host.polls, at);
+            // The first poll happens before the first instruction.
             let icount = m.icount();
-            assert!(icount <= (at - 1) * (LOOK + OVER), "stopped at {icount}, asked {at} times");
+            assert!(icount <= (at - 1) * (LOOK + OVERSHOOT_MAX), "stopped at {icount}, after {at} polls");
             if at == 2 || harts == 1 {
-                assert!(icount >= (at - 1) * LOOK, "stopped at {icount}, asked {at} times");
-                let begin = m.hart().pc - RAM_BASE;
-                assert!([0, 4 * 63].contains(&begin), "stopped at {begin:#x}");
+                assert!(icount >= (at - 1) * LOOK, "stopped at {icount}, after {at} polls");
+                let offset = m.hart().pc - RAM_BASE;
+                assert!([0, 4 * 63].contains(&offset), "stopped at {offset:#x}");
             }
             run_to(&mut m, end);
             assert_same(&m, &uninterrupted);
@@ -154,17 +159,20 @@ fn a_run_is_asked_to_stop_in_time_and_stops_behind_a_block() {
     }
 }
 
-/// Whatever wants attention in between does not put the look off.
+/// Handling events between polls must not postpone the next poll.
 #[test]
-fn a_guest_that_traps_all_the_time_is_asked_to_stop_in_time() {
-    // mtvec is where it begins, so that ecall goes back there.
+fn stop_request_is_polled_in_time_while_guest_keeps_trapping() {
+    // The program sets mtvec to its own start, so each `ecall` restarts it.
     let (ecall, csrw_mtvec_x6) = (0x73, 0x305 << 20 | 6 << 15 | 1 << 12 | 0x73);
     let auipc_x6 = 6 << 7 | 0x17;
     for at in 2..5 {
         let mut m = machine(&[auipc_x6, csrw_mtvec_x6, ecall], 1);
-        let mut outside = StopsAt { asked: 0, at };
-        assert_eq!(m.run_about(12 * LOOK, 18 * LOOK, &mut outside), Exit::Stopped);
+        let mut host = StopsAt { polls: 0, at };
+        assert_eq!(m.run_about(12 * LOOK, 18 * LOOK, &mut host), Exit::Stopped);
         let icount = m.icount();
-        assert!((at - 1) * LOOK <= icount && icount <= (at - 1) * (LOOK + OVER), "stopped at {icount}");
+        assert!(
+            (at - 1) * LOOK <= icount && icount <= (at - 1) * (LOOK + OVERSHOOT_MAX),
+            "stopped at {icount}"
+        );
     }
 }

@@ -1,11 +1,10 @@
-//! The inner loop, as threaded code: a function for each operation, which ends by calling the next
-//! one's.
+//! The interpreter's inner loop, written as threaded code: each operation has a handler function that ends by
+//! calling the next operation's handler.
 //!
-//! An optimising compiler makes a jump of such a call, since nothing is left to do behind it. So
-//! each function has a jump of its own, which a CPU predicts better than one that all share, and
-//! has all it needs in registers. For that to hold, whatever a function gives back fits into a
-//! register, and nothing that may panic is in it. A compiler that doesn't optimise pays with a frame
-//! an operation; that is what [`CHAIN`] is for.
+//! An optimizing compiler turns these tail calls into jumps. Each handler then has its own indirect jump,
+//! which the host CPU predicts better than a shared one, and keeps its arguments in registers. To keep this
+//! property, a handler must return a value that fits in a register and must not contain code that can panic.
+//! An unoptimized build uses one stack frame per operation, so [`CHAIN_MAX`] limits the depth.
 
 use crate::machine::Machine;
 use crate::machine::code::Page;
@@ -13,31 +12,33 @@ use crate::machine::op::{BITS, Code, FENCE, Op, PAIR};
 use crate::machine::operations::*;
 use crate::machine::pairs::{Link, PAIRS};
 
-/// Instructions after which no other block is gone on with, but for the rest of one.
+/// The inner loop stops chaining to further blocks after this many instructions.
 pub(in crate::machine) const CHAIN: u64 = 1024;
 
-/// What is not done of a block, as [`Page::place`] has it. The first of it has to be executed apart.
-/// 0: nothing, and the hart's pc is where to go on.
-pub(in crate::machine) type Undone = u64;
+/// The unexecuted operations of a block, encoded by [`Page::encode_range`]. The first of them needs the slow
+/// path. The value 0 means that the block finished and execution continues at the hart's pc.
+pub(in crate::machine) type Unexecuted = u64;
 
-/// Executes the operations, the rest of a block in `page`, and the blocks that follow there. `left`
-/// is what is left of the run behind this block; in the end, the machine has it.
-pub(in crate::machine) type Handler = fn(machine: &mut Machine, ops: &[Op], page: &Page, left: u64) -> Undone;
+/// A function that executes `ops`, the rest of a block in `page`, and then chains to further blocks in that
+/// page. `budget` is the number of instructions that may run after this block. The unused budget is stored in
+/// `Machine::remaining` on return.
+pub(in crate::machine) type Handler =
+    fn(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted;
 
-/// By [`Op::run`].
+/// The handler table, indexed by [`Op::handler`].
 static HANDLERS: [Handler; 256] = {
-    let mut all = [single::<Apart> as Handler; 256];
-    macro_rules! own {
-        ($($name:ident)*) => { $(all[Code::$name as usize] = single::<$name>;)* };
+    let mut all = [run_single::<SlowPath> as Handler; 256];
+    macro_rules! dedicated {
+        ($($name:ident)*) => { $(all[Code::$name as usize] = run_single::<$name>;)* };
     }
-    own! {
+    dedicated! {
         Lui Auipc Jal Jalr Beq Bne Blt Bge Bltu Bgeu Lb Lh Lw Ld Lbu Lhu Lwu Sb Sh Sw Sd
         Addi Slti Sltiu Xori Ori Andi Slli Srli Srai Add Sub Sll Slt Sltu Xor Srl Sra Or And
         Addiw Slliw Srliw Sraiw Addw Subw Sllw Srlw Sraw
         Mul Mulh Mulhsu Mulhu Div Divu Rem Remu Mulw Divw Divuw Remw Remuw
     }
-    all[BITS as usize] = single::<Bits>;
-    all[FENCE as usize] = single::<Fence>;
+    all[BITS as usize] = run_single::<Bits>;
+    all[FENCE as usize] = run_single::<Fence>;
     let mut at = 0;
     while at < PAIRS.len() {
         all[PAIR as usize + at] = PAIRS[at].handler;
@@ -46,35 +47,36 @@ static HANDLERS: [Handler; 256] = {
     all
 };
 
-/// Executes a block's operations, and goes on as a [`Handler`] does.
+/// Enters the inner loop by calling the [`Handler`] of the first operation in `ops`.
 #[inline(always)]
-pub(in crate::machine) fn go(machine: &mut Machine, ops: &[Op], page: &Page, left: u64) -> Undone {
+pub(in crate::machine) fn go(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted {
     match ops.first() {
-        Some(first) => HANDLERS[first.run as usize](machine, ops, page, left),
+        Some(first) => HANDLERS[first.run as usize](machine, ops, page, budget),
         None => 0,
     }
 }
 
-fn single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, left: u64) -> Undone {
+fn run_single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted {
     let [op, rest @ ..] = ops else { return 0 };
     let (a, b, imm) = (machine.x(op.rs1), machine.x(op.rs2), op.imm as i64 as u64);
     match O::run(machine, Operands { op, a, b, imm, page: page.at }) {
         Done::Value(value) => machine.set(op.rd, value),
         Done::Nothing => {}
-        Done::Jump(to) => return jump(machine, to, page, left),
-        Done::Not => return leave_to(machine, ops, page, left),
+        Done::Jump(to) => return jump(machine, to, page, budget),
+        Done::Not => return exit_to_slow_path(machine, ops, page, budget),
     }
-    next(machine, op, rest, page, left)
+    next(machine, op, rest, page, budget)
 }
 
-/// `LINK`: a [`Link`] as a number. What the second has of the first need not be read from where that
-/// was just written to, which takes a CPU longer than most operations.
+/// Executes a fused pair of operations. `LINK` is a [`Link`] cast to `u8`. A linked operand is passed
+/// directly from the first operation to the second, because reloading a value that was just stored is slower
+/// than most operations.
 pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK: u8>(
     machine: &mut Machine,
     ops: &[Op],
     page: &Page,
-    left: u64,
-) -> Undone {
+    budget: u64,
+) -> Unexecuted {
     let [op, rest @ ..] = ops else { return 0 };
     let (a, b, imm) = (machine.x(op.rs1), machine.x(op.rs2), op.imm as i64 as u64);
     let value = match First::run(machine, Operands { op, a, b, imm, page: page.at }) {
@@ -83,8 +85,8 @@ pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK
             Some(value)
         }
         Done::Nothing => None,
-        Done::Jump(to) => return jump(machine, to, page, left),
-        Done::Not => return leave_to(machine, ops, page, left),
+        Done::Jump(to) => return jump(machine, to, page, budget),
+        Done::Not => return exit_to_slow_path(machine, ops, page, budget),
     };
     let ops = rest;
     let [op, rest @ ..] = ops else { return 0 };
@@ -94,44 +96,44 @@ pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK
     match Second::run(machine, Operands { op, a, b, imm: op.imm as i64 as u64, page: page.at }) {
         Done::Value(value) => machine.set(op.rd, value),
         Done::Nothing => {}
-        Done::Jump(to) => return jump(machine, to, page, left),
-        Done::Not => return leave_to(machine, ops, page, left),
+        Done::Jump(to) => return jump(machine, to, page, budget),
+        Done::Not => return exit_to_slow_path(machine, ops, page, budget),
     }
-    next(machine, op, rest, page, left)
+    next(machine, op, rest, page, budget)
 }
 
 #[inline(always)]
-fn next(machine: &mut Machine, done: &Op, rest: &[Op], page: &Page, left: u64) -> Undone {
+fn next(machine: &mut Machine, last: &Op, rest: &[Op], page: &Page, budget: u64) -> Unexecuted {
     match rest.first() {
-        Some(next) => HANDLERS[next.run as usize](machine, rest, page, left),
-        None => go_on(machine, done, page, left),
+        Some(next) => HANDLERS[next.run as usize](machine, rest, page, budget),
+        None => fall_through(machine, last, page, budget),
     }
 }
 
-/// Goes on behind a block that does not end with a jump, which is rare.
+/// Continues at the next instruction after a block that does not end in a jump, which is rare.
 #[inline(never)]
-fn go_on(machine: &mut Machine, done: &Op, page: &Page, left: u64) -> Undone {
-    jump(machine, u64::from(done.next), page, left)
+fn fall_through(machine: &mut Machine, last: &Op, page: &Page, budget: u64) -> Unexecuted {
+    jump(machine, u64::from(last.next), page, budget)
 }
 
-/// Goes on `to` bytes behind the page's begin: here, if a block is known there, and more is left
-/// than the machine's `pause`.
+/// Continues at offset `to` from the start of the page. Chains directly to the block there if it is already
+/// decoded and the budget exceeds `Machine::chain_limit`. Otherwise returns to the outer loop.
 #[inline(always)]
-fn jump(machine: &mut Machine, to: u64, page: &Page, left: u64) -> Undone {
-    if left > machine.pause
+fn jump(machine: &mut Machine, to: u64, page: &Page, budget: u64) -> Unexecuted {
+    if budget > machine.pause
         && let Some(ops) = page.block(to)
         && let Some(first) = ops.first()
     {
-        return HANDLERS[first.run as usize](machine, ops, page, left.wrapping_sub(ops.len() as u64));
+        return HANDLERS[first.run as usize](machine, ops, page, budget.wrapping_sub(ops.len() as u64));
     }
     machine.hart.pc = page.at.wrapping_add(to);
-    machine.left = left;
+    machine.left = budget;
     0
 }
 
 #[cold]
 #[inline(never)]
-fn leave_to(machine: &mut Machine, undone: &[Op], page: &Page, left: u64) -> Undone {
-    machine.left = left;
-    page.place(undone)
+fn exit_to_slow_path(machine: &mut Machine, unexecuted: &[Op], page: &Page, budget: u64) -> Unexecuted {
+    machine.left = budget;
+    page.place(unexecuted)
 }

@@ -1,14 +1,14 @@
-//! Sums, products, quotients and roots.
+//! Floating-point addition, multiplication, division and square root.
 //!
-//! Each is the host's where that makes no difference, see `host.rs`.
+//! Each operation first tries the fast path in `host.rs`, and otherwise computes the result with integers.
 
 use super::number::{Number, Value, has_nan, shift_right_sticky};
 use super::{Environment, Format, Rounding, flag, host};
 
-/// Where [`total`] puts the leading bit of both terms: a bit is left for the carry.
-const TERM_LEAD: u32 = 126;
+/// The bit position to which [`finite_sum`] normalizes both operands. It leaves one bit for the carry.
+const ALIGNED_LEADING_BIT: u32 = 126;
 
-/// `a + b`.
+/// Returns `a + b`.
 pub fn add<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     if let Some(sum) = host::add::<F>(a, b, env) {
         return sum;
@@ -16,15 +16,15 @@ pub fn add<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     if has_nan::<F>(&[a, b], env) {
         return F::NAN;
     }
-    total::<F>(Value::unpack::<F>(a), Value::unpack::<F>(b), env)
+    rounded_sum::<F>(Value::unpack::<F>(a), Value::unpack::<F>(b), env)
 }
 
-/// `a - b`.
+/// Returns `a - b`.
 pub fn subtract<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     add::<F>(a, b ^ F::SIGN, env)
 }
 
-/// `a * b`.
+/// Returns `a * b`.
 pub fn multiply<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     if let Some(product) = host::multiply::<F>(a, b, env) {
         return product;
@@ -38,7 +38,7 @@ pub fn multiply<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     }
 }
 
-/// `a * b + c`, rounded once.
+/// Returns `a * b + c`, rounded once.
 pub fn multiply_add<F: Format>(a: u64, b: u64, c: u64, env: &mut Environment) -> u64 {
     if let Some(sum) = host::multiply_add::<F>(a, b, c, env) {
         return sum;
@@ -54,10 +54,10 @@ pub fn multiply_add<F: Format>(a: u64, b: u64, c: u64, env: &mut Environment) ->
     if is_nan {
         return F::NAN;
     }
-    total::<F>(product, Value::unpack::<F>(c), env)
+    rounded_sum::<F>(product, Value::unpack::<F>(c), env)
 }
 
-/// `a / b`.
+/// Returns `a / b`.
 pub fn divide<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     use Value::{Finite, Infinity, Zero};
     if let Some(quotient) = host::divide::<F>(a, b, env) {
@@ -77,7 +77,8 @@ pub fn divide<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
             Infinity(negative)
         }
         (Finite(a), Finite(b)) => {
-            // 64 bits by 64 bits, moved up by 64: a quotient of 64 or 65 bits, and a remainder.
+            // Divide a 128-bit dividend by a 64-bit divisor. The quotient has 64 or 65 bits, and the
+            // remainder becomes the sticky bit.
             let (a, b) = (a.lead_at(127), b.lead_at(63));
             let (quotient, rest) = (a.significand / b.significand, a.significand % b.significand);
             let significand = quotient | u128::from(rest != 0);
@@ -87,7 +88,7 @@ pub fn divide<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     quotient.pack::<F>(env)
 }
 
-/// The square root of `a`.
+/// Returns the square root of `a`.
 pub fn square_root<F: Format>(a: u64, env: &mut Environment) -> u64 {
     if let Some(root) = host::square_root::<F>(a, env) {
         return root;
@@ -97,7 +98,7 @@ pub fn square_root<F: Format>(a: u64, env: &mut Environment) -> u64 {
     }
     let root = match Value::unpack::<F>(a) {
         Value::Finite(number) if !number.negative => {
-            // An even exponent, and 64 bits of root.
+            // Normalize so that the exponent is even and the integer square root has 64 bits.
             let high = number.lead_at(127);
             let even = if high.exponent % 2 == 0 { high } else { number.lead_at(126) };
             let root = even.significand.isqrt();
@@ -110,7 +111,7 @@ pub fn square_root<F: Format>(a: u64, env: &mut Environment) -> u64 {
     root.pack::<F>(env)
 }
 
-/// The exact product; none of infinity and zero.
+/// Returns the exact product, or `None` for infinity times zero.
 fn product(a: Value, b: Value) -> Option<Value> {
     use Value::{Finite, Infinity, Zero};
     let negative = a.is_negative() != b.is_negative();
@@ -126,11 +127,11 @@ fn product(a: Value, b: Value) -> Option<Value> {
     })
 }
 
-/// The sum of two exact values, rounded.
-fn total<F: Format>(a: Value, b: Value, env: &mut Environment) -> u64 {
+/// Adds two exact values and rounds the result.
+fn rounded_sum<F: Format>(a: Value, b: Value, env: &mut Environment) -> u64 {
     use Value::{Finite, Infinity, Zero};
-    // A sum that cancels is +0, but -0 when rounding down.
-    let nothing = Zero(env.rounding == Rounding::Down);
+    // If the operands cancel exactly, the sum is +0, except that it is -0 when rounding down.
+    let exact_zero = Zero(env.rounding == Rounding::Down);
     let sum = match (a, b) {
         (Infinity(a), Infinity(b)) if a != b => return env.invalid::<F>(),
         (Infinity(_), _) => a,
@@ -139,27 +140,30 @@ fn total<F: Format>(a: Value, b: Value, env: &mut Environment) -> u64 {
             if a == b {
                 Zero(a)
             } else {
-                nothing
+                exact_zero
             }
         }
         (Zero(_), Finite(_)) => b,
         (Finite(_), Zero(_)) => a,
-        (Finite(a), Finite(b)) => finite_total(a, b).map_or(nothing, Finite),
+        (Finite(a), Finite(b)) => finite_sum(a, b).map_or(exact_zero, Finite),
     };
     sum.pack::<F>(env)
 }
 
-/// The sum of two exact numbers, sticky; `None` is zero.
+/// Adds two exact numbers, keeping a sticky bit. Returns `None` if the sum is zero.
 ///
-/// Many leading bits cancel only if the exponents are at most one apart, and then
-/// nothing is lost: a product has at most 106 bits of the 127.
-fn finite_total(a: Number, b: Number) -> Option<Number> {
-    let (a, b) = (a.lead_at(TERM_LEAD), b.lead_at(TERM_LEAD));
+/// Many leading bits can cancel only if the exponents differ by at most one. Aligning the operands then loses
+/// nothing, because a product uses at most 106 of the 127 bits.
+fn finite_sum(a: Number, b: Number) -> Option<Number> {
+    let (a, b) = (a.lead_at(ALIGNED_LEADING_BIT), b.lead_at(ALIGNED_LEADING_BIT));
     let a_is_larger = (a.exponent, a.significand) >= (b.exponent, b.significand);
     let (large, small) = if a_is_larger { (a, b) } else { (b, a) };
-    let apart = large.exponent.abs_diff(small.exponent);
-    let moved = shift_right_sticky(small.significand, apart);
-    let significand =
-        if large.negative == small.negative { large.significand + moved } else { large.significand - moved };
+    let distance = large.exponent.abs_diff(small.exponent);
+    let aligned = shift_right_sticky(small.significand, distance);
+    let significand = if large.negative == small.negative {
+        large.significand + aligned
+    } else {
+        large.significand - aligned
+    };
     (significand != 0).then_some(Number { significand, ..large })
 }

@@ -1,28 +1,28 @@
-//! Conversions between integers and both formats.
+//! Conversions between integers, single precision and double precision.
 
 use super::number::{Number, Value, has_nan, is_nan};
 use super::{Environment, Format, flag};
 
-/// An integer type of the instruction set.
+/// An integer type that `fcvt` converts from or to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Integer {
-    /// 32 or 64.
+    /// The width in bits, 32 or 64.
     pub width: u32,
-    /// Two's complement.
+    /// Whether the type is signed.
     pub is_signed: bool,
 }
 
 impl Integer {
-    /// `w`.
+    /// A signed 32-bit integer (suffix `w`).
     pub const WORD: Integer = Integer { width: 32, is_signed: true };
-    /// `wu`.
+    /// An unsigned 32-bit integer (suffix `wu`).
     pub const WORD_UNSIGNED: Integer = Integer { width: 32, is_signed: false };
-    /// `l`.
+    /// A signed 64-bit integer (suffix `l`).
     pub const LONG: Integer = Integer { width: 64, is_signed: true };
-    /// `lu`.
+    /// An unsigned 64-bit integer (suffix `lu`).
     pub const LONG_UNSIGNED: Integer = Integer { width: 64, is_signed: false };
 
-    /// The largest magnitude on one side of zero.
+    /// Returns the largest magnitude that the type can represent with the given sign.
     fn bound(self, negative: bool) -> u128 {
         match (self.is_signed, negative) {
             (true, true) => 1 << (self.width - 1),
@@ -33,8 +33,9 @@ impl Integer {
     }
 }
 
-/// `a` as an integer, as it is put in a register: 32 bits are sign-extended, also
-/// unsigned ones. What does not fit is invalid and gives the nearest that does; NaN the largest.
+/// Converts `a` to an integer register value. A 32-bit result is sign-extended even if it is unsigned.
+///
+/// An out-of-range value raises NV and saturates. A NaN raises NV and gives the largest integer.
 pub fn to_integer<F: Format>(a: u64, to: Integer, env: &mut Environment) -> u64 {
     let value = Value::unpack::<F>(a);
     let (magnitude, is_inexact) = match value {
@@ -54,7 +55,7 @@ pub fn to_integer<F: Format>(a: u64, to: Integer, env: &mut Environment) -> u64 
     if to.width == 32 { integer as i32 as u64 } else { integer }
 }
 
-/// The integer in the register `a`, in format `F`.
+/// Converts the integer register value `a` to format `F`.
 pub fn from_integer<F: Format>(a: u64, from: Integer, env: &mut Environment) -> u64 {
     let (negative, magnitude) = match from {
         Integer::WORD => ((a as i32) < 0, u64::from((a as i32).unsigned_abs())),
@@ -68,7 +69,7 @@ pub fn from_integer<F: Format>(a: u64, from: Integer, env: &mut Environment) -> 
     Number { negative, exponent: 0, significand: u128::from(magnitude) }.round::<F>(env)
 }
 
-/// `a` of format `From` in format `To`.
+/// Converts `a` from format `From` to format `To`.
 pub fn to_format<From: Format, To: Format>(a: u64, env: &mut Environment) -> u64 {
     if has_nan::<From>(&[a], env) {
         return To::NAN;

@@ -1,41 +1,42 @@
-//! Decoding of F and D.
+//! Decodes the instructions of the F and D extensions.
 //!
-//! One code serves both formats; what has no field of its own in an [`Op`] is in `imm`:
+//! Single and double precision share one [`Code`]. Fields that [`Op`] does not have are packed into `imm`:
 //!
 //! ```text
 //! 12       8          3   2      0
-//!  |  rs3  |  0 ... | D |   rm   |     D: binary64
+//!  |  rs3  |  0 ... | D |   rm   |     D: double precision
 //! ```
 //!
-//! Loads and stores have their offset there. Registers are numbered as the instruction
-//! has them, except an integer destination, which is as everywhere ([`SINK`] for x0).
+//! For loads and stores, `imm` is the address offset instead. Register numbers are copied from the
+//! instruction, except that x0 as an integer destination becomes [`SINK`].
 
 use super::Rounding;
 use crate::machine::op::{Code, Op, SINK, alone};
 
-/// `rm`: the rounding mode is `frm`'s.
+/// The value of the `rm` field that selects the dynamic rounding mode in `frm`.
 pub(super) const DYNAMIC: u8 = 7;
 const DOUBLE: i32 = 1 << 3;
 const RS3: u32 = 8;
 
 impl Op {
-    /// The instruction's `rm`, or 0 where it has none.
+    /// Returns the instruction's `rm` field, or 0 if it has none.
     pub(super) fn rounding(self) -> u8 {
         (self.imm & 7) as u8
     }
 
-    /// The operation is on binary64; for a conversion between formats, its result is.
+    /// Returns whether the operation uses double precision. For a conversion between formats, this describes
+    /// the result.
     pub(super) fn is_double(self) -> bool {
         self.imm & DOUBLE != 0
     }
 
-    /// The register added by a fused multiplication.
+    /// Returns the addend register of a fused multiply-add.
     pub(super) fn rs3(self) -> u8 {
         (self.imm >> RS3 & 31) as u8
     }
 }
 
-/// The instruction `w`, whose opcode is one of F's and D's; `None` is an illegal one.
+/// Decodes the instruction `w`, which must have a floating-point opcode. Returns `None` if it is illegal.
 pub(in crate::machine) fn decode(w: u32, len: u8) -> Option<Op> {
     use Code::*;
     let field = |at: u32| (w >> at & 31) as u8;
@@ -79,7 +80,7 @@ pub(in crate::machine) fn decode(w: u32, len: u8) -> Option<Op> {
     Some(op(code, imm))
 }
 
-/// An operation of opcode `OP-FP`.
+/// Decodes an instruction with the major opcode `OP-FP`.
 fn operation(f5: u32, rs2: u8, f3: u32, is_single: bool) -> Option<Code> {
     use Code::*;
     Some(match (f5, rs2, f3) {
@@ -93,7 +94,7 @@ fn operation(f5: u32, rs2: u8, f3: u32, is_single: bool) -> Option<Code> {
         (0x04, _, 2) => Fsgnjx,
         (0x05, _, 0) => Fmin,
         (0x05, _, 1) => Fmax,
-        // The other format's number: there are two.
+        // `rs2` encodes the source format, which must differ from the destination format.
         (0x08, 1, _) if is_single => FcvtFormat,
         (0x08, 0, _) if !is_single => FcvtFormat,
         (0x14, _, 0) => Fle,
@@ -115,18 +116,19 @@ fn operation(f5: u32, rs2: u8, f3: u32, is_single: bool) -> Option<Code> {
 }
 
 impl Code {
-    /// An instruction of F or D.
+    /// Returns whether this instruction belongs to the F or D extension.
     #[inline(always)]
     pub fn is_float(self) -> bool {
         (Code::Flw as u8..=Code::Fclass as u8).contains(&(self as u8))
     }
 
-    /// A floating-point operation whose destination is an integer register.
+    /// Returns whether this is a floating-point instruction that writes an integer register.
     pub(super) fn writes_integer(self) -> bool {
         (Code::FcvtW as u8..=Code::Fclass as u8).contains(&(self as u8))
     }
 
-    /// The operation has a rounding mode; a reserved one is illegal even where nothing is rounded.
+    /// Returns whether the instruction has an `rm` field. A reserved rounding mode is illegal even if the
+    /// result is always exact.
     pub(super) fn rounds(self) -> bool {
         use Code::*;
         matches!(self, Fmadd | Fmsub | Fnmsub | Fnmadd | Fadd | Fsub | Fmul | Fdiv | Fsqrt | FcvtFormat)

@@ -1,4 +1,4 @@
-//! Disassembly of F and D.
+//! Disassembles the instructions of the F and D extensions.
 
 use super::decode::DYNAMIC;
 use crate::machine::disasm::{float_register_name, mnemonic, register_name};
@@ -6,7 +6,7 @@ use crate::machine::op::{Code, Op};
 
 const ROUNDINGS: [&str; 8] = ["rne", "rtz", "rdn", "rup", "rmm", "reserved", "reserved", "dyn"];
 
-/// The instruction as an assembler would write it.
+/// Formats a floating-point instruction in assembler syntax.
 pub(in crate::machine) fn disassemble(op: &Op) -> String {
     use Code::*;
     let f = |n: u8| float_register_name(usize::from(n));
@@ -33,7 +33,7 @@ pub(in crate::machine) fn disassemble(op: &Op) -> String {
     }
 }
 
-/// The mnemonic with its format or formats.
+/// Returns the mnemonic with its format suffixes, such as `fcvt.s.d`.
 fn name(op: &Op) -> String {
     use Code::*;
     let (format, other, moved) = if op.is_double() { ("d", "s", "d") } else { ("s", "d", "w") };

@@ -1,4 +1,4 @@
-//! Executing F and D: registers, NaN boxes, `fcsr` and `mstatus.FS`.
+//! Executes F and D instructions, including NaN boxing and the updates of `fcsr` and `mstatus.FS`.
 
 use super::convert::Integer;
 use super::decode::DYNAMIC;
@@ -7,23 +7,24 @@ use crate::machine::hart::{Trap, status};
 use crate::machine::op::{Code, Op};
 use crate::machine::{Machine, Outside};
 
-/// The upper half of a register that holds a binary32.
-const BOX: u64 = 0xffff_ffff << 32;
+/// The upper 32 bits of a register, which are all ones in a NaN-boxed single-precision value.
+const NAN_BOX: u64 = 0xffff_ffff << 32;
 
-/// A format as registers hold it.
+/// Converts between a format and its representation in a 64-bit floating-point register.
 trait Register: Format {
-    /// The number in register value `bits`.
+    /// Extracts the number from a register value. A value that is not properly NaN-boxed reads as the
+    /// canonical NaN.
     fn unboxed(bits: u64) -> u64;
-    /// The register value that holds `bits`.
+    /// Returns the register value for a number, NaN-boxed if the format is narrower than 64 bits.
     fn boxed(bits: u64) -> u64;
 }
 
 impl Register for Single {
     fn unboxed(bits: u64) -> u64 {
-        if bits & BOX == BOX { bits & !BOX } else { Single::NAN }
+        if bits & NAN_BOX == NAN_BOX { bits & !NAN_BOX } else { Single::NAN }
     }
     fn boxed(bits: u64) -> u64 {
-        bits | BOX
+        bits | NAN_BOX
     }
 }
 
@@ -37,14 +38,15 @@ impl Register for Double {
 }
 
 impl Machine {
-    /// Executes an instruction of F or D. Apart from `execute`, so that integer code stays small.
+    /// Executes an F or D instruction. It is not inlined into `execute`, to keep the code for integer
+    /// instructions small.
     #[inline(never)]
     pub(in crate::machine) fn execute_float(
         &mut self,
         op: Op,
         pc: u64,
         next: u64,
-        outside: &mut dyn Outside,
+        host: &mut dyn Outside,
     ) -> Result<u64, Trap> {
         if self.hart.mstatus & status::FS == 0 {
             return Err(self.illegal(pc));
@@ -52,15 +54,15 @@ impl Machine {
         let at = self.x(op.rs1).wrapping_add(op.imm as i64 as u64);
         match op.code {
             Code::Flw => {
-                let bits = self.load::<4>(at, outside)?;
+                let bits = self.load::<4>(at, host)?;
                 self.set_f(op.rd, Single::boxed(bits));
             }
             Code::Fld => {
-                let bits = self.load::<8>(at, outside)?;
+                let bits = self.load::<8>(at, host)?;
                 self.set_f(op.rd, bits);
             }
-            Code::Fsw => self.store::<4>(at, self.f(op.rs2) & !BOX, outside)?,
-            Code::Fsd => self.store::<8>(at, self.f(op.rs2), outside)?,
+            Code::Fsw => self.store::<4>(at, self.f(op.rs2) & !NAN_BOX, host)?,
+            Code::Fsd => self.store::<8>(at, self.f(op.rs2), host)?,
             _ => {
                 let Some(rounding) = self.rounding(op) else {
                     return Err(self.illegal(pc));
@@ -99,14 +101,15 @@ impl Machine {
         self.hart.mstatus |= status::FS;
     }
 
-    /// An operation on format `F`; `G` is the other one.
+    /// Executes a non-memory instruction in format `F`. `G` is the other format, used for conversions.
     #[rustfmt::skip]
     fn operate<F: Register, G: Register>(&mut self, op: Op, env: &mut Environment) {
         use Code::*;
         let (raw, x) = (self.f(op.rs1), self.x(op.rs1));
         let (a, b) = (F::unboxed(raw), F::unboxed(self.f(op.rs2)));
         let c = F::unboxed(self.f(op.rs3()));
-        // Fused, with either term's sign turned.
+        // Computes a fused multiply-add. Each argument is a sign mask that can negate the product or the
+        // addend.
         let fused = |product: u64, term: u64, env: &mut Environment| {
             arithmetic::multiply_add::<F>(a ^ product, b, c ^ term, env)
         };
@@ -137,7 +140,7 @@ impl Machine {
     }
 }
 
-/// The operations that give an integer.
+/// Executes a floating-point instruction whose result goes to an integer register.
 #[rustfmt::skip]
 fn integer<F: Register>(code: Code, raw: u64, b: u64, env: &mut Environment) -> u64 {
     use Code::*;
@@ -147,13 +150,13 @@ fn integer<F: Register>(code: Code, raw: u64, b: u64, env: &mut Environment) -> 
         FcvtWu => convert::to_integer::<F>(a, Integer::WORD_UNSIGNED, env),
         FcvtL => convert::to_integer::<F>(a, Integer::LONG, env),
         FcvtLu => convert::to_integer::<F>(a, Integer::LONG_UNSIGNED, env),
-        // The bits as they are, boxed or not.
+        // `fmv.x.w` copies the raw bits without checking the NaN boxing.
         FmvX if F::WIDTH == 32 => raw as i32 as u64,
         FmvX => raw,
         Feq => u64::from(compare::equal::<F>(a, b, env)),
         Flt => u64::from(compare::less::<F>(a, b, env)),
         Fle => u64::from(compare::less_or_equal::<F>(a, b, env)),
         Fclass => compare::class::<F>(a),
-        _ => unreachable!("{code:?} is not an operation"),
+        _ => unreachable!("{code:?} is not a floating-point instruction with an integer result"),
     }
 }

@@ -1,41 +1,39 @@
-//! The host's floating point, where no flag can change.
+//! A fast path that uses the host's floating-point unit when no exception flag can change.
 //!
-//! NX stays raised until software clears it, and while it is, an operation need not
-//! find out whether its result is exact. The host is asked if moreover
+//! The inexact flag (NX) stays set until software clears it. While it is set, an operation does not need to
+//! know whether its result is exact. The host is used if NX is set and all of these conditions hold:
 //!
-//! - results are rounded to the nearest, ties to even: the host always does that, and
-//!   nothing in Rust may change it;
-//! - every operand is a normal number or zero: no infinity, no NaN with a payload of
-//!   the host's, and nothing subnormal, on which hosts are slow;
-//! - the result is finite and larger than the smallest normal number, or a zero that
-//!   comes of a zero: neither NV nor DZ, OF or UF is raised.
+//! - The rounding mode is round to nearest, ties to even, which is the only mode that Rust supports.
+//! - Every operand is normal or zero. This excludes infinities, host-specific NaN payloads, and subnormals,
+//!   which are slow on many hosts.
+//! - The result is finite and larger than the smallest normal number, or is a zero caused by a zero operand.
+//!   Such a result cannot raise NV, DZ, OF or UF.
 //!
-//! All else is `None` here, and computed in integers. The bits are those of the
-//! integers, on every host: of a sum, product, quotient, root or fused multiplication
-//! IEEE 754 allows but one result, and Rust gives that one on x86-64, where it uses
-//! SSE2 and never the x87, and on aarch64. `mul_add` is rounded once everywhere: it is
-//! an instruction, or else the C library's `fma`, which takes that instruction where
-//! the processor has it, and computes the same without.
+//! Otherwise these functions return `None`, and the caller uses the software implementation. Both paths give
+//! identical bits on every host. IEEE 754 allows only one result for addition, multiplication, division,
+//! square root and fused multiply-add, and Rust follows it on x86-64 (which uses SSE2, never the x87) and on
+//! aarch64. `mul_add` always rounds once, whether it compiles to an instruction or to a call of the C
+//! library's `fma`.
 
 use super::{Environment, Format, Rounding};
 use std::ops::{Add, Div, Mul};
 
-/// A type of the host's floating point.
+/// A native floating-point type of the host.
 ///
-/// Its module is private, so only the types below can be a [`Format`]'s.
+/// The trait is sealed by its private module, so a [`Format`] can use only `f32` or `f64`.
 pub trait Float: Copy + Add<Output = Self> + Mul<Output = Self> + Div<Output = Self> {
-    /// The number whose bit pattern is in the low bits.
-    fn of(bits: u64) -> Self;
-    /// The number's bit pattern.
+    /// Reinterprets the low bits of `bits` as a floating-point number.
+    fn from_raw(bits: u64) -> Self;
+    /// Returns the bit pattern of the number.
     fn bits(self) -> u64;
-    /// The square root.
+    /// Returns the square root.
     fn square_root(self) -> Self;
-    /// `self * b + c`, rounded once.
+    /// Returns `self * b + c`, rounded once.
     fn multiply_add(self, b: Self, c: Self) -> Self;
 }
 
 impl Float for f32 {
-    fn of(bits: u64) -> f32 {
+    fn from_raw(bits: u64) -> f32 {
         f32::from_bits(bits as u32)
     }
     fn bits(self) -> u64 {
@@ -50,7 +48,7 @@ impl Float for f32 {
 }
 
 impl Float for f64 {
-    fn of(bits: u64) -> f64 {
+    fn from_raw(bits: u64) -> f64 {
         f64::from_bits(bits)
     }
     fn bits(self) -> u64 {
@@ -64,56 +62,56 @@ impl Float for f64 {
     }
 }
 
-/// `a + b`.
+/// Returns `a + b` if the host can compute it.
 pub(super) fn add<F: Format>(a: u64, b: u64, env: &Environment) -> Option<u64> {
-    ask::<F, 2>([a, b], env, |[a, b]| a + b)
+    try_on_host::<F, 2>([a, b], env, |[a, b]| a + b)
 }
 
-/// `a * b`.
+/// Returns `a * b` if the host can compute it.
 pub(super) fn multiply<F: Format>(a: u64, b: u64, env: &Environment) -> Option<u64> {
-    ask::<F, 2>([a, b], env, |[a, b]| a * b)
+    try_on_host::<F, 2>([a, b], env, |[a, b]| a * b)
 }
 
-/// `a * b + c`, rounded once.
+/// Returns `a * b + c`, rounded once, if the host can compute it.
 pub(super) fn multiply_add<F: Format>(a: u64, b: u64, c: u64, env: &Environment) -> Option<u64> {
-    ask::<F, 3>([a, b, c], env, |[a, b, c]| a.multiply_add(b, c))
+    try_on_host::<F, 3>([a, b, c], env, |[a, b, c]| a.multiply_add(b, c))
 }
 
-/// `a / b`.
+/// Returns `a / b` if the host can compute it.
 pub(super) fn divide<F: Format>(a: u64, b: u64, env: &Environment) -> Option<u64> {
-    ask::<F, 2>([a, b], env, |[a, b]| a / b)
+    try_on_host::<F, 2>([a, b], env, |[a, b]| a / b)
 }
 
-/// The square root of `a`.
+/// Returns the square root of `a` if the host can compute it.
 pub(super) fn square_root<F: Format>(a: u64, env: &Environment) -> Option<u64> {
-    ask::<F, 1>([a], env, |[a]| a.square_root())
+    try_on_host::<F, 1>([a], env, |[a]| a.square_root())
 }
 
-/// What the host computes, if it raises nothing but NX.
-fn ask<F: Format, const N: usize>(
+/// Runs `compute` on the host. Returns `None` unless NX is already set and the operation cannot raise any
+/// other flag.
+fn try_on_host<F: Format, const N: usize>(
     operands: [u64; N],
     env: &Environment,
     compute: impl FnOnce([F::Host; N]) -> F::Host,
 ) -> Option<u64> {
-    let may_ask = env.is_inexact && env.rounding == Rounding::NearestEven;
-    if !may_ask || !operands.iter().all(|bits| is_usual::<F>(*bits)) {
+    let is_eligible = env.is_inexact && env.rounding == Rounding::NearestEven;
+    if !is_eligible || !operands.iter().all(|bits| is_normal_or_zero::<F>(*bits)) {
         return None;
     }
-    let result = compute(operands.map(F::Host::of)).bits();
+    let result = compute(operands.map(F::Host::from_raw)).bits();
     let size = magnitude::<F>(result);
-    let is_settled = if size == 0 {
-        // Exact if `a` or `b` is zero, and else too small a product or quotient. That a
-        // fused operation's `c` is zero says nothing: the product may still be too small.
+    let flags_unchanged = if size == 0 {
+        // A zero result is exact if `a` or `b` is zero. Otherwise a product or quotient may have underflowed.
+        // A zero `c` in a fused multiply-add does not rule that out, so only the first two operands count.
         operands.iter().take(2).any(|bits| magnitude::<F>(*bits) == 0)
     } else {
-        // The smallest normal number may have been rounded up to, from what raises UF.
+        // Exclude the smallest normal number, because it may be an underflowed result that was rounded up.
         size > F::SMALLEST_NORMAL && size < F::INFINITY
     };
-    is_settled.then_some(result)
+    flags_unchanged.then_some(result)
 }
 
-/// A normal number, or zero.
-fn is_usual<F: Format>(bits: u64) -> bool {
+fn is_normal_or_zero<F: Format>(bits: u64) -> bool {
     let size = magnitude::<F>(bits);
     size == 0 || (F::SMALLEST_NORMAL..F::INFINITY).contains(&size)
 }

@@ -1,10 +1,9 @@
-//! The F and D extensions: IEEE 754-2008 arithmetic, then the instructions.
+//! The F and D extensions: IEEE 754-2008 arithmetic and the instructions that use it.
 //!
-//! Arithmetic takes and gives bit patterns, in the low bits of a `u64`. Each
-//! operation finds its exact result, or one with a sticky last bit, and rounds it
-//! once, in `number.rs`. The host's flags and its NaNs are its own: its floating point
-//! is used only where the result has the same bits and no flag can change, which
-//! `host.rs` decides.
+//! Operands and results are bit patterns in the low bits of a `u64`. Each operation computes an exact result,
+//! or one with a sticky bit, and `number.rs` rounds it once. Exception flags and NaN payloads differ between
+//! hosts, so `host.rs` uses the host's floating-point unit only if the result is bit-identical and no flag
+//! can change.
 
 pub mod arithmetic;
 pub mod compare;
@@ -15,32 +14,32 @@ mod execute;
 mod host;
 mod number;
 
-/// A binary interchange format.
+/// An IEEE 754 binary interchange format.
 pub trait Format {
-    /// Bits of the significand, the hidden one among them.
+    /// The number of significand bits, including the implicit leading bit.
     const PRECISION: u32;
-    /// Bits of the whole.
+    /// The total number of bits.
     const WIDTH: u32;
-    /// The host's type of the same format.
+    /// The Rust floating-point type with the same format.
     type Host: host::Float;
 
-    /// Bits of the significand that are stored.
+    /// The number of stored significand bits.
     const FRACTION: u32 = Self::PRECISION - 1;
-    /// Added to an exponent to store it; also the largest exponent.
+    /// The exponent bias, which is also the largest exponent.
     const BIAS: i32 = (1 << (Self::WIDTH - Self::PRECISION - 1)) - 1;
     /// The sign bit.
     const SIGN: u64 = 1 << (Self::WIDTH - 1);
     /// The smallest normal number.
     const SMALLEST_NORMAL: u64 = 1 << Self::FRACTION;
-    /// Positive infinity.
+    /// The bit pattern of positive infinity.
     const INFINITY: u64 = Self::SIGN - (1 << Self::FRACTION);
     /// The bit that makes a NaN quiet.
     const QUIET: u64 = 1 << (Self::FRACTION - 1);
-    /// The canonical NaN: what every operation gives that gives one.
+    /// The canonical NaN. Every operation that produces a NaN returns this value.
     const NAN: u64 = Self::INFINITY | Self::QUIET;
 }
 
-/// binary32.
+/// The single-precision format, binary32.
 pub enum Single {}
 
 impl Format for Single {
@@ -49,7 +48,7 @@ impl Format for Single {
     type Host = f32;
 }
 
-/// binary64.
+/// The double-precision format, binary64.
 pub enum Double {}
 
 impl Format for Double {
@@ -58,59 +57,59 @@ impl Format for Double {
     type Host = f64;
 }
 
-/// Where a result goes that lies between two numbers.
+/// An IEEE 754 rounding mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rounding {
-    /// To the nearest; of two as near to the even one.
+    /// Round to nearest, ties to even (RNE).
     NearestEven,
-    /// Towards zero.
+    /// Round towards zero (RTZ).
     TowardZero,
-    /// Towards negative infinity.
+    /// Round towards negative infinity (RDN).
     Down,
-    /// Towards positive infinity.
+    /// Round towards positive infinity (RUP).
     Up,
-    /// To the nearest; of two as near away from zero.
+    /// Round to nearest, ties away from zero (RMM).
     NearestAway,
 }
 
 impl Rounding {
-    /// All of them, in the order of their encoding.
+    /// All rounding modes, indexed by their encoding.
     pub const ALL: [Rounding; 5] =
         [Rounding::NearestEven, Rounding::TowardZero, Rounding::Down, Rounding::Up, Rounding::NearestAway];
 
-    /// From an instruction's `rm` or from `frm`; the others are reserved.
+    /// Decodes an instruction's `rm` field or the `frm` register. Returns `None` for encodings above 4.
     pub fn from_bits(bits: u8) -> Option<Rounding> {
         Rounding::ALL.get(usize::from(bits)).copied()
     }
 }
 
-/// Bits of `fflags`.
+/// The floating-point exception flags in `fflags`.
 pub mod flag {
-    /// Inexact.
+    /// The result is inexact.
     pub const NX: u8 = 1;
-    /// Underflow: tiny after rounding, and inexact.
+    /// The result underflowed: it is inexact and tiny after rounding.
     pub const UF: u8 = 2;
-    /// Overflow.
+    /// The result overflowed.
     pub const OF: u8 = 4;
     /// A finite number was divided by zero.
     pub const DZ: u8 = 8;
-    /// Invalid operation.
+    /// The operation is invalid, such as zero divided by zero.
     pub const NV: u8 = 16;
 }
 
-/// What an operation is done under, and what it raises.
+/// The rounding mode for an operation and the exception flags that it raises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Environment {
-    /// How results are rounded.
+    /// The rounding mode to apply to results.
     pub rounding: Rounding,
-    /// Flags raised so far, see [`flag`]; not always NX if `is_inexact`.
+    /// The exception flags raised so far (see [`flag`]). NX may be omitted if `is_inexact` is set.
     pub flags: u8,
-    /// NX was raised before, so that raising it once more changes nothing.
+    /// Whether NX is already set in `fflags`, so that operations need not detect inexact results.
     pub is_inexact: bool,
 }
 
 impl Environment {
-    /// Nothing is raised yet, nor was before.
+    /// Creates an environment with no exception flags raised.
     pub fn new(rounding: Rounding) -> Environment {
         Environment { rounding, flags: 0, is_inexact: false }
     }
@@ -119,7 +118,7 @@ impl Environment {
         self.flags |= flags;
     }
 
-    /// The result of an invalid operation.
+    /// Raises the invalid-operation flag and returns the canonical NaN.
     pub(crate) fn invalid<F: Format>(&mut self) -> u64 {
         self.raise(flag::NV);
         F::NAN

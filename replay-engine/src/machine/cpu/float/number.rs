@@ -1,11 +1,11 @@
-//! Taking numbers apart, and the one place where we round results.
+//! Unpacks and packs floating-point values. All software rounding happens in this module.
 
 use super::{Environment, Format, Rounding, flag};
 
-/// A finite number that is not zero: `significand * 2^exponent`.
+/// A finite nonzero number, `significand * 2^exponent`.
 ///
-/// Where the significand is not exact, its last bit is set for all that was lost
-/// below it, and enough bits follow the precision for that bit to say only "more".
+/// If the significand is inexact, its lowest bit is a sticky bit that stands for all discarded bits. The
+/// significand then has enough extra precision that the sticky bit affects only rounding.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Number {
     pub(super) negative: bool,
@@ -13,14 +13,14 @@ pub(super) struct Number {
     pub(super) significand: u128,
 }
 
-/// What a bit pattern stands for. NaNs are sorted out before, by [`has_nan`].
+/// An unpacked floating-point value. Callers must handle NaNs first, with [`has_nan`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value {
-    /// Zero; whether it is negative.
+    /// Zero. The field is `true` for negative zero.
     Zero(bool),
-    /// Infinity; whether it is negative.
+    /// Infinity. The field is `true` for negative infinity.
     Infinity(bool),
-    /// Anything else.
+    /// A normal or subnormal number.
     Finite(Number),
 }
 
@@ -61,41 +61,43 @@ impl Value {
 }
 
 impl Number {
-    /// The same number with its leading bit at `bit`, which must be above or at where it is.
+    /// Shifts the significand left until its leading one is at position `bit`, and adjusts the exponent to
+    /// keep the value. The leading one must not already be above `bit`.
     pub(super) fn lead_at(self, bit: u32) -> Number {
         let up = bit - self.leading_bit();
         Number { significand: self.significand << up, exponent: self.exponent - up as i32, ..self }
     }
 
     fn leading_bit(self) -> u32 {
-        assert!(self.significand != 0, "a finite number is not zero");
+        assert!(self.significand != 0, "the significand of a `Number` must be nonzero");
         127 - self.significand.leading_zeros()
     }
 
-    /// The number in format `F`, rounded; raises NX, UF and OF.
+    /// Rounds the number to format `F`, raising NX, UF and OF as needed.
     pub(super) fn round<F: Format>(self, env: &mut Environment) -> u64 {
-        // The leading bit's exponent, once the number is left-aligned.
+        // Compute the exponent of the leading one, and left-align the significand.
         let exponent = self.exponent + self.leading_bit() as i32;
         let significand = self.significand << self.significand.leading_zeros();
         if exponent > F::BIAS {
             return self.overflow::<F>(env);
         }
-        // Below the normal range, bits of the significand are missing.
+        // A subnormal result has this many fewer bits of precision.
         let missing = (1 - F::BIAS - exponent).max(0) as u32;
-        let whole = 128 - F::PRECISION;
-        let (kept, is_inexact) = env.rounding.shift(self.negative, significand, whole + missing);
+        let extra_bits = 128 - F::PRECISION;
+        let (kept, is_inexact) = env.rounding.shift(self.negative, significand, extra_bits + missing);
         if is_inexact {
             env.raise(flag::NX);
-            // Tiny after rounding: with an exponent without bounds, the rounded
-            // number would still be below the normal range.
-            let reaches_normal =
-                missing == 1 && env.rounding.shift(self.negative, significand, whole).0 == 1 << F::PRECISION;
+            // RISC-V detects tininess after rounding: a result underflows only if it would still be below the
+            // normal range when rounded with an unbounded exponent.
+            let reaches_normal = missing == 1
+                && env.rounding.shift(self.negative, significand, extra_bits).0 == 1 << F::PRECISION;
             if missing > 0 && !reaches_normal {
                 env.raise(flag::UF);
             }
         }
-        // One less than the field: the hidden bit adds it, as it adds one to a
-        // subnormal that is rounded up to a normal number, or a carry to the next power.
+        // Use the biased exponent minus one, because adding the significand's implicit bit increments it. The
+        // same addition handles a subnormal that rounds up to a normal number, and a carry into the next
+        // power of two.
         let field = (exponent + F::BIAS - 1).max(0) as u64;
         let magnitude = (field << F::FRACTION) + kept as u64;
         if magnitude >= F::INFINITY {
@@ -115,8 +117,8 @@ impl Number {
         sign::<F>(self.negative) | (F::INFINITY - u64::from(stays_finite))
     }
 
-    /// The magnitude as an integer, rounded, and whether that is inexact; `u128::MAX` for
-    /// one that no register holds.
+    /// Rounds the magnitude to an integer, and returns it with a flag for an inexact result. Returns
+    /// `u128::MAX` if the exponent is far too large for a 64-bit register.
     pub(super) fn integer(self, rounding: Rounding) -> (u128, bool) {
         match self.exponent {
             65.. => (u128::MAX, false),
@@ -127,25 +129,26 @@ impl Number {
 }
 
 impl Rounding {
-    /// `significand / 2^dropped` rounded to an integer, and whether that is inexact.
-    /// `dropped` is at least one, and `significand` is not zero.
+    /// Rounds `significand / 2^dropped` to an integer, and returns it with a flag for an inexact result.
+    /// `dropped` and `significand` must be nonzero.
     fn shift(self, negative: bool, significand: u128, dropped: u32) -> (u128, bool) {
         let kept = significand.checked_shr(dropped).unwrap_or(0);
-        // What is dropped, left-aligned. Below half of the last place all are alike.
+        // Left-align the discarded bits. All nonzero values below half a unit in the last place round the
+        // same way, so 1 can represent them.
         let rest = if dropped <= 128 { significand << (128 - dropped) } else { 1 };
         let half = 1u128 << 127;
-        let goes_up = match self {
+        let rounds_up = match self {
             Rounding::NearestEven => rest > half || (rest == half && kept & 1 == 1),
             Rounding::TowardZero => false,
             Rounding::Down => negative && rest != 0,
             Rounding::Up => !negative && rest != 0,
             Rounding::NearestAway => rest >= half,
         };
-        (kept + u128::from(goes_up), rest != 0)
+        (kept + u128::from(rounds_up), rest != 0)
     }
 }
 
-/// Whether the result is NaN because an operand is; a signaling one raises NV.
+/// Returns whether any operand is a NaN. Raises NV if any operand is a signaling NaN.
 pub(super) fn has_nan<F: Format>(operands: &[u64], env: &mut Environment) -> bool {
     if operands.iter().any(|bits| is_signaling::<F>(*bits)) {
         env.raise(flag::NV);
@@ -165,7 +168,7 @@ pub(super) fn sign<F: Format>(negative: bool) -> u64 {
     if negative { F::SIGN } else { 0 }
 }
 
-/// `significand / 2^right`, its last bit set if any that is lost was.
+/// Shifts `significand` right by `right` bits, and sets the lowest bit if any discarded bit was set.
 pub(super) fn shift_right_sticky(significand: u128, right: u32) -> u128 {
     let kept = significand.checked_shr(right).unwrap_or(0);
     let lost = if right < 128 { kept << right != significand } else { significand != 0 };
