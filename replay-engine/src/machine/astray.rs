@@ -10,7 +10,7 @@ use std::fmt;
 
 /// The most recent trap that was not raised by the first instruction of a trap handler.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Trapped {
+pub(super) struct FirstTrap {
     pc: u64,
     trap: Trap,
     /// The icount at which the latest trap handler in this chain of traps starts.
@@ -32,18 +32,18 @@ impl Machine {
     /// Returns the original trap if the machine has a single hart and that hart is in a trap loop. The hart
     /// cannot recover, because interrupts are disabled and it repeats the same faulting instruction.
     pub fn astray(&self) -> Option<Astray> {
-        let Trapped { pc, trap, .. } = self.trapped?;
+        let FirstTrap { pc, trap, .. } = self.first_trap?;
         let vector = self.hart.mtvec & !3;
         (self.hart_count() == 1 && self.hart.is_trapped_at_vector()).then_some(Astray { pc, trap, vector })
     }
 
     /// Remembers a trap taken at the current pc, whose handler starts at `handler_icount`. If the first
     /// instruction of a handler raised the trap, the original trap is kept instead.
-    pub(super) fn note_trap(&mut self, trap: Trap, handler_icount: u64) {
+    pub(super) fn record_trap(&mut self, trap: Trap, handler_icount: u64) {
         let pc = self.hart.pc;
-        match &mut self.trapped {
+        match &mut self.first_trap {
             Some(first) if first.handler_icount == self.icount => first.handler_icount = handler_icount,
-            _ => self.trapped = Some(Trapped { pc, trap, handler_icount }),
+            _ => self.first_trap = Some(FirstTrap { pc, trap, handler_icount }),
         }
     }
 }

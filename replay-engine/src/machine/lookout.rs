@@ -58,7 +58,7 @@ pub(crate) struct Lookout {
     watchpoints: Vec<Watchpoint>,
     /// If set, only the hart with this number can hit breakpoints and watchpoints.
     only_hart: Option<usize>,
-    is_holding: bool,
+    has_stopped: bool,
     found: Option<(u64, Found)>,
 }
 
@@ -69,12 +69,12 @@ impl Lookout {
         watchpoints: Vec<Watchpoint>,
         only_hart: Option<usize>,
     ) -> Lookout {
-        Lookout { search, breakpoints, watchpoints, only_hart, is_holding: false, found: None }
+        Lookout { search, breakpoints, watchpoints, only_hart, has_stopped: false, found: None }
     }
 
     /// Returns whether the hook stopped the run before the instruction at pc.
-    pub(crate) fn is_holding(&self) -> bool {
-        self.is_holding
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.has_stopped
     }
 
     /// Returns the hit and the icount at which the debugger should stop for it. A forward search stops before
@@ -85,26 +85,32 @@ impl Lookout {
     }
 
     /// Returns whether the hook needs each instruction's encoding, which only watchpoints require.
-    pub(super) fn reads_code(&self) -> bool {
+    pub(super) fn needs_instruction_bits(&self) -> bool {
         !self.watchpoints.is_empty()
     }
 
     /// Checks the instruction that hart `number` is about to execute. Returns whether to stop before it.
-    pub(super) fn look(&mut self, icount: u64, number: usize, hart: &Hart, bits: Option<u32>) -> bool {
+    pub(super) fn before_instruction(
+        &mut self,
+        icount: u64,
+        number: usize,
+        hart: &Hart,
+        bits: Option<u32>,
+    ) -> bool {
         let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == number);
         let is_breakpoint = is_selected && self.breakpoints.binary_search(&hart.pc).is_ok();
-        let access = bits.filter(|_| is_selected).and_then(|bits| Access::of(bits, &hart.x[..]));
-        let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.touches(w)));
+        let access = bits.filter(|_| is_selected).and_then(|bits| Access::decode(bits, &hart.x[..]));
+        let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.triggers(w)));
         match self.search {
-            Search::Here => self.is_holding = true,
+            Search::Here => self.has_stopped = true,
             Search::First(from) if is_breakpoint && icount > from => {
                 self.found = Some((icount, Found::Breakpoint));
-                self.is_holding = true;
+                self.has_stopped = true;
             }
             Search::First(_) => {
                 if let Some(watchpoint) = watched {
                     self.found = Some((icount, Found::Watchpoint(*watchpoint)));
-                    self.is_holding = true;
+                    self.has_stopped = true;
                 }
             }
             Search::Last => {
@@ -116,7 +122,7 @@ impl Lookout {
                 }
             }
         }
-        self.is_holding
+        self.has_stopped
     }
 }
 
@@ -132,11 +138,11 @@ impl Access {
     /// Returns the access that the instruction `bits` makes, given the integer registers `x`. This uses the
     /// raw encoding instead of the decoded operation, so floating-point loads and stores count even if the
     /// machine cannot execute them.
-    fn of(bits: u32, x: &[u64]) -> Option<Access> {
-        if bits & 3 == 3 { Access::of_word(bits, x) } else { Access::of_compressed(bits, x) }
+    fn decode(bits: u32, x: &[u64]) -> Option<Access> {
+        if bits & 3 == 3 { Access::decode_32(bits, x) } else { Access::decode_compressed(bits, x) }
     }
 
-    fn of_word(bits: u32, x: &[u64]) -> Option<Access> {
+    fn decode_32(bits: u32, x: &[u64]) -> Option<Access> {
         let base = x[(bits >> 15 & 31) as usize];
         let bytes = 1 << (bits >> 12 & 3);
         let load_offset = (bits as i32 >> 20) as i64 as u64;
@@ -154,7 +160,7 @@ impl Access {
         Some(Access { address: base.wrapping_add(offset), bytes, kind })
     }
 
-    fn of_compressed(bits: u32, x: &[u64]) -> Option<Access> {
+    fn decode_compressed(bits: u32, x: &[u64]) -> Option<Access> {
         // Extracts `count` instruction bits starting at bit `from`, and moves them to bit `to` of the offset.
         let field = |from: u32, count: u32, to: u32| u64::from(bits >> from & ((1 << count) - 1)) << to;
         let (is_stack, function) = (bits & 3 == 2, bits >> 13 & 7);
@@ -175,7 +181,7 @@ impl Access {
         Some(Access { address: base.wrapping_add(offset), bytes, kind })
     }
 
-    fn touches(&self, watchpoint: &Watchpoint) -> bool {
+    fn triggers(&self, watchpoint: &Watchpoint) -> bool {
         let overlaps = watchpoint.address.wrapping_sub(self.address) < self.bytes
             || self.address.wrapping_sub(watchpoint.address) < watchpoint.bytes;
         let kind_matches = self.kind == watchpoint.kind
@@ -209,7 +215,7 @@ mod tests {
             (0x00a5_0533, None),                                    // add a0, a0, a0
         ];
         for (bits, expected) in cases {
-            let found = Access::of(bits, &x).map(|access| (access.address, access.bytes, access.kind));
+            let found = Access::decode(bits, &x).map(|access| (access.address, access.bytes, access.kind));
             assert_eq!(found, expected, "{bits:#x}");
         }
     }

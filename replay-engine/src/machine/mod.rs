@@ -42,7 +42,7 @@ use clint::Clint;
 use code::CodeCache;
 use fast::FastTlb;
 use hart::Hart;
-use harts::Harts;
+use harts::Scheduler;
 use heddle_proto::ClockKind;
 use htif::Htif;
 use lookout::Lookout;
@@ -53,7 +53,7 @@ use ram::Ram;
 use rom::Rom;
 use rtc::Rtc;
 use run::Bounds;
-use semihosting::HostCalls;
+use semihosting::Semihosting;
 use serde::Serialize;
 use uart::Uart;
 use virtio_block::VirtioBlock;
@@ -154,20 +154,20 @@ pub struct Machine {
     /// The total number of instructions executed by all harts.
     pub(crate) icount: u64,
     /// The virtual page number of the code cache's current page, or `NO_PAGE` if it is unknown.
-    here: u64,
+    code_vpn: u64,
     /// The instruction budget that was left when the inner loop last returned.
-    left: u64,
+    remaining: u64,
     /// The inner loop stops chaining blocks once the remaining instruction budget falls to this value.
-    pause: u64,
-    fast: FastTlb,
+    chain_limit: u64,
+    fast_tlb: FastTlb,
     pub(crate) ram: Ram,
     /// Whether the run loop must check for interrupts and exit conditions before the next instruction.
-    attention: bool,
+    check_requested: bool,
     /// Whether the run must return [`Exit::Work`] at the next check.
-    work: bool,
+    work_pending: bool,
     /// The currently scheduled hart. The other harts are parked in `scheduler`.
     pub(crate) hart: Hart,
-    harts: Harts,
+    scheduler: Scheduler,
     rom: Rom,
     pub(crate) clint: Clint,
     pub(crate) plic: Plic,
@@ -197,14 +197,14 @@ pub struct Machine {
     /// The HTIF device, if the guest's ELF file defines `tohost`. Its registers are stored in guest RAM.
     htif: Option<Htif>,
     /// Semihosting support, which is enabled only for guests without firmware. Not guest state.
-    host_calls: Option<HostCalls>,
+    semihosting: Option<Semihosting>,
     /// The first trap of the latest chain of traps, used to diagnose trap loops. Not guest state.
-    trapped: Option<astray::Trapped>,
+    first_trap: Option<astray::FirstTrap>,
     /// Whether the guest shut down by requesting a reset. Not guest state.
     wants_reset: bool,
     /// The number of instructions that have faulted since this `Machine` was created. Not guest state.
     faults: u64,
-    code: CodeCache,
+    code_cache: CodeCache,
     /// The address ranges decoded from the current hart's PMP registers.
     regions: Regions,
     /// The privilege mode with which data accesses are translated and checked, or `None` if they need
@@ -229,10 +229,10 @@ impl Machine {
         disks: Vec<Disk>,
     ) -> Machine {
         let pages = ram.len() / ram::PAGE;
-        let regions = Regions::of(&hart.pmp);
+        let regions = Regions::new(&hart.pmp);
         let mut machine = Machine {
             hart,
-            harts: Harts::one(),
+            scheduler: Scheduler::single_hart(),
             ram,
             rom: Rom::default(),
             clint: Clint::new(),
@@ -255,17 +255,17 @@ impl Machine {
             trace: None,
             lookout: None,
             htif: None,
-            host_calls: None,
-            trapped: None,
+            semihosting: None,
+            first_trap: None,
             wants_reset: false,
             faults: 0,
-            code: CodeCache::new(pages),
-            here: NO_PAGE,
-            left: 0,
-            pause: 0,
-            fast: FastTlb::new(),
-            attention: true,
-            work: false,
+            code_cache: CodeCache::new(pages),
+            code_vpn: NO_PAGE,
+            remaining: 0,
+            chain_limit: 0,
+            fast_tlb: FastTlb::new(),
+            check_requested: true,
+            work_pending: false,
             regions,
             data_paging: None,
             version,
@@ -309,12 +309,12 @@ impl Machine {
 
     /// Rebuilds the caches and other derived data after guest state has been restored.
     pub(crate) fn refresh(&mut self) {
-        self.code = CodeCache::new(self.ram.len() / ram::PAGE);
-        self.here = NO_PAGE;
-        self.watch_again();
-        self.regions = Regions::of(&self.hart.pmp);
-        self.fast.forget();
-        self.refresh_parked();
+        self.code_cache = CodeCache::new(self.ram.len() / ram::PAGE);
+        self.code_vpn = NO_PAGE;
+        self.register_tohost_watch();
+        self.regions = Regions::new(&self.hart.pmp);
+        self.fast_tlb.flush();
+        self.rebuild_parked_harts();
         self.update_paging();
     }
 
@@ -325,7 +325,7 @@ impl Machine {
 
     /// Returns the RAM pages written since the last call, and marks them clean.
     pub(crate) fn take_dirty(&mut self) -> Vec<u32> {
-        self.fast.forget_stores();
+        self.fast_tlb.flush_stores();
         self.ram.take_dirty()
     }
 
@@ -359,21 +359,21 @@ impl Machine {
     ///
     /// The caller must first handle any pending kick with [`Machine::take_kick`].
     pub fn run(&mut self, until: u64, host: &mut dyn Outside) -> Exit {
-        self.run_within(Bounds { until, enough: until }, host)
+        self.run_within(Bounds { until, target: until }, host)
     }
 
     /// Runs like [`Machine::run`], but stops at the first basic block boundary at or after icount `target`,
     /// which is cheaper than stopping exactly. Never runs past `until`.
     pub(crate) fn run_about(&mut self, target: u64, until: u64, host: &mut dyn Outside) -> Exit {
-        self.run_within(Bounds { until, enough: target.min(until) }, host)
+        self.run_within(Bounds { until, target: target.min(until) }, host)
     }
 
     fn run_within(&mut self, bounds: Bounds, host: &mut dyn Outside) -> Exit {
         assert!(!self.hart.kick_pending, "a pending kick must be handled before guest code runs");
-        if self.icount >= bounds.enough {
+        if self.icount >= bounds.target {
             return Exit::Budget;
         }
-        self.attention = true;
+        self.check_requested = true;
         match (&self.trace, &self.lookout) {
             (None, None) => self.run_loop::<false>(bounds, host),
             _ => self.run_loop::<true>(bounds, host),
@@ -381,27 +381,27 @@ impl Machine {
     }
 
     /// Passes the next instruction to the debug hook. Returns whether to stop before that instruction.
-    fn look_out(&mut self) -> bool {
+    fn call_debug_hook(&mut self) -> bool {
         let Some(hook) = &self.lookout else { return false };
-        let bits = if hook.reads_code() { self.view().bits(self.hart.pc) } else { None };
+        let bits = if hook.needs_instruction_bits() { self.view().bits(self.hart.pc) } else { None };
         let (icount, number, hart) = (self.icount, self.current_hart(), &self.hart);
-        self.lookout.as_mut().is_some_and(|hook| hook.look(icount, number, hart, bits))
+        self.lookout.as_mut().is_some_and(|hook| hook.before_instruction(icount, number, hart, bits))
     }
 
     /// Returns whether the debug hook stopped the run before the instruction at pc.
     pub(crate) fn is_held(&self) -> bool {
-        self.lookout.as_ref().is_some_and(|hook| hook.is_holding())
+        self.lookout.as_ref().is_some_and(|hook| hook.has_stopped())
     }
 
     /// Handles pending events between blocks: invalidates stale code, switches or wakes harts, and takes
     /// interrupts. Returns an [`Exit`] if the run must end. Polls the host for a stop request only if
     /// `poll_host` is set.
     #[cold]
-    fn attend(&mut self, code: &mut CodeCache, host: &mut dyn Outside, poll_host: bool) -> Option<Exit> {
-        self.attention = false;
+    fn poll_events(&mut self, code: &mut CodeCache, host: &mut dyn Outside, poll_host: bool) -> Option<Exit> {
+        self.check_requested = false;
         if self.ram.has_stale_code() {
-            code.forget(self.ram.take_stale_code());
-            self.here = NO_PAGE;
+            code.invalidate_pages(self.ram.take_stale_code());
+            self.code_vpn = NO_PAGE;
         }
         if poll_host && host.must_stop() {
             return Some(Exit::Stopped);
@@ -409,10 +409,10 @@ impl Machine {
         if self.shutdown.is_some() {
             return Some(Exit::Shutdown);
         }
-        if std::mem::take(&mut self.work) {
+        if std::mem::take(&mut self.work_pending) {
             return Some(Exit::Work);
         }
-        self.pass_turn();
+        self.reschedule();
         if self.hart.is_idle {
             if !self.hart.has_wakeup() {
                 return Some(Exit::Idle);
@@ -421,7 +421,7 @@ impl Machine {
         }
         if let Some(cause) = self.hart.pending_interrupt() {
             let cause = 1 << 63 | cause;
-            self.note_trap(hart::Trap { cause, tval: 0 }, self.icount);
+            self.record_trap(hart::Trap { cause, tval: 0 }, self.icount);
             self.hart.enter_trap(cause, 0);
             self.update_paging();
         }
@@ -436,7 +436,7 @@ impl Machine {
         }
         self.hart.kicks = self.hart.kicks.wrapping_add(1);
         self.hart.reservation = None;
-        self.carry_lines();
+        self.sync_hart_lines();
     }
 
     /// Returns the id of the next bottom half or of the next block request, whichever is larger.
@@ -455,7 +455,7 @@ impl Machine {
     }
 
     /// Appends guest output to the console buffer.
-    fn show(&mut self, bytes: &[u8]) {
+    fn write_console(&mut self, bytes: &[u8]) {
         self.console.extend_from_slice(bytes);
         if let Some(icounts) = &mut self.printed_at {
             icounts.extend(bytes.iter().map(|_| self.icount + 1));

@@ -31,7 +31,7 @@ impl Machine {
     /// Returns the physical start addresses of the executed basic blocks that are still in the code cache.
     /// The list can be incomplete, because the cache drops overwritten code and is flushed when it is full.
     pub fn executed(&self) -> Vec<u64> {
-        self.code.begun().into_iter().map(|at| RAM_BASE + at).collect()
+        self.code_cache.block_starts().into_iter().map(|at| RAM_BASE + at).collect()
     }
 
     /// Disassembles the instruction at `pc` for the current hart, without side effects.
@@ -108,7 +108,7 @@ impl<'a> View<'a> {
             } else {
                 self.find_leaf(va, Access::Fetch, mode).ok()?.address(va)
             };
-            self.machine.half(pa)
+            self.machine.read_halfword(pa)
         };
         let low = half(pc)?;
         if low & 3 != 3 {
@@ -130,7 +130,7 @@ impl<'a> View<'a> {
         for level in (0..levels).rev() {
             let index = va >> (12 + 9 * level) & 511;
             let at = table.wrapping_add(index * 8).wrapping_sub(RAM_BASE);
-            let entry = self.check_table(at, Access::Load).and_then(|()| self.machine.ram.load::<8>(at));
+            let entry = self.check_pte_access(at, Access::Load).and_then(|()| self.machine.ram.load::<8>(at));
             let entry = entry.ok_or(access.access_fault(va))?;
             let is_pointer = entry & (pte::R | pte::W | pte::X) == 0;
             let is_invalid =
@@ -153,10 +153,10 @@ impl<'a> View<'a> {
 
     /// Checks that PMP allows access to the page-table entry at RAM offset `at`. Page-table walks use S-mode
     /// permissions.
-    pub(super) fn check_table(&self, at: u64, access: Access) -> Option<()> {
+    pub(super) fn check_pte_access(&self, at: u64, access: Access) -> Option<()> {
         let from = at.wrapping_add(RAM_BASE);
         let permissions = self.regions.permissions(from, from.saturating_add(7), Mode::Supervisor)?;
-        (u64::from(permissions) & access.right() != 0).then_some(())
+        (u64::from(permissions) & access.permission() != 0).then_some(())
     }
 }
 

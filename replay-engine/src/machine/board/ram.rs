@@ -132,7 +132,7 @@ impl Ram {
 
     /// Loads an aligned `N`-byte value from RAM page `page`, at the page offset of `va`.
     #[inline(always)]
-    pub(in crate::machine) fn load_in<const N: usize>(&self, page: usize, va: u64) -> Option<u64> {
+    pub(in crate::machine) fn load_aligned<const N: usize>(&self, page: usize, va: u64) -> Option<u64> {
         let bytes = &self.pages.get(page)?[(va as usize % PAGE) & !(N - 1)..];
         Some(read_le(bytes.first_chunk::<N>()?))
     }
@@ -153,7 +153,12 @@ impl Ram {
     /// Stores an aligned `N`-byte value in RAM page `page`, at the page offset of `va`. The write is not
     /// tracked, so [`Ram::allows_fast_stores`] must be true for the page.
     #[inline(always)]
-    pub(in crate::machine) fn store_in<const N: usize>(&mut self, page: usize, va: u64, value: u64) -> bool {
+    pub(in crate::machine) fn store_aligned<const N: usize>(
+        &mut self,
+        page: usize,
+        va: u64,
+        value: u64,
+    ) -> bool {
         let to = self.pages.get_mut(page).map(|page| &mut page[(va as usize % PAGE) & !(N - 1)..]);
         match (to.and_then(|to| to.first_chunk_mut::<N>()), value.to_le_bytes().first_chunk::<N>()) {
             (Some(to), Some(from)) => {
@@ -167,7 +172,7 @@ impl Ram {
     /// Returns whether stores to a page can skip write tracking, because the page is already dirty, has no
     /// decoded code and is not watched. The result is valid until the next call of [`Ram::take_dirty`],
     /// [`Ram::mark_code`] or [`Ram::watch`].
-    pub(in crate::machine) fn takes_any_store(&self, page: usize) -> bool {
+    pub(in crate::machine) fn allows_fast_stores(&self, page: usize) -> bool {
         self.flags.get(page) == Some(&FAST_STORES)
     }
 

@@ -37,7 +37,7 @@ impl Rom {
     }
 
     /// Returns whether the physical address is in the ROM. Always returns `false` if the machine has no ROM.
-    pub(in crate::machine) fn has(&self, pa: u64) -> bool {
+    pub(in crate::machine) fn contains(&self, pa: u64) -> bool {
         !self.0.is_empty() && (ROM..ROM + ROM_BYTES).contains(&pa)
     }
 
@@ -49,7 +49,7 @@ impl Rom {
 
     /// Loads up to 8 bytes as a zero-extended value. Returns `None` if any of the bytes is outside the ROM.
     pub(in crate::machine) fn load(&self, pa: u64, len: usize) -> Option<u64> {
-        if !self.has(pa) || !self.has(pa.checked_add(len as u64 - 1)?) {
+        if !self.contains(pa) || !self.contains(pa.checked_add(len as u64 - 1)?) {
             return None;
         }
         let byte = |at: u64| u64::from(self.0.get((at - ROM) as usize).copied().unwrap_or(0));

@@ -120,7 +120,7 @@ impl Machine {
             0x14d if !can_access_stimecmp(h) => return None,
             0x14d => {
                 h.stimecmp = value;
-                self.follow_stimecmp();
+                self.update_supervisor_timer();
             }
             0x180 => self.write_satp(value)?,
             0x300 => self.write_mstatus(value),
@@ -132,7 +132,7 @@ impl Machine {
             0x306 => h.mcounteren = value & 0xffff_ffff,
             0x30a => {
                 h.menvcfg = value & (envcfg::FIOM | envcfg::ADUE | envcfg::STCE);
-                self.follow_stimecmp();
+                self.update_supervisor_timer();
             }
             // Counter writes take effect after this instruction (`icount + 1`), so the next instruction reads
             // exactly the written or frozen value.
@@ -147,14 +147,16 @@ impl Machine {
             0x344 => h.mip_soft = value & irq::SUPERVISOR,
             0x3a0 | 0x3a2 => {
                 h.pmp.set_configs((csr & 3) as usize * 4, value);
-                self.follow_pmp();
+                self.update_pmp();
             }
             0x3b0..=0x3bf => {
                 h.pmp.set_address((csr & 15) as usize, value);
-                self.follow_pmp();
+                self.update_pmp();
             }
-            0xb00 => h.cycle_offset = value.wrapping_sub(h.counted(inhibit::CY, icount + 1)),
-            0xb02 => h.instret_offset = value.wrapping_sub(h.counted(inhibit::IR, icount + 1)),
+            0xb00 => h.cycle_offset = value.wrapping_sub(h.icount_unless_inhibited(inhibit::CY, icount + 1)),
+            0xb02 => {
+                h.instret_offset = value.wrapping_sub(h.icount_unless_inhibited(inhibit::IR, icount + 1))
+            }
             _ => return None,
         }
         self.update_paging();

@@ -23,7 +23,7 @@ const EMPTY: Entry = Entry { tag: u64::MAX, page: 0 };
 /// discriminant is the index of the first one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
-pub(in crate::machine) enum Rights {
+pub(in crate::machine) enum MmuIndex {
     /// Addresses are neither translated nor checked.
     Bare = 0,
     User = TLB_ENTRIES,
@@ -31,24 +31,24 @@ pub(in crate::machine) enum Rights {
     /// Supervisor mode with `mstatus.SUM` set, which allows access to user pages.
     SupervisorSum = 3 * TLB_ENTRIES,
     /// Rare combinations of privileges, which are never cached.
-    Other = 4 * TLB_ENTRIES,
+    Uncached = 4 * TLB_ENTRIES,
 }
 
 const SETS: usize = 5;
 const ENTRIES: usize = SETS * TLB_ENTRIES;
 const _: () = assert!(ENTRIES <= 1 << 16, "an entry index must fit in a u16");
 
-impl Rights {
+impl MmuIndex {
     /// Selects the set of entries for the privilege mode `paging` and the `mstatus` bits SUM and MXR.
-    pub(in crate::machine) fn of(paging: Option<Mode>, sum: bool, mxr: bool) -> Rights {
+    pub(in crate::machine) fn new(paging: Option<Mode>, sum: bool, mxr: bool) -> MmuIndex {
         match paging {
-            None => Rights::Bare,
-            Some(_) if mxr => Rights::Other,
+            None => MmuIndex::Bare,
+            Some(_) if mxr => MmuIndex::Uncached,
             // The architectural TLB has no M-mode entries, so PMP must check every access.
-            Some(Mode::Machine) => Rights::Other,
-            Some(Mode::User) => Rights::User,
-            Some(_) if sum => Rights::SupervisorSum,
-            Some(_) => Rights::Supervisor,
+            Some(Mode::Machine) => MmuIndex::Uncached,
+            Some(Mode::User) => MmuIndex::User,
+            Some(_) if sum => MmuIndex::SupervisorSum,
+            Some(_) => MmuIndex::Supervisor,
         }
     }
 }
@@ -59,28 +59,28 @@ struct Table {
     all: Box<[Entry; ENTRIES]>,
     /// The indices filled since the last full flush. An index can appear twice if its entry was invalidated
     /// and refilled. The list stops growing at [`ENTRIES`] elements and is then incomplete.
-    used: Vec<u16>,
+    filled: Vec<u16>,
 }
 
 impl Table {
     fn new() -> Table {
-        Table { all: Box::new([EMPTY; ENTRIES]), used: Vec::with_capacity(ENTRIES) }
+        Table { all: Box::new([EMPTY; ENTRIES]), filled: Vec::with_capacity(ENTRIES) }
     }
 
     fn put(&mut self, slot: usize, entry: Entry) {
-        if self.all[slot].tag == EMPTY.tag && self.used.len() < ENTRIES {
-            self.used.push(slot as u16);
+        if self.all[slot].tag == EMPTY.tag && self.filled.len() < ENTRIES {
+            self.filled.push(slot as u16);
         }
         self.all[slot] = entry;
     }
 
     fn clear(&mut self) {
-        if self.used.len() < ENTRIES / 2 {
-            self.used.iter().for_each(|slot| self.all[usize::from(*slot)] = EMPTY);
+        if self.filled.len() < ENTRIES / 2 {
+            self.filled.iter().for_each(|slot| self.all[usize::from(*slot)] = EMPTY);
         } else {
             self.all.fill(EMPTY);
         }
-        self.used.clear();
+        self.filled.clear();
     }
 }
 
@@ -89,16 +89,16 @@ pub(in crate::machine) struct FastTlb {
     loads: Table,
     /// Contains only pages whose stores need no write tracking.
     stores: Table,
-    mmu_index: Rights,
+    mmu_index: MmuIndex,
 }
 
 impl FastTlb {
     pub(in crate::machine) fn new() -> FastTlb {
-        FastTlb { loads: Table::new(), stores: Table::new(), mmu_index: Rights::Other }
+        FastTlb { loads: Table::new(), stores: Table::new(), mmu_index: MmuIndex::Uncached }
     }
 
     /// Selects the set of entries that later lookups and insertions use.
-    pub(in crate::machine) fn set_rights(&mut self, mmu_index: Rights) {
+    pub(in crate::machine) fn set_mmu_index(&mut self, mmu_index: MmuIndex) {
         self.mmu_index = mmu_index;
     }
 
@@ -116,36 +116,36 @@ impl FastTlb {
     }
 
     /// Caches that an access to `va` was allowed and maps to RAM page `page`.
-    pub(in crate::machine) fn learn(&mut self, va: u64, page: usize, is_store: bool) {
+    pub(in crate::machine) fn insert(&mut self, va: u64, page: usize, is_store: bool) {
         let slot = self.slot(va);
         let entries = if is_store { &mut self.stores } else { &mut self.loads };
-        if self.mmu_index != Rights::Other {
+        if self.mmu_index != MmuIndex::Uncached {
             entries.put(slot, Entry { tag: va & !0xfff, page });
         }
     }
 
     /// Invalidates the entries derived from the architectural TLB slot for `vpn`, which has been replaced.
-    pub(in crate::machine) fn forget_entry(&mut self, vpn: u64) {
+    pub(in crate::machine) fn flush_entry(&mut self, vpn: u64) {
         for entries in [&mut self.loads, &mut self.stores] {
-            for mmu_index in [Rights::User, Rights::Supervisor, Rights::SupervisorSum] {
+            for mmu_index in [MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum] {
                 entries.all[mmu_index as usize + vpn as usize % TLB_ENTRIES] = EMPTY;
             }
         }
     }
 
     /// Invalidates all entries.
-    pub(in crate::machine) fn forget(&mut self) {
+    pub(in crate::machine) fn flush(&mut self) {
         self.loads.clear();
         self.stores.clear();
     }
 
     /// Invalidates all entries for stores.
-    pub(in crate::machine) fn forget_stores(&mut self) {
+    pub(in crate::machine) fn flush_stores(&mut self) {
         self.stores.clear();
     }
 
     /// Invalidates the store entries for one RAM page, whose writes must now be tracked.
-    pub(in crate::machine) fn forget_stores_to(&mut self, page: usize) {
+    pub(in crate::machine) fn flush_stores_to(&mut self, page: usize) {
         for entry in self.stores.all.iter_mut().filter(|entry| entry.page == page) {
             *entry = EMPTY;
         }
@@ -158,11 +158,11 @@ mod tests {
     use crate::schedule::Seeded;
 
     /// The sets whose entries are derived from the architectural TLB.
-    const TRANSLATED: [Rights; 3] = [Rights::User, Rights::Supervisor, Rights::SupervisorSum];
+    const TRANSLATED: [MmuIndex; 3] = [MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum];
 
     /// Looks up `va` for a load and for a store.
-    fn lookup(fast: &mut FastTlb, mmu_index: Rights, va: u64) -> [Option<usize>; 2] {
-        fast.set_rights(mmu_index);
+    fn lookup(fast: &mut FastTlb, mmu_index: MmuIndex, va: u64) -> [Option<usize>; 2] {
+        fast.set_mmu_index(mmu_index);
         [false, true].map(|is_store| fast.find::<8>(va, is_store))
     }
 
@@ -174,24 +174,24 @@ mod tests {
             let mmu_index = TRANSLATED[random.below(3) as usize];
             let va = random.below(2 * TLB_ENTRIES as u64) << 12;
             if invalidate_first {
-                fast.forget_entry(va >> 12);
+                fast.flush_entry(va >> 12);
                 for mmu_index in TRANSLATED {
                     assert_eq!(lookup(fast, mmu_index, va), [None; 2], "insertion {n} of {count}");
                 }
             }
-            fast.set_rights(mmu_index);
-            fast.learn(va, n, false);
-            fast.learn(va, n, true);
+            fast.set_mmu_index(mmu_index);
+            fast.insert(va, n, false);
+            fast.insert(va, n, true);
             assert_eq!(lookup(fast, mmu_index, va), [Some(n); 2], "insertion {n} of {count}");
             inserted.push((mmu_index, va));
         }
         if invalidate_first {
             assert_eq!(
-                (fast.loads.used.len(), fast.stores.used.len()),
+                (fast.loads.filled.len(), fast.stores.filled.len()),
                 (count.min(ENTRIES), count.min(ENTRIES))
             );
         }
-        fast.forget();
+        fast.flush();
         for (mmu_index, va) in inserted {
             assert_eq!(lookup(fast, mmu_index, va), [None; 2], "{mmu_index:?} {va:#x}, {count} insertions");
         }
@@ -214,17 +214,17 @@ mod tests {
 
     #[test]
     fn flushing_stores_to_a_page_keeps_other_entries() {
-        let sets = [Rights::Bare, Rights::User, Rights::Supervisor, Rights::SupervisorSum];
+        let sets = [MmuIndex::Bare, MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum];
         let mut fast = FastTlb::new();
         let page_of = |number: u64| number as usize % 5;
         for mmu_index in sets {
-            fast.set_rights(mmu_index);
+            fast.set_mmu_index(mmu_index);
             for number in 0..100u64 {
-                fast.learn(number << 12, page_of(number), false);
-                fast.learn(number << 12, page_of(number), true);
+                fast.insert(number << 12, page_of(number), false);
+                fast.insert(number << 12, page_of(number), true);
             }
         }
-        fast.forget_stores_to(3);
+        fast.flush_stores_to(3);
         for mmu_index in sets {
             for number in 0..100u64 {
                 let page = page_of(number);
@@ -232,7 +232,7 @@ mod tests {
                 assert_eq!(lookup(&mut fast, mmu_index, number << 12), expected, "{mmu_index:?} {number}");
             }
         }
-        fast.forget_stores();
-        assert_eq!(lookup(&mut fast, Rights::User, 1 << 12), [Some(1), None]);
+        fast.flush_stores();
+        assert_eq!(lookup(&mut fast, MmuIndex::User, 1 << 12), [Some(1), None]);
     }
 }

@@ -328,27 +328,28 @@ impl Hart {
 
     /// Returns the value of `mcycle` for the instruction at `icount`.
     pub fn cycle(&self, icount: u64) -> u64 {
-        self.counted(inhibit::CY, icount).wrapping_add(self.cycle_offset)
+        self.icount_unless_inhibited(inhibit::CY, icount).wrapping_add(self.cycle_offset)
     }
 
     /// Returns the value of `minstret` for the instruction at `icount`.
     pub fn instret(&self, icount: u64) -> u64 {
-        self.counted(inhibit::IR, icount).wrapping_add(self.instret_offset)
+        self.icount_unless_inhibited(inhibit::IR, icount).wrapping_add(self.instret_offset)
     }
 
     /// Freezes `minstret` when the hart is descheduled at `icount`. Until the hart runs again, `instret(0)`
     /// returns the frozen value.
-    pub(in crate::machine) fn stop_retiring(&mut self, icount: u64) {
+    pub(in crate::machine) fn pause_instret(&mut self, icount: u64) {
         self.instret_offset = self.instret(icount);
     }
 
     /// Resumes `minstret` when the hart is scheduled again at `icount`.
-    pub(in crate::machine) fn go_on_retiring(&mut self, icount: u64) {
-        self.instret_offset = self.instret_offset.wrapping_sub(self.counted(inhibit::IR, icount));
+    pub(in crate::machine) fn resume_instret(&mut self, icount: u64) {
+        self.instret_offset =
+            self.instret_offset.wrapping_sub(self.icount_unless_inhibited(inhibit::IR, icount));
     }
 
     /// Returns `icount`, or 0 if the counter with the given `mcountinhibit` bit is inhibited.
-    pub(in crate::machine) fn counted(&self, bit: u64, icount: u64) -> u64 {
+    pub(in crate::machine) fn icount_unless_inhibited(&self, bit: u64, icount: u64) -> u64 {
         if self.mcountinhibit & bit == 0 { icount } else { 0 }
     }
 
@@ -356,8 +357,8 @@ impl Hart {
     pub(in crate::machine) fn inhibit_counters(&mut self, value: u64, icount: u64) {
         let (cycle, instret) = (self.cycle(icount), self.instret(icount));
         self.mcountinhibit = value & (inhibit::CY | inhibit::IR);
-        self.cycle_offset = cycle.wrapping_sub(self.counted(inhibit::CY, icount));
-        self.instret_offset = instret.wrapping_sub(self.counted(inhibit::IR, icount));
+        self.cycle_offset = cycle.wrapping_sub(self.icount_unless_inhibited(inhibit::CY, icount));
+        self.instret_offset = instret.wrapping_sub(self.icount_unless_inhibited(inhibit::IR, icount));
     }
 
     /// Returns whether the hart should resume from WFI. This requires a kick or a pending interrupt that is
@@ -476,20 +477,20 @@ impl Hart {
     /// Each value is multiplied by its own odd constant, so a single flipped bit always changes the sum. The
     /// multiplications are independent, so the host CPU can run them in parallel.
     #[inline]
-    pub fn quick_fold(&self) -> u64 {
+    pub fn trace_checksum(&self) -> u64 {
         let times = |sum: u64, (value, n): (&u64, u64)| {
             sum.wrapping_add(value.wrapping_mul(n.wrapping_mul(0x9fb2_1c65_1e98_df25) | 1))
         };
         let pc = self.pc.wrapping_mul(0xa24b_aed4_963e_e407);
         let sum = self.x[1..SINK as usize].iter().zip(1u64..).fold(pc, times);
         let fcsr = u64::from(self.fcsr);
-        self.usable_floats().iter().chain([&fcsr]).zip(u64::from(SINK)..).fold(sum, times)
+        self.enabled_float_registers().iter().chain([&fcsr]).zip(u64::from(SINK)..).fold(sum, times)
     }
 
     /// Returns a 64-bit checksum of pc and the registers, which replays use as a cheap divergence check.
     pub fn fold(&self) -> u64 {
         let mut sum = self.pc.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        for value in self.x[1..SINK as usize].iter().chain(self.usable_floats()) {
+        for value in self.x[1..SINK as usize].iter().chain(self.enabled_float_registers()) {
             sum = (sum.rotate_left(5) ^ value).wrapping_mul(0x517c_c1b7_2722_0a95);
         }
         sum ^= u64::from(self.fcsr);
@@ -498,7 +499,7 @@ impl Hart {
 
     /// Returns the floating-point registers, or an empty slice while `mstatus.FS` is off. The registers
     /// cannot change in that state, and skipping them speeds up the checksum for most guest code.
-    fn usable_floats(&self) -> &[u64] {
+    fn enabled_float_registers(&self) -> &[u64] {
         if self.mstatus & status::FS == 0 { &[] } else { &self.f }
     }
 }

@@ -37,12 +37,12 @@ pub(crate) const QUANTUM: u64 = 20_000;
 /// A hart that is not running, together with its cached data.
 struct ParkedHart {
     hart: Hart,
-    fast: FastTlb,
+    fast_tlb: FastTlb,
     regions: Regions,
 }
 
 /// The parked harts and the current time slice.
-pub(in crate::machine) struct Harts {
+pub(in crate::machine) struct Scheduler {
     /// The parked harts, indexed by hart number. The running hart's entry is `None`.
     parked: Vec<Option<Box<ParkedHart>>>,
     current: usize,
@@ -70,10 +70,10 @@ pub(crate) struct InvalidTimeSlice {
     icount: u64,
 }
 
-impl Harts {
+impl Scheduler {
     /// Creates a scheduler for a single hart, whose time slice never ends.
-    pub(in crate::machine) fn one() -> Harts {
-        Harts { parked: vec![None], current: 0, slice_end: u64::MAX }
+    pub(in crate::machine) fn single_hart() -> Scheduler {
+        Scheduler { parked: vec![None], current: 0, slice_end: u64::MAX }
     }
 
     /// Returns the icount at which the current time slice ends. The run loop must reschedule there.
@@ -87,27 +87,27 @@ impl Machine {
     /// Adds a hart with the next free number. Must be called before the first instruction executes.
     pub fn add_hart(&mut self, hart: Hart) {
         assert!(self.hart_count() < HARTS_MAX, "a machine can have at most {HARTS_MAX} harts");
-        let regions = Regions::of(&hart.pmp);
-        self.harts.parked.push(Some(Box::new(ParkedHart { hart, fast: FastTlb::new(), regions })));
-        self.harts.slice_end = self.icount + QUANTUM;
+        let regions = Regions::new(&hart.pmp);
+        self.scheduler.parked.push(Some(Box::new(ParkedHart { hart, fast_tlb: FastTlb::new(), regions })));
+        self.scheduler.slice_end = self.icount + QUANTUM;
         self.clint.add_hart();
         self.plic.add_hart();
-        self.carry_lines();
+        self.sync_hart_lines();
     }
 
     /// Returns the number of harts.
     pub fn hart_count(&self) -> usize {
-        self.harts.parked.len()
+        self.scheduler.parked.len()
     }
 
     /// Returns the number of the running hart, [`Machine::hart`].
     pub fn current_hart(&self) -> usize {
-        self.harts.current
+        self.scheduler.current
     }
 
     /// Returns the running hart's number for use in reports, or `None` if the machine has only one hart.
     pub fn named_hart(&self) -> Option<u32> {
-        (self.hart_count() > 1).then_some(self.harts.current as u32)
+        (self.hart_count() > 1).then_some(self.scheduler.current as u32)
     }
 
     /// Returns the hart with the given number, if it exists.
@@ -117,7 +117,7 @@ impl Machine {
 
     /// Returns the hart with the given number and its decoded PMP regions.
     pub(in crate::machine) fn hart_and_regions(&self, number: usize) -> Option<(&Hart, &Regions)> {
-        match self.harts.parked.get(number)? {
+        match self.scheduler.parked.get(number)? {
             Some(parked) => Some((&parked.hart, &parked.regions)),
             None => Some((&self.hart, &self.regions)),
         }
@@ -125,7 +125,7 @@ impl Machine {
 
     /// Returns the hart with the given number for modification, for example to restore its state.
     pub fn hart_at_mut(&mut self, number: usize) -> Option<&mut Hart> {
-        match self.harts.parked.get_mut(number)? {
+        match self.scheduler.parked.get_mut(number)? {
             Some(parked) => Some(&mut parked.hart),
             None => Some(&mut self.hart),
         }
@@ -133,7 +133,7 @@ impl Machine {
 
     /// Returns all harts in order of their numbers.
     pub fn all_harts(&self) -> impl Iterator<Item = &Hart> {
-        self.harts.parked.iter().map(move |parked| match parked {
+        self.scheduler.parked.iter().map(move |parked| match parked {
             Some(parked) => &parked.hart,
             None => &self.hart,
         })
@@ -144,67 +144,67 @@ impl Machine {
     ///
     /// Call this only after checking every other reason to end the run, so that a switch is always followed
     /// by an instruction.
-    pub(in crate::machine) fn pass_turn(&mut self) {
+    pub(in crate::machine) fn reschedule(&mut self) {
         let is_waiting = self.hart.is_waiting();
-        if self.icount < self.harts.slice_end && !is_waiting {
+        if self.icount < self.scheduler.slice_end && !is_waiting {
             return;
         }
         match self.next_hart() {
             Some(next) => {
                 // Stores by other harts to the reserved address are not tracked, so drop the reservation.
                 self.hart.reservation = None;
-                self.hart.stop_retiring(self.icount);
+                self.hart.pause_instret(self.icount);
                 self.make_current(next);
-                self.hart.go_on_retiring(self.icount);
+                self.hart.resume_instret(self.icount);
             }
             None if is_waiting => return,
             None => {}
         }
-        self.harts.slice_end = self.icount.saturating_add(QUANTUM);
+        self.scheduler.slice_end = self.icount.saturating_add(QUANTUM);
     }
 
     /// Returns the next runnable hart in round-robin order, excluding the current hart.
     fn next_hart(&self) -> Option<usize> {
-        let (count, current) = (self.hart_count(), self.harts.current);
+        let (count, current) = (self.hart_count(), self.scheduler.current);
         let has_work = |number: &usize| self.hart_at(*number).is_some_and(|hart| !hart.is_waiting());
         (1..count).map(|ahead| (current + ahead) % count).find(has_work)
     }
 
     /// Parks the current hart and makes hart `number` the running one.
     fn make_current(&mut self, number: usize) {
-        let Some(mut next) = self.harts.parked.get_mut(number).and_then(Option::take) else { return };
+        let Some(mut next) = self.scheduler.parked.get_mut(number).and_then(Option::take) else { return };
         std::mem::swap(&mut self.hart, &mut next.hart);
-        std::mem::swap(&mut self.fast, &mut next.fast);
+        std::mem::swap(&mut self.fast_tlb, &mut next.fast_tlb);
         std::mem::swap(&mut self.regions, &mut next.regions);
-        let previous = std::mem::replace(&mut self.harts.current, number);
-        self.harts.parked[previous] = Some(next);
+        let previous = std::mem::replace(&mut self.scheduler.current, number);
+        self.scheduler.parked[previous] = Some(next);
         // The cached code page belongs to the previous hart's address space.
-        self.here = NO_PAGE;
+        self.code_vpn = NO_PAGE;
         // Pages may have stopped allowing fast stores while this hart was parked.
-        self.fast.forget_stores();
+        self.fast_tlb.flush_stores();
         self.update_paging();
     }
 
     /// Ends the time slice after the current instruction. This implements `pause`, so that the hart being
     /// waited for can run.
-    pub(in crate::machine) fn end_turn(&mut self) {
+    pub(in crate::machine) fn yield_time_slice(&mut self) {
         if self.hart_count() > 1 {
-            self.harts.slice_end = self.icount + 1;
-            self.attention = true;
+            self.scheduler.slice_end = self.icount + 1;
+            self.check_requested = true;
         }
     }
 
     /// Rebuilds the cached data of the parked harts after their state has been restored.
-    pub(in crate::machine) fn refresh_parked(&mut self) {
-        for parked in self.harts.parked.iter_mut().flatten() {
-            parked.regions = Regions::of(&parked.hart.pmp);
-            parked.fast.forget();
+    pub(in crate::machine) fn rebuild_parked_harts(&mut self) {
+        for parked in self.scheduler.parked.iter_mut().flatten() {
+            parked.regions = Regions::new(&parked.hart.pmp);
+            parked.fast_tlb.flush();
         }
     }
 
     /// Returns the current time slice, or `None` if the machine has only one hart.
     pub(crate) fn turn(&self) -> Option<Turn> {
-        let Harts { current, slice_end, .. } = self.harts;
+        let Scheduler { current, slice_end, .. } = self.scheduler;
         (self.hart_count() > 1).then_some(Turn { hart: current, end: slice_end })
     }
 
@@ -217,7 +217,7 @@ impl Machine {
             return Err(InvalidTimeSlice { hart, end, count, icount });
         }
         self.make_current(hart);
-        self.harts.slice_end = end;
+        self.scheduler.slice_end = end;
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 //! translation is off. A page that contains a PMP region boundary is never cached, so every access to it is
 //! checked.
 
-use crate::machine::fast::Rights;
+use crate::machine::fast::MmuIndex;
 use crate::machine::hart::{Hart, TLB_ENTRIES, TlbEntry, Trap, envcfg, status};
 use crate::machine::mode::Mode;
 use crate::machine::page_table::{Access, Leaf, NO_PAGE, pte};
@@ -17,20 +17,20 @@ impl Machine {
     /// changes.
     pub(in crate::machine) fn update_paging(&mut self) {
         let mode = self.hart.data_mode();
-        let is_unchecked = mode == Mode::Machine && !self.regions.deny_machine();
+        let is_unchecked = mode == Mode::Machine && !self.regions.can_deny_machine();
         self.data_paging = (!is_unchecked).then_some(mode);
         let has = |bit| self.hart.mstatus & bit != 0;
-        self.fast.set_rights(Rights::of(self.data_paging, has(status::SUM), has(status::MXR)));
+        self.fast_tlb.set_mmu_index(MmuIndex::new(self.data_paging, has(status::SUM), has(status::MXR)));
         if self.hart.fetch_page.is_none() {
-            self.here = NO_PAGE;
+            self.code_vpn = NO_PAGE;
         }
-        self.attention = true;
+        self.check_requested = true;
     }
 
     /// Rebuilds the PMP regions after a PMP register changes, and flushes the TLB because it caches PMP
     /// permissions.
-    pub(in crate::machine) fn follow_pmp(&mut self) {
-        self.regions = Regions::of(&self.hart.pmp);
+    pub(in crate::machine) fn update_pmp(&mut self) {
+        self.regions = Regions::new(&self.hart.pmp);
         self.flush_translations();
         self.update_paging();
     }
@@ -48,7 +48,7 @@ impl Machine {
     /// Returns the physical address for fetching two instruction bytes at `va`.
     fn translate_fetch(&mut self, va: u64) -> Result<u64, Trap> {
         match self.hart.mode {
-            Mode::Machine if !self.regions.deny_machine() => Ok(va),
+            Mode::Machine if !self.regions.can_deny_machine() => Ok(va),
             Mode::Machine => self.walk(va, Access::Fetch, 2, Mode::Machine),
             mode => self.translate_paged(va, Access::Fetch, 2, mode),
         }
@@ -66,22 +66,22 @@ impl Machine {
 
     /// Adds a successful access at RAM offset `at` to the fast TLB, if the result is valid for the whole
     /// page. That is the case if the access is unchecked or the architectural TLB allows it.
-    fn learn(&mut self, va: u64, at: u64, access: Access) {
+    fn fill_fast_tlb(&mut self, va: u64, at: u64, access: Access) {
         let vpn = va >> 12;
         let entry = self.hart.tlb[vpn as usize % TLB_ENTRIES];
         let is_cacheable = self.data_paging.is_none_or(|mode| {
             entry.vpn == vpn && self.hart.allows(u64::from(entry.permissions), access, mode)
         });
         let (page, is_store) = (at as usize / PAGE, access == Access::Store);
-        if is_cacheable && (!is_store || self.ram.takes_any_store(page)) {
-            self.fast.learn(va, page, is_store);
+        if is_cacheable && (!is_store || self.ram.allows_fast_stores(page)) {
+            self.fast_tlb.insert(va, page, is_store);
         }
     }
 
     /// Flushes both the architectural TLB and the fast TLB.
     pub(in crate::machine) fn flush_translations(&mut self) {
         self.hart.flush_tlb();
-        self.fast.forget();
+        self.fast_tlb.flush();
     }
 
     /// Handles a TLB miss: walks the page table, checks PMP, and fills the TLB if the permissions apply to
@@ -94,7 +94,7 @@ impl Machine {
         let page_permissions = self.regions.permissions(entry.ppn << 12, entry.ppn << 12 | 0xfff, mode);
         let permissions =
             page_permissions.or_else(|| self.regions.permissions(pa, pa + (len - 1), mode)).unwrap_or(0);
-        if u64::from(permissions) & access.right() == 0 {
+        if u64::from(permissions) & access.permission() == 0 {
             return Err(access.access_fault(va));
         }
         // Do not cache pages that PMP makes execute-only. With `mstatus.MXR` set, a TLB hit would allow
@@ -103,7 +103,7 @@ impl Machine {
         if page_permissions.is_some() && mode != Mode::Machine && !is_unreadable {
             entry.permissions &= permissions | pte::U as u8;
             self.hart.tlb[entry.vpn as usize % TLB_ENTRIES] = entry;
-            self.fast.forget_entry(entry.vpn);
+            self.fast_tlb.flush_entry(entry.vpn);
         }
         Ok(pa)
     }
@@ -120,9 +120,9 @@ impl Machine {
             if self.hart.menvcfg & envcfg::ADUE == 0 {
                 return Err(access.page_fault(va));
             }
-            self.view().check_table(at, Access::Store).ok_or(access.access_fault(va))?;
+            self.view().check_pte_access(at, Access::Store).ok_or(access.access_fault(va))?;
             self.ram.store::<8>(at, updated).ok_or(access.access_fault(va))?;
-            self.attention |= self.ram.has_stale_code();
+            self.check_requested |= self.ram.has_stale_code();
         }
         let (vpn, ppn) = (va >> 12, leaf.address(va) >> 12);
         let mut permissions = (updated & (pte::R | pte::X | pte::U)) as u8;
@@ -134,15 +134,15 @@ impl Machine {
 
     /// Loads an aligned `N`-byte value, zero-extended, through the fast TLB. Returns `None` on a miss.
     #[inline(always)]
-    pub(in crate::machine) fn load_known<const N: usize>(&self, va: u64) -> Option<u64> {
-        self.ram.load_in::<N>(self.fast.find::<N>(va, false)?, va)
+    pub(in crate::machine) fn load_fast<const N: usize>(&self, va: u64) -> Option<u64> {
+        self.ram.load_aligned::<N>(self.fast_tlb.find::<N>(va, false)?, va)
     }
 
     /// Stores an aligned `N`-byte value through the fast TLB. Returns `false` on a miss.
     #[inline(always)]
-    pub(in crate::machine) fn store_known<const N: usize>(&mut self, va: u64, value: u64) -> bool {
-        match self.fast.find::<N>(va, true) {
-            Some(page) => self.ram.store_in::<N>(page, va, value),
+    pub(in crate::machine) fn store_fast<const N: usize>(&mut self, va: u64, value: u64) -> bool {
+        match self.fast_tlb.find::<N>(va, true) {
+            Some(page) => self.ram.store_aligned::<N>(page, va, value),
             None => false,
         }
     }
@@ -153,7 +153,7 @@ impl Machine {
         va: u64,
         host: &mut dyn Outside,
     ) -> Result<u64, Trap> {
-        if let Some(value) = self.load_known::<N>(va) {
+        if let Some(value) = self.load_fast::<N>(va) {
             return Ok(value);
         }
         self.load_slow::<N>(va, host)
@@ -168,7 +168,7 @@ impl Machine {
         let at = pa.wrapping_sub(RAM_BASE);
         match self.ram.load::<N>(at) {
             Some(value) => {
-                self.learn(va, at, Access::Load);
+                self.fill_fast_tlb(va, at, Access::Load);
                 Ok(value)
             }
             None => self.load_device(va, pa, N, host),
@@ -182,7 +182,7 @@ impl Machine {
         value: u64,
         host: &mut dyn Outside,
     ) -> Result<(), Trap> {
-        if self.store_known::<N>(va, value) {
+        if self.store_fast::<N>(va, value) {
             return Ok(());
         }
         self.store_slow::<N>(va, value, host)
@@ -202,9 +202,9 @@ impl Machine {
         let at = pa.wrapping_sub(RAM_BASE);
         match self.ram.store::<N>(at, value) {
             Some(()) => {
-                self.learn(va, at, Access::Store);
+                self.fill_fast_tlb(va, at, Access::Store);
                 if self.ram.has_stale_code() {
-                    self.store_is_told(pa, N);
+                    self.handle_tracked_store(pa, N);
                 }
                 Ok(())
             }
@@ -237,7 +237,7 @@ impl Machine {
             let stored = self.ram.store::<1>(pa.wrapping_sub(RAM_BASE), value >> (8 * i));
             stored.expect("the address was checked to be in RAM");
             if self.ram.has_stale_code() {
-                self.store_is_told(pa, 1);
+                self.handle_tracked_store(pa, 1);
             }
         }
         Ok(())
@@ -263,12 +263,12 @@ impl Machine {
             return Ok(ppn);
         }
         let ppn = self.translate_fetch(pc)? >> 12;
-        self.hart.fetch_page = self.regions.is_whole(ppn, self.hart.mode).then_some((vpn, ppn));
+        self.hart.fetch_page = self.regions.is_uniform_page(ppn, self.hart.mode).then_some((vpn, ppn));
         Ok(ppn)
     }
 
     /// Reads two instruction bytes from RAM or ROM.
-    pub(in crate::machine) fn half(&self, pa: u64) -> Option<u32> {
+    pub(in crate::machine) fn read_halfword(&self, pa: u64) -> Option<u32> {
         let bits = self.ram.load::<2>(pa.wrapping_sub(RAM_BASE)).or_else(|| self.rom.load(pa, 2));
         bits.map(|bits| bits as u32)
     }
@@ -277,7 +277,7 @@ impl Machine {
     pub(in crate::machine) fn fetch_bits(&mut self, pc: u64) -> Result<u32, Trap> {
         let fault = Access::Fetch.access_fault(pc);
         let pa = self.fetch_ppn(pc)? << 12 | pc & 0xfff;
-        let low = self.half(pa).ok_or(fault)?;
+        let low = self.read_halfword(pa).ok_or(fault)?;
         if low & 3 != 3 {
             return Ok(low);
         }
@@ -285,7 +285,7 @@ impl Machine {
         let is_translated = upper & 0xfff != 0 && self.hart.fetch_page.is_some();
         let pa = if is_translated { pa + 2 } else { self.translate_fetch(upper)? };
         let fault = Access::Fetch.access_fault(upper);
-        let high = self.half(pa).ok_or(fault)?;
+        let high = self.read_halfword(pa).ok_or(fault)?;
         Ok(low | high << 16)
     }
 }
@@ -309,7 +309,7 @@ impl Hart {
     #[inline(always)]
     pub(in crate::machine) fn allows(&self, bits: u64, access: Access, mode: Mode) -> bool {
         let readable = if self.mstatus & status::MXR != 0 { pte::R | pte::X } else { pte::R };
-        let required = if access == Access::Load { readable } else { access.right() };
+        let required = if access == Access::Load { readable } else { access.permission() };
         let user_page = bits & pte::U != 0;
         let mode_allowed = match mode {
             Mode::User => user_page,

@@ -46,7 +46,7 @@ impl Access {
     }
     /// Returns the PTE permission bit that this access requires. Decoded PMP regions use the same bits.
     #[inline(always)]
-    pub(in crate::machine) fn right(self) -> u64 {
+    pub(in crate::machine) fn permission(self) -> u64 {
         match self {
             Access::Fetch => pte::X,
             Access::Load => pte::R,

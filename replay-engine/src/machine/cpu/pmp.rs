@@ -122,21 +122,21 @@ const ALL_PERMISSIONS: u8 = 0b1110;
 pub(in crate::machine) struct Regions {
     list: Vec<Region>,
     splits_pages: bool,
-    deny_machine: bool,
+    can_deny_machine: bool,
 }
 
 impl Regions {
-    pub(in crate::machine) fn of(pmp: &Pmp) -> Regions {
+    pub(in crate::machine) fn new(pmp: &Pmp) -> Regions {
         let list: Vec<Region> = (0..ENTRIES).filter_map(|entry| pmp.region(entry)).collect();
         let splits_pages = list.iter().any(|region| !region.is_aligned_to(4096));
         let denies = |region: &Region| region.is_locked && region.permissions != ALL_PERMISSIONS;
-        Regions { splits_pages, deny_machine: splits_pages || list.iter().any(denies), list }
+        Regions { splits_pages, can_deny_machine: splits_pages || list.iter().any(denies), list }
     }
 
     /// Returns whether PMP can deny any M-mode access, either through a locked entry or because a region
     /// boundary falls inside a page. If it cannot, M-mode accesses skip the PMP check.
-    pub(in crate::machine) fn deny_machine(&self) -> bool {
-        self.deny_machine
+    pub(in crate::machine) fn can_deny_machine(&self) -> bool {
+        self.can_deny_machine
     }
 
     /// Returns the permissions that `mode` has for `first..=last`, or `None` if the matching region covers
@@ -153,7 +153,7 @@ impl Regions {
     }
 
     /// Returns whether the same PMP permissions apply to every address in the physical page.
-    pub(in crate::machine) fn is_whole(&self, page: u64, mode: Mode) -> bool {
+    pub(in crate::machine) fn is_uniform_page(&self, page: u64, mode: Mode) -> bool {
         !self.splits_pages || self.permissions(page << 12, page << 12 | 0xfff, mode).is_some()
     }
 }
@@ -186,7 +186,7 @@ mod tests {
             (&[(0x00, 6), (0x08, 4)], None),
         ];
         for (entries, expected) in cases {
-            let regions = Regions::of(&pmp(entries));
+            let regions = Regions::new(&pmp(entries));
             let found = regions.list.first().map(|region| (region.first, region.last));
             assert_eq!(found, expected, "{entries:x?}");
         }
@@ -198,7 +198,7 @@ mod tests {
         // execute-only entry for all addresses.
         let napot = |from: u64, bytes: u64| from >> 2 | (bytes / 8 - 1);
         let regions =
-            Regions::of(&pmp(&[(0x18, napot(0x1000, 0x1000)), (0, 0x400), (0x09, 0xc00), (0x9c, u64::MAX)]));
+            Regions::new(&pmp(&[(0x18, napot(0x1000, 0x1000)), (0, 0x400), (0x09, 0xc00), (0x9c, u64::MAX)]));
         let cases = [
             (0x1000, 8, Some(0), Some(ALL_PERMISSIONS)),
             (0x2000, 8, Some(2), Some(ALL_PERMISSIONS)),
@@ -212,7 +212,7 @@ mod tests {
             assert_eq!(regions.permissions(at, at + bytes - 1, Mode::Supervisor), supervisor, "S at {at:#x}");
             assert_eq!(regions.permissions(at, at + bytes - 1, Mode::Machine), machine, "M at {at:#x}");
         }
-        assert!(regions.deny_machine() && regions.is_whole(1, Mode::User));
+        assert!(regions.can_deny_machine() && regions.is_uniform_page(1, Mode::User));
     }
 
     #[test]
@@ -227,10 +227,10 @@ mod tests {
             (0x17, page, true),
         ];
         for (config, address, denies) in cases {
-            let regions = Regions::of(&pmp(&[(config, address)]));
-            assert_eq!(regions.deny_machine(), denies, "{config:#x} at {address:#x}");
+            let regions = Regions::new(&pmp(&[(config, address)]));
+            assert_eq!(regions.can_deny_machine(), denies, "{config:#x} at {address:#x}");
         }
-        assert!(!Regions::of(&Pmp::default()).deny_machine());
+        assert!(!Regions::new(&Pmp::default()).can_deny_machine());
     }
 
     #[test]

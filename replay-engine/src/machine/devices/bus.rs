@@ -62,7 +62,7 @@ impl Machine {
                 let now = if Rtc::load_reads_clock(offset) { self.read_host_clock(host) } else { 0 };
                 Some(u64::from(self.rtc.load(offset, now)))
             }
-            _ if self.rom.has(pa) => self.rom.load(pa, size),
+            _ if self.rom.contains(pa) => self.rom.load(pa, size),
             map::TEST..=0x10_0fff => Some(0),
             map::VIRTIO..=0x1000_8fff => self.load_virtio(pa - map::VIRTIO, size),
             _ => None,
@@ -87,7 +87,7 @@ impl Machine {
             }
             map::UART..=0x1000_00ff if pa % size as u64 == 0 => {
                 if let Some(byte) = self.uart.store(pa - map::UART, value as u8, self.version) {
-                    self.show(&[byte]);
+                    self.write_console(&[byte]);
                 }
                 self.update_lines();
                 Some(())
@@ -106,7 +106,7 @@ impl Machine {
                     }
                     _ => None,
                 };
-                self.attention = true;
+                self.check_requested = true;
                 Some(())
             }
             map::VIRTIO..=0x1000_8fff if size == 4 => {
@@ -114,7 +114,7 @@ impl Machine {
                 Some(())
             }
             // As in QEMU, writes to the ROM and to the rest of the test device are silently ignored.
-            _ if (map::TEST..=0x10_0fff).contains(&pa) || self.rom.has(pa) => Some(()),
+            _ if (map::TEST..=0x10_0fff).contains(&pa) || self.rom.contains(pa) => Some(()),
             _ => None,
         };
         done.ok_or(Access::Store.access_fault(va))
@@ -123,7 +123,7 @@ impl Machine {
     fn store_clint(&mut self, offset: u64, size: usize, value: u64) -> Option<()> {
         let now = self.mtime();
         match self.clint.store(offset, size, value, now)? {
-            ClintWrite::Time => self.follow_mtime(),
+            ClintWrite::Time => self.update_all_timers(),
             ClintWrite::Compare(hart) => {
                 let has_expired = self.set_timer(TimerId::Clint(hart), Some(self.clint.compare(hart)));
                 self.clint.set_timer_line(hart, has_expired);
@@ -135,7 +135,7 @@ impl Machine {
     }
 
     /// Rearms the supervisor timer after a write to `stimecmp` or `menvcfg.STCE`.
-    pub(in crate::machine) fn follow_stimecmp(&mut self) {
+    pub(in crate::machine) fn update_supervisor_timer(&mut self) {
         let compare = self.hart.supervisor_compare();
         let id = TimerId::Supervisor(self.current_hart());
         self.hart.stimecmp_passed = self.set_timer(id, compare);
@@ -144,13 +144,13 @@ impl Machine {
 
     /// Returns the virtual time that the executing instruction observes. As in QEMU, this time already
     /// includes the instruction itself.
-    pub(in crate::machine) fn seen_now(&self) -> i64 {
+    pub(in crate::machine) fn instruction_time(&self) -> i64 {
         self.clock.now(self.icount + 1)
     }
 
     /// Returns the value of the CLINT's `mtime` that the executing instruction observes.
     pub(in crate::machine) fn mtime(&self) -> u64 {
-        self.clint.mtime((self.seen_now() / TICK_NS) as u64)
+        self.clint.mtime((self.instruction_time() / TICK_NS) as u64)
     }
 
     /// Arms timer `id` for the `mtime` value `compare`, and returns whether that value has already been
@@ -162,17 +162,17 @@ impl Machine {
     fn set_timer(&mut self, id: TimerId, compare: Option<u64>) -> bool {
         let ticks = compare.map(|compare| compare.saturating_sub(self.mtime()));
         let wait = ticks.map(|ticks| i64::try_from(ticks).unwrap_or(i64::MAX).saturating_mul(TICK_NS));
-        let due = wait.map(|wait| self.seen_now().saturating_add(wait)).filter(|due| *due <= NEVER);
+        let due = wait.map(|wait| self.instruction_time().saturating_add(wait)).filter(|due| *due <= NEVER);
         match due {
             Some(due) if ticks != Some(0) => self.timers.arm(TimerClock::Virtual, id, due),
             _ => self.timers.disarm(TimerClock::Virtual, id),
         }
-        self.leave_for_work();
+        self.request_work_exit();
         ticks == Some(0)
     }
 
     /// Rearms the machine and supervisor timers of every hart after a write to `mtime`.
-    fn follow_mtime(&mut self) {
+    fn update_all_timers(&mut self) {
         for number in 0..self.hart_count() {
             let has_expired = self.set_timer(TimerId::Clint(number), Some(self.clint.compare(number)));
             self.clint.set_timer_line(number, has_expired);
@@ -193,21 +193,21 @@ impl Machine {
             None => {}
         }
         if timer.is_some() {
-            self.leave_for_work();
+            self.request_work_exit();
         }
         self.update_lines();
     }
 
     fn read_host_clock(&mut self, host: &mut dyn Outside) -> i64 {
         // Return to the caller after this instruction, because the clock read may have ended a replay.
-        self.leave_for_work();
-        host.read_clock(ClockKind::Host, self.seen_now(), self.icount, &self.hart)
+        self.request_work_exit();
+        host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart)
     }
 
     /// Makes the run return `Exit::Work` after the current instruction.
-    pub(in crate::machine) fn leave_for_work(&mut self) {
-        self.work = true;
-        self.attention = true;
+    pub(in crate::machine) fn request_work_exit(&mut self) {
+        self.work_pending = true;
+        self.check_requested = true;
     }
 
     /// Returns the `mip` bits that the devices are currently driving for a hart.
@@ -217,7 +217,7 @@ impl Machine {
     }
 
     /// Copies the devices' current interrupt lines to every hart.
-    pub(in crate::machine) fn carry_lines(&mut self) {
+    pub(in crate::machine) fn sync_hart_lines(&mut self) {
         let harts = self.all_harts().enumerate();
         let lines: Vec<u64> = harts.map(|(number, hart)| self.device_lines(number, hart)).collect();
         for (number, lines) in lines.into_iter().enumerate() {
@@ -233,7 +233,7 @@ impl Machine {
     /// vCPU thread updates the lines when it handles the kick.
     pub(in crate::machine) fn update_lines(&mut self) {
         self.plic.set_level(map::UART_IRQ, self.uart.has_input());
-        if self.uart.take_sent() {
+        if self.uart.take_transmit_interrupt() {
             self.plic.interrupt(map::UART_IRQ);
         }
         self.plic.set_level(map::RTC_IRQ, self.rtc.line());
@@ -246,8 +246,8 @@ impl Machine {
         }
         match role::current() {
             Role::Vcpu => {
-                self.carry_lines();
-                self.attention = true;
+                self.sync_hart_lines();
+                self.check_requested = true;
             }
             Role::Iothread => self.hart.kick_pending = true,
         }
@@ -283,8 +283,8 @@ impl Machine {
                     .enumerate()
                     .find(|(_, drive)| drive.controller.in_flight.iter().any(|r| r.id == *id));
                 let Some((number, drive)) = owner else { return false };
-                let name = virtio_block::name(self.version, number);
-                drive.controller.complete(*id, &mut self.ram, &mut drive.disk, &name);
+                let serial = virtio_block::serial(self.version, number);
+                drive.controller.complete(*id, &mut self.ram, &mut drive.disk, &serial);
             }
             AsyncEvent::Char { data } => self.uart.receive(data, self.version),
         }

@@ -40,7 +40,7 @@ pub(in crate::machine) struct Htif {
     /// The guest's exit code, not truncated to 16 bits.
     exit: Option<u64>,
     /// The error message if an invalid request powered off the machine.
-    complaint: Option<String>,
+    error: Option<String>,
 }
 
 impl Machine {
@@ -50,34 +50,34 @@ impl Machine {
         let is_word = |at: &u64| *at as usize % PAGE <= PAGE - WORD && self.ram.load::<WORD>(*at).is_some();
         let tohost = Some(tohost.wrapping_sub(RAM_BASE)).filter(is_word);
         let fromhost = fromhost.map(|at| at.wrapping_sub(RAM_BASE)).filter(is_word);
-        self.htif = tohost.map(|tohost| Htif { tohost, fromhost, exit: None, complaint: None });
-        self.watch_again();
+        self.htif = tohost.map(|tohost| Htif { tohost, fromhost, exit: None, error: None });
+        self.register_tohost_watch();
     }
 
     /// Makes RAM report writes to `tohost`. Call this again whenever the machine's RAM is replaced.
-    pub(in crate::machine) fn watch_again(&mut self) {
+    pub(in crate::machine) fn register_tohost_watch(&mut self) {
         if let Some(htif) = &self.htif {
             self.ram.watch(htif.tohost, WORD);
-            self.fast.forget_stores();
+            self.fast_tlb.flush_stores();
         }
     }
 
     /// Returns the guest's exit code, or `None` if the guest has not powered off. Unlike
     /// [`Machine::shutdown`], this does not limit HTIF and semihosting exit codes to 16 bits.
     pub fn exit_code(&self) -> Option<u64> {
-        let full_code = self.htif.as_ref().and_then(|htif| htif.exit).or(self.called_exit());
+        let full_code = self.htif.as_ref().and_then(|htif| htif.exit).or(self.semihosting_exit_code());
         self.shutdown.map(|code| full_code.unwrap_or(code.into()))
     }
 
     /// Returns and clears the error message if an invalid HTIF request powered off the machine.
     pub fn take_complaint(&mut self) -> Option<String> {
-        self.htif.as_mut()?.complaint.take()
+        self.htif.as_mut()?.error.take()
     }
 
     /// Handles a store of `len` bytes at physical address `pa` that overwrote decoded code or `tohost`.
     #[cold]
-    pub(in crate::machine) fn store_is_told(&mut self, pa: u64, len: usize) {
-        self.attention = true;
+    pub(in crate::machine) fn handle_tracked_store(&mut self, pa: u64, len: usize) {
+        self.check_requested = true;
         let Some(htif) = &self.htif else { return };
         let request = self.ram.load::<WORD>(htif.tohost).unwrap_or(0);
         let offset = pa.wrapping_sub(RAM_BASE).wrapping_sub(htif.tohost);
@@ -96,9 +96,9 @@ impl Machine {
     fn schedule_htif_poll(&mut self) {
         if !self.timers.is_armed(TimerClock::Virtual, TimerId::Htif) {
             let timeout_ns = (QUANTUM * self.hart_count() as u64) << self.clock.shift;
-            let due = self.seen_now().saturating_add(timeout_ns as i64);
+            let due = self.instruction_time().saturating_add(timeout_ns as i64);
             self.timers.arm(TimerClock::Virtual, TimerId::Htif, due);
-            self.leave_for_work();
+            self.request_work_exit();
         }
     }
 
@@ -157,8 +157,8 @@ impl Machine {
 
     /// Writes text to the console, and adds it to the UART's output checksum.
     pub(in crate::machine) fn print(&mut self, text: &[u8]) {
-        text.iter().for_each(|byte| self.uart.output.byte(*byte));
-        self.show(text);
+        text.iter().for_each(|byte| self.uart.output.add_byte(*byte));
+        self.write_console(text);
     }
 
     /// Completes a request by clearing `tohost` and writing a nonzero `value` to `fromhost`. Programs may
@@ -192,7 +192,7 @@ impl Machine {
     fn htif_fail(&mut self, reason: String) {
         self.shutdown = Some(1);
         if let Some(htif) = &mut self.htif {
-            htif.complaint = Some(format!("HTIF: {reason}"));
+            htif.error = Some(format!("HTIF: {reason}"));
         }
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 /// A checksum of all output of one device. It is guest state, so it continues correctly after a snapshot is
 /// restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Output {
+pub struct OutputChecksum {
     /// An order-dependent checksum of the bytes sent.
     #[serde(serialize_with = "crate::machine::shown::hex")]
     pub fold: u64,
@@ -14,23 +14,23 @@ pub struct Output {
     pub bytes: u64,
 }
 
-stored!(Output { fold, bytes });
+stored!(OutputChecksum { fold, bytes });
 
-impl Output {
+impl OutputChecksum {
     /// Adds one output byte to the checksum.
-    pub fn byte(&mut self, byte: u8) {
+    pub fn add_byte(&mut self, byte: u8) {
         self.bytes = self.bytes.wrapping_add(1);
         self.mix(u64::from(byte));
     }
 
     /// Adds a network frame to the checksum, including its length so that frame boundaries matter.
-    pub fn frame(&mut self, frame: &[u8]) {
-        frame.iter().for_each(|byte| self.byte(*byte));
+    pub fn add_frame(&mut self, frame: &[u8]) {
+        frame.iter().for_each(|byte| self.add_byte(*byte));
         self.mix(1 << 32 | frame.len() as u64);
     }
 
     /// Returns this checksum combined with the checksum of another device.
-    pub fn with(mut self, other: Output) -> Output {
+    pub fn combine(mut self, other: OutputChecksum) -> OutputChecksum {
         self.mix(other.fold);
         self
     }

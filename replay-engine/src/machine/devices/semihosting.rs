@@ -56,7 +56,7 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// The guest's command line and exit code, which semihosting calls read and set.
 #[derive(Clone, Debug, Default)]
-pub(in crate::machine) struct HostCalls {
+pub(in crate::machine) struct Semihosting {
     command_line: String,
     /// The guest's exit code, not truncated to 16 bits.
     exit: Option<u64>,
@@ -65,18 +65,18 @@ pub(in crate::machine) struct HostCalls {
 impl Machine {
     /// Enables semihosting. The guest can read `command_line` with `SYS_GET_CMDLINE`.
     pub fn serve_host_calls(&mut self, command_line: &str) {
-        self.host_calls = Some(HostCalls { command_line: command_line.into(), exit: None });
+        self.semihosting = Some(Semihosting { command_line: command_line.into(), exit: None });
     }
 
-    pub(in crate::machine) fn called_exit(&self) -> Option<u64> {
-        self.host_calls.as_ref()?.exit
+    pub(in crate::machine) fn semihosting_exit_code(&self) -> Option<u64> {
+        self.semihosting.as_ref()?.exit
     }
 
     /// Returns whether the `ebreak` at `pc` is a semihosting call. In U-mode it never is, because the guest's
     /// kernel handles the trap.
-    pub(in crate::machine) fn is_host_call(&self, pc: u64) -> bool {
+    pub(in crate::machine) fn is_semihosting_call(&self, pc: u64) -> bool {
         let has_instruction = |at: u64, bits: u32| self.view().bits(at) == Some(bits);
-        self.host_calls.is_some()
+        self.semihosting.is_some()
             && self.hart.mode != Mode::User
             && has_instruction(pc, EBREAK)
             && has_instruction(pc.wrapping_sub(4), ENTRY_NOP)
@@ -85,12 +85,12 @@ impl Machine {
 
     /// Handles a semihosting call and returns the new pc. The pc is unchanged if the call is waiting for
     /// input.
-    pub(in crate::machine) fn call_host(&mut self, host: &mut dyn Outside) -> u64 {
+    pub(in crate::machine) fn handle_semihosting_call(&mut self, host: &mut dyn Outside) -> u64 {
         let (pc, operation, argument) = (self.hart.pc, self.x(10), self.x(11));
-        self.attention = true;
+        self.check_requested = true;
         match self.run_semihosting_operation(operation, argument, host) {
             Some(result) => {
-                self.set(10, result);
+                self.set_x(10, result);
                 pc.wrapping_add(4)
             }
             None => pc,
@@ -129,7 +129,7 @@ impl Machine {
             SYS_READ if HANDLES.contains(&first) && third > 0 => {
                 let mut read = 0;
                 while read < third
-                    && let Some(byte) = self.uart.take_typed()
+                    && let Some(byte) = self.uart.take_input()
                 {
                     self.write_guest_bytes(second.wrapping_add(read), &[byte]);
                     read += 1;
@@ -140,20 +140,20 @@ impl Machine {
                 third - read
             }
             SYS_READ if HANDLES.contains(&first) => 0,
-            SYS_READC => u64::from(self.uart.take_typed()?),
+            SYS_READC => u64::from(self.uart.take_input()?),
             SYS_ISERROR => u64::from((first as i64) < 0),
             SYS_ISTTY => u64::from(HANDLES.contains(&first)),
-            SYS_CLOCK => self.seen_now() as u64 / (SECOND_NS / 100),
+            SYS_CLOCK => self.instruction_time() as u64 / (SECOND_NS / 100),
             SYS_TIME => {
-                let now = host.read_clock(ClockKind::Host, self.seen_now(), self.icount, &self.hart);
+                let now = host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart);
                 // Return to the caller after this instruction, because the clock read may have ended a
                 // replay.
-                self.leave_for_work();
+                self.request_work_exit();
                 now as u64 / SECOND_NS
             }
             SYS_ERRNO => ENOENT,
             SYS_GET_CMDLINE => {
-                let mut line = self.host_calls.as_ref()?.command_line.clone().into_bytes();
+                let mut line = self.semihosting.as_ref()?.command_line.clone().into_bytes();
                 line.push(0);
                 if line.len() as u64 > second {
                     return Some(FAILED);
@@ -171,13 +171,13 @@ impl Machine {
             SYS_EXIT | SYS_EXIT_EXTENDED => {
                 let code = if first == APPLICATION_EXIT { second } else { 1 };
                 self.shutdown = Some(u16::try_from(code).unwrap_or(u16::MAX));
-                if let Some(calls) = &mut self.host_calls {
+                if let Some(calls) = &mut self.semihosting {
                     calls.exit = Some(code);
                 }
                 0
             }
             SYS_ELAPSED => {
-                let now = self.seen_now() as u64;
+                let now = self.instruction_time() as u64;
                 self.write_guest_bytes(argument, &now.to_le_bytes());
                 0
             }

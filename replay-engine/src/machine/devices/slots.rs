@@ -6,7 +6,7 @@
 //! other devices   from slot 7 downwards, in manifest order, as in QEMU
 //! ```
 
-use crate::machine::output::Output;
+use crate::machine::output::OutputChecksum;
 use crate::machine::virtio::{Identity, Transport, VirtioWrite};
 use crate::machine::virtio_console::VirtioConsole;
 use crate::machine::virtio_net::VirtioNet;
@@ -84,7 +84,7 @@ impl Card {
     }
 
     /// Returns the device's output checksum, or `None` if the device produces no output.
-    fn output(&self) -> Option<Output> {
+    fn output(&self) -> Option<OutputChecksum> {
         match self {
             Card::Net(net) => Some(net.output),
             Card::Rng(_) => None,
@@ -125,7 +125,7 @@ impl Card {
 #[derive(Clone, Copy)]
 enum Slot {
     Drive(usize),
-    Card(usize),
+    Device(usize),
 }
 
 /// The identity of an empty slot. It reports the usual magic value, version and vendor, but device id 0.
@@ -143,7 +143,7 @@ impl Machine {
         if slot < self.drives.len() {
             Some(Slot::Drive(slot))
         } else if device < self.cards.len() {
-            Some(Slot::Card(device))
+            Some(Slot::Device(device))
         } else {
             None
         }
@@ -154,7 +154,7 @@ impl Machine {
         let identity = match self.slot(half.slot) {
             None => return false,
             Some(Slot::Drive(_)) => virtio_block::identity(self.version),
-            Some(Slot::Card(device)) => self.cards[device].identity(),
+            Some(Slot::Device(device)) => self.cards[device].identity(),
         };
         usize::from(half.queue) < identity.queues
     }
@@ -168,7 +168,7 @@ impl Machine {
                 let config = virtio_block::config(self.version, drive.disk.sectors());
                 (&drive.controller.transport, virtio_block::identity(self.version), config)
             }
-            Some(Slot::Card(device)) => {
+            Some(Slot::Device(device)) => {
                 let device = &self.cards[device];
                 (device.transport(), device.identity(), device.config())
             }
@@ -191,7 +191,7 @@ impl Machine {
                 let controller = &mut self.drives[drive].controller;
                 controller.transport.store(register, value, virtio_block::identity(self.version))
             }
-            Some(Slot::Card(device)) => {
+            Some(Slot::Device(device)) => {
                 let device = &mut self.cards[device];
                 let identity = device.identity();
                 device.transport_mut().store(register, value, identity)
@@ -210,7 +210,7 @@ impl Machine {
 
     fn notify(&mut self, slot: usize, queue: u16) {
         let device = match self.slot(slot) {
-            Some(Slot::Card(device)) => Some(&self.cards[device]),
+            Some(Slot::Device(device)) => Some(&self.cards[device]),
             _ => None,
         };
         // New network receive buffers need no bottom half. The run only has to return, so that the host can
@@ -219,13 +219,13 @@ impl Machine {
             self.bottom_halves.push(BottomHalf { id: self.next_bottom_half, slot, queue });
             self.next_bottom_half = self.next_bottom_half.wrapping_add(1);
         }
-        self.leave_for_work();
+        self.request_work_exit();
     }
 
     fn reset_slot(&mut self, slot: usize) {
         match self.slot(slot) {
             Some(Slot::Drive(drive)) => self.drives[drive].controller.reset(),
-            Some(Slot::Card(device)) => {
+            Some(Slot::Device(device)) => {
                 // Only the entropy device has requests to drop. Buffered console input belongs to the
                 // terminal and survives a reset.
                 if let Card::Rng(rng) = &mut self.cards[device] {
@@ -257,7 +257,7 @@ impl Machine {
                 let popped = controller.pop_requests(&self.ram, &mut self.next_request, self.version);
                 self.submitted.extend(popped);
             }
-            Some(Slot::Card(device)) => {
+            Some(Slot::Device(device)) => {
                 let ram = &mut self.ram;
                 match &mut self.cards[device] {
                     Card::Net(net) if half.queue != virtio_net::RECEIVE => {
@@ -268,7 +268,7 @@ impl Machine {
                     Card::Console(console) if half.queue == virtio_console::RECEIVE => console.fill(ram),
                     Card::Console(console) => {
                         let sent = console.transmit(ram);
-                        self.show(&sent);
+                        self.write_console(&sent);
                     }
                 }
             }
@@ -324,7 +324,7 @@ impl Machine {
         let mut backlog = (Port::Uart, self.uart.backlog());
         for device in &self.cards {
             match device {
-                Card::Net(net) => capacity.frames = net.takes_frames(&self.ram),
+                Card::Net(net) => capacity.frames = net.has_receive_buffer(&self.ram),
                 Card::Rng(_) => {}
                 Card::Console(console) => backlog = (Port::Virtio, console.backlog()),
             }
@@ -338,7 +338,7 @@ impl Machine {
     /// device can produce output.
     pub(crate) fn output(&self) -> u64 {
         let others = self.cards.iter().filter_map(Card::output);
-        others.fold(self.uart.output, Output::with).fold
+        others.fold(self.uart.output, OutputChecksum::combine).fold
     }
 
     /// Returns the network frames that the guest has sent since the last call.

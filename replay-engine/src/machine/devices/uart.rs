@@ -1,7 +1,7 @@
 //! The 16550 UART, which serves as the guest's console. As in QEMU, transmission is instantaneous.
 
 use crate::machine::MachineVersion;
-use crate::machine::output::Output;
+use crate::machine::output::OutputChecksum;
 use crate::stored::stored;
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -45,14 +45,14 @@ pub struct Uart {
     #[serde(serialize_with = "crate::machine::shown::bytes")]
     backlog: VecDeque<u8>,
     /// The checksum of all transmitted bytes.
-    pub output: Output,
+    pub output: OutputChecksum,
     /// Whether the receive FIFO has overrun. This happens only in loopback mode, because console input waits
     /// in `backlog`.
     overrun: bool,
     /// Whether the transmitter-empty interrupt may need to be signaled again. See
     /// [`Uart::take_transmit_interrupt`].
     #[serde(skip)]
-    has_sent: bool,
+    has_transmit_event: bool,
 }
 
 stored!(Uart {
@@ -67,7 +67,7 @@ stored!(Uart {
     backlog,
     output,
     overrun since 2 = false;
-    has_sent
+    has_transmit_event
 });
 
 impl Uart {
@@ -83,9 +83,9 @@ impl Uart {
             sent_pending: false,
             fifo: VecDeque::new(),
             backlog: VecDeque::new(),
-            output: Output::default(),
+            output: OutputChecksum::default(),
             overrun: false,
-            has_sent: false,
+            has_transmit_event: false,
         }
     }
 
@@ -93,8 +93,8 @@ impl Uart {
     ///
     /// As in QEMU, this interrupt is edge-triggered, because xv6's handler never reads the register that
     /// would clear it.
-    pub fn take_sent(&mut self) -> bool {
-        std::mem::take(&mut self.has_sent) && self.ier & IER_THR_EMPTY != 0 && self.sent_pending
+    pub fn take_transmit_interrupt(&mut self) -> bool {
+        std::mem::take(&mut self.has_transmit_event) && self.ier & IER_THR_EMPTY != 0 && self.sent_pending
     }
 
     /// Returns the level of the receive interrupt, which is high while input is available or an overrun is
@@ -129,7 +129,7 @@ impl Uart {
 
     /// Removes and returns the next input byte without going through the registers. Semihosting uses this to
     /// read the console.
-    pub fn take_typed(&mut self) -> Option<u8> {
+    pub fn take_input(&mut self) -> Option<u8> {
         self.fifo.pop_front().or_else(|| self.backlog.pop_front())
     }
 
@@ -207,7 +207,7 @@ impl Uart {
         match offset {
             0 if divisor_on => self.divisor[0] = value,
             0 => {
-                (self.sent_pending, self.has_sent) = (true, true);
+                (self.sent_pending, self.has_transmit_event) = (true, true);
                 if self.mcr & MCR_LOOP != 0 {
                     match machine.is_at_least(2) {
                         true => self.loop_back(value),
@@ -215,7 +215,7 @@ impl Uart {
                     }
                     return None;
                 }
-                self.output.byte(value);
+                self.output.add_byte(value);
                 return Some(value);
             }
             1 if divisor_on => self.divisor[1] = value,
@@ -223,7 +223,7 @@ impl Uart {
                 if value & IER_THR_EMPTY != 0 && self.ier & IER_THR_EMPTY == 0 {
                     self.sent_pending = true;
                 }
-                self.has_sent |= self.ier != value & 15;
+                self.has_transmit_event |= self.ier != value & 15;
                 self.ier = value & 15;
                 self.fill();
             }
@@ -234,7 +234,7 @@ impl Uart {
                     self.fifo.clear();
                 }
                 self.sent_pending |= flushes || value & 4 != 0;
-                self.has_sent = true;
+                self.has_transmit_event = true;
                 // Drivers flush the FIFO several times during initialization. Hold back earlier input until
                 // the receive interrupt is enabled, so that the flushes do not discard it.
                 if self.ier & IER_DATA != 0 {

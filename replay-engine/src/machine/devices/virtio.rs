@@ -5,7 +5,7 @@
 //! requests until the driver resets it.
 
 use crate::machine::ram::Ram;
-use crate::machine::virtqueue::{Broken, Chain, QUEUE_MAX, Virtqueue};
+use crate::machine::virtqueue::{Chain, DriverError, QUEUE_MAX, Virtqueue};
 use crate::stored::stored;
 use serde::Serialize;
 
@@ -169,8 +169,8 @@ impl Transport {
     }
 
     /// Returns the number of available descriptor chains in a queue, or 0 if the device is not running.
-    pub fn waiting(&self, queue: u16, ram: &Ram) -> Result<u16, Broken> {
-        if self.is_running() { self.queues[usize::from(queue)].waiting(ram) } else { Ok(0) }
+    pub fn available_count(&self, queue: u16, ram: &Ram) -> Result<u16, DriverError> {
+        if self.is_running() { self.queues[usize::from(queue)].available_count(ram) } else { Ok(0) }
     }
 
     /// Returns the number of chains that the caller may pop, and marks the device as broken if the ring is
@@ -178,9 +178,9 @@ impl Transport {
     ///
     /// Callers loop over this count instead of popping until the queue is empty. A driver can overlap its
     /// rings so that each completion makes another chain available, and such a loop would never end.
-    pub fn offered(&mut self, queue: u16, ram: &Ram) -> u16 {
-        let waiting = self.waiting(queue, ram);
-        if waiting == Err(Broken) {
+    pub fn pop_limit(&mut self, queue: u16, ram: &Ram) -> u16 {
+        let waiting = self.available_count(queue, ram);
+        if waiting == Err(DriverError) {
             self.fail();
         }
         waiting.unwrap_or(0)
@@ -194,7 +194,7 @@ impl Transport {
         }
         match self.queues[usize::from(queue)].pop(ram) {
             Ok(chain) => chain,
-            Err(Broken) => {
+            Err(DriverError) => {
                 self.fail();
                 None
             }
@@ -208,11 +208,11 @@ impl Transport {
 
     /// Adds a chain to the used ring and raises the interrupt. `written` is the number of bytes written to
     /// the chain. If it is an error, the device is marked as broken instead of using the chain.
-    pub fn give_back(&mut self, queue: u16, ram: &mut Ram, head: u16, written: Result<u32, Broken>) {
+    pub fn push_used(&mut self, queue: u16, ram: &mut Ram, head: u16, written: Result<u32, DriverError>) {
         let queue = &mut self.queues[usize::from(queue)];
-        let done = written.and_then(|written| queue.give_back(ram, head, written));
+        let done = written.and_then(|written| queue.push_used(ram, head, written));
         self.interrupt_status |= INTERRUPT_USED;
-        if done == Err(Broken) {
+        if done == Err(DriverError) {
             self.fail();
         }
     }

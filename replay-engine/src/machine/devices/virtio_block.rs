@@ -6,7 +6,7 @@
 use crate::machine::disk::{Disk, SECTOR};
 use crate::machine::ram::Ram;
 use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
-use crate::machine::virtqueue::{Broken, Chain, QUEUE_MAX, Segment, store};
+use crate::machine::virtqueue::{Chain, DriverError, QUEUE_MAX, Segment, store};
 use crate::machine::{MachineVersion, RAM_BASE};
 use crate::stored::stored;
 use serde::Serialize;
@@ -39,7 +39,7 @@ pub fn config(machine: MachineVersion, sectors: u64) -> u128 {
 }
 
 /// Returns the serial string that `VIRTIO_BLK_T_GET_ID` reports for the disk with the given number.
-pub fn name(machine: MachineVersion, number: usize) -> [u8; SERIAL_BYTES] {
+pub fn serial(machine: MachineVersion, number: usize) -> [u8; SERIAL_BYTES] {
     let text = if machine.is_at_least(2) { format!("heddle-disk-{number}") } else { "heddle-disk".into() };
     let mut serial = [0; SERIAL_BYTES];
     serial.iter_mut().zip(text.bytes()).for_each(|(to, byte)| *to = byte);
@@ -122,7 +122,7 @@ impl VirtioBlock {
         let outcome = request.transfer(ram, disk, serial);
         let (status, written) = outcome.map_or((1u8, 1), |bytes| (0, bytes + 1));
         let written = store(ram, request.status_at, &[status]).map(|()| written);
-        self.transport.give_back(QUEUE, ram, request.head, written);
+        self.transport.push_used(QUEUE, ram, request.head, written);
         true
     }
 }
@@ -136,25 +136,25 @@ impl Default for VirtioBlock {
 impl Request {
     /// Parses a request with any descriptor layout. The first 16 bytes are the header, the last byte is the
     /// status, and the bytes in between are data.
-    fn parse(chain: &Chain, ram: &Ram) -> Result<Request, Broken> {
+    fn parse(chain: &Chain, ram: &Ram) -> Result<Request, DriverError> {
         let (mut header, mut to_write, mut to_read) = (vec![], vec![], chain.writable.clone());
         for segment in &chain.readable {
             let taken = segment.len.min(HEADER_BYTES - header.len() as u32);
             if taken > 0 {
                 header.extend_from_slice(Segment { len: taken, ..*segment }.bytes(ram)?);
             }
-            to_write.push(segment.behind(taken));
+            to_write.push(segment.skip(taken));
         }
         to_write.retain(|segment| segment.len > 0);
         to_read.retain(|segment| segment.len > 0);
-        let status = to_read.last_mut().ok_or(Broken)?;
+        let status = to_read.last_mut().ok_or(DriverError)?;
         status.len -= 1;
-        let status_at = status.behind(status.len).address;
+        let status_at = status.skip(status.len).address;
         to_read.retain(|segment| segment.len > 0);
         let word = |at: usize| header.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
-        let (Some(kind), Some(sector)) = (word(0), word(8)) else { return Err(Broken) };
+        let (Some(kind), Some(sector)) = (word(0), word(8)) else { return Err(DriverError) };
         if !to_write.is_empty() && !to_read.is_empty() {
-            return Err(Broken);
+            return Err(DriverError);
         }
         Ok(Request {
             id: 0,
@@ -169,16 +169,16 @@ impl Request {
 
     /// Parses a request as machine 1 does. The header and the status must each have their own descriptor, and
     /// extra bytes in those descriptors are ignored.
-    fn parse_machine_1(chain: &Chain, ram: &Ram) -> Result<Request, Broken> {
-        let (header, to_write) = chain.readable.split_first().ok_or(Broken)?;
-        let (status, to_read) = chain.writable.split_last().ok_or(Broken)?;
+    fn parse_machine_1(chain: &Chain, ram: &Ram) -> Result<Request, DriverError> {
+        let (header, to_write) = chain.readable.split_first().ok_or(DriverError)?;
+        let (status, to_read) = chain.writable.split_last().ok_or(DriverError)?;
         let is_bidirectional = !to_write.is_empty() && !to_read.is_empty();
         if header.len < HEADER_BYTES || status.len == 0 || is_bidirectional {
-            return Err(Broken);
+            return Err(DriverError);
         }
         let word = |at: u64| {
             let at = header.address.wrapping_add(at).wrapping_sub(RAM_BASE);
-            ram.load::<8>(at).ok_or(Broken)
+            ram.load::<8>(at).ok_or(DriverError)
         };
         Ok(Request {
             id: 0,

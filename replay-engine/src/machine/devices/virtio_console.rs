@@ -3,7 +3,7 @@
 //! Input arrives in async events and is buffered until the driver provides receive buffers. As in QEMU, a
 //! bottom half sends the guest's output.
 
-use crate::machine::output::Output;
+use crate::machine::output::OutputChecksum;
 use crate::machine::ram::Ram;
 use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::stored::stored;
@@ -28,7 +28,7 @@ pub struct VirtioConsole {
     #[serde(serialize_with = "crate::machine::shown::bytes")]
     backlog: VecDeque<u8>,
     /// The checksum of all console output.
-    pub output: Output,
+    pub output: OutputChecksum,
 }
 
 stored!(VirtioConsole { transport, backlog, output });
@@ -37,7 +37,7 @@ impl VirtioConsole {
     /// Creates the device in its reset state.
     pub fn new() -> VirtioConsole {
         let transport = Transport::new(&IDENTITY);
-        VirtioConsole { transport, backlog: VecDeque::new(), output: Output::default() }
+        VirtioConsole { transport, backlog: VecDeque::new(), output: OutputChecksum::default() }
     }
 
     /// Returns the number of input bytes that are waiting for receive buffers.
@@ -54,7 +54,7 @@ impl VirtioConsole {
 
     /// Copies buffered input into the driver's receive buffers.
     pub fn fill(&mut self, ram: &mut Ram) {
-        for _ in 0..self.transport.offered(RECEIVE, ram) {
+        for _ in 0..self.transport.pop_limit(RECEIVE, ram) {
             if self.backlog.is_empty() {
                 break;
             }
@@ -62,22 +62,22 @@ impl VirtioConsole {
             let count = chain.capacity().min(self.backlog.len() as u64) as usize;
             let input: Vec<u8> = self.backlog.drain(..count).collect();
             let written = chain.write(ram, &input);
-            self.transport.give_back(RECEIVE, ram, chain.head, written);
+            self.transport.push_used(RECEIVE, ram, chain.head, written);
         }
     }
 
     /// Pops all output that the driver has queued, and returns its bytes.
     pub fn transmit(&mut self, ram: &mut Ram) -> Vec<u8> {
         let mut printed = vec![];
-        for _ in 0..self.transport.offered(TRANSMIT, ram) {
+        for _ in 0..self.transport.pop_limit(TRANSMIT, ram) {
             let Some(chain) = self.transport.pop(TRANSMIT, ram) else { break };
             let Ok(Some(bytes)) = chain.read(ram, PRINT_BYTES_MAX) else {
                 self.transport.fail();
                 break;
             };
-            bytes.iter().for_each(|byte| self.output.byte(*byte));
+            bytes.iter().for_each(|byte| self.output.add_byte(*byte));
             printed.extend(bytes);
-            self.transport.give_back(TRANSMIT, ram, chain.head, Ok(0));
+            self.transport.push_used(TRANSMIT, ram, chain.head, Ok(0));
         }
         printed
     }

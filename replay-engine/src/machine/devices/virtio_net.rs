@@ -3,7 +3,7 @@
 //! Each incoming frame is an async event that contains the frame's bytes. A bottom half collects outgoing
 //! frames. A recording sends them to the network, whereas a replay only adds them to the output checksum.
 
-use crate::machine::output::Output;
+use crate::machine::output::OutputChecksum;
 use crate::machine::ram::Ram;
 use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::stored::stored;
@@ -33,7 +33,7 @@ pub struct VirtioNet {
     /// The virtio-mmio registers and the two queues.
     pub transport: Transport,
     /// The checksum of all transmitted frames.
-    pub output: Output,
+    pub output: OutputChecksum,
 }
 
 stored!(VirtioNet { transport, output });
@@ -41,13 +41,13 @@ stored!(VirtioNet { transport, output });
 impl VirtioNet {
     /// Creates the device in its reset state.
     pub fn new() -> VirtioNet {
-        VirtioNet { transport: Transport::new(&IDENTITY), output: Output::default() }
+        VirtioNet { transport: Transport::new(&IDENTITY), output: OutputChecksum::default() }
     }
 
     /// Returns whether the driver has provided a receive buffer. Also returns `true` if the ring is invalid,
     /// so that delivering a frame reports the error to the driver.
-    pub fn takes_frames(&self, ram: &Ram) -> bool {
-        self.transport.waiting(RECEIVE, ram) != Ok(0)
+    pub fn has_receive_buffer(&self, ram: &Ram) -> bool {
+        self.transport.available_count(RECEIVE, ram) != Ok(0)
     }
 
     /// Delivers an incoming frame to the guest. Drops the frame if there is no receive buffer or the next one
@@ -61,18 +61,18 @@ impl VirtioNet {
             return self.transport.unpop(RECEIVE);
         }
         let written = chain.write(ram, &bytes);
-        self.transport.give_back(RECEIVE, ram, chain.head, written);
+        self.transport.push_used(RECEIVE, ram, chain.head, written);
     }
 
     /// Pops and returns all frames that the driver has queued for transmission.
     pub fn transmit(&mut self, ram: &mut Ram) -> Vec<Vec<u8>> {
         let mut frames = vec![];
-        for _ in 0..self.transport.offered(TRANSMIT, ram) {
+        for _ in 0..self.transport.pop_limit(TRANSMIT, ram) {
             let Some(chain) = self.transport.pop(TRANSMIT, ram) else { break };
             match chain.read(ram, HEADER_BYTES + FRAME_BYTES_MAX) {
                 Ok(Some(bytes)) if bytes.len() >= HEADER_BYTES => {
                     let frame = &bytes[HEADER_BYTES..];
-                    self.output.frame(frame);
+                    self.output.add_frame(frame);
                     frames.push(frame.to_vec());
                 }
                 // Drop a frame that exceeds the maximum size.
@@ -82,7 +82,7 @@ impl VirtioNet {
                     break;
                 }
             }
-            self.transport.give_back(TRANSMIT, ram, chain.head, Ok(0));
+            self.transport.push_used(TRANSMIT, ram, chain.head, Ok(0));
         }
         frames
     }

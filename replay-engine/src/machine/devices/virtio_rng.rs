@@ -40,10 +40,10 @@ impl VirtioRng {
 
     /// Pops all available requests. A request without any writable space is completed immediately.
     pub fn pop_requests(&mut self, ram: &mut Ram) {
-        for _ in 0..self.transport.offered(QUEUE, ram) {
+        for _ in 0..self.transport.pop_limit(QUEUE, ram) {
             match self.transport.pop(QUEUE, ram) {
                 Some(chain) if chain.capacity() == 0 => {
-                    self.transport.give_back(QUEUE, ram, chain.head, Ok(0));
+                    self.transport.push_used(QUEUE, ram, chain.head, Ok(0));
                 }
                 Some(chain) => self.waiting.push(chain),
                 None => break,
@@ -63,7 +63,7 @@ impl VirtioRng {
         }
         let chain = self.waiting.remove(0);
         let written = chain.write(ram, entropy);
-        self.transport.give_back(QUEUE, ram, chain.head, written);
+        self.transport.push_used(QUEUE, ram, chain.head, written);
     }
 }
 

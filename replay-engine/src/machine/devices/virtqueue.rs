@@ -23,7 +23,7 @@ const INDIRECT: u16 = 4;
 
 /// The guest's driver violated the virtqueue protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Broken;
+pub struct DriverError;
 
 /// The range of guest memory that one descriptor refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -39,13 +39,13 @@ stored!(Segment { address, len });
 
 impl Segment {
     /// Returns the segment without its first `bytes` bytes. The segment must be at least that long.
-    pub fn behind(self, bytes: u32) -> Segment {
+    pub fn skip(self, bytes: u32) -> Segment {
         Segment { address: self.address.wrapping_add(u64::from(bytes)), len: self.len - bytes }
     }
 
     /// Returns the contents of the segment, or an error if any part of it is outside RAM.
-    pub fn bytes(self, ram: &Ram) -> Result<&[u8], Broken> {
-        ram.slice(self.address.wrapping_sub(RAM_BASE), self.len as usize).ok_or(Broken)
+    pub fn bytes(self, ram: &Ram) -> Result<&[u8], DriverError> {
+        ram.slice(self.address.wrapping_sub(RAM_BASE), self.len as usize).ok_or(DriverError)
     }
 }
 
@@ -69,7 +69,7 @@ impl Chain {
     }
 
     /// Returns the concatenated contents of the readable segments, or `None` if they exceed `bytes_max`.
-    pub fn read(&self, ram: &Ram, bytes_max: usize) -> Result<Option<Vec<u8>>, Broken> {
+    pub fn read(&self, ram: &Ram, bytes_max: usize) -> Result<Option<Vec<u8>>, DriverError> {
         let total: u64 = self.readable.iter().map(|segment| u64::from(segment.len)).sum();
         if total > bytes_max as u64 {
             return Ok(None);
@@ -82,14 +82,14 @@ impl Chain {
     }
 
     /// Copies as much of `bytes` as fits into the writable segments, and returns the number of bytes copied.
-    pub fn write(&self, ram: &mut Ram, bytes: &[u8]) -> Result<u32, Broken> {
+    pub fn write(&self, ram: &mut Ram, bytes: &[u8]) -> Result<u32, DriverError> {
         let mut rest = bytes;
         for segment in &self.writable {
             if rest.is_empty() {
                 break;
             }
             let (now, later) = rest.split_at(rest.len().min(segment.len as usize));
-            ram.write(segment.address.wrapping_sub(RAM_BASE), now).ok_or(Broken)?;
+            ram.write(segment.address.wrapping_sub(RAM_BASE), now).ok_or(DriverError)?;
             rest = later;
         }
         Ok((bytes.len() - rest.len()) as u32)
@@ -121,19 +121,19 @@ stored!(Virtqueue { size, is_ready, descriptors, available, used, next_available
 impl Virtqueue {
     /// Returns the number of available chains that the device has not popped yet, or 0 if the queue is not
     /// set up.
-    pub fn waiting(&self, ram: &Ram) -> Result<u16, Broken> {
+    pub fn available_count(&self, ram: &Ram) -> Result<u16, DriverError> {
         if !self.is_ready || self.size == 0 {
             return Ok(0);
         }
         let index = load::<2>(ram, self.available.wrapping_add(2))? as u16;
         let waiting = index.wrapping_sub(self.next_available);
         // A correct driver cannot make more chains available than the queue has entries.
-        if waiting > self.size { Err(Broken) } else { Ok(waiting) }
+        if waiting > self.size { Err(DriverError) } else { Ok(waiting) }
     }
 
     /// Pops the next available descriptor chain, if there is one.
-    pub fn pop(&mut self, ram: &Ram) -> Result<Option<Chain>, Broken> {
-        if self.waiting(ram)? == 0 {
+    pub fn pop(&mut self, ram: &Ram) -> Result<Option<Chain>, DriverError> {
+        if self.available_count(ram)? == 0 {
             return Ok(None);
         }
         let slot = u64::from(self.next_available % self.size);
@@ -148,21 +148,21 @@ impl Virtqueue {
         self.next_available = self.next_available.wrapping_sub(1);
     }
 
-    fn walk(&self, ram: &Ram, head: u16) -> Result<Chain, Broken> {
+    fn walk(&self, ram: &Ram, head: u16) -> Result<Chain, DriverError> {
         let mut chain = Chain { head, readable: vec![], writable: vec![] };
         let mut next = Some(head);
         while let Some(index) = next {
             // A chain that is longer than the queue must contain a cycle.
             let walked = chain.readable.len() + chain.writable.len();
             if index >= self.size || walked >= usize::from(self.size) {
-                return Err(Broken);
+                return Err(DriverError);
             }
             let at = self.descriptors.wrapping_add(u64::from(index) * 16);
             let (address, word) = (load::<8>(ram, at)?, load::<8>(ram, at.wrapping_add(8))?);
             let (len, flags) = (word as u32, (word >> 32) as u16);
             let is_writable = flags & WRITE != 0;
             if flags & INDIRECT != 0 || (!is_writable && !chain.writable.is_empty()) {
-                return Err(Broken);
+                return Err(DriverError);
             }
             let side = if is_writable { &mut chain.writable } else { &mut chain.readable };
             side.push(Segment { address, len });
@@ -172,7 +172,7 @@ impl Virtqueue {
     }
 
     /// Adds the chain `head` to the used ring, with the number of bytes written to it.
-    pub fn give_back(&mut self, ram: &mut Ram, head: u16, written: u32) -> Result<(), Broken> {
+    pub fn push_used(&mut self, ram: &mut Ram, head: u16, written: u32) -> Result<(), DriverError> {
         let slot = u64::from(self.next_used % self.size.max(1));
         let entry = u64::from(head) | u64::from(written) << 32;
         self.next_used = self.next_used.wrapping_add(1);
@@ -181,11 +181,11 @@ impl Virtqueue {
     }
 }
 
-fn load<const N: usize>(ram: &Ram, at: u64) -> Result<u64, Broken> {
-    ram.load::<N>(at.wrapping_sub(RAM_BASE)).ok_or(Broken)
+fn load<const N: usize>(ram: &Ram, at: u64) -> Result<u64, DriverError> {
+    ram.load::<N>(at.wrapping_sub(RAM_BASE)).ok_or(DriverError)
 }
 
 /// Writes bytes at a guest-physical address. Fails if any part of the range is outside RAM.
-pub fn store(ram: &mut Ram, at: u64, bytes: &[u8]) -> Result<(), Broken> {
-    ram.write(at.wrapping_sub(RAM_BASE), bytes).ok_or(Broken)
+pub fn store(ram: &mut Ram, at: u64, bytes: &[u8]) -> Result<(), DriverError> {
+    ram.write(at.wrapping_sub(RAM_BASE), bytes).ok_or(DriverError)
 }

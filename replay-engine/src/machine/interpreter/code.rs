@@ -4,8 +4,8 @@
 
 use crate::machine::decode::decode;
 use crate::machine::hart::{Hart, status};
-use crate::machine::op::{Code, Op, alone};
-use crate::machine::pairs::pair_up;
+use crate::machine::op::{Code, Op, unfused_handler};
+use crate::machine::pairs::fuse_pairs;
 use crate::machine::ram::PAGE;
 
 /// The number of offsets in a page at which an instruction can start.
@@ -46,10 +46,10 @@ impl Block {
 /// Returns a copy of the first `count` operations of a block. The last one is unfused, in case its partner
 /// was removed.
 #[cold]
-pub(in crate::machine) fn cut(ops: &[Op], count: usize) -> Vec<Op> {
+pub(in crate::machine) fn truncate(ops: &[Op], count: usize) -> Vec<Op> {
     let mut ops = ops[..count].to_vec();
     if let Some(last) = ops.last_mut() {
-        last.run = alone(last.code);
+        last.handler = unfused_handler(last.code);
     }
     ops
 }
@@ -66,7 +66,7 @@ pub(in crate::machine) struct Page<'a> {
 impl<'a> Page<'a> {
     /// Creates a page for operations that are not in the cache. It has no blocks, so execution cannot chain
     /// from it.
-    pub(in crate::machine) fn apart(pc: u64, ops: &'a [Op]) -> Page<'a> {
+    pub(in crate::machine) fn uncached(pc: u64, ops: &'a [Op]) -> Page<'a> {
         static NONE: [Block; SLOTS] = [Block(0); SLOTS];
         Page { at: pc & !(PAGE as u64 - 1), blocks: &NONE, ops }
     }
@@ -85,13 +85,13 @@ impl<'a> Page<'a> {
 
     /// Encodes a subslice of this page's operations as an integer that fits in a register. An empty slice
     /// gives 0.
-    pub(in crate::machine) fn place(&self, ops: &[Op]) -> u64 {
+    pub(in crate::machine) fn encode_range(&self, ops: &[Op]) -> u64 {
         let from = (ops.as_ptr().addr() - self.ops.as_ptr().addr()) / size_of::<Op>();
         if ops.is_empty() { 0 } else { u64::from(Block::new(from, ops.len()).0) }
     }
 
     /// Returns the operations that [`Page::encode_range`] encoded as `range`.
-    pub(in crate::machine) fn ops_at(&self, range: u64) -> &'a [Op] {
+    pub(in crate::machine) fn decode_range(&self, range: u64) -> &'a [Op] {
         self.block_ops(Block(range as u32)).unwrap_or(&[])
     }
 }
@@ -186,21 +186,21 @@ impl CodeCache {
                 Some(high) => low | high << 16,
                 None => break,
             };
-            let op = decode(bits).placed(next);
+            let op = decode(bits).at_offset(next);
             next = op.next as usize;
             self.ops.push(op);
             if op.code.ends_block() {
                 break;
             }
         }
-        pair_up(&mut self.ops[from..]);
+        fuse_pairs(&mut self.ops[from..]);
         let count = self.ops.len() - from;
         self.blocks[self.current + at / 2] = Block::new(from, count);
         count > 0
     }
 
     /// Returns the RAM offsets at which the cached blocks start.
-    pub(in crate::machine) fn begun(&self) -> Vec<u64> {
+    pub(in crate::machine) fn block_starts(&self) -> Vec<u64> {
         let mut starts = vec![];
         for (page, table) in self.table_of_page.iter().enumerate().filter(|(_, table)| **table != NONE) {
             let blocks = &self.blocks[*table as usize * SLOTS..][..SLOTS];
@@ -213,12 +213,12 @@ impl CodeCache {
     }
 
     /// Invalidates the blocks of the given pages, whose code has been overwritten.
-    pub(in crate::machine) fn forget(&mut self, ram_pages: Vec<u32>) {
+    pub(in crate::machine) fn invalidate_pages(&mut self, ram_pages: Vec<u32>) {
         for ram_page in ram_pages {
             let table = std::mem::replace(&mut self.table_of_page[ram_page as usize], NONE);
             if table != NONE {
                 self.blocks[table as usize * SLOTS..][..SLOTS].fill(Block::default());
-                self.free.push(place);
+                self.free.push(table);
             }
         }
     }
@@ -227,7 +227,7 @@ impl CodeCache {
 impl Op {
     /// Positions the operation at offset `at` of its page: sets `next`, and makes a pc-relative immediate
     /// relative to the start of the page.
-    pub(in crate::machine) fn placed(self, at: usize) -> Op {
+    pub(in crate::machine) fn at_offset(self, at: usize) -> Op {
         use Code::*;
         let imm = match self.code {
             // The sum cannot overflow, because the immediate either has at most 21 bits or is a multiple of
@@ -242,7 +242,7 @@ impl Op {
 impl Code {
     /// Returns whether the instruction is known at decode time to trap on this hart. Such an instruction
     /// consumes virtual time, unlike one that faults during execution.
-    pub(in crate::machine) fn traps_by_itself(self, hart: &Hart) -> bool {
+    pub(in crate::machine) fn traps_at_decode(self, hart: &Hart) -> bool {
         matches!(self, Code::Illegal | Code::Ecall | Code::Ebreak)
             || (self.is_float() && hart.mstatus & status::FS == 0)
     }

@@ -1,6 +1,6 @@
 //! Decodes 16-bit and 32-bit instructions into the compact [`Op`] form.
 
-use crate::machine::op::{Code, Op, SINK, alone};
+use crate::machine::op::{Code, Op, SINK, unfused_handler};
 use crate::machine::{bits, float};
 
 /// The encoding of Zihintpause's `pause`: a `fence` with predecessor set W and an empty successor set.
@@ -28,7 +28,7 @@ fn illegal(bits: u32, len: u8) -> Op {
         imm: bits as i32,
         len,
         next: 0,
-        run: alone(Code::Illegal),
+        handler: unfused_handler(Code::Illegal),
     }
 }
 
@@ -136,7 +136,16 @@ fn decode_32(w: u32, len: u8) -> Op {
     if code == Illegal {
         return illegal(w, len);
     }
-    Op { code, rd: if rd == 0 { SINK } else { rd }, rs1, rs2, imm, len, next: 0, run: alone(code) }
+    Op {
+        code,
+        rd: if rd == 0 { SINK } else { rd },
+        rs1,
+        rs2,
+        imm,
+        len,
+        next: 0,
+        handler: unfused_handler(code),
+    }
 }
 
 fn atomic(f5: u32, f3: u32, rs2: u8) -> Code {

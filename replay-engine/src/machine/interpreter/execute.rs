@@ -16,7 +16,7 @@ impl Machine {
     }
 
     #[inline(always)]
-    pub(in crate::machine) fn set(&mut self, n: u8, value: u64) {
+    pub(in crate::machine) fn set_x(&mut self, n: u8, value: u64) {
         self.hart.x[n as usize] = value;
     }
 
@@ -53,7 +53,7 @@ impl Machine {
             _ if op.code.is_float() => return self.execute_float(op, pc, next, host),
             _ => return self.execute_rare(op, pc, next, host),
         };
-        self.set(op.rd, value);
+        self.set_x(op.rd, value);
         Ok(next)
     }
 
@@ -70,13 +70,13 @@ impl Machine {
                 self.csr(op).ok_or_else(|| self.illegal(pc))?;
             }
             Ecall => return Err(Trap { cause: 8 + self.hart.mode as u64, tval: 0 }),
-            Ebreak if self.is_host_call(pc) => return Ok(self.call_host(host)),
+            Ebreak if self.is_semihosting_call(pc) => return Ok(self.handle_semihosting_call(host)),
             Ebreak => return Err(Trap { cause: BREAKPOINT, tval: pc }),
             FenceI => {
                 // Stores already invalidate decoded code, so only the cached fetch translation needs to be
                 // dropped.
                 self.hart.fetch_page = None;
-                self.here = NO_PAGE;
+                self.code_vpn = NO_PAGE;
             }
             Mret if self.hart.mode == Mode::Machine => {
                 self.hart.return_machine();
@@ -88,10 +88,10 @@ impl Machine {
                 self.update_paging();
                 return Ok(self.hart.sepc);
             }
-            Pause => self.end_turn(),
+            Pause => self.yield_time_slice(),
             Wfi if self.is_permitted(status::TW) => {
                 self.hart.is_idle = !self.hart.has_wakeup();
-                self.attention = true;
+                self.check_requested = true;
             }
             SfenceVma if self.is_permitted(status::TVM) => {
                 // The ASID operand is ignored, because TLB entries are not tagged with an address space.
@@ -99,7 +99,7 @@ impl Machine {
                     0 => self.flush_translations(),
                     register => {
                         self.hart.flush_page(self.x(register));
-                        self.fast.forget();
+                        self.fast_tlb.flush();
                     }
                 }
                 self.update_paging();
@@ -142,7 +142,7 @@ impl Machine {
         if replaces || op.rs1 != 0 {
             self.csr_write(csr, new)?;
         }
-        self.set(op.rd, old?);
+        self.set_x(op.rd, old?);
         Some(())
     }
 
@@ -169,7 +169,7 @@ impl Machine {
         let current = read(self).ok_or(access.access_fault(va))?;
         if is_load {
             self.hart.reservation = Some((at, current));
-            self.set(op.rd, current);
+            self.set_x(op.rd, current);
             return Ok(());
         }
         // As in QEMU, SC succeeds if the address and the value in memory are the same as at the LR.
@@ -182,10 +182,10 @@ impl Machine {
             };
             stored.ok_or(access.access_fault(va))?;
             if self.ram.has_stale_code() {
-                self.store_is_told(at + RAM_BASE, size as usize);
+                self.handle_tracked_store(at + RAM_BASE, size as usize);
             }
         }
-        self.set(op.rd, u64::from(!succeeds));
+        self.set_x(op.rd, u64::from(!succeeds));
         Ok(())
     }
 
@@ -228,7 +228,7 @@ impl Machine {
             }
         };
         self.store::<N>(va, new as u64, host)?;
-        self.set(op.rd, old as u64);
+        self.set_x(op.rd, old as u64);
         Ok(())
     }
 }

@@ -58,7 +58,7 @@ pub struct Op {
     /// `imm` of a pc-relative instruction is relative to the start of the page.
     pub next: u16,
     /// The index of the handler that executes this operation, either alone or fused with the next one.
-    pub run: u8,
+    pub handler: u8,
 }
 
 /// The number of [`Code`] variants with a dedicated handler, whose index is the variant's discriminant. The
@@ -71,7 +71,7 @@ pub(in crate::machine) const FENCE: u8 = DEDICATED_HANDLERS + 2;
 pub(in crate::machine) const PAIR: u8 = DEDICATED_HANDLERS + 3;
 
 /// Returns the index of the handler that executes `code` without fusion.
-pub(in crate::machine) fn alone(code: Code) -> u8 {
+pub(in crate::machine) fn unfused_handler(code: Code) -> u8 {
     match code {
         Code::Fence => FENCE,
         _ if code.is_bit_operation() => BITS,

@@ -5,7 +5,7 @@ use crate::machine::op::Op;
 use crate::machine::{Machine, bits};
 
 /// The result of executing an operation on the fast path.
-pub(in crate::machine) enum Done {
+pub(in crate::machine) enum Outcome {
     /// A value to write to `rd`.
     Value(u64),
     /// The operation finished and writes no register.
@@ -13,7 +13,7 @@ pub(in crate::machine) enum Done {
     /// The block ends, and execution continues at this offset from the start of the page.
     Jump(u64),
     /// The operation was not executed and needs the slow path.
-    Not,
+    SlowPath,
 }
 
 /// The inputs of an operation.
@@ -31,7 +31,7 @@ pub(in crate::machine) struct Operands<'a> {
 /// The fast path of one instruction. Each implementing type is named after its [`crate::machine::op::Code`]
 /// variant.
 pub(in crate::machine) trait Operation {
-    fn run(machine: &mut Machine, operands: Operands) -> Done;
+    fn run(machine: &mut Machine, operands: Operands) -> Outcome;
 }
 
 macro_rules! operations {
@@ -39,7 +39,7 @@ macro_rules! operations {
         pub(in crate::machine) struct $name;
         impl Operation for $name {
             #[inline(always)]
-            fn run($machine: &mut Machine, $operands: Operands) -> Done {
+            fn run($machine: &mut Machine, $operands: Operands) -> Outcome {
                 $done
             }
         }
@@ -48,7 +48,7 @@ macro_rules! operations {
 
 macro_rules! values {
     ($($name:ident: |$a:pat_param, $b:pat_param, $imm:pat_param| $value:expr;)*) => {
-        operations! { $($name: |_, Operands { a: $a, b: $b, imm: $imm, .. }| Done::Value($value);)* }
+        operations! { $($name: |_, Operands { a: $a, b: $b, imm: $imm, .. }| Outcome::Value($value);)* }
     };
 }
 
@@ -100,7 +100,7 @@ values! {
 macro_rules! branches {
     ($($name:ident: |$a:ident, $b:ident| $is_taken:expr;)*) => {
         operations! { $($name: |_, Operands { op, a: $a, b: $b, imm, .. }| {
-            Done::Jump(if $is_taken { imm } else { u64::from(op.next) })
+            Outcome::Jump(if $is_taken { imm } else { u64::from(op.next) })
         };)* }
     };
 }
@@ -117,9 +117,9 @@ branches! {
 macro_rules! loads {
     ($($name:ident($bytes:literal): |$raw:ident| $value:expr;)*) => {
         operations! { $($name: |machine, Operands { a, imm, .. }| {
-            match machine.load_known::<$bytes>(a.wrapping_add(imm)) {
-                Some($raw) => Done::Value($value),
-                None => Done::Not,
+            match machine.load_fast::<$bytes>(a.wrapping_add(imm)) {
+                Some($raw) => Outcome::Value($value),
+                None => Outcome::SlowPath,
             }
         };)* }
     };
@@ -138,9 +138,9 @@ loads! {
 macro_rules! stores {
     ($($name:ident($bytes:literal);)*) => {
         operations! { $($name: |machine, Operands { a, b, imm, .. }| {
-            match machine.store_known::<$bytes>(a.wrapping_add(imm), b) {
-                true => Done::Nothing,
-                false => Done::Not,
+            match machine.store_fast::<$bytes>(a.wrapping_add(imm), b) {
+                true => Outcome::Nothing,
+                false => Outcome::SlowPath,
             }
         };)* }
     };
@@ -154,19 +154,19 @@ stores! {
 }
 
 operations! {
-    Auipc: |_, Operands { page, imm, .. }| Done::Value(page.wrapping_add(imm));
+    Auipc: |_, Operands { page, imm, .. }| Outcome::Value(page.wrapping_add(imm));
     Jal: |machine, Operands { op, page, imm, .. }| {
-        machine.set(op.rd, page.wrapping_add(u64::from(op.next)));
-        Done::Jump(imm)
+        machine.set_x(op.rd, page.wrapping_add(u64::from(op.next)));
+        Outcome::Jump(imm)
     };
     Jalr: |machine, Operands { op, a, page, imm, .. }| {
-        machine.set(op.rd, page.wrapping_add(u64::from(op.next)));
-        Done::Jump((a.wrapping_add(imm) & !1).wrapping_sub(page))
+        machine.set_x(op.rd, page.wrapping_add(u64::from(op.next)));
+        Outcome::Jump((a.wrapping_add(imm) & !1).wrapping_sub(page))
     };
-    Fence: |_, _| Done::Nothing;
+    Fence: |_, _| Outcome::Nothing;
     // Bit manipulation is an out-of-line call, so that it does not slow down guests that never use it.
-    Bits: |_, Operands { op, a, b, imm, .. }| Done::Value(bits::execute(op.code, a, b, imm));
-    SlowPath: |_, _| Done::Not;
+    Bits: |_, Operands { op, a, b, imm, .. }| Outcome::Value(bits::execute(op.code, a, b, imm));
+    SlowPath: |_, _| Outcome::SlowPath;
 }
 
 fn divide_signed(a: i64, b: i64) -> i64 {

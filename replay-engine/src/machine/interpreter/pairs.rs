@@ -4,7 +4,7 @@
 
 use crate::machine::op::{Code, Op, PAIR};
 use crate::machine::operations::*;
-use crate::machine::threaded::{Handler, double};
+use crate::machine::threaded::{Handler, run_pair};
 
 /// The operand of a pair's second operation that is known to be the first operation's result.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ macro_rules! pairs {
             first: Code::$first,
             second: Code::$second,
             link: Link::$link,
-            handler: double::<$first, $second, { Link::$link as u8 }>,
+            handler: run_pair::<$first, $second, { Link::$link as u8 }>,
         },)*)*]
     };
 }
@@ -78,12 +78,12 @@ static PAIR_HANDLERS: [[[u8; CODES]; CODES]; 3] = {
 
 /// Fuses pairs in a basic block, greedily from the start. Only the handler index of a pair's first operation
 /// changes.
-pub(in crate::machine) fn pair_up(ops: &mut [Op]) {
+pub(in crate::machine) fn fuse_pairs(ops: &mut [Op]) {
     let mut at = 0;
     while let [first, second, ..] = &mut ops[at..] {
         match pair(first, second) {
             Some(number) => {
-                first.run = number;
+                first.handler = number;
                 at += 2;
             }
             None => at += 1,
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
     use crate::machine::code::Page;
     use crate::machine::hart::Hart;
-    use crate::machine::op::{SINK, alone};
+    use crate::machine::op::{SINK, unfused_handler};
     use crate::machine::ram::Ram;
-    use crate::machine::threaded::go;
+    use crate::machine::threaded::run_block;
     use crate::machine::{Machine, Nobody, RAM_BASE};
     use crate::schedule::Seeded;
 
@@ -128,7 +128,16 @@ mod tests {
             1 => random.below(64) as i32 - 32,
             _ => random.draw() as i32,
         };
-        Op { code, rd: if rd == 0 { SINK } else { rd }, rs1, rs2, imm, len: 4, next, run: alone(code) }
+        Op {
+            code,
+            rd: if rd == 0 { SINK } else { rd },
+            rs1,
+            rs2,
+            imm,
+            len: 4,
+            next,
+            handler: unfused_handler(code),
+        }
     }
 
     fn value(random: &mut Seeded) -> u64 {
@@ -142,14 +151,14 @@ mod tests {
     /// Executes the operations and returns all their observable effects.
     fn outcome(ops: &[Op], x: &[u64; 5], machine: &mut Machine) -> impl PartialEq + std::fmt::Debug + use<> {
         machine.hart.x[..5].copy_from_slice(x);
-        machine.pause = u64::MAX;
+        machine.chain_limit = u64::MAX;
         let data: Vec<u8> = (0..=u8::MAX).cycle().take(4096).collect();
         assert!(machine.ram.write(DATA - RAM_BASE, &data).is_some());
-        let page = Page::apart(RAM_BASE, ops);
-        let unexecuted = page.ops_at(go(machine, ops, &page, REMAINING)).len();
+        let page = Page::uncached(RAM_BASE, ops);
+        let unexecuted = page.decode_range(run_block(machine, ops, &page, REMAINING)).len();
         let pc = (unexecuted == 0).then_some(machine.hart.pc);
         let registers = machine.hart.x[..32].to_vec();
-        (unexecuted, machine.left, pc, registers, machine.ram.page(DATA_PAGE).to_vec())
+        (unexecuted, machine.remaining, pc, registers, machine.ram.page(DATA_PAGE).to_vec())
     }
 
     #[test]
@@ -172,8 +181,8 @@ mod tests {
             }
             let x = [0, value(&mut random), value(&mut random), value(&mut random), value(&mut random)];
             let unfused = outcome(&ops, &x, &mut machine);
-            pair_up(&mut ops);
-            let pair = usize::from(ops[0].run - PAIR);
+            fuse_pairs(&mut ops);
+            let pair = usize::from(ops[0].handler - PAIR);
             counts[pair] += 1;
             assert_eq!(outcome(&ops, &x, &mut machine), unfused, "{ops:?} with {x:x?}");
         }

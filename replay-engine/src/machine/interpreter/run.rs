@@ -10,13 +10,13 @@ use crate::machine::code::{self, BLOCK_MAX, CodeCache, Page};
 use crate::machine::hart::Trap;
 use crate::machine::op::Op;
 use crate::machine::page_table::NO_PAGE;
-use crate::machine::threaded::{self, CHAIN};
+use crate::machine::threaded::{self, CHAIN_MAX};
 use crate::machine::{Exit, Machine, Outside, RAM_BASE};
 
 /// The number of instructions between polls for a stop request from the host, which is a fraction of a
 /// millisecond. Each poll costs as much as a few hundred instructions, because its code is not in the CPU's
 /// caches.
-pub(in crate::machine) const LOOK: u64 = 1 << 17;
+pub(in crate::machine) const POLL_INTERVAL: u64 = 1 << 17;
 
 /// The icounts at which a run ends.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +25,7 @@ pub(in crate::machine) struct Bounds {
     pub until: u64,
     /// The soft limit. The run ends after the first block that reaches this icount. That is cheaper than
     /// truncating the block, which requires copying it and later decoding its remainder.
-    pub enough: u64,
+    pub target: u64,
 }
 
 impl Machine {
@@ -39,9 +39,9 @@ impl Machine {
     ) -> Exit {
         // Move the code cache out of `self`, so that its blocks can be borrowed while the machine is
         // modified.
-        let mut cache = std::mem::take(&mut self.code);
+        let mut cache = std::mem::take(&mut self.code_cache);
         let exit = self.run_blocks::<TRACE>(&mut cache, bounds, host);
-        self.code = cache;
+        self.code_cache = cache;
         exit
     }
 
@@ -49,13 +49,13 @@ impl Machine {
     fn run_blocks<const TRACE: bool>(
         &mut self,
         cache: &mut CodeCache,
-        Bounds { until, enough }: Bounds,
+        Bounds { until, target }: Bounds,
         host: &mut dyn Outside,
     ) -> Exit {
         // `bound` is the icount at which the run or the time slice ends. The current icount is `bound -
         // budget`. The icount and pc are kept in locals, and are written back before calling any code that
         // reads them.
-        let mut bound = until.min(self.harts.slice_end());
+        let mut bound = until.min(self.scheduler.slice_end());
         let (mut pc, mut budget) = (self.hart.pc, bound.saturating_sub(self.icount));
         // `next_poll` is the icount of the next poll for a stop request. `check_at` is the value of `budget`
         // at that poll or at the soft limit, whichever comes first.
@@ -64,35 +64,35 @@ impl Machine {
         loop {
             // Check the icount before handling events. An interrupt that the last instruction made pending is
             // then always taken at the start of the next run, regardless of why this run ends.
-            if self.attention || budget <= check_at {
+            if self.check_requested || budget <= check_at {
                 (self.hart.pc, self.icount) = (pc, bound - budget);
-                if self.icount >= enough {
+                if self.icount >= target {
                     return Exit::Budget;
                 }
                 let poll_host = self.icount >= next_poll;
                 if poll_host {
-                    next_poll = self.icount + LOOK;
+                    next_poll = self.icount + POLL_INTERVAL;
                 }
-                if let Some(exit) = self.attend(cache, host, poll_host) {
+                if let Some(exit) = self.poll_events(cache, host, poll_host) {
                     return exit;
                 }
                 pc = self.hart.pc;
-                bound = until.min(self.harts.slice_end());
+                bound = until.min(self.scheduler.slice_end());
                 budget = bound - self.icount;
-                check_at = budget.saturating_sub(next_poll.min(enough) - self.icount);
+                check_at = budget.saturating_sub(next_poll.min(target) - self.icount);
             }
             if TRACE {
                 (self.hart.pc, self.icount) = (pc, bound - budget);
-                if self.look_out() {
+                if self.call_debug_hook() {
                     return Exit::Stopped;
                 }
                 if let Some(trace) = &mut self.trace {
-                    *trace = (trace.rotate_left(1) ^ self.hart.quick_fold()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                    *trace = (trace.rotate_left(1) ^ self.hart.trace_checksum()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 }
             }
             // Set if `ops` is a temporary copy instead of a block in the code cache.
             let mut is_uncached = false;
-            let mut ops = if pc >> 12 == self.here { cache.block(pc) } else { &[] };
+            let mut ops = if pc >> 12 == self.code_vpn { cache.block(pc) } else { &[] };
             if ops.is_empty() {
                 (self.hart.pc, self.icount) = (pc, bound - budget);
                 ops = match self.enter(cache, pc) {
@@ -113,25 +113,25 @@ impl Machine {
             let truncated;
             let max_ops = if TRACE { 1 } else { budget };
             if ops.len() as u64 > max_ops {
-                truncated = code::cut(ops, max_ops as usize);
+                truncated = code::truncate(ops, max_ops as usize);
                 ops = &truncated;
                 is_uncached = true;
             }
             budget = budget.wrapping_sub(ops.len() as u64);
-            let page = if is_uncached { Page::apart(pc, ops) } else { cache.page(pc) };
+            let page = if is_uncached { Page::uncached(pc, ops) } else { cache.page(pc) };
             // Stop chaining before a block might need truncating, and before the next check is due.
             let min_budget = BLOCK_MAX as u64;
-            self.pause = if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN)).max(min_budget) };
+            self.chain_limit = if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN_MAX)).max(min_budget) };
             pc = loop {
-                let unexecuted = page.ops_at(threaded::go(self, ops, &page, budget));
-                budget = self.left;
+                let unexecuted = page.decode_range(threaded::run_block(self, ops, &page, budget));
+                budget = self.remaining;
                 // `op` needs the slow path, and `rest` is the remainder of its block.
                 let [op, rest @ ..] = unexecuted else { break self.hart.pc };
                 let next = page.at.wrapping_add(u64::from(op.next));
                 self.hart.pc = next.wrapping_sub(u64::from(op.len));
                 self.icount = bound - budget - unexecuted.len() as u64;
                 match self.execute(*op, next, host) {
-                    Ok(to) if to == next && !self.attention && self.here == page.at >> 12 => {
+                    Ok(to) if to == next && !self.check_requested && self.code_vpn == page.at >> 12 => {
                         if rest.is_empty() {
                             break next;
                         }
@@ -143,7 +143,7 @@ impl Machine {
                     }
                     Err(trap) => {
                         budget += rest.len() as u64;
-                        if !op.code.traps_by_itself(&self.hart) {
+                        if !op.code.traps_at_decode(&self.hart) {
                             self.account_fault();
                         }
                         break self.trap(trap);
@@ -163,7 +163,7 @@ impl Machine {
 
     /// Takes a trap and returns the address of its handler.
     fn trap(&mut self, trap: Trap) -> u64 {
-        self.note_trap(trap, self.icount + 1);
+        self.record_trap(trap, self.icount + 1);
         self.hart.enter_trap(trap.cause, trap.tval);
         self.update_paging();
         self.hart.pc
@@ -179,30 +179,30 @@ impl Machine {
         let ppn = self.fetch_ppn(pc)?;
         if self.ram.has_stale_code() {
             // The page-table walk has set an A bit in a page with decoded code, which could be this page.
-            cache.forget(self.ram.take_stale_code());
+            cache.invalidate_pages(self.ram.take_stale_code());
         }
         let at = pc as usize & 0xfff;
         if self.hart.fetch_page.is_none() {
-            self.here = NO_PAGE;
-            return Ok(Some(crate::machine::decode::decode(self.fetch_bits(pc)?).placed(at)));
+            self.code_vpn = NO_PAGE;
+            return Ok(Some(crate::machine::decode::decode(self.fetch_bits(pc)?).at_offset(at)));
         }
         let from = (ppn << 12).wrapping_sub(RAM_BASE);
         let ram_page = (from >> 12) as u32;
         let Some(bytes) = self.ram.slice(from, 4096) else {
             // The page is outside RAM, so the fetch either reads ROM or faults.
             let bits = self.fetch_bits(pc)?;
-            self.here = NO_PAGE;
-            return Ok(Some(crate::machine::decode::decode(bits).placed(at)));
+            self.code_vpn = NO_PAGE;
+            return Ok(Some(crate::machine::decode::decode(bits).at_offset(at)));
         };
         cache.enter(ram_page);
-        self.here = pc >> 12;
+        self.code_vpn = pc >> 12;
         if cache.block(pc).is_empty() {
             if !cache.decode_block(ram_page, bytes, at) {
-                return Ok(Some(crate::machine::decode::decode(self.fetch_bits(pc)?).placed(at)));
+                return Ok(Some(crate::machine::decode::decode(self.fetch_bits(pc)?).at_offset(at)));
             }
             let end = cache.block(pc).last().map_or(at, |op| usize::from(op.next));
             if self.ram.mark_code(ram_page, at, end) {
-                self.fast.forget_stores_to(ram_page as usize);
+                self.fast_tlb.flush_stores_to(ram_page as usize);
             }
         }
         Ok(None)

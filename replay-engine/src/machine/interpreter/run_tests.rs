@@ -3,7 +3,7 @@
 use crate::machine::hart::Hart;
 use crate::machine::harts::QUANTUM;
 use crate::machine::ram::Ram;
-use crate::machine::run::LOOK;
+use crate::machine::run::POLL_INTERVAL;
 use crate::machine::{Exit, Machine, Nobody, Outside, RAM_BASE};
 use crate::schedule::Seeded;
 use heddle_proto::ClockKind;
@@ -136,20 +136,23 @@ fn stop_request_is_polled_in_time_at_a_block_boundary() {
     // instructions.
     let mut code = vec![1 << 20 | 5 << 15 | 5 << 7 | 0x13; 100];
     code.push(jump_back(code.len()));
-    let end = 16 * LOOK;
+    let end = 16 * POLL_INTERVAL;
     for harts in [1, 3] {
         let mut uninterrupted = machine(&code, harts);
         run_to(&mut uninterrupted, end);
         for at in 2..7 {
             let mut m = machine(&code, harts);
             let mut host = StopsAt { polls: 0, at };
-            assert_eq!(m.run_about(12 * LOOK, 18 * LOOK, &mut host), Exit::Stopped);
+            assert_eq!(m.run_about(12 * POLL_INTERVAL, 18 * POLL_INTERVAL, &mut host), Exit::Stopped);
             assert_eq!(host.polls, at);
             // The first poll happens before the first instruction.
             let icount = m.icount();
-            assert!(icount <= (at - 1) * (LOOK + OVERSHOOT_MAX), "stopped at {icount}, after {at} polls");
+            assert!(
+                icount <= (at - 1) * (POLL_INTERVAL + OVERSHOOT_MAX),
+                "stopped at {icount}, after {at} polls"
+            );
             if at == 2 || harts == 1 {
-                assert!(icount >= (at - 1) * LOOK, "stopped at {icount}, after {at} polls");
+                assert!(icount >= (at - 1) * POLL_INTERVAL, "stopped at {icount}, after {at} polls");
                 let offset = m.hart().pc - RAM_BASE;
                 assert!([0, 4 * 63].contains(&offset), "stopped at {offset:#x}");
             }
@@ -168,10 +171,10 @@ fn stop_request_is_polled_in_time_while_guest_keeps_trapping() {
     for at in 2..5 {
         let mut m = machine(&[auipc_x6, csrw_mtvec_x6, ecall], 1);
         let mut host = StopsAt { polls: 0, at };
-        assert_eq!(m.run_about(12 * LOOK, 18 * LOOK, &mut host), Exit::Stopped);
+        assert_eq!(m.run_about(12 * POLL_INTERVAL, 18 * POLL_INTERVAL, &mut host), Exit::Stopped);
         let icount = m.icount();
         assert!(
-            (at - 1) * LOOK <= icount && icount <= (at - 1) * (LOOK + OVERSHOOT_MAX),
+            (at - 1) * POLL_INTERVAL <= icount && icount <= (at - 1) * (POLL_INTERVAL + OVERSHOOT_MAX),
             "stopped at {icount}"
         );
     }

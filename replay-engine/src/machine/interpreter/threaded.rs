@@ -13,7 +13,7 @@ use crate::machine::operations::*;
 use crate::machine::pairs::{Link, PAIRS};
 
 /// The inner loop stops chaining to further blocks after this many instructions.
-pub(in crate::machine) const CHAIN: u64 = 1024;
+pub(in crate::machine) const CHAIN_MAX: u64 = 1024;
 
 /// The unexecuted operations of a block, encoded by [`Page::encode_range`]. The first of them needs the slow
 /// path. The value 0 means that the block finished and execution continues at the hart's pc.
@@ -49,9 +49,14 @@ static HANDLERS: [Handler; 256] = {
 
 /// Enters the inner loop by calling the [`Handler`] of the first operation in `ops`.
 #[inline(always)]
-pub(in crate::machine) fn go(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted {
+pub(in crate::machine) fn run_block(
+    machine: &mut Machine,
+    ops: &[Op],
+    page: &Page,
+    budget: u64,
+) -> Unexecuted {
     match ops.first() {
-        Some(first) => HANDLERS[first.run as usize](machine, ops, page, budget),
+        Some(first) => HANDLERS[first.handler as usize](machine, ops, page, budget),
         None => 0,
     }
 }
@@ -60,10 +65,10 @@ fn run_single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, budg
     let [op, rest @ ..] = ops else { return 0 };
     let (a, b, imm) = (machine.x(op.rs1), machine.x(op.rs2), op.imm as i64 as u64);
     match O::run(machine, Operands { op, a, b, imm, page: page.at }) {
-        Done::Value(value) => machine.set(op.rd, value),
-        Done::Nothing => {}
-        Done::Jump(to) => return jump(machine, to, page, budget),
-        Done::Not => return exit_to_slow_path(machine, ops, page, budget),
+        Outcome::Value(value) => machine.set_x(op.rd, value),
+        Outcome::Nothing => {}
+        Outcome::Jump(to) => return jump(machine, to, page, budget),
+        Outcome::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
     }
     next(machine, op, rest, page, budget)
 }
@@ -71,7 +76,7 @@ fn run_single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, budg
 /// Executes a fused pair of operations. `LINK` is a [`Link`] cast to `u8`. A linked operand is passed
 /// directly from the first operation to the second, because reloading a value that was just stored is slower
 /// than most operations.
-pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK: u8>(
+pub(in crate::machine) fn run_pair<First: Operation, Second: Operation, const LINK: u8>(
     machine: &mut Machine,
     ops: &[Op],
     page: &Page,
@@ -80,13 +85,13 @@ pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK
     let [op, rest @ ..] = ops else { return 0 };
     let (a, b, imm) = (machine.x(op.rs1), machine.x(op.rs2), op.imm as i64 as u64);
     let value = match First::run(machine, Operands { op, a, b, imm, page: page.at }) {
-        Done::Value(value) => {
-            machine.set(op.rd, value);
+        Outcome::Value(value) => {
+            machine.set_x(op.rd, value);
             Some(value)
         }
-        Done::Nothing => None,
-        Done::Jump(to) => return jump(machine, to, page, budget),
-        Done::Not => return exit_to_slow_path(machine, ops, page, budget),
+        Outcome::Nothing => None,
+        Outcome::Jump(to) => return jump(machine, to, page, budget),
+        Outcome::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
     };
     let ops = rest;
     let [op, rest @ ..] = ops else { return 0 };
@@ -94,10 +99,10 @@ pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK
     let a = linked(Link::First).unwrap_or_else(|| machine.x(op.rs1));
     let b = linked(Link::Second).unwrap_or_else(|| machine.x(op.rs2));
     match Second::run(machine, Operands { op, a, b, imm: op.imm as i64 as u64, page: page.at }) {
-        Done::Value(value) => machine.set(op.rd, value),
-        Done::Nothing => {}
-        Done::Jump(to) => return jump(machine, to, page, budget),
-        Done::Not => return exit_to_slow_path(machine, ops, page, budget),
+        Outcome::Value(value) => machine.set_x(op.rd, value),
+        Outcome::Nothing => {}
+        Outcome::Jump(to) => return jump(machine, to, page, budget),
+        Outcome::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
     }
     next(machine, op, rest, page, budget)
 }
@@ -105,7 +110,7 @@ pub(in crate::machine) fn double<First: Operation, Second: Operation, const LINK
 #[inline(always)]
 fn next(machine: &mut Machine, last: &Op, rest: &[Op], page: &Page, budget: u64) -> Unexecuted {
     match rest.first() {
-        Some(next) => HANDLERS[next.run as usize](machine, rest, page, budget),
+        Some(next) => HANDLERS[next.handler as usize](machine, rest, page, budget),
         None => fall_through(machine, last, page, budget),
     }
 }
@@ -120,20 +125,20 @@ fn fall_through(machine: &mut Machine, last: &Op, page: &Page, budget: u64) -> U
 /// decoded and the budget exceeds `Machine::chain_limit`. Otherwise returns to the outer loop.
 #[inline(always)]
 fn jump(machine: &mut Machine, to: u64, page: &Page, budget: u64) -> Unexecuted {
-    if budget > machine.pause
+    if budget > machine.chain_limit
         && let Some(ops) = page.block(to)
         && let Some(first) = ops.first()
     {
-        return HANDLERS[first.run as usize](machine, ops, page, budget.wrapping_sub(ops.len() as u64));
+        return HANDLERS[first.handler as usize](machine, ops, page, budget.wrapping_sub(ops.len() as u64));
     }
     machine.hart.pc = page.at.wrapping_add(to);
-    machine.left = budget;
+    machine.remaining = budget;
     0
 }
 
 #[cold]
 #[inline(never)]
 fn exit_to_slow_path(machine: &mut Machine, unexecuted: &[Op], page: &Page, budget: u64) -> Unexecuted {
-    machine.left = budget;
-    page.place(unexecuted)
+    machine.remaining = budget;
+    page.encode_range(unexecuted)
 }

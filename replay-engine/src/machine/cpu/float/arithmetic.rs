@@ -79,7 +79,7 @@ pub fn divide<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
         (Finite(a), Finite(b)) => {
             // Divide a 128-bit dividend by a 64-bit divisor. The quotient has 64 or 65 bits, and the
             // remainder becomes the sticky bit.
-            let (a, b) = (a.lead_at(127), b.lead_at(63));
+            let (a, b) = (a.normalize_to(127), b.normalize_to(63));
             let (quotient, rest) = (a.significand / b.significand, a.significand % b.significand);
             let significand = quotient | u128::from(rest != 0);
             Finite(Number { negative, exponent: a.exponent - b.exponent, significand })
@@ -99,8 +99,8 @@ pub fn square_root<F: Format>(a: u64, env: &mut Environment) -> u64 {
     let root = match Value::unpack::<F>(a) {
         Value::Finite(number) if !number.negative => {
             // Normalize so that the exponent is even and the integer square root has 64 bits.
-            let high = number.lead_at(127);
-            let even = if high.exponent % 2 == 0 { high } else { number.lead_at(126) };
+            let high = number.normalize_to(127);
+            let even = if high.exponent % 2 == 0 { high } else { number.normalize_to(126) };
             let root = even.significand.isqrt();
             let significand = root | u128::from(root * root != even.significand);
             Value::Finite(Number { negative: false, exponent: even.exponent / 2, significand })
@@ -155,7 +155,7 @@ fn rounded_sum<F: Format>(a: Value, b: Value, env: &mut Environment) -> u64 {
 /// Many leading bits can cancel only if the exponents differ by at most one. Aligning the operands then loses
 /// nothing, because a product uses at most 106 of the 127 bits.
 fn finite_sum(a: Number, b: Number) -> Option<Number> {
-    let (a, b) = (a.lead_at(ALIGNED_LEADING_BIT), b.lead_at(ALIGNED_LEADING_BIT));
+    let (a, b) = (a.normalize_to(ALIGNED_LEADING_BIT), b.normalize_to(ALIGNED_LEADING_BIT));
     let a_is_larger = (a.exponent, a.significand) >= (b.exponent, b.significand);
     let (large, small) = if a_is_larger { (a, b) } else { (b, a) };
     let distance = large.exponent.abs_diff(small.exponent);

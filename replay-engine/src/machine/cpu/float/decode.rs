@@ -11,7 +11,7 @@
 //! instruction, except that x0 as an integer destination becomes [`SINK`].
 
 use super::Rounding;
-use crate::machine::op::{Code, Op, SINK, alone};
+use crate::machine::op::{Code, Op, SINK, unfused_handler};
 
 /// The value of the `rm` field that selects the dynamic rounding mode in `frm`.
 pub(super) const DYNAMIC: u8 = 7;
@@ -43,7 +43,7 @@ pub(in crate::machine) fn decode(w: u32, len: u8) -> Option<Op> {
     let f3 = w >> 12 & 7;
     let op = |code: Code, imm: i32| {
         let rd = if code.writes_integer() && field(7) == 0 { SINK } else { field(7) };
-        Op { code, rd, rs1: field(15), rs2: field(20), imm, len, next: 0, run: alone(code) }
+        Op { code, rd, rs1: field(15), rs2: field(20), imm, len, next: 0, handler: unfused_handler(code) }
     };
     let offset = (w as i32) >> 20;
     match w & 0x7f {

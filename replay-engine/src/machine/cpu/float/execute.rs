@@ -134,7 +134,7 @@ impl Machine {
             FcvtFromL => convert::from_integer::<F>(x, Integer::LONG, env),
             FcvtFromLu => convert::from_integer::<F>(x, Integer::LONG_UNSIGNED, env),
             FmvFromX => x,
-            _ => return self.set(op.rd, integer::<F>(op.code, raw, b, env)),
+            _ => return self.set_x(op.rd, integer::<F>(op.code, raw, b, env)),
         };
         self.set_f(op.rd, F::boxed(result));
     }

@@ -63,7 +63,7 @@ impl Value {
 impl Number {
     /// Shifts the significand left until its leading one is at position `bit`, and adjusts the exponent to
     /// keep the value. The leading one must not already be above `bit`.
-    pub(super) fn lead_at(self, bit: u32) -> Number {
+    pub(super) fn normalize_to(self, bit: u32) -> Number {
         let up = bit - self.leading_bit();
         Number { significand: self.significand << up, exponent: self.exponent - up as i32, ..self }
     }
