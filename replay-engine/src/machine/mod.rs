@@ -7,45 +7,47 @@
 //! In these modules, *guest state* means the data that snapshots store and digests cover. Caches and
 //! host-side buffers are not guest state.
 
-mod astray;
 mod board;
 mod cpu;
+pub mod debug_hook;
 mod devices;
+mod hex_format;
 mod interpreter;
-pub mod lookout;
-mod shown;
+mod memory_view;
+mod trap_loop;
 mod version;
-mod view;
 
 use board::{disk, rom};
 pub use board::{fdt, loader, ram, symbols};
-pub(crate) use cpu::harts;
-use cpu::{fast, mode, page_table};
+pub(crate) use cpu::scheduler;
+use cpu::{fast_tlb, mode, page_table};
 pub use cpu::{float, hart, pmp};
 use devices::{
-    clint, htif, output, plic, rtc, semihosting, slots, uart, virtio, virtio_block, virtio_console,
-    virtio_net, virtio_rng, virtqueue,
+    clint, htif, output_checksum, plic, rtc, semihosting, uart, virtio, virtio_block, virtio_console,
+    virtio_net, virtio_rng, virtio_slots, virtqueue,
 };
-use interpreter::{bits, code, op, operations, pairs, run, threaded};
+use interpreter::{bitmanip, code_cache, op, operations, pairs, run, threaded};
 pub use interpreter::{decode, disasm};
 
-pub use astray::Astray;
 pub use disk::{Disk, SECTOR};
-pub(crate) use slots::Card;
+pub use memory_view::View;
+pub use trap_loop::Astray;
 pub use version::MachineVersion;
-pub use view::View;
 pub use virtio_net::FRAME_BYTES_MAX;
+pub(crate) use virtio_slots::Card;
+
+// TEMPORARY: old module paths.
+pub(crate) use self::{debug_hook as lookout, scheduler as harts};
 
 use crate::stored::stored;
 use crate::timer::Timers;
 use clint::Clint;
-use code::CodeCache;
-use fast::FastTlb;
+use code_cache::CodeCache;
+use debug_hook::Lookout;
+use fast_tlb::FastTlb;
 use hart::Hart;
-use harts::Scheduler;
 use heddle_proto::ClockKind;
 use htif::Htif;
-use lookout::Lookout;
 use page_table::NO_PAGE;
 use plic::Plic;
 use pmp::Regions;
@@ -53,6 +55,7 @@ use ram::Ram;
 use rom::Rom;
 use rtc::Rtc;
 use run::Bounds;
+use scheduler::Scheduler;
 use semihosting::Semihosting;
 use serde::Serialize;
 use uart::Uart;
@@ -199,7 +202,7 @@ pub struct Machine {
     /// Semihosting support, which is enabled only for guests without firmware. Not guest state.
     semihosting: Option<Semihosting>,
     /// The first trap of the latest chain of traps, used to diagnose trap loops. Not guest state.
-    first_trap: Option<astray::FirstTrap>,
+    first_trap: Option<trap_loop::FirstTrap>,
     /// Whether the guest shut down by requesting a reset. Not guest state.
     wants_reset: bool,
     /// The number of instructions that have faulted since this `Machine` was created. Not guest state.

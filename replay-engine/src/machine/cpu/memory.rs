@@ -4,7 +4,7 @@
 //! translation is off. A page that contains a PMP region boundary is never cached, so every access to it is
 //! checked.
 
-use crate::machine::fast::MmuIndex;
+use crate::machine::fast_tlb::MmuIndex;
 use crate::machine::hart::{Hart, TLB_ENTRIES, TlbEntry, Trap, envcfg, status};
 use crate::machine::mode::Mode;
 use crate::machine::page_table::{Access, Leaf, NO_PAGE, pte};

@@ -1,11 +1,11 @@
 //! The harts: registers, CSRs, floating point, memory protection, address translation and scheduling.
 
 pub(in crate::machine) mod csr;
-pub(in crate::machine) mod fast;
+pub(in crate::machine) mod fast_tlb;
 pub mod float;
 pub mod hart;
-pub(crate) mod harts;
 pub(in crate::machine) mod memory;
 pub(in crate::machine) mod mode;
 pub(in crate::machine) mod page_table;
 pub mod pmp;
+pub(crate) mod scheduler;

@@ -20,7 +20,7 @@ struct Registers {
     /// The software interrupt register. Bit 0 drives MSIP.
     msip: u32,
     /// The value of `mtime` at which MTIP is raised.
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     mtimecmp: u64,
     /// The current level of MTIP.
     timer_line: bool,

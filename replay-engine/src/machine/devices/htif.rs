@@ -18,8 +18,8 @@
 //!
 //! HTIF has no guest state of its own: `tohost` is in RAM, and the delay is an ordinary timer.
 
-use crate::machine::harts::QUANTUM;
 use crate::machine::ram::PAGE;
+use crate::machine::scheduler::QUANTUM;
 use crate::machine::{Machine, RAM_BASE};
 use crate::timer::{TimerClock, TimerId};
 

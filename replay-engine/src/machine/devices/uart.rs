@@ -1,7 +1,7 @@
 //! The 16550 UART, which serves as the guest's console. As in QEMU, transmission is instantaneous.
 
 use crate::machine::MachineVersion;
-use crate::machine::output::OutputChecksum;
+use crate::machine::output_checksum::OutputChecksum;
 use crate::stored::stored;
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -27,22 +27,22 @@ const IER_STATUS: u8 = 4;
 /// The state of the UART: registers, receive buffers and output checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Uart {
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     ier: u8,
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     lcr: u8,
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     mcr: u8,
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     scratch: u8,
     fifo_on: bool,
-    #[serde(serialize_with = "crate::machine::shown::bytes")]
+    #[serde(serialize_with = "crate::machine::hex_format::bytes")]
     divisor: [u8; 2],
     /// Whether the transmitter-empty interrupt is pending.
     sent_pending: bool,
-    #[serde(serialize_with = "crate::machine::shown::bytes")]
+    #[serde(serialize_with = "crate::machine::hex_format::bytes")]
     fifo: VecDeque<u8>,
-    #[serde(serialize_with = "crate::machine::shown::bytes")]
+    #[serde(serialize_with = "crate::machine::hex_format::bytes")]
     backlog: VecDeque<u8>,
     /// The checksum of all transmitted bytes.
     pub output: OutputChecksum,

@@ -51,14 +51,14 @@ pub enum VirtioWrite {
 /// The virtio-mmio registers and virtqueues of one device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Transport {
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     status: u32,
     features_select: u32,
     driver_features_select: u32,
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     driver_features: u64,
     queue_select: u32,
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     interrupt_status: u32,
     queues: Vec<Virtqueue>,
 }

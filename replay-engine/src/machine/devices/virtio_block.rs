@@ -56,7 +56,7 @@ pub struct Request {
     sector: u64,
     data: Vec<Segment>,
     data_is_writable: bool,
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     status_at: u64,
 }
 

@@ -3,7 +3,7 @@
 //! Input arrives in async events and is buffered until the driver provides receive buffers. As in QEMU, a
 //! bottom half sends the guest's output.
 
-use crate::machine::output::OutputChecksum;
+use crate::machine::output_checksum::OutputChecksum;
 use crate::machine::ram::Ram;
 use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::stored::stored;
@@ -25,7 +25,7 @@ const PRINT_BYTES_MAX: usize = 64 << 10;
 pub struct VirtioConsole {
     /// The virtio-mmio registers and the two queues.
     pub transport: Transport,
-    #[serde(serialize_with = "crate::machine::shown::bytes")]
+    #[serde(serialize_with = "crate::machine::hex_format::bytes")]
     backlog: VecDeque<u8>,
     /// The checksum of all console output.
     pub output: OutputChecksum,

@@ -29,7 +29,7 @@ pub struct DriverError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Segment {
     /// The guest-physical start address.
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     pub address: u64,
     /// The length in bytes.
     pub len: u32,
@@ -104,13 +104,13 @@ pub struct Virtqueue {
     /// Whether the driver has finished setting up the queue.
     pub is_ready: bool,
     /// The guest-physical address of the descriptor table.
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     pub descriptors: u64,
     /// The guest-physical address of the available ring.
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     pub available: u64,
     /// The guest-physical address of the used ring.
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     pub used: u64,
     next_available: u16,
     next_used: u16,

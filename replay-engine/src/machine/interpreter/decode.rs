@@ -1,7 +1,7 @@
 //! Decodes 16-bit and 32-bit instructions into the compact [`Op`] form.
 
 use crate::machine::op::{Code, Op, SINK, unfused_handler};
-use crate::machine::{bits, float};
+use crate::machine::{bitmanip, float};
 
 /// The encoding of Zihintpause's `pause`: a `fence` with predecessor set W and an empty successor set.
 const PAUSE: u32 = 0x0100_000f;
@@ -84,21 +84,21 @@ fn decode_32(w: u32, len: u8) -> Op {
             (5, 0x10) => (Srai, shamt6),
             (6, _) => (Ori, i_imm),
             (7, _) => (Andi, i_imm),
-            _ => bits::decode(w),
+            _ => bitmanip::decode(w),
         },
         0x1b => match (f3, f7) {
             (0, _) => (Addiw, i_imm),
             (1, 0) => (Slliw, shamt5),
             (5, 0) => (Srliw, shamt5),
             (5, 0x20) => (Sraiw, shamt5),
-            _ => bits::decode(w),
+            _ => bitmanip::decode(w),
         },
         0x33 => match f7 {
             0 => ([Add, Sll, Slt, Sltu, Xor, Srl, Or, And][f3 as usize], 0),
             1 => ([Mul, Mulh, Mulhsu, Mulhu, Div, Divu, Rem, Remu][f3 as usize], 0),
             0x20 if f3 == 0 => (Sub, 0),
             0x20 if f3 == 5 => (Sra, 0),
-            _ => bits::decode(w),
+            _ => bitmanip::decode(w),
         },
         0x3b => match (f7, f3) {
             (0, 0) => (Addw, 0),
@@ -111,7 +111,7 @@ fn decode_32(w: u32, len: u8) -> Op {
             (1, 5) => (Divuw, 0),
             (1, 6) => (Remw, 0),
             (1, 7) => (Remuw, 0),
-            _ => bits::decode(w),
+            _ => bitmanip::decode(w),
         },
         0x07 | 0x27 | 0x43 | 0x47 | 0x4b | 0x4f | 0x53 => {
             return float::decode::decode(w, len).unwrap_or_else(|| illegal(w, len));

@@ -1,7 +1,7 @@
 //! The interpreter, which decodes guest instructions into basic blocks and executes them as threaded code.
 
-pub(in crate::machine) mod bits;
-pub(in crate::machine) mod code;
+pub(in crate::machine) mod bitmanip;
+pub(in crate::machine) mod code_cache;
 pub mod decode;
 pub mod disasm;
 pub(in crate::machine) mod execute;
@@ -9,6 +9,4 @@ pub(in crate::machine) mod op;
 pub(in crate::machine) mod operations;
 pub(in crate::machine) mod pairs;
 pub(in crate::machine) mod run;
-#[cfg(test)]
-mod run_tests;
 pub(in crate::machine) mod threaded;

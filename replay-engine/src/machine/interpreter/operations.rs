@@ -2,7 +2,7 @@
 //! address translation.
 
 use crate::machine::op::Op;
-use crate::machine::{Machine, bits};
+use crate::machine::{Machine, bitmanip};
 
 /// The result of executing an operation on the fast path.
 pub(in crate::machine) enum Outcome {
@@ -165,7 +165,7 @@ operations! {
     };
     Fence: |_, _| Outcome::Nothing;
     // Bit manipulation is an out-of-line call, so that it does not slow down guests that never use it.
-    Bits: |_, Operands { op, a, b, imm, .. }| Outcome::Value(bits::execute(op.code, a, b, imm));
+    Bits: |_, Operands { op, a, b, imm, .. }| Outcome::Value(bitmanip::execute(op.code, a, b, imm));
     SlowPath: |_, _| Outcome::SlowPath;
 }
 

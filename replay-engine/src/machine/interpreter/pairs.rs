@@ -105,7 +105,7 @@ fn pair(first: &Op, second: &Op) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::code::Page;
+    use crate::machine::code_cache::Page;
     use crate::machine::hart::Hart;
     use crate::machine::op::{SINK, unfused_handler};
     use crate::machine::ram::Ram;

@@ -6,7 +6,7 @@
 //! truncated. Second, every instruction that can trap, make an interrupt pending or change address
 //! translation runs on the slow path ([`Machine::execute`]), and ends the block if it does any of these.
 
-use crate::machine::code::{self, BLOCK_MAX, CodeCache, Page};
+use crate::machine::code_cache::{self, BLOCK_MAX, CodeCache, Page};
 use crate::machine::hart::Trap;
 use crate::machine::op::Op;
 use crate::machine::page_table::NO_PAGE;
@@ -113,7 +113,7 @@ impl Machine {
             let truncated;
             let max_ops = if TRACE { 1 } else { budget };
             if ops.len() as u64 > max_ops {
-                truncated = code::truncate(ops, max_ops as usize);
+                truncated = code_cache::truncate(ops, max_ops as usize);
                 ops = &truncated;
                 is_uncached = true;
             }
@@ -208,3 +208,6 @@ impl Machine {
         Ok(None)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -7,7 +7,7 @@
 //! An unoptimized build uses one stack frame per operation, so [`CHAIN_MAX`] limits the depth.
 
 use crate::machine::Machine;
-use crate::machine::code::Page;
+use crate::machine::code_cache::Page;
 use crate::machine::op::{BITS, Code, FENCE, Op, PAIR};
 use crate::machine::operations::*;
 use crate::machine::pairs::{Link, PAIRS};

@@ -6,7 +6,7 @@
 //! other devices   from slot 7 downwards, in manifest order, as in QEMU
 //! ```
 
-use crate::machine::output::OutputChecksum;
+use crate::machine::output_checksum::OutputChecksum;
 use crate::machine::virtio::{Identity, Transport, VirtioWrite};
 use crate::machine::virtio_console::VirtioConsole;
 use crate::machine::virtio_net::VirtioNet;

@@ -8,7 +8,7 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutputChecksum {
     /// An order-dependent checksum of the bytes sent.
-    #[serde(serialize_with = "crate::machine::shown::hex")]
+    #[serde(serialize_with = "crate::machine::hex_format::hex")]
     pub fold: u64,
     /// The number of bytes sent.
     pub bytes: u64,

@@ -16,7 +16,7 @@
 //! - A machine with one hart has no time slices.
 
 use crate::machine::Machine;
-use crate::machine::fast::FastTlb;
+use crate::machine::fast_tlb::FastTlb;
 use crate::machine::hart::Hart;
 use crate::machine::page_table::NO_PAGE;
 use crate::machine::pmp::Regions;

@@ -1,9 +1,9 @@
 //! Tests of runs with a soft limit, and of stop requests from the host.
 
 use crate::machine::hart::Hart;
-use crate::machine::harts::QUANTUM;
 use crate::machine::ram::Ram;
 use crate::machine::run::POLL_INTERVAL;
+use crate::machine::scheduler::QUANTUM;
 use crate::machine::{Exit, Machine, Nobody, Outside, RAM_BASE};
 use crate::schedule::Seeded;
 use heddle_proto::ClockKind;
