@@ -189,7 +189,7 @@ pub struct Machine {
     /// Output of the UART and the virtio console that the host has not taken yet, in order. Not guest state.
     pub(crate) console: Vec<u8>,
     /// The icount of each console byte, if the host has enabled tracking. Not guest state.
-    printed_at: Option<Vec<u64>>,
+    console_icounts: Option<Vec<u64>>,
     /// Network frames that the guest has sent and the host has not taken yet. Not guest state.
     pub(crate) frames: Vec<Vec<u8>>,
     /// A running checksum of the registers before every instruction, if tracing is enabled. It detects
@@ -253,7 +253,7 @@ impl Machine {
             shutdown: None,
             submitted: vec![],
             console: vec![],
-            printed_at: None,
+            console_icounts: None,
             frames: vec![],
             trace: None,
             lookout: None,
@@ -449,18 +449,18 @@ impl Machine {
 
     /// Starts tracking the icount at which each console byte is written.
     pub fn note_console(&mut self) {
-        self.printed_at = Some(vec![]);
+        self.console_icounts = Some(vec![]);
     }
 
     /// Stops tracking console output. Returns, for each byte, the icount after the instruction that wrote it.
     pub fn take_printed_at(&mut self) -> Vec<u64> {
-        self.printed_at.take().unwrap_or_default()
+        self.console_icounts.take().unwrap_or_default()
     }
 
     /// Appends guest output to the console buffer.
     fn write_console(&mut self, bytes: &[u8]) {
         self.console.extend_from_slice(bytes);
-        if let Some(icounts) = &mut self.printed_at {
+        if let Some(icounts) = &mut self.console_icounts {
             icounts.extend(bytes.iter().map(|_| self.icount + 1));
         }
     }

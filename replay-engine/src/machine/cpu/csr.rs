@@ -155,7 +155,7 @@ impl Machine {
             }
             0xb00 => h.cycle_offset = value.wrapping_sub(h.icount_unless_inhibited(inhibit::CY, icount + 1)),
             0xb02 => {
-                h.instret_offset = value.wrapping_sub(h.icount_unless_inhibited(inhibit::IR, icount + 1))
+                h.instret_offset = value.wrapping_sub(h.icount_unless_inhibited(inhibit::IR, icount + 1));
             }
             _ => return None,
         }

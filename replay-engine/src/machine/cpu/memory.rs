@@ -245,8 +245,8 @@ impl Machine {
 
     fn translate_bytes(&mut self, va: u64, len: usize, access: Access) -> Result<[u64; 8], Trap> {
         let mut addresses = [0; 8];
-        for (i, piece) in addresses.iter_mut().enumerate().take(len) {
-            *piece = self.translate(va.wrapping_add(i as u64), access, 1)?;
+        for (i, address) in addresses.iter_mut().enumerate().take(len) {
+            *address = self.translate(va.wrapping_add(i as u64), access, 1)?;
         }
         Ok(addresses)
     }

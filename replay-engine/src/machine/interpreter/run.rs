@@ -52,9 +52,9 @@ impl Machine {
         Bounds { until, target }: Bounds,
         host: &mut dyn Outside,
     ) -> Exit {
-        // `bound` is the icount at which the run or the time slice ends. The current icount is `bound -
-        // budget`. The icount and pc are kept in locals, and are written back before calling any code that
-        // reads them.
+        // `bound` is the icount at which the run or the time slice ends. The current icount is
+        // `bound - budget`. The icount and pc are kept in locals, and are written back before calling any
+        // code that reads them.
         let mut bound = until.min(self.scheduler.slice_end());
         let (mut pc, mut budget) = (self.hart.pc, bound.saturating_sub(self.icount));
         // `next_poll` is the icount of the next poll for a stop request. `check_at` is the value of `budget`
@@ -87,7 +87,8 @@ impl Machine {
                     return Exit::Stopped;
                 }
                 if let Some(trace) = &mut self.trace {
-                    *trace = (trace.rotate_left(1) ^ self.hart.trace_checksum()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                    *trace = (trace.rotate_left(1) ^ self.hart.trace_checksum())
+                        .wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 }
             }
             // Set if `ops` is a temporary copy instead of a block in the code cache.
@@ -121,7 +122,8 @@ impl Machine {
             let page = if is_uncached { Page::uncached(pc, ops) } else { cache.page(pc) };
             // Stop chaining before a block might need truncating, and before the next check is due.
             let min_budget = BLOCK_MAX as u64;
-            self.chain_limit = if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN_MAX)).max(min_budget) };
+            self.chain_limit =
+                if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN_MAX)).max(min_budget) };
             pc = loop {
                 let unexecuted = page.decode_range(threaded::run_block(self, ops, &page, budget));
                 budget = self.remaining;
