@@ -4,8 +4,8 @@ pub mod restore;
 
 use crate::blocks::BlockCache;
 use crate::container::blocks_of;
-use crate::qemu::brought;
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::uploaded;
 use anyhow::{Context, Result};
 use heddle_archive::push::push;
 use heddle_archive::verify::verify;
@@ -114,9 +114,9 @@ pub async fn keep_emulator(
     builds: &[QemuBuild],
     manifest: &Manifest,
 ) -> Result<Option<Vec<RecordingId>>> {
-    let is_emulator = manifest.labels.contains_key(brought::EMULATOR);
+    let is_emulator = manifest.labels.contains_key(uploaded::EMULATOR);
     if manifest.qemu().is_none() || is_emulator {
         return Ok(None);
     }
-    brought::keep(store, builds, &manifest.build).await.map(Some)
+    uploaded::keep(store, builds, &manifest.build).await.map(Some)
 }

@@ -8,7 +8,7 @@ use crate::builtin;
 use crate::console::{Console, Watermarks};
 use crate::control::Control;
 use crate::qemu;
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;

@@ -13,11 +13,14 @@ pub mod console;
 pub mod container;
 pub mod control;
 pub mod delivery;
-pub mod given;
 pub mod guest;
-mod memory;
+pub mod input_file;
 mod metrics;
 pub mod qemu;
+pub mod recovery;
+mod slots;
 pub mod transfer;
-mod turns;
 pub mod worker;
+
+// TEMPORARY: old path.
+pub use input_file as given;

@@ -2,7 +2,7 @@
 
 use crate::blocks::BlockCache;
 use crate::container::{Container, Summary, Writer, blocks_of};
-use crate::delivery::again::Again;
+use crate::delivery::import::Again;
 use crate::delivery::rewrite::window_of;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

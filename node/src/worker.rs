@@ -1,19 +1,21 @@
 //! The worker: takes leases, runs them, reports verdicts, shows life.
 
+mod memory;
+
 use crate::archive;
 use crate::blocks::BlockCache;
 use crate::builtin::index::index;
 use crate::builtin::replay::{Span as Part, lockstep, ready};
 use crate::control::Control;
 use crate::guest::{self, Screens};
-use crate::memory::{Memory, Need};
 use crate::metrics::METRICS;
 use crate::qemu;
-use crate::qemu::brought::Brought;
-use crate::qemu::builds::{self, QemuBuild};
 use crate::qemu::doctor::Unable;
+use crate::qemu::install::builds::{self, QemuBuild};
+use crate::qemu::install::uploaded::Brought;
 use crate::qemu::task::Means;
-use crate::turns::{Turn, Turns};
+use crate::slots::{Turn, Turns};
+use crate::worker::memory::{Memory, Need};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::channel::{self, Channel};
 use heddle_link::serve::Ready;

@@ -2,7 +2,7 @@
 
 use super::pack;
 use crate::blocks::BlockCache;
-use crate::delivery::again::Again;
+use crate::delivery::import::Again;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::{Entry, PackPart, is_current, labels_of, object_number, rechained};
 use heddle_archive::history::History;

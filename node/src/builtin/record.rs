@@ -3,8 +3,8 @@
 use crate::blocks::{IMAGE_BYTES_MAX, put_image};
 use crate::builtin::network::{Netdev, Network};
 use crate::console::{AbortOnDrop, Console, Watermarks};
-use crate::delivery::out::{Length, Out};
 use crate::delivery::series::{Kept, Series};
+use crate::delivery::writer::{Length, Out};
 use crate::metrics::METRICS;
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;

@@ -1,14 +1,17 @@
-//! A recording's way into the store: [`chunker`] > [`outbox`] > [`upload`]. [`live`] is what the two
-//! kinds of recordings share of it, [`series`] what changes where only the last part is kept; [`recover`] delivers
-//! what dead recorders left.
+//! Delivers a recording to the store: [`writer`] > [`chunker`] > [`outbox`] > [`upload`].
+//!
+//! [`live`] sets up this pipeline for either emulator. [`series`] rotates recordings for `--keep-last`.
+//! [`import`] stores an existing recording, and [`rewrite`] compacts the chunks of a sealed recording.
 
-pub mod again;
 pub mod chunker;
-pub mod life;
+pub mod heartbeat;
+pub mod import;
 pub mod live;
-pub mod out;
 pub mod outbox;
-pub mod recover;
 pub mod rewrite;
 pub mod series;
 pub mod upload;
+pub mod writer;
+
+// TEMPORARY: old paths.
+pub use {crate::recovery as recover, heartbeat as life, writer as out};

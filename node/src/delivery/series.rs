@@ -2,7 +2,7 @@
 
 use crate::console::Watermarks;
 use crate::delivery::live::Live;
-use crate::delivery::out::{Ask, Length, Out, later};
+use crate::delivery::writer::{Ask, Length, Out, later};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::{Hash, Manifest, Position, RecordingId};

@@ -4,7 +4,7 @@ use super::JOB;
 use crate::blocks::BlockCache;
 use crate::builtin::network::Netdev;
 use crate::builtin::record::{NamedFile, RecordRequest};
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::record::{Planned, QemuRequest};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

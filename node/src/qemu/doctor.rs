@@ -3,11 +3,11 @@
 
 use crate::blocks::BlockCache;
 use crate::control::Control;
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::process::event_reader::Pump;
+use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
-use crate::qemu::pump::Pump;
 use crate::qemu::replay::replay;
-use crate::qemu::scratch::{Contents, Scratch};
 use crate::qemu::self_test::SelfTest;
 use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::QemuSpan;

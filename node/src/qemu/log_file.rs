@@ -2,7 +2,7 @@
 
 use crate::console::Watermarks;
 use crate::delivery::live::Live;
-use crate::qemu::builds::dialect_of;
+use crate::qemu::install::builds::dialect_of;
 use crate::qemu::record::{Planned, prepare};
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;

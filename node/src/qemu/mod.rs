@@ -1,31 +1,24 @@
-//! Real QEMU: its processes, its files, its recordings and replays.
+//! Records, replays, indexes, compares and debugs guests in QEMU, which runs as a child process.
+//!
+//! The files in this folder build on three subfolders, each of which imports only those before it:
+//! [`snapshot`] (saved states), [`process`] (one running QEMU) and [`install`] (the available QEMU programs).
 
-mod begin;
-pub mod brought;
-pub mod builds;
-pub mod difference;
+pub mod compare;
+pub mod debug;
 pub mod doctor;
-mod driver;
-pub mod firmware;
-mod flat;
-pub mod gdb;
-pub mod hunt;
-mod installed;
+pub mod install;
 pub mod log_file;
-mod modules;
 pub mod process;
-pub mod pump;
-pub mod qcow2;
-pub mod qmp;
 pub mod record;
 pub mod replay;
-pub mod ring;
-pub mod room;
-pub mod sandbox;
-pub mod scratch;
 pub mod self_test;
 pub mod snapshot;
 pub mod span;
-pub mod stepped;
+pub mod stepper;
 pub mod task;
-mod typing;
+
+// TEMPORARY: old paths.
+pub use {
+    debug as gdb, install::builds, install::uploaded as brought, process::namespace as room, process::ring,
+    process::sandbox, snapshot::qcow2, stepper as stepped,
+};

@@ -1,8 +1,15 @@
 //! A running QEMU: started with the tap, bounded, and always reaped.
 
-use crate::qemu::qmp::Qmp;
-use crate::qemu::ring::{Mode, Ring, Stage, write_tap};
-use crate::qemu::sandbox::{self, Room, Starter};
+pub mod event_reader;
+pub mod namespace;
+pub mod qmp;
+pub mod ring;
+pub mod sandbox;
+pub mod scratch;
+
+use crate::qemu::process::qmp::Qmp;
+use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
+use crate::qemu::process::sandbox::{Room, Starter};
 use anyhow::{Context, Result, bail};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};

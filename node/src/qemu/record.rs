@@ -1,23 +1,27 @@
 //! Recording a QEMU of the user's, live.
 
+mod driver;
+mod flatten;
+mod initial_state;
+mod input;
+
 use crate::blocks::put_image;
 use crate::builtin::record::store_empty;
 use crate::console::{AbortOnDrop, Console, Watermarks};
-use crate::delivery::out::Length;
 use crate::delivery::series::{Kept, Series};
-use crate::given;
-use crate::qemu::begin;
-use crate::qemu::builds::QemuBuild;
+use crate::delivery::writer::Length;
+use crate::input_file;
 use crate::qemu::doctor::ensure_able;
-use crate::qemu::driver::{Driver, NO_STOP, NeverRan};
-use crate::qemu::firmware;
-use crate::qemu::flat::flatten;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::firmware;
+use crate::qemu::process::sandbox::Room;
+use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{Launch, Process};
-use crate::qemu::qcow2::Qcow2;
-use crate::qemu::sandbox::Room;
-use crate::qemu::scratch::Scratch;
+use crate::qemu::record::driver::{Driver, NO_STOP, NeverRan};
+use crate::qemu::record::flatten::flatten;
+use crate::qemu::record::input::{Taken, type_all};
+use crate::qemu::snapshot::qcow2::Qcow2;
 use crate::qemu::span::PROLOGUE_EVENTS;
-use crate::qemu::typing::{Taken, type_all};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -115,12 +119,12 @@ pub fn plan(command: &[String], by_rule: bool, manner: Manner) -> Result<Planned
     let mut plan = command::plan(arguments, target)?;
     for (number, path) in plan.files.iter().enumerate() {
         let mark = format!("{{file:{number}}}");
-        given::judge(path)?;
+        input_file::judge(path)?;
         if plan.arguments.windows(2).any(|pair| pair == ["-kernel", &mark] || pair == ["-bios", &mark]) {
-            given::judge_program(path)?;
+            input_file::judge_program(path)?;
         }
     }
-    let state = begin::saved(&plan, manner)?;
+    let state = initial_state::saved(&plan, manner)?;
     let snapshot = plan.begin.as_ref().and_then(|begin| match begin {
         Begin::Snapshot(name) => Some(name.as_str()),
         Begin::File(_) | Begin::Output(_) => None,
@@ -238,7 +242,7 @@ fn scratch_of(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
 
 async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
     let own = path.to_path_buf();
-    let bytes = Bytes::from(tokio::task::spawn_blocking(move || given::read(&own)).await??);
+    let bytes = Bytes::from(tokio::task::spawn_blocking(move || input_file::read(&own)).await??);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok((put_image(store, id, &name, &bytes).await?, bytes))
 }
@@ -292,7 +296,7 @@ pub async fn record(
         stop: stop.clone(),
         snapshot_every: request.snapshot_every,
         last_snapshot: request.last_snapshot,
-        has_fixed_shift: super::begin::shift_of(&request.planned.plan.icount).is_some(),
+        has_fixed_shift: initial_state::shift_of(&request.planned.plan.icount).is_some(),
         roles: request.planned.build.roles(),
         taken: Taken { icount: watermarks.icount.clone(), ..Taken::default() },
     };

@@ -2,13 +2,13 @@
 //! snapshot or the end, parked there, and judged by position, roles and digest.
 
 use crate::control::{Control, Replayed};
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::Process;
-use crate::qemu::qmp::Qmp;
-use crate::qemu::scratch::Scratch;
+use crate::qemu::process::qmp::Qmp;
+use crate::qemu::process::scratch::Scratch;
 use crate::qemu::snapshot::{Captured, Tracker, capture};
 use crate::qemu::span::{QemuSpan, Run};
-use crate::qemu::stepped::pc_of;
+use crate::qemu::stepper::pc_of;
 use anyhow::{Context, Result, bail};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::verdict::{Proof, Side, TaskResult};

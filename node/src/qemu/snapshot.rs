@@ -7,9 +7,12 @@
 //! overlay's clusters. A restore puts the stream together again, in a qcow2 file that
 //! holds just this snapshot.
 
+pub mod difference;
+pub mod qcow2;
+
 use crate::delivery::live;
 use crate::qemu::process::VM_STATE;
-use crate::qemu::qcow2::{self, CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
+use crate::qemu::snapshot::qcow2::{CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;

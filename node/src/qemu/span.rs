@@ -2,12 +2,12 @@
 
 use crate::blocks::BlockCache;
 use crate::bounds::from_beginning;
-use crate::qemu::builds::{QemuBuild, dialect_of};
-use crate::qemu::difference::difference;
+use crate::qemu::install::builds::{QemuBuild, dialect_of};
+use crate::qemu::process::ring::Mode;
+use crate::qemu::process::sandbox::Room;
+use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process, VM_STATE};
-use crate::qemu::ring::Mode;
-use crate::qemu::sandbox::Room;
-use crate::qemu::scratch::{Contents, Scratch};
+use crate::qemu::snapshot::difference::difference;
 use crate::qemu::snapshot::{Captured, Root, read_root};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;

@@ -2,14 +2,14 @@
 
 use crate::blocks::BlockCache;
 use crate::control::Control;
-use crate::qemu::brought::Brought;
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::compare::{self, Side};
 use crate::qemu::doctor::{Unable, ensure_able};
-use crate::qemu::hunt::{self, Side};
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::uploaded::Brought;
 use crate::qemu::replay;
 use crate::qemu::snapshot::Captured;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stepped;
+use crate::qemu::stepper;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
 use heddle_proto::qemu::{BROUGHT, EVENT_COST};
@@ -77,7 +77,7 @@ pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Tas
             let done = tokio::task::spawn_blocking(move || {
                 let a = Side { span, build: recorded };
                 let b = Side { span: side_b, build };
-                hunt::first_effect(&a, &b, to, &|| control.cancel.load(Ordering::Relaxed))
+                compare::first_effect(&a, &b, to, &|| control.cancel.load(Ordering::Relaxed))
             });
             let (finding, replayed_instructions) = done.await??;
             Ok(TaskResult::Lockstep { finding, replayed_instructions })
@@ -124,7 +124,7 @@ async fn index(
     let done = tokio::task::spawn_blocking(move || {
         let mut made = vec![];
         let is_cancelled = || control.cancel.load(Ordering::Relaxed);
-        stepped::index(&span, &build, &wanted, &is_cancelled, |captured: Captured| {
+        stepper::index(&span, &build, &wanted, &is_cancelled, |captured: Captured| {
             let icount = captured.root.position.icount;
             let event = span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64;
             runtime.block_on(captured.finish(event).store(&store, id, epoch))?;

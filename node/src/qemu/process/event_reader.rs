@@ -1,7 +1,7 @@
 //! From the tap's ring to events with their true roles; for a recording that runs, and
 //! for one whose node died.
 
-use crate::qemu::ring::Ring;
+use crate::qemu::process::ring::Ring;
 use anyhow::{Context, Result};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Body, Event, Position, QemuEvent, Role};

@@ -1,7 +1,7 @@
 //! The QEMUs that are installed on this machine. To know one, it has to be started; what came of that is kept, and
 //! holds until the program or its firmware changes.
 
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,7 @@
 //! The saved state in which a guest begins: taken from where the command line says.
 
-use crate::given;
-use crate::qemu::qcow2::Qcow2;
+use crate::input_file;
+use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::begin::of_saved;
 use heddle_qemu::command::{Begin, Disk, Manner, Plan, Refusals, Refused};
@@ -15,7 +15,7 @@ pub(crate) fn saved(plan: &Plan, manner: Manner) -> Result<Option<Vec<u8>>, Refu
     let (what, state) = match begin {
         Begin::Snapshot(name) => (format!("-loadvm {name}"), of_disks(name, &plan.disks)),
         Begin::File(path) => {
-            let state = given::read(path).map_err(Into::into);
+            let state = input_file::read(path).map_err(Into::into);
             (format!("-incoming file:{}", path.display()), state)
         }
         Begin::Output(command) => (format!("-incoming exec:{command}"), output_of(command)),

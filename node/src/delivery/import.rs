@@ -1,6 +1,6 @@
 //! Storing a recording once more that another store has had. What an earlier try has stored is not sent again.
 
-use crate::delivery::life::SignsOfLife;
+use crate::delivery::heartbeat::SignsOfLife;
 use crate::delivery::rewrite::append;
 use anyhow::{Result, bail};
 use heddle_link::channel::Channel;

@@ -1,10 +1,10 @@
 //! The QEMU builds that a node offers: found once, named by version and content.
 
-use crate::qemu::firmware;
-use crate::qemu::installed;
+use crate::qemu::install::discovery;
+use crate::qemu::install::firmware;
 use crate::qemu::process::Launch;
-use crate::qemu::ring::{Mode, Ring, write_tap};
-use crate::qemu::scratch::Scratch;
+use crate::qemu::process::ring::{Mode, Ring, write_tap};
+use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Hash;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
@@ -293,7 +293,7 @@ pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
         }
     }
     if named.is_empty() {
-        builds = installed::installed();
+        builds = discovery::installed();
     }
     (builds, said)
 }

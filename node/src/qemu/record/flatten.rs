@@ -1,8 +1,8 @@
 //! Disks that lie in several files, or in none, or in a snapshot: made one image of, before a recording begins.
 
-use crate::given;
-use crate::qemu::begin::has_snapshot;
-use crate::qemu::qcow2::Qcow2;
+use crate::input_file;
+use crate::qemu::record::initial_state::has_snapshot;
+use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
 use heddle_qemu::command::Disk;
@@ -18,7 +18,7 @@ fn is_scattered(disk: &Disk) -> Result<bool> {
     if is_directory(&disk.path) {
         return Ok(true);
     }
-    given::finite(&disk.path)?;
+    input_file::finite(&disk.path)?;
     let file = File::open(&disk.path).with_context(|| format!("read {}", disk.path.display()))?;
     let is_raw = disk.format.as_deref() == Some("raw");
     // One that does not open as qcow2 is refused where it is stored.

@@ -27,7 +27,7 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
 "#;
 
 /// The script that starts `program` in a room; its directory gets what it needs.
-pub(super) fn write_start(dir: &Path, program: &str, module_dir: Option<&Path>) -> Result<PathBuf> {
+pub(crate) fn write_start(dir: &Path, program: &str, module_dir: Option<&Path>) -> Result<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
     let write = |name: &str, text: &[u8]| -> Result<PathBuf> {
         let path = dir.join(name);

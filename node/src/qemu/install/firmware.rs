@@ -2,9 +2,9 @@
 //! Which files those are depends on the whole command line, and what else lies beside them does
 //! not matter to a guest.
 
-use crate::qemu::builds::QemuBuild;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{Launch, Process};
-use crate::qemu::scratch::Scratch;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;

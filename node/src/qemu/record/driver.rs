@@ -5,15 +5,15 @@
 //! file is given back to the ring, so that one of the two always has it.
 
 use crate::console::Watermarks;
-use crate::delivery::out::Out;
+use crate::delivery::writer::Out;
 use crate::metrics::METRICS;
 use crate::qemu::process::Process;
-use crate::qemu::pump::Pump;
-use crate::qemu::qmp::{HURRIED, Qmp};
-use crate::qemu::ring::Stage;
-use crate::qemu::scratch::Scratch;
+use crate::qemu::process::event_reader::Pump;
+use crate::qemu::process::qmp::{HURRIED, Qmp};
+use crate::qemu::process::ring::Stage;
+use crate::qemu::process::scratch::Scratch;
+use crate::qemu::record::input::Taken;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
-use crate::qemu::typing::Taken;
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Hash, Position};

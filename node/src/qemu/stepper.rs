@@ -1,7 +1,7 @@
 //! A replay that is stopped at chosen icounts: for snapshots, hunts and debuggers.
 
-use crate::qemu::builds::QemuBuild;
-use crate::qemu::qmp::Qmp;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::process::qmp::Qmp;
 use crate::qemu::replay::console;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
 use crate::qemu::span::{QemuSpan, Run, Started};

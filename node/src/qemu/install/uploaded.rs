@@ -10,9 +10,9 @@
 
 use crate::blocks::{BlockCache, put_image};
 use crate::builtin::record::store_empty;
-use crate::qemu::builds::{QemuBuild, loaded_by};
-use crate::qemu::modules;
-use crate::qemu::room::write_start;
+use crate::qemu::install::builds::{QemuBuild, loaded_by};
+use crate::qemu::install::modules;
+use crate::qemu::process::namespace::write_start;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;

@@ -1,7 +1,7 @@
 //! What recorders that died left behind: outboxes and QEMU's rings, brought to the store.
 
 use crate::delivery::chunker::CHUNK_BYTES_MAX;
-use crate::delivery::life::SignsOfLife;
+use crate::delivery::heartbeat::SignsOfLife;
 use crate::delivery::outbox::{LeftBehind, left_behind, read_left_behind, writer_of};
 use crate::delivery::rewrite::{append, compact};
 use heddle_link::boxed;
@@ -117,12 +117,14 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
         return vec![];
     }
     let last = Hash::from_slice(&row.last_chunk).unwrap_or(Hash::ZERO);
-    let events = crate::qemu::pump::left_in_ring(ring, row.committed_events).unwrap_or_else(|error| {
-        let aside = ring.with_extension("ring.refused");
-        let _ = std::fs::rename(ring, &aside);
-        tracing::warn!("{} is kept: {error:#}", aside.display());
-        vec![]
-    });
+    let events = crate::qemu::process::event_reader::left_in_ring(ring, row.committed_events).unwrap_or_else(
+        |error| {
+            let aside = ring.with_extension("ring.refused");
+            let _ = std::fs::rename(ring, &aside);
+            tracing::warn!("{} is kept: {error:#}", aside.display());
+            vec![]
+        },
+    );
     let mut builder = ChunkBuilder::resume(id, row.committed_events, last);
     let mut chunks = vec![];
     for event in events {

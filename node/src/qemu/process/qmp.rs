@@ -14,7 +14,7 @@ const RECORDING: Duration = Duration::from_secs(300);
 /// The same while it saves its state.
 const SAVING: Duration = Duration::from_secs(900);
 /// The same where its user wants it to end: a guest that does nothing but trap never lets the monitor have its turn.
-pub(super) const HURRIED: Duration = Duration::from_secs(4);
+pub(crate) const HURRIED: Duration = Duration::from_secs(4);
 /// How often that is looked at.
 const SLICE: Duration = Duration::from_millis(250);
 const CONNECT_POLL: Duration = Duration::from_millis(2);

@@ -6,11 +6,11 @@
 //! in the same way. What was put in on side B, and has only been copied since, is an
 //! input and no effect.
 
-use crate::qemu::builds::QemuBuild;
-use crate::qemu::difference::{Difference, difference, page_hashes};
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::Captured;
+use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
 use crate::qemu::span::{Overlay, QemuSpan};
-use crate::qemu::stepped::{Reached, Stepped, differing, pc_of};
+use crate::qemu::stepper::{Reached, Stepped, differing, pc_of};
 use anyhow::{Context, Result, anyhow, bail};
 use heddle_proto::verdict::Finding;
 use heddle_proto::{Body, Hash, QemuEvent};

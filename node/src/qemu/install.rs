@@ -1,0 +1,7 @@
+//! Finds and identifies QEMU programs: those installed on this host and those that users upload.
+
+pub mod builds;
+mod discovery;
+pub mod firmware;
+mod modules;
+pub mod uploaded;
