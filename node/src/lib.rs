@@ -21,6 +21,7 @@ pub mod recovery;
 mod slots;
 pub mod transfer;
 pub mod worker;
+pub mod xdg;
 
 // TEMPORARY: old path.
 pub use input_file as given;

@@ -11,6 +11,7 @@ use crate::qemu::replay::replay;
 use crate::qemu::self_test::SelfTest;
 use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::QemuSpan;
+use crate::xdg::{BaseDir, heddle_dir};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::manifest::MANIFEST_VERSION;
 use heddle_proto::qemu::QemuSpec;
@@ -41,9 +42,8 @@ pub struct Check {
 
 /// Where results are kept, for the nodes of this user on this machine.
 fn kept(build: &str) -> PathBuf {
-    let base = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
-    let base = base.or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/state")));
-    base.unwrap_or_else(std::env::temp_dir).join("heddle/doctor").join(build)
+    let dir = heddle_dir(BaseDir::State).unwrap_or_else(|| std::env::temp_dir().join("heddle"));
+    dir.join("doctor").join(build)
 }
 
 /// Keeps what a test came to: what failed is off for that build until it is tested again.

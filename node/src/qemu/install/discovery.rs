@@ -2,6 +2,7 @@
 //! holds until the program or its firmware changes.
 
 use crate::qemu::install::builds::QemuBuild;
+use crate::xdg::{BaseDir, heddle_dir};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -87,9 +88,7 @@ fn stamps(build: &QemuBuild) -> Vec<String> {
     [env!("CARGO_PKG_VERSION").into()].into_iter().chain(files.map(|path| of(path))).collect()
 }
 
-/// Where this user's programs keep what they can find out again.
+/// Returns the directory that caches the results of probing QEMU programs.
 fn cache() -> Option<PathBuf> {
-    let set = |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let dir = set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")))?;
-    Some(dir.join("heddle/qemu"))
+    Some(heddle_dir(BaseDir::Cache)?.join("qemu"))
 }

@@ -176,7 +176,9 @@ mod tests {
     #[test]
     fn only_the_scratch_directory_is_there_and_no_network() {
         if !missing().is_empty() {
-            return println!("skipped: {}", missing().join("; "));
+            let reason = missing().join("; ");
+            assert!(std::env::var_os("HEDDLE_REQUIRE").is_none(), "HEDDLE_REQUIRE is set, but {reason}");
+            return println!("skipped: {reason}");
         }
         let (scratch, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let secret = other.path().join("secret");
