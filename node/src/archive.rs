@@ -2,6 +2,7 @@
 
 pub mod restore;
 
+use crate::backend::TaskContext;
 use crate::blocks::BlockCache;
 use crate::container::blocks_of;
 use crate::qemu::install::builds::QemuBuild;
@@ -11,39 +12,25 @@ use heddle_archive::push::push;
 use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Catalog};
 use heddle_link::boxed;
-use heddle_link::channel::Channel;
 use heddle_proto::archive::{ArchiveStep, Archived};
-use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_store::StoreClient;
 
 /// Blocks that are read at a time.
 const BLOCKS: usize = 1024;
 
-/// What a node has for that.
-pub struct Means {
-    /// The store.
-    pub store: StoreClient,
-    /// The node's blocks.
-    pub blocks: BlockCache,
-    /// The coordinator, which knows where the archive is.
-    pub coordinator: CoordinatorClient<Channel>,
-    /// The QEMUs that are here.
-    pub builds: Vec<QemuBuild>,
-}
-
 /// Does one step with a recording.
 #[boxed]
-pub async fn run(means: &Means, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
-    let (store, catalog) =
-        (&means.store, &Catalog { store: means.store.clone(), coordinator: means.coordinator.clone() });
+pub async fn run(context: &TaskContext, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
+    let (store, catalog) = (&context.store, &context.catalog());
     match step {
         ArchiveStep::Push { keeps_here } => {
             let archive = catalog.archive().await?;
             let row = store.get(id).await?;
             let manifest = Manifest::decode(&row.manifest)?;
-            let lacks_emulator = !push_emulator(catalog, &means.builds, &archive, &manifest).await?;
-            pack(store, &means.blocks, &row, manifest).await?;
+            let lacks_emulator =
+                !push_emulator(catalog, &context.installed_qemu().await, &archive, &manifest).await?;
+            pack(store, &context.blocks, &row, manifest).await?;
             Ok(Archived { lacks_emulator, ..push(catalog, &archive, id, keeps_here).await? })
         }
         ArchiveStep::Pull => {

@@ -4,12 +4,12 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::manifest::{Image, MachineSpec};
-use heddle_proto::{Hash, RecordingId};
+use heddle_proto::{EmulatorSpec, Hash, Manifest, RecordingId, SnapshotPlace};
 use heddle_replay_engine::machine::loader::Images;
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -215,6 +215,40 @@ impl BlockSource for BlockCache {
         let blocks = self.runtime.block_on(self.get(hashes)).map_err(|error| format!("{error:#}"))?;
         Ok(blocks.into_iter().map(|block| block.to_vec()).collect())
     }
+}
+
+/// Lists the blocks of the snapshot with the given root. Each emulator has such a function for its snapshot format.
+pub(crate) type ListBlocks = fn(Hash, &mut dyn BlockSource) -> Result<Vec<Hash>>;
+
+/// Lists the blocks of a snapshot of the built-in machine.
+pub(crate) fn builtin_snapshot_blocks(root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+    heddle_replay_engine::snapshot_blocks(root, source).map_err(|error| anyhow!(error))
+}
+
+/// Returns the hashes of all blocks that a recording's files and `snapshots` consist of, without duplicates.
+pub(crate) fn referenced_blocks(
+    manifest: &Manifest,
+    snapshots: &[SnapshotPlace],
+    list_blocks: ListBlocks,
+    source: &mut dyn BlockSource,
+) -> Result<Vec<Hash>> {
+    let images: Vec<&Image> = match &manifest.emulator {
+        EmulatorSpec::Builtin { machine, .. } => {
+            let files = [&machine.bios, &machine.kernel, &machine.initrd, &machine.dtb];
+            files.into_iter().flatten().chain(&machine.drives).collect()
+        }
+        EmulatorSpec::Qemu(spec) => spec.images().collect(),
+    };
+    let mut seen = HashSet::new();
+    let mut all = vec![];
+    let mut add = |hashes: Vec<Hash>| all.extend(hashes.into_iter().filter(|hash| seen.insert(*hash)));
+    for image in images {
+        add(image_blocks(image, source)?);
+    }
+    for snapshot in snapshots {
+        add(list_blocks(snapshot.root, source)?);
+    }
+    Ok(all)
 }
 
 #[cfg(test)]

@@ -14,14 +14,14 @@
 //! every hash, the chain, the totals and that every block that anything names is there,
 //! before it takes anything.
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use crate::blocks::{ListBlocks, builtin_snapshot_blocks, referenced_blocks};
+use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::compress::{compress, decompress};
-use heddle_proto::manifest::Image;
 use heddle_proto::{Chunk, ChunkHeader, EmulatorSpec, Hash, Manifest, RecordingId, SnapshotPlace};
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::wire::BLOCK_BYTES_MAX;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -268,33 +268,15 @@ impl BlockSource for Container {
     }
 }
 
-fn images(manifest: &Manifest) -> Vec<&Image> {
-    match &manifest.emulator {
-        EmulatorSpec::Builtin { machine, .. } => {
-            let files = [&machine.bios, &machine.kernel, &machine.initrd, &machine.dtb];
-            files.into_iter().flatten().chain(&machine.drives).collect()
-        }
-        EmulatorSpec::Qemu(spec) => spec.images().collect(),
-    }
-}
-
-/// The hashes of all blocks that a recording names, each once, and each there.
+/// Returns the hashes of all blocks that a recording's files and `snapshots` consist of, without duplicates.
 pub fn blocks_of(
     manifest: &Manifest,
     snapshots: &[SnapshotPlace],
     source: &mut dyn BlockSource,
 ) -> Result<Vec<Hash>> {
-    let mut seen = HashSet::new();
-    let mut all = vec![];
-    let mut add = |hashes: Vec<Hash>| all.extend(hashes.into_iter().filter(|hash| seen.insert(*hash)));
-    for image in images(manifest) {
-        add(crate::blocks::image_blocks(image, source)?);
-    }
-    for snapshot in snapshots {
-        add(match manifest.qemu() {
-            Some(_) => crate::qemu::snapshot::blocks_of(snapshot.root, source)?,
-            None => heddle_replay_engine::snapshot_blocks(snapshot.root, source).map_err(|e| anyhow!(e))?,
-        });
-    }
-    Ok(all)
+    let list_blocks: ListBlocks = match manifest.emulator {
+        EmulatorSpec::Builtin { .. } => builtin_snapshot_blocks,
+        EmulatorSpec::Qemu(_) => crate::qemu::snapshot::blocks_of,
+    };
+    referenced_blocks(manifest, snapshots, list_blocks, source)
 }

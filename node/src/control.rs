@@ -1,5 +1,6 @@
 //! What every replay has to do with those who asked for it: how it is stopped, and what it came to.
 
+use crate::slots::SlotTicket;
 use heddle_proto::verdict::TaskResult;
 use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::io::ReplayOptions;
@@ -7,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// How a task may be stopped and watched.
 #[derive(Clone, Default)]
@@ -23,9 +25,16 @@ pub struct Control {
     pub notes_code: bool,
     /// Say at which icount each byte was printed; the built-in machine's.
     pub notes_console: bool,
+    /// The task's ticket for one of the node's slots. `None` outside a node, where nothing limits concurrency.
+    pub slot: Option<SlotTicket>,
 }
 
 impl Control {
+    /// Waits until the task may run an emulator. Dropping the returned permit frees the slot.
+    pub(crate) async fn acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
+        self.slot.as_ref()?.acquire().await
+    }
+
     /// As the engine takes it.
     pub(crate) fn options(self) -> ReplayOptions {
         let defaults = ReplayOptions::default();

@@ -1,14 +1,10 @@
 //! A guest that is run again, for a batch: its files come from the store, and this node is its recorder.
 
-mod request;
 mod screen;
 
-use crate::blocks::BlockCache;
-use crate::builtin;
+use crate::backend::{JOB, Recording, Rerun};
 use crate::console::{Console, Watermarks};
 use crate::control::Control;
-use crate::qemu;
-use crate::qemu::install::builds::QemuBuild;
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;
@@ -22,8 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// The label that names the job which a recording was made for.
-pub const JOB: &str = "job";
 /// A guest that has failed may say so much longer what there is to say.
 const LAST_WORDS: Duration = Duration::from_secs(3);
 /// How often the guest is looked after.
@@ -31,52 +25,36 @@ const LOOK: Duration = Duration::from_millis(100);
 /// The end of the console that is told with the result.
 const TOLD_BYTES: usize = 4 << 10;
 
-/// What a node has to run guests with.
-#[derive(Clone)]
-pub struct Means {
-    /// The store.
-    pub store: StoreClient,
-    /// The node's blocks.
-    pub blocks: BlockCache,
-    /// The QEMUs it offers.
-    pub builds: Vec<QemuBuild>,
-    /// Where recorders show life.
-    pub coordinator: String,
-    /// Where others find the consoles.
-    pub screens: Screens,
-}
-
-/// What a recording came to, whoever ran it.
-struct Ended {
-    id: RecordingId,
-    token: [u8; 16],
-    name: String,
-    exit_code: u16,
-    instructions: u64,
-    events: u64,
-    digest: Option<heddle_proto::Hash>,
-}
-
-/// Runs the guest of a recording, and records that.
+/// Runs the guest of `template` as `task` specifies, and records the run. Users can attach to its console through
+/// `screens`.
 #[boxed]
-pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Recorded> {
-    let plan: GuestPlan = serde_json::from_slice(&task.guest).context("what is to be run does not parse")?;
-    let template = RecordingId::from_slice(&task.recording)?;
-    let row = means.store.get(template).await.context("look up the guest's recording")?;
-    let manifest = Manifest::decode(&row.manifest)?;
+pub async fn run(
+    template: &Recording,
+    screens: &Screens,
+    task: &v1::Task,
+    control: Control,
+) -> Result<Recorded> {
+    let plan: GuestPlan =
+        serde_json::from_slice(&task.guest).context("cannot parse the task's guest plan")?;
+    let store = &template.context.store;
     let number = task.job.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).unwrap_or(0);
     ensure!(!control.cancel.load(Ordering::Relaxed), "nobody wants it any more");
     if task.attempt > 1 {
-        forget_former(&means.store, &task.job).await?;
+        forget_former(store, &task.job).await?;
     }
     let dir = Temporary::new("heddle-guest-").context("make a directory for the guest")?;
     let (typed, input) = mpsc::channel(16);
     let (stop, stop_asked) = mpsc::unbounded_channel();
     let screen = Arc::new(Screen::new(typed.clone(), stop.clone()));
-    let _shown = means.screens.show(&task.job, screen.clone());
+    let _shown = screens.show(&task.job, screen.clone());
     let watermarks = Watermarks::default();
-    let typing =
-        tokio::spawn(type_all(means.store.clone(), template, plan.typed.clone(), typed, watermarks.clone()));
+    let typing = tokio::spawn(type_all(
+        store.clone(),
+        template.manifest.id,
+        plan.typed.clone(),
+        typed,
+        watermarks.clone(),
+    ));
     let _typing = crate::console::AbortOnDrop(typing.abort_handle());
     let failure: Arc<Mutex<Option<String>>> = Arc::default();
     let output = {
@@ -96,39 +74,9 @@ pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Rec
         }
     };
     let console = Console { input, output: Box::new(output), stop: stop_asked };
-    let given = request::Given { plan: &plan, number, job: &task.job, dir: dir.path(), template };
+    let rerun = Rerun { plan: &plan, number, job: &task.job, dir: dir.path() };
     let icount = watermarks.icount.clone();
-    let recording = async {
-        let coordinator = Some(means.coordinator.clone());
-        if let Some(spec) = manifest.qemu() {
-            let build = means.builds.iter().find(|build| build.is_called(&manifest.build));
-            let build = build.with_context(|| format!("this node does not offer {}", manifest.build))?;
-            let request = request::qemu(&means.blocks, &manifest, spec, build, &given).await?;
-            let done = qemu::record::record(&means.store, coordinator, request, console, watermarks).await?;
-            return Ok(Ended {
-                id: done.id,
-                token: done.token,
-                name: done.name,
-                exit_code: done.exit_code,
-                instructions: done.end.icount,
-                events: done.end.event,
-                digest: done.digest,
-            });
-        }
-        let request = request::builtin(&means.blocks, &manifest, &given).await?;
-        let done =
-            builtin::record::record(&means.store, coordinator, request, console, watermarks, &mut |_| {})
-                .await?;
-        anyhow::Ok(Ended {
-            id: done.id,
-            token: done.token,
-            name: done.name,
-            exit_code: done.exit_code,
-            instructions: done.end.icount,
-            events: done.end.event,
-            digest: Some(done.digest),
-        })
-    };
+    let recording = template.backend().record(template, &rerun, console, watermarks);
     let began = Instant::now();
     let watching = watch(&plan, &screen, &failure, &control, &stop, &icount);
     let ended = tokio::select! {
@@ -143,7 +91,7 @@ pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Rec
     let is_wanted = !control.cancel.load(Ordering::Relaxed);
     let is_kept = is_wanted && plan.keeps(number, failure.is_some());
     if !is_kept {
-        means.store.delete_as(ended.id, &ended.token).await.context("delete a recording that is not kept")?;
+        store.delete_as(ended.id, &ended.token).await.context("delete a recording that is not kept")?;
     }
     Ok(Recorded {
         recording: ended.id,
@@ -151,8 +99,8 @@ pub async fn run(means: &Means, task: &v1::Task, control: Control) -> Result<Rec
         is_kept,
         exit_code: ended.exit_code,
         failure,
-        instructions: ended.instructions,
-        events: ended.events,
+        instructions: ended.end.icount,
+        events: ended.end.event,
         digest: ended.digest,
         console: screen.end(TOLD_BYTES),
         seconds: began.elapsed().as_secs_f64(),

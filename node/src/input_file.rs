@@ -1,5 +1,7 @@
 //! Files that users give for a guest, judged before they are in memory.
 
+pub mod kernel;
+
 use crate::blocks::IMAGE_BYTES_MAX;
 use std::fs::{File, Metadata};
 use std::io::Read;

@@ -1,11 +1,19 @@
-//! A node: runs emulators, records them live, replays spans under lease.
+//! Runs emulators: records guests, replays recordings, and answers queries about them.
 //!
-//! [`builtin`] and [`qemu`] run the two kinds of emulators. What they record goes the way of
-//! [`delivery`] to the store; [`worker`] takes leases, and reports verdicts. What is committed, and
-//! what to replay next, a node is told.
+//! The modules form layers. Each layer imports only from the layers below it.
+//!
+//! | layer | job |
+//! |---|---|
+//! | [`worker`] | leases tasks from the coordinator and reports their results |
+//! | [`query`], [`guest`], [`archive`], [`transfer`], [`recovery`] | operations on whole recordings |
+//! | [`backend`], [`container`] | one interface to both emulators; the export file format |
+//! | [`builtin`], [`qemu`] | the two emulators, which do not import each other |
+//! | [`delivery`] | sends a recorder's events and snapshots to the store |
+//! | all other modules | small types that the layers above share |
 #![forbid(unsafe_code)]
 
 pub mod archive;
+pub mod backend;
 pub mod blocks;
 pub mod bounds;
 pub mod builtin;
@@ -13,12 +21,16 @@ pub mod console;
 pub mod container;
 pub mod control;
 pub mod delivery;
+pub mod error;
+pub mod gdb_server;
 pub mod guest;
 pub mod input_file;
+pub mod log_reader;
 mod metrics;
 pub mod qemu;
+pub mod query;
 pub mod recovery;
-mod slots;
+pub mod slots;
 pub mod transfer;
 pub mod worker;
 pub mod xdg;

@@ -1,63 +1,64 @@
-//! Whose turn it is: a node runs as many tasks as it has slots, and fetches the next ones meanwhile.
+//! Limits the number of tasks that a node runs at once. Other tasks can fetch their data while they wait.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// Tasks that take longer are not leased ahead: another node may be idle by then.
-const SHORT: Duration = Duration::from_secs(1);
+/// A node leases tasks ahead only while its tasks are shorter than this. Behind a longer task, the leased task could
+/// wait while another node is idle.
+const SHORT_TASK: Duration = Duration::from_secs(1);
 
-/// The slots of a node.
+/// The slots of a node. A task holds one slot while it runs an emulator.
 #[derive(Clone)]
-pub(crate) struct Turns {
-    slots: Arc<Semaphore>,
-    /// Woken when a slot begins, and tasks were short lately.
-    pub(crate) short: Arc<Notify>,
-    /// What tasks took lately, in microseconds.
-    lately: Arc<AtomicU64>,
+pub(crate) struct Slots {
+    free: Arc<Semaphore>,
+    /// Notified when a task takes a slot and recent tasks were short.
+    pub(crate) lease_ahead: Arc<Notify>,
+    /// The moving average of task durations in microseconds, or `u64::MAX` before the first task has ended.
+    average_us: Arc<AtomicU64>,
 }
 
-/// One task's turn.
+/// One task's entitlement to wait for a slot. It also records when the task got the slot.
 #[derive(Clone)]
-pub(crate) struct Turn {
-    turns: Turns,
-    asked: Instant,
-    began: Arc<OnceLock<Instant>>,
+pub struct SlotTicket {
+    slots: Slots,
+    issued: Instant,
+    acquired: Arc<OnceLock<Instant>>,
 }
 
-impl Turns {
-    pub(crate) fn new(slots: u32) -> Turns {
-        let lately = Arc::new(AtomicU64::new(u64::MAX));
-        Turns { slots: Arc::new(Semaphore::new(slots as usize)), short: Arc::default(), lately }
+impl Slots {
+    pub(crate) fn new(count: u32) -> Slots {
+        let average_us = Arc::new(AtomicU64::new(u64::MAX));
+        Slots { free: Arc::new(Semaphore::new(count as usize)), lease_ahead: Arc::default(), average_us }
     }
 
-    /// For the next task.
-    pub(crate) fn next(&self) -> Turn {
-        Turn { turns: self.clone(), asked: Instant::now(), began: Arc::default() }
+    /// Issues a ticket for the next task.
+    pub(crate) fn ticket(&self) -> SlotTicket {
+        SlotTicket { slots: self.clone(), issued: Instant::now(), acquired: Arc::default() }
     }
 
-    /// A task took so long.
-    pub(crate) fn took(&self, time: Duration) {
-        let (time, lately) = (time.as_micros() as u64, self.lately.load(Ordering::Relaxed));
-        let smooth = if lately == u64::MAX { time } else { (lately * 3 + time) / 4 };
-        self.lately.store(smooth, Ordering::Relaxed);
+    /// Adds a finished task's duration to the moving average.
+    pub(crate) fn record_duration(&self, duration: Duration) {
+        let (latest, average) = (duration.as_micros() as u64, self.average_us.load(Ordering::Relaxed));
+        let average = if average == u64::MAX { latest } else { (average * 3 + latest) / 4 };
+        self.average_us.store(average, Ordering::Relaxed);
     }
 }
 
-impl Turn {
-    /// Waits for a slot.
-    pub(crate) async fn take(&self) -> Option<OwnedSemaphorePermit> {
-        let slot = self.turns.slots.clone().acquire_owned().await.ok();
-        let _first = self.began.set(Instant::now());
-        if self.turns.lately.load(Ordering::Relaxed) < SHORT.as_micros() as u64 {
-            self.turns.short.notify_one();
+impl SlotTicket {
+    /// Waits for a free slot. Dropping the returned permit frees the slot.
+    pub(crate) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        let slot = self.slots.free.clone().acquire_owned().await.ok();
+        self.acquired.get_or_init(Instant::now);
+        if self.slots.average_us.load(Ordering::Relaxed) < SHORT_TASK.as_micros() as u64 {
+            self.slots.lease_ahead.notify_one();
         }
         slot
     }
 
-    /// When it had its slot; one that never had one, when it asked.
-    pub(crate) fn began(&self) -> Instant {
-        self.began.get().copied().unwrap_or(self.asked)
+    /// Returns when the task got its slot or, if it never got one, when the ticket was issued.
+    pub(crate) fn started_at(&self) -> Instant {
+        self.acquired.get().copied().unwrap_or(self.issued)
     }
 }

@@ -1,53 +1,57 @@
-//! What a debugger needs of a stored recording, and a replay of a part of it.
+//! Debugs a recording of the built-in machine through a session that can move to any icount.
 
 use crate::blocks::BlockCache;
 use crate::bounds::usable;
+use crate::builtin::gdb::{self, Door};
 use crate::builtin::replay::Span;
-use crate::control::Control;
-use anyhow::{Context, Result, anyhow, ensure};
+use crate::error::QueryError;
+use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
+use anyhow::{Context, Result, anyhow};
 use heddle_link::boxed;
-use heddle_proto::verdict::Proof;
-use heddle_proto::{Hash, Position, RecordingId, Verdict, v1};
-use heddle_replay_engine::debugger::Origin;
+use heddle_link::temporary::Temporary;
+use heddle_proto::{Hash, Position, RecordingId, v1};
+use heddle_replay_engine::debugger::{Origin, Session};
 use heddle_replay_engine::page_tree::BlockSource;
-use heddle_replay_engine::{Build, Emulator, schedule};
+use heddle_replay_engine::{Build, Emulator};
 use heddle_store::StoreClient;
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
 
-/// Instructions between two looks at whether a replay is still wanted.
-const RUN: u64 = 1 << 20;
-
-/// Checkpoints run, by kind and role.
-type Checkpoints = BTreeMap<String, BTreeMap<String, u64>>;
-
-/// A whole recording of the built-in machine, to be gone through in any order.
-pub struct Recorded {
+/// A whole recording of the built-in machine, from which a debugger session can start a replay at any snapshot.
+pub struct RecordingOrigin {
     span: Span,
     blocks: BlockCache,
     build: Build,
     snapshots: Vec<(Position, Hash)>,
 }
 
-impl Recorded {
-    /// Fetches the log; snapshots come as they are wanted.
+impl RecordingOrigin {
+    /// Fetches the recording's files and log. Snapshots are fetched later, on demand.
     #[boxed]
-    pub async fn fetch(store: &StoreClient, blocks: &BlockCache, id: RecordingId) -> Result<Recorded> {
+    pub async fn fetch(store: &StoreClient, blocks: &BlockCache, id: RecordingId) -> Result<RecordingOrigin> {
         let span = Span::fetch(store, blocks, id, v1::SpanBounds::default()).await?;
         let build: Build = span.build().parse()?;
-        let row = store.get(id).await.context("look up the recording's snapshots")?;
-        let snapshots = usable(&row).map(place).collect::<Result<Vec<_>>>()?;
-        Ok(Recorded { blocks: span.blocks(), span, build, snapshots })
+        let row = store.get(id).await.context("cannot look up the recording's snapshots")?;
+        let snapshots = usable(&row).map(position_and_root).collect::<Result<Vec<_>>>()?;
+        Ok(RecordingOrigin { blocks: span.blocks(), span, build, snapshots })
+    }
+
+    /// Starts a session and moves it to `icount`, or to the end of the replay if that comes first. Blocks the thread.
+    pub(crate) fn session_at(self, icount: u64) -> Result<Session> {
+        let mut session = Session::new(Box::new(self)).map_err(|error| anyhow!(error))?;
+        session.goto(icount).map_err(|error| anyhow!(error))?;
+        Ok(session)
     }
 }
 
-impl BlockSource for Recorded {
+impl BlockSource for RecordingOrigin {
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
         self.blocks.blocks(hashes)
     }
 }
 
-impl Origin for Recorded {
+impl Origin for RecordingOrigin {
     fn emulator(&mut self, from: Position) -> Result<Emulator, String> {
         self.span.emulator_from(self.build, from)
     }
@@ -61,87 +65,72 @@ impl Origin for Recorded {
     }
 }
 
-fn place(snapshot: &v1::SnapshotRow) -> Result<(Position, Hash)> {
+fn position_and_root(snapshot: &v1::SnapshotRow) -> Result<(Position, Hash)> {
     let position = Position { icount: snapshot.icount, event: snapshot.event };
     Ok((position, Hash::from_slice(&snapshot.root)?))
 }
 
-/// What a replay has counted so far.
-struct Counts {
-    position: Position,
-    role_checked: u64,
-    role_mismatches: u64,
-    checkpoints: Checkpoints,
+/// Replays up to `icount` and starts a gdb server there.
+pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOptions) -> Result<GdbServer> {
+    let socket_dir = Temporary::new("heddle-gdb-").context("cannot create a directory for the gdb socket")?;
+    let (listener, address) = listen(options.listen.as_deref(), socket_dir.path())?;
+    let mut server = GdbServer::spawn(move |ready| {
+        let mut session = origin.session_at(icount)?;
+        session.settle();
+        let pc = session.machine().hart().pc;
+        let _ = ready.send(GdbTarget {
+            icount: session.icount(),
+            pc,
+            hart: session.machine().named_hart(),
+            instruction: session.machine().instruction_at(pc),
+            early_end: session.ending().filter(|_| session.icount() < icount),
+            monitor_output: String::new(),
+            program: "gdb-multiarch",
+            commands: vec![format!("target remote {address}")],
+            address,
+            features: "reverse-stepi, reverse-continue, watch and `monitor where`",
+        });
+        gdb::serve(&listener, session)
+    })
+    .await?;
+    // The thread blocks while it waits for gdb and ends only with the process, so it cannot remove the directory.
+    server._socket_dir = Some(socket_dir);
+    Ok(server)
 }
 
-impl Counts {
-    fn of(emulator: &mut Emulator) -> Counts {
-        let position = emulator.position();
-        let replayer = emulator.replayer();
-        let (role_checked, role_mismatches) =
-            replayer.as_ref().map_or((0, 0), |replayer| (replayer.role_checked, replayer.role_mismatches));
-        let checkpoints = replayer.map_or_else(Checkpoints::new, |replayer| replayer.checkpoints());
-        Counts { position, role_checked, role_mismatches, checkpoints }
+/// Listens on `tcp_address`, or else on a Unix socket in `socket_dir`. Also returns the address for `target remote`.
+fn listen(tcp_address: Option<&str>, socket_dir: &Path) -> Result<(Door, String)> {
+    match tcp_address {
+        Some(address) => {
+            let listener = TcpListener::bind(address)
+                .map_err(|error| QueryError::Invalid(format!("--listen {address}: {error}")))?;
+            let address = listener.local_addr().context("cannot get the gdb server's address")?.to_string();
+            Ok((Door::Tcp(listener), address))
+        }
+        None => {
+            let path = socket_dir.join("gdb");
+            let listener =
+                UnixListener::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
+            Ok((Door::Unix(listener), path.display().to_string()))
+        }
     }
 }
 
-/// Replays a span from its snapshot to icount `to`, or to the log's end if that comes first,
-/// and judges `from..=to`: the verdict counts what lies in there. A divergence on the way to
-/// `from` is a divergence, too.
-#[boxed]
-pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control: Control) -> Result<Verdict> {
-    ensure!(from <= to, "the range {from}..{to} is none");
-    let done = tokio::task::spawn_blocking(move || {
-        let mut emulator = span.emulator(build)?;
-        run_to(&mut emulator, from, &control)?;
-        let before = Counts::of(&mut emulator);
-        run_to(&mut emulator, to, &control)?;
-        let is_at_end = emulator.has_ended();
-        // Short of the log's end nothing else ends a replay.
-        if !is_at_end {
-            emulator.conclude();
-        }
-        let verdict = emulator.verdict()?;
-        let is_whole = is_at_end && before.position == Position::default();
-        Ok::<Verdict, String>(Verdict {
-            proof: if is_whole { verdict.proof } else { Proof::Spans },
-            ..since(before, verdict)
-        })
-    });
-    done.await?.map_err(|error| anyhow!(error))
-}
-
-/// Runs in one thread, roles taking turns: what happens is the same as on two.
-fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) -> Result<(), String> {
-    while !emulator.has_ended() && emulator.machine().icount() < icount {
-        if control.cancel.load(Ordering::Relaxed) {
-            return Err("cancelled".into());
-        }
-        let next = icount.min(emulator.machine().icount().saturating_add(RUN));
-        schedule::advance(emulator, next);
-        emulator.machine_mut().take_console();
-        emulator.machine_mut().take_frames();
-        control.progress.store(emulator.machine().icount(), Ordering::Relaxed);
+/// Finds the first icount up to `end` at which the virtual clock has reached `time_ns`, by binary search. Blocks the
+/// thread.
+pub(crate) fn icount_at_time(origin: RecordingOrigin, end: u64, time_ns: i64) -> Result<Option<u64>> {
+    let mut session = origin.session_at(end)?;
+    if session.machine().virtual_now() < time_ns {
+        return Ok(None);
     }
-    Ok(())
-}
-
-/// The verdict without what was counted before.
-fn since(before: Counts, mut verdict: Verdict) -> Verdict {
-    let (from, to) = (before.position, verdict.to);
-    verdict.from = from;
-    verdict.instructions = to.icount - from.icount;
-    verdict.events = to.event - from.event;
-    verdict.role_checked -= before.role_checked;
-    verdict.role_mismatches -= before.role_mismatches;
-    for (kind, roles) in before.checkpoints {
-        let counted = verdict.checkpoints.entry(kind).or_default();
-        for (role, count) in roles {
-            let left = counted.get(&role).copied().unwrap_or(0).saturating_sub(count);
-            counted.insert(role, left);
+    let (mut low, mut high) = (0, end);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        session.goto(middle).map_err(|error| anyhow!(error))?;
+        match session.machine().virtual_now() < time_ns {
+            true => low = middle + 1,
+            false => high = middle,
         }
-        counted.retain(|_, count| *count > 0);
     }
-    verdict.checkpoints.retain(|_, roles| !roles.is_empty());
-    verdict
+    Ok(Some(low))
 }

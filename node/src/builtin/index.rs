@@ -6,7 +6,6 @@ use crate::control::Control;
 use crate::delivery::live::{SnapshotQueue, WaitingSnapshots};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::boxed;
-use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, v1};
 use heddle_replay_engine::io::{self, RecordSink};
 use heddle_replay_engine::{Build, Snapshot};
@@ -30,7 +29,7 @@ pub async fn index(
     build: Build,
     count: u32,
     control: Control,
-) -> Result<TaskResult> {
+) -> Result<Vec<u64>> {
     let id = span.manifest().id;
     let row = store.get(id).await.context("look up the recording's snapshots")?;
     let (_, positions) = span.manifest().builtin().context("the recording is QEMU's")?;
@@ -38,7 +37,7 @@ pub async fn index(
     let begin = span.manifest().beginning(&row.snapshots).map_or(0, |first| first.icount);
     let wanted = places(begin..row.committed_icount, positions.check_every, count, &taken);
     if wanted.is_empty() {
-        return Ok(TaskResult::Index { snapshots: vec![] });
+        return Ok(vec![]);
     }
     let (queue, waiting) = SnapshotQueue::new();
     let storing = tokio::spawn(store_blocks(store.clone(), id, waiting));
@@ -61,7 +60,7 @@ pub async fn index(
     for snapshot in rows {
         store.add_snapshot(id, row.epoch, snapshot).await.context("add a snapshot to the recording")?;
     }
-    Ok(TaskResult::Index { snapshots: made })
+    Ok(made)
 }
 
 /// Takes a replay's snapshots, and nothing else of it.

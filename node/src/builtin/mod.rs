@@ -1,11 +1,15 @@
-//! The built-in machine on a node: recorded, replayed, indexed, debugged.
+//! Records, replays, indexes, compares and debugs guests on the built-in RISC-V machine, which runs in this process.
 
+pub mod compare;
 pub mod debug;
 pub mod gdb;
 pub mod index;
 pub mod network;
+pub mod range;
 pub mod record;
 pub mod replay;
 
-// TEMPORARY: old path.
-pub use debug as debugger;
+/// TEMPORARY: old path.
+pub mod debugger {
+    pub use super::debug::RecordingOrigin as Recorded;
+}

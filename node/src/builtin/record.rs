@@ -5,10 +5,12 @@ use crate::builtin::network::{Netdev, Network};
 use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::series::{Kept, Series};
 use crate::delivery::writer::{Length, Out};
+use crate::delivery::{Recorded, store_empty};
 use crate::metrics::METRICS;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use heddle_link::boxed;
+use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::{
     Device, Image, MANIFEST_VERSION, MachineSpec, Manifest, ManifestError, Positions, Sleep,
 };
@@ -24,7 +26,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Typed bytes that may wait for the guest; beyond it standard input waits.
@@ -149,25 +151,6 @@ fn option_of(field: &'static str) -> &'static str {
     }
 }
 
-/// A finished recording.
-#[derive(Clone, Debug)]
-pub struct Recorded {
-    /// Its id.
-    pub id: RecordingId,
-    /// Its name.
-    pub name: String,
-    /// Where it begins: at power-on, if all was kept.
-    pub from: Position,
-    /// Where it ended.
-    pub end: Position,
-    /// Digest of the last state.
-    pub digest: Hash,
-    /// The guest's exit code.
-    pub exit_code: u16,
-    /// Its writer's token, by which it may be deleted again.
-    pub token: [u8; 16],
-}
-
 /// Records a guest and seals the recording. `started` is told the id as soon as the
 /// recording is open.
 #[boxed]
@@ -251,7 +234,19 @@ pub async fn record(
     let Kept { id, token, from } = series.seal(false, || {}).await?;
     machine.await?;
     let end = Position { event: end.event - from.event, ..end };
-    Ok(Recorded { id, name: manifest.name, from, end, digest, exit_code, token })
+    Ok(Recorded {
+        id,
+        token,
+        name: manifest.name,
+        from,
+        end,
+        digest: Some(digest),
+        exit_code,
+        is_cut: false,
+        snapshots: 0,
+        qemu_cpu_seconds: 0.0,
+        said: String::new(),
+    })
 }
 
 /// Stores a guest that is to run elsewhere: a recording without events, whose files and settings are the guest's.
@@ -265,14 +260,6 @@ pub async fn store_guest(store: &StoreClient, request: RecordRequest) -> Result<
     manifest.labels.insert(TEMPLATE.into(), "true".into());
     store_empty(store, &manifest).await?;
     Ok(id)
-}
-
-/// Stores a recording that has no events.
-pub(crate) async fn store_empty(store: &StoreClient, manifest: &Manifest) -> Result<()> {
-    let token: [u8; 16] = rand::random();
-    let opened =
-        store.open(manifest.id, &token, &manifest.encode(), false).await.context("store the guest")?;
-    store.seal(manifest.id, opened.epoch, 0, Hash::ZERO, false).await.context("store the guest")
 }
 
 /// The machine asked for, its images not stored yet: they have no hashes, at which the loader
@@ -343,13 +330,12 @@ async fn store_images(
 }
 
 fn manifest_of(request: &RecordRequest, id: RecordingId, spec: MachineSpec) -> Manifest {
-    let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Manifest {
         version: MANIFEST_VERSION,
         id,
         name: request.name.clone().unwrap_or_else(|| format!("builtin-{}", id.short())),
         labels: request.labels.clone(),
-        created_unix_ms: created.as_millis() as u64,
+        created_unix_ms: unix_ms(),
         build: request.machine.build().into(),
         emulator: EmulatorSpec::Builtin { machine: Box::new(spec), positions: request.positions.clone() },
         is_tail: false,

@@ -1,4 +1,4 @@
-//! Replaying a span, or comparing two builds over it: what a task asks for.
+//! Fetches and replays a span of a recording of the built-in machine.
 
 use crate::blocks::BlockCache;
 use crate::bounds::from_beginning;
@@ -9,7 +9,6 @@ use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Chunk, Event, Hash, Manifest, Position, RecordingId, v1};
 use heddle_replay_engine::io;
-use heddle_replay_engine::lockstep::{self, Pair};
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::symbols::functions_at;
 use heddle_replay_engine::{Build, Emulator, EventSource, LogEnd, Replayer};
@@ -44,7 +43,7 @@ pub struct Span {
     manifest: Manifest,
     images: Images,
     chunks: Vec<Chunk>,
-    bounds: v1::SpanBounds,
+    pub(super) bounds: v1::SpanBounds,
     end: LogEnd,
     blocks: BlockCache,
 }
@@ -175,24 +174,4 @@ impl Ready {
             rest,
         })
     }
-}
-
-/// Compares the recorded build with `against` over a span, in lockstep.
-#[boxed]
-pub async fn lockstep(
-    span: Span,
-    against: Build,
-    every_instruction: bool,
-    control: Control,
-) -> Result<TaskResult> {
-    let done = tokio::task::spawn_blocking(move || {
-        let recorded: Build =
-            span.build().parse().map_err(|e: heddle_replay_engine::builds::UnknownBuild| e.to_string())?;
-        let make = || Ok(Pair { a: span.emulator(recorded)?, b: span.emulator(against)? });
-        let to = if span.bounds.to_icount == 0 { u64::MAX } else { span.bounds.to_icount };
-        let is_cancelled = || control.cancel.load(Ordering::Relaxed);
-        lockstep::first_difference(make, span.bounds.from_icount, to, every_instruction, &is_cancelled)
-    });
-    let (finding, replayed_instructions) = done.await?.map_err(|error| anyhow!(error))?;
-    Ok(TaskResult::Lockstep { finding, replayed_instructions })
 }

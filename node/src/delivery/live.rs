@@ -1,8 +1,7 @@
 //! A recording on its way into the store: what the built-in machine's and QEMU's share.
 
-use crate::blocks::BlockCache;
+use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, referenced_blocks};
 use crate::console::Watermarks;
-use crate::container::blocks_of;
 use crate::delivery::chunker::Chunker;
 use crate::delivery::heartbeat::SignsOfLife;
 use crate::delivery::outbox::Outbox;
@@ -43,6 +42,8 @@ pub struct NewSnapshot {
     pub row: v1::SnapshotRow,
     /// The recording begins there.
     pub(crate) beginning: Option<Beginning>,
+    /// Lists all blocks of the snapshot, including those that earlier snapshots already stored.
+    pub(crate) list_blocks: ListBlocks,
 }
 
 /// Of a recording that begins in the middle of another one: the store has most blocks as that one's.
@@ -69,8 +70,11 @@ impl Beginning {
         let root = root.context("a snapshot has no root")?;
         let (manifest, mut source) =
             (self.of.clone(), BlockCache::with(other.clone(), vec![(place.root, root)]));
-        let named =
-            tokio::task::spawn_blocking(move || blocks_of(&manifest, &[place], &mut source)).await??;
+        let list_blocks = snapshot.list_blocks;
+        let named = tokio::task::spawn_blocking(move || {
+            referenced_blocks(&manifest, &[place], list_blocks, &mut source)
+        })
+        .await??;
         let named: Vec<Hash> = named.into_iter().filter(|hash| *hash != own).collect();
         for part in named.chunks(BEGINNING_BLOCKS) {
             let blocks = other.get_blocks(part).await?;
@@ -84,7 +88,12 @@ impl From<Snapshot> for NewSnapshot {
     fn from(snapshot: Snapshot) -> NewSnapshot {
         let Position { icount, event } = snapshot.position;
         let place = SnapshotPlace { icount, event, root: snapshot.root, digest: snapshot.digest };
-        NewSnapshot { blocks: snapshot.blocks, row: (&place).into(), beginning: None }
+        NewSnapshot {
+            blocks: snapshot.blocks,
+            row: (&place).into(),
+            beginning: None,
+            list_blocks: builtin_snapshot_blocks,
+        }
     }
 }
 
@@ -393,6 +402,7 @@ mod tests {
             blocks: [(Hash::ZERO, data)].into(),
             row: v1::SnapshotRow::default(),
             beginning: None,
+            list_blocks: builtin_snapshot_blocks,
         };
         queue.push(large.clone());
         assert!(!queue.is_full());

@@ -15,3 +15,42 @@ pub mod writer;
 
 // TEMPORARY: old paths.
 pub use {crate::recovery as recover, heartbeat as life, writer as out};
+
+use anyhow::{Context, Result};
+use heddle_proto::{Hash, Manifest, Position, RecordingId};
+use heddle_store::StoreClient;
+
+/// The summary of a finished recording.
+#[derive(Clone, Debug)]
+pub struct Recorded {
+    /// The recording's id.
+    pub id: RecordingId,
+    /// The writer's token, which authorizes deleting the recording.
+    pub token: [u8; 16],
+    /// The recording's name.
+    pub name: String,
+    /// The first position. It is power-on unless `--keep-last` discarded the start.
+    pub from: Position,
+    /// The last position.
+    pub end: Position,
+    /// The digest of the final state, or `None` if QEMU ended without saving that state.
+    pub digest: Option<Hash>,
+    /// The exit code of the built-in machine's guest, or of QEMU (128 plus the signal number if a signal ended it).
+    pub exit_code: u16,
+    /// Whether the emulator did not end cleanly, so that the recording was sealed as truncated.
+    pub is_cut: bool,
+    /// The number of snapshots that QEMU took. Always 0 for the built-in machine, which does not count them.
+    pub snapshots: u64,
+    /// The user and system CPU time of the QEMU process. Always 0 for the built-in machine.
+    pub qemu_cpu_seconds: f64,
+    /// The standard error output of the QEMU process. Always empty for the built-in machine.
+    pub said: String,
+}
+
+/// Stores and seals a recording without events, such as a guest template or an uploaded emulator.
+pub(crate) async fn store_empty(store: &StoreClient, manifest: &Manifest) -> Result<()> {
+    let token: [u8; 16] = rand::random();
+    let opened =
+        store.open(manifest.id, &token, &manifest.encode(), false).await.context("cannot store the guest")?;
+    store.seal(manifest.id, opened.epoch, 0, Hash::ZERO, false).await.context("cannot store the guest")
+}

@@ -1,7 +1,21 @@
-//! What a gdb needs that QEMU's server does not tell it.
+//! Pauses a QEMU replay at an icount and starts QEMU's own gdb server there.
 
+use crate::blocks::BlockCache;
+use crate::bounds::bounds_from;
+use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::span::QemuSpan;
+use crate::qemu::stepper::{Reached, Stepped, pc_of};
+use anyhow::{Result, bail, ensure};
+use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use tokio::runtime::Handle;
 
+/// The interval at which the server's thread empties the tap's ring and checks whether QEMU has exited.
+const POLL: Duration = Duration::from_millis(50);
 /// The targets that are big-endian, unless their guest switches.
 const BIG_ENDIAN: [&str; 11] =
     ["hppa", "m68k", "microblaze", "mips", "mips64", "or1k", "ppc", "ppc64", "s390x", "sparc", "sparc64"];
@@ -10,8 +24,100 @@ const LITTLE_ENDIAN: u64 = 1;
 /// QEMU's flags of a MIPS that has a branch still to take.
 const BRANCH: u64 = 0x80_3800;
 
-/// The commands that connect gdb to a guest with these registers.
-pub fn commands(arch: &str, board: &str, registers: &str, socket: &Path) -> Vec<String> {
+/// Replays the recording in `row` up to `icount` and starts a gdb server there.
+pub(crate) async fn serve(
+    store: &StoreClient,
+    blocks: &BlockCache,
+    row: &v1::RecordingRow,
+    build: QemuBuild,
+    icount: u64,
+    options: DebugOptions,
+) -> Result<GdbServer> {
+    let id = RecordingId::from_slice(&row.recording)?;
+    // The snapshot must be strictly earlier than `icount`, or gdb could not step backwards.
+    let earlier = row.snapshots.iter().filter(|snapshot| snapshot.icount < icount);
+    let nearest = earlier.max_by_key(|snapshot| snapshot.icount).cloned();
+    let (store, blocks, runtime) = (store.clone(), blocks.clone(), Handle::current());
+    let (stop, stop_requested) = mpsc::channel();
+    let mut server = GdbServer::spawn(move |ready| {
+        let replay_from = |snapshot| {
+            let span = runtime.block_on(QemuSpan::fetch(&store, &blocks, id, bounds_from(snapshot)))?;
+            let replay = replay_to(&span, &build, icount, &options.notify)?;
+            anyhow::Ok((replay, span.spec()?.machine_type.clone()))
+        };
+        let (mut replay, board) = match replay_from(nearest.as_ref()) {
+            // QEMU's snapshots omit the state of some devices, so a replay from the start can still succeed.
+            Err(error) if nearest.is_some() => {
+                (options.notify)(&format!(
+                    "cannot replay from the nearest snapshot: {error:#}; replaying from the beginning"
+                ));
+                replay_from(None)?
+            }
+            result => result?,
+        };
+        let _ = ready.send(start_gdb_server(&mut replay, &build.arch, &board)?);
+        wait_for_exit(replay, &stop_requested)
+    })
+    .await?;
+    server.stop = Some(stop);
+    Ok(server)
+}
+
+/// Replays a span up to `icount`, or up to the last earlier icount at which gdb can attach.
+fn replay_to(span: &QemuSpan, build: &QemuBuild, icount: u64, notify: &dyn Fn(&str)) -> Result<Stepped> {
+    let mut replay = Stepped::start(span, build, false)?;
+    replay.ensure_savable()?;
+    // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
+    let error = replay.human("savevm heddle-begin")?;
+    ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
+    match replay.advance(icount)? {
+        Reached::There => {}
+        Reached::Stuck(stuck) => bail!("the replay is stuck at icount {stuck}"),
+        Reached::Ended(output) => bail!("QEMU ended before icount {icount}: {output}"),
+    }
+    if icount > span.from.icount && is_in_delay_slot(&build.arch, &replay.registers()?) {
+        notify(&format!(
+            "icount {icount} is in a delay slot; stopping at its branch, one instruction earlier"
+        ));
+        drop(replay);
+        return replay_to(span, build, icount - 1, notify);
+    }
+    Ok(replay)
+}
+
+fn start_gdb_server(replay: &mut Stepped, arch: &str, board: &str) -> Result<GdbTarget> {
+    let socket = replay.started().scratch.path().join("gdb");
+    let monitor_output = replay.human(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
+    let registers = replay.registers()?;
+    Ok(GdbTarget {
+        icount: replay.icount,
+        pc: pc_of(&registers),
+        hart: None,
+        instruction: replay.instruction().unwrap_or_default(),
+        early_end: None,
+        monitor_output,
+        address: socket.display().to_string(),
+        program: if arch == std::env::consts::ARCH { "gdb" } else { "gdb-multiarch" },
+        commands: commands(arch, board, &registers, &socket),
+        features: "reverse-stepi and reverse-continue",
+    })
+}
+
+/// Keeps QEMU running until it exits, a stop is requested, or the [`GdbServer`] is dropped.
+fn wait_for_exit(mut replay: Stepped, stop_requested: &mpsc::Receiver<()>) -> Result<()> {
+    while stop_requested.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
+        replay.forget_marks()?;
+        let process = &mut replay.started().process;
+        if let Some(status) = process.try_wait()? {
+            ensure!(status.success(), "QEMU ended ({status}): {}", process.said());
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the commands that connect gdb to a guest, given QEMU's dump of its registers.
+fn commands(arch: &str, board: &str, registers: &str, socket: &Path) -> Vec<String> {
     let mut commands = Vec::from_iter(settings(arch, registers).into_iter().map(String::from));
     commands.push(format!("target remote {}", socket.display()));
     // QEMU saves a state when gdb connects. This board does not go on from it, so a step back would hang.
@@ -40,7 +146,7 @@ fn settings(arch: &str, registers: &str) -> Vec<&'static str> {
 
 /// Whether a MIPS stands in a branch's delay slot. QEMU saves a state when gdb connects, and there it lacks the branch:
 /// steps back would show instructions that never ran.
-pub fn is_in_delay_slot(arch: &str, registers: &str) -> bool {
+fn is_in_delay_slot(arch: &str, registers: &str) -> bool {
     arch.starts_with("mips") && number(registers, "ds") & BRANCH != 0
 }
 

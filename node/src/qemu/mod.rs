@@ -6,6 +6,7 @@
 pub mod compare;
 pub mod debug;
 pub mod doctor;
+pub mod index;
 pub mod install;
 pub mod log_file;
 pub mod process;
@@ -15,10 +16,10 @@ pub mod self_test;
 pub mod snapshot;
 pub mod span;
 pub mod stepper;
-pub mod task;
+pub(crate) mod timeline;
 
 // TEMPORARY: old paths.
 pub use {
-    debug as gdb, install::builds, install::uploaded as brought, process::namespace as room, process::ring,
-    process::sandbox, snapshot::qcow2, stepper as stepped,
+    install::builds, install::uploaded as brought, process::namespace as room, process::ring,
+    process::sandbox, snapshot::qcow2,
 };

@@ -10,6 +10,7 @@ pub mod scratch;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
 use crate::qemu::process::sandbox::{Room, Starter};
+use crate::qemu::snapshot::VM_STATE;
 use anyhow::{Context, Result, bail};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
@@ -54,8 +55,6 @@ const FUTEX: &str = if cfg!(target_arch = "x86_64") { "202 " } else { "98 " };
 const TAIL_BYTES: usize = 256 << 10;
 /// Of util-linux.
 const SETPRIV: &str = "/usr/bin/setpriv";
-/// The name of every run's own drive and snapshot.
-pub const VM_STATE: &str = "heddle-vmstate";
 
 /// What to start.
 pub struct Launch<'a> {

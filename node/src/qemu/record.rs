@@ -6,10 +6,10 @@ mod initial_state;
 mod input;
 
 use crate::blocks::put_image;
-use crate::builtin::record::store_empty;
 use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::series::{Kept, Series};
 use crate::delivery::writer::Length;
+use crate::delivery::{Recorded, store_empty};
 use crate::input_file;
 use crate::qemu::doctor::ensure_able;
 use crate::qemu::install::builds::QemuBuild;
@@ -25,11 +25,12 @@ use crate::qemu::span::PROLOGUE_EVENTS;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
+use heddle_link::clock::unix_ms;
 use heddle_link::temporary::Temporary;
 use heddle_proto::manifest::{Image, MANIFEST_VERSION};
 use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::run::TEMPLATE;
-use heddle_proto::{EmulatorSpec, Hash, Manifest, Position, RecordingId};
+use heddle_proto::{EmulatorSpec, Manifest, Position, RecordingId};
 use heddle_qemu::allowed;
 use heddle_qemu::command::{self, Begin, Manner, Plan, Target};
 use heddle_store::StoreClient;
@@ -40,7 +41,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc as threads;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 const CONSOLE_BYTES: usize = 16 << 10;
 
@@ -64,33 +64,6 @@ pub struct QemuRequest {
     pub outbox_bytes: u64,
     /// Another user's guest: QEMU sees its own files alone.
     pub is_foreign: bool,
-}
-
-/// A finished recording.
-#[derive(Clone, Debug)]
-pub struct QemuRecorded {
-    /// Its id.
-    pub id: RecordingId,
-    /// Its writer's token, by which it may be deleted again.
-    pub token: [u8; 16],
-    /// Its name.
-    pub name: String,
-    /// Where it begins: at power-on, if all was kept.
-    pub from: Position,
-    /// Where it ended.
-    pub end: Position,
-    /// Digest of the last state; `None` when QEMU was killed or left at once.
-    pub digest: Option<Hash>,
-    /// QEMU's exit code, 128 and the signal if one ended it.
-    pub exit_code: u16,
-    /// It did not end cleanly: sealed as cut.
-    pub is_cut: bool,
-    /// Snapshots taken.
-    pub snapshots: u64,
-    /// User and system seconds of QEMU's.
-    pub qemu_cpu_seconds: f64,
-    /// What QEMU said on standard error.
-    pub said: String,
 }
 
 /// A command line that was taken apart and checked, and the build that it is for.
@@ -180,7 +153,6 @@ pub(super) async fn prepare(
         Some(Begin::File(path)) => Some(Box::new(store_file(store, id, path).await?.0)),
         _ => None,
     };
-    let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut spec = QemuSpec {
         version: build.version.clone(),
         program: build.binary_name.clone(),
@@ -206,7 +178,7 @@ pub(super) async fn prepare(
         id,
         name: name.unwrap_or_else(|| format!("qemu-{}", id.short())),
         labels,
-        created_unix_ms: created.as_millis() as u64,
+        created_unix_ms: unix_ms(),
         build: build.name.clone(),
         emulator: EmulatorSpec::Qemu(spec),
         is_tail: false,
@@ -255,7 +227,7 @@ pub async fn record(
     request: QemuRequest,
     console: Console,
     watermarks: Watermarks,
-) -> Result<QemuRecorded> {
+) -> Result<Recorded> {
     ensure!(
         request.planned.build.is_tapped || (request.snapshot_every == 0 && request.keep_last.is_none()),
         "without the tap the place of a state in the log is not known while QEMU records; leave out \
@@ -367,7 +339,7 @@ pub async fn record(
         Err(error) => return Err(error),
     };
     let Kept { id, token, from } = series.seal(done.is_cut, || drop(std::fs::remove_file(&ring))).await?;
-    Ok(QemuRecorded {
+    Ok(Recorded {
         id,
         token,
         name,

@@ -11,7 +11,6 @@ pub mod difference;
 pub mod qcow2;
 
 use crate::delivery::live;
-use crate::qemu::process::VM_STATE;
 use crate::qemu::snapshot::qcow2::{CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -27,6 +26,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+/// The name of the drive that holds a run's VM state, and of the snapshot that QEMU loads from that drive.
+pub const VM_STATE: &str = "heddle-vmstate";
 const VERSION: u32 = 1;
 const BLOB_BLOCK: usize = 64 << 10;
 /// Pages whose hashes are held before the tree has them: those under a node of its second level.
@@ -90,7 +91,12 @@ impl Captured {
         let icount = self.root.position.icount;
         let place = SnapshotPlace { icount, event, root: hash, digest: self.root.digest };
         let blocks = self.blocks.into_iter().map(|(hash, bytes)| (hash, bytes.into()));
-        live::NewSnapshot { blocks: blocks.collect(), row: (&place).into(), beginning: None }
+        live::NewSnapshot {
+            blocks: blocks.collect(),
+            row: (&place).into(),
+            beginning: None,
+            list_blocks: blocks_of,
+        }
     }
 }
 

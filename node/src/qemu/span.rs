@@ -6,13 +6,14 @@ use crate::qemu::install::builds::{QemuBuild, dialect_of};
 use crate::qemu::process::ring::Mode;
 use crate::qemu::process::sandbox::Room;
 use crate::qemu::process::scratch::{Contents, Scratch};
-use crate::qemu::process::{Launch, Process, VM_STATE};
+use crate::qemu::process::{Launch, Process};
 use crate::qemu::snapshot::difference::difference;
-use crate::qemu::snapshot::{Captured, Root, read_root};
+use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
+use heddle_proto::verdict::SideB;
 use heddle_proto::{Body, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowed;
 use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
@@ -207,6 +208,30 @@ impl QemuSpan {
     /// The recording's emulator.
     pub fn spec(&self) -> Result<&QemuSpec> {
         self.manifest.qemu().context("the recording is not QEMU's")
+    }
+
+    /// Returns the span with some of its files, its disks or its log replaced.
+    pub(crate) async fn with_overrides(mut self, store: &StoreClient, overrides: &SideB) -> Result<QemuSpan> {
+        for (number, image) in &overrides.files {
+            let file = self.contents.files.get_mut(*number);
+            *file.with_context(|| format!("the recording has no file {number}"))? =
+                self.blocks.image(image).await?;
+        }
+        for (number, image) in &overrides.disks {
+            let disk = self.contents.disks.get_mut(*number);
+            let disk = disk.with_context(|| format!("the recording has no disk {number}"))?;
+            ensure!(
+                disk.len() as u64 == image.bytes,
+                "the replacement for disk {number} has {} bytes, but the recorded disk has {}",
+                image.bytes,
+                disk.len()
+            );
+            *disk = self.blocks.image(image).await?;
+        }
+        if let Some(log) = overrides.log {
+            self.take_log(store, log).await?;
+        }
+        Ok(self)
     }
 
     /// Takes another recording's log instead. Up to their first difference both have the

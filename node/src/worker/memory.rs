@@ -2,16 +2,12 @@
 //! files alone are more than there is is refused: the kernel would end the node, and the next one after it.
 
 use anyhow::{Result, ensure};
+use heddle_proto::EmulatorSpec;
 use heddle_proto::manifest::{Image, Manifest};
-use heddle_proto::{EmulatorSpec, RecordingId};
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const MIB: u64 = 1 << 20;
-/// Recordings whose needs are remembered; beyond that all are forgotten.
-const KNOWN_MAX: usize = 10_000;
 
 /// What a task takes while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +42,6 @@ pub(crate) struct Memory {
     free: Arc<Semaphore>,
     /// Held by a task that waits for room.
     waiting: Arc<tokio::sync::Mutex<()>>,
-    known: Arc<Mutex<HashMap<RecordingId, Need>>>,
 }
 
 impl Memory {
@@ -55,26 +50,7 @@ impl Memory {
         let all_mib = mib.unwrap_or_else(|| u32::try_from(available() / MIB).unwrap_or(u32::MAX)).max(1);
         // A semaphore has a limit, too, of more than any host.
         let permits = (all_mib as usize).min(Semaphore::MAX_PERMITS);
-        Memory {
-            all_mib,
-            free: Arc::new(Semaphore::new(permits)),
-            waiting: Arc::default(),
-            known: Arc::default(),
-        }
-    }
-
-    /// What a recording needs, if that was asked before.
-    pub(crate) fn known(&self, id: RecordingId) -> Option<Need> {
-        self.known.lock().get(&id).copied()
-    }
-
-    /// Remembers it: a manifest never changes.
-    pub(crate) fn note(&self, id: RecordingId, need: Need) {
-        let mut known = self.known.lock();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
-        }
-        known.insert(id, need);
+        Memory { all_mib, free: Arc::new(Semaphore::new(permits)), waiting: Arc::default() }
     }
 
     /// Waits until there is room for a task. One that could need more than there is runs alone.

@@ -9,12 +9,13 @@
 //! Copies stored by release 0.5.0 list none, and lack all device modules.
 
 use crate::blocks::{BlockCache, put_image};
-use crate::builtin::record::store_empty;
+use crate::delivery::store_empty;
 use crate::qemu::install::builds::{QemuBuild, loaded_by};
 use crate::qemu::install::modules;
 use crate::qemu::process::namespace::write_start;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
+use heddle_link::clock::unix_ms;
 use heddle_link::temporary::Temporary;
 use heddle_proto::manifest::{Image, MANIFEST_VERSION};
 use heddle_proto::qemu::{BROUGHT, QemuSpec};
@@ -27,7 +28,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 pub use heddle_proto::manifest::EMULATOR;
 
@@ -105,7 +106,6 @@ impl Packed {
         let id = RecordingId(rand::random());
         let mut spec = self.spec(vec![]);
         spec.files.push(put_image(store, id, "emulator.tar", &self.tar.into()).await?);
-        let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let build = self.build;
         let own = [(EMULATOR.to_string(), name.clone())];
         let manifest = Manifest {
@@ -113,7 +113,7 @@ impl Packed {
             id,
             name: build.name.clone(),
             labels: labels.into_iter().chain(own).collect(),
-            created_unix_ms: created.as_millis() as u64,
+            created_unix_ms: unix_ms(),
             build: build.name,
             emulator: EmulatorSpec::Qemu(spec),
             is_tail: false,

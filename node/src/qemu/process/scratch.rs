@@ -1,8 +1,7 @@
 //! A run's own directory: what its command line names is put there, and nothing else.
 
-use crate::qemu::process::VM_STATE;
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
-use crate::qemu::snapshot::{Root, restore, write_overlay, write_vm_state};
+use crate::qemu::snapshot::{Root, VM_STATE, restore, write_overlay, write_vm_state};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::temporary::Temporary;

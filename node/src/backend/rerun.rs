@@ -1,6 +1,5 @@
-//! What is recorded: the guest of another recording, with what the plan changes.
+//! Builds the request to record a stored guest again, with the changes that a [`GuestPlan`] specifies.
 
-use super::JOB;
 use crate::blocks::BlockCache;
 use crate::builtin::network::Netdev;
 use crate::builtin::record::{NamedFile, RecordRequest};
@@ -8,10 +7,10 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::record::{Planned, QemuRequest};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::run::{GuestPlan, TEMPLATE, slot_of};
-use heddle_proto::{Manifest, RecordingId};
 use heddle_qemu::allowed;
 use heddle_qemu::command::{Begin, Disk, Plan};
 use heddle_replay_engine::Build;
@@ -21,16 +20,22 @@ use std::path::{Path, PathBuf};
 /// The outbox of a node's recording may become so large.
 const OUTBOX_BYTES: u64 = 1 << 30;
 
-/// What there is beside the guest.
-pub(super) struct Given<'a> {
-    pub(super) plan: &'a GuestPlan,
-    pub(super) number: u32,
-    pub(super) job: &'a str,
-    pub(super) dir: &'a Path,
-    pub(super) template: RecordingId,
+/// The label whose value is the id of the job that made a recording.
+pub const JOB: &str = "job";
+
+/// One run of a stored guest, and how it differs from the recorded run.
+pub struct Rerun<'a> {
+    /// The changes to the guest, its name and its labels.
+    pub plan: &'a GuestPlan,
+    /// The zero-based index of this run in its batch.
+    pub number: u32,
+    /// The id of the job that requested the run.
+    pub job: &'a str,
+    /// An empty temporary directory for the guest's files and the outbox.
+    pub dir: &'a Path,
 }
 
-impl Given<'_> {
+impl Rerun<'_> {
     fn name(&self, manifest: &Manifest) -> Option<String> {
         let name = self.plan.name.as_deref().unwrap_or(&manifest.name);
         Some(if self.plan.is_repeated { format!("{name}-{}", self.number + 1) } else { name.into() })
@@ -81,49 +86,49 @@ fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
 pub(super) async fn builtin(
     blocks: &BlockCache,
     manifest: &Manifest,
-    given: &Given<'_>,
+    rerun: &Rerun<'_>,
 ) -> Result<RecordRequest> {
     let (spec, positions) = manifest.builtin().context("the guest is QEMU's")?;
     let build: Build = manifest.build.parse()?;
     ensure!(build.fault.is_none(), "a build with a planted fault records nothing");
-    let blocks = &blocks.reading(given.template);
+    let blocks = &blocks.reading(manifest.id);
     let file = async |slot: &str, image: &Option<Image>| -> Result<Option<NamedFile>> {
         let Some(image) = image else { return Ok(None) };
-        Ok(Some((image.name.clone(), given.file(blocks, manifest, slot, image).await?)))
+        Ok(Some((image.name.clone(), rerun.file(blocks, manifest, slot, image).await?)))
     };
     let mut drives = vec![];
     for (number, drive) in spec.drives.iter().enumerate() {
         drives.extend(file(&format!("drive{number}"), &Some(drive.clone())).await?);
     }
     let mut positions = positions.clone();
-    if let Some(every) = given.plan.snapshot_every {
+    if let Some(every) = rerun.plan.snapshot_every {
         positions.snapshot_every = every;
         positions.snapshots_at.clear();
     }
     let has = |device| spec.devices.contains(&device);
     Ok(RecordRequest {
-        name: given.name(manifest),
-        labels: given.labels(manifest),
+        name: rerun.name(manifest),
+        labels: rerun.labels(manifest),
         harts: spec.harts,
         memory_bytes: spec.memory_bytes,
-        shift: given.shift(spec.shift),
+        shift: rerun.shift(spec.shift),
         sleep: spec.sleep,
         bios: file("bios", &spec.bios).await?,
         kernel: file("kernel", &spec.kernel).await?,
         initrd: file("initrd", &spec.initrd).await?,
         dtb: file("dtb", &spec.dtb).await?,
-        seed: spec.seed.map(|seed| seed.wrapping_add(given.number.into())),
+        seed: spec.seed.map(|seed| seed.wrapping_add(rerun.number.into())),
         append: spec.append.clone(),
         drives,
         machine: build.machine,
         // Nobody is at the other end of the wire.
-        netdev: has(Device::Net).then(|| Netdev { path: given.dir.join("net"), peer: None }),
+        netdev: has(Device::Net).then(|| Netdev { path: rerun.dir.join("net"), peer: None }),
         has_rng: has(Device::Rng),
         has_virtio_console: has(Device::Console),
         positions,
         is_preallocated: false,
         keep_last: None,
-        outbox_dir: given.dir.into(),
+        outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
     })
 }
@@ -134,25 +139,25 @@ pub(super) async fn qemu(
     manifest: &Manifest,
     spec: &QemuSpec,
     build: &QemuBuild,
-    given: &Given<'_>,
+    rerun: &Rerun<'_>,
 ) -> Result<QemuRequest> {
     // Whatever stands in a recording may have been written by anybody.
     allowed::check(&spec.arguments)?;
     allowed::check_icount(&spec.icount)?;
-    let blocks = &blocks.reading(given.template);
+    let blocks = &blocks.reading(manifest.id);
     let put = async |slot: String, image: &Image| -> Result<PathBuf> {
-        let dir = given.dir.join(&slot);
+        let dir = rerun.dir.join(&slot);
         std::fs::create_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
         // Its name is for people, and may be anything.
         let name = Path::new(&image.name).file_name().unwrap_or("file".as_ref());
         let path = dir.join(name);
-        let bytes = given.file(blocks, manifest, &slot, image).await?;
+        let bytes = rerun.file(blocks, manifest, &slot, image).await?;
         std::fs::write(&path, bytes).with_context(|| format!("write {}", path.display()))?;
         Ok(path)
     };
     let mut plan = Plan {
         arguments: spec.arguments.clone(),
-        icount: icount(&spec.icount, |shift| given.shift(shift)),
+        icount: icount(&spec.icount, |shift| rerun.shift(shift)),
         machine: spec.machine_type.clone(),
         memory_bytes: spec.memory_bytes,
         ..Plan::default()
@@ -168,13 +173,13 @@ pub(super) async fn qemu(
         plan.disks.push(Disk { path, format: Some(disk.format.clone()) });
     }
     Ok(QemuRequest {
-        name: given.name(manifest),
-        labels: given.labels(manifest),
+        name: rerun.name(manifest),
+        labels: rerun.labels(manifest),
         planned: Planned { build: build.clone(), plan, made: None },
-        snapshot_every: given.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0),
+        snapshot_every: rerun.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0),
         last_snapshot: true,
         keep_last: None,
-        outbox_dir: given.dir.into(),
+        outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
         is_foreign: true,
     })

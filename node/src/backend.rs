@@ -1,0 +1,140 @@
+//! One interface to both emulators.
+//!
+//! The interface works on whole spans. Below that level, an in-process machine and a child process have little in
+//! common.
+
+mod builtin;
+mod context;
+mod qemu;
+mod rerun;
+
+pub use context::{Emulators, TaskContext};
+pub use rerun::{JOB, Rerun};
+
+use crate::console::{Console, Watermarks};
+use crate::control::{Control, Replayed};
+use crate::delivery::Recorded;
+use crate::gdb_server::{DebugOptions, GdbServer};
+use anyhow::{Context, Result};
+use heddle_proto::verdict::{Finding, SideB};
+use heddle_proto::{EmulatorSpec, Manifest, RecordingId, v1};
+use std::time::Duration;
+
+/// The operations that every emulator supports.
+///
+/// A method that takes a [`Control`] waits for a slot before it starts the emulator, and stops when it is cancelled.
+#[tonic::async_trait]
+pub trait Backend: Sync {
+    /// Runs the guest of `template` again from power-on, and stores that run as a new recording.
+    async fn record(
+        &self,
+        template: &Recording,
+        rerun: &Rerun<'_>,
+        console: Console,
+        watermarks: Watermarks,
+    ) -> Result<Recorded>;
+
+    /// Replays a span. A divergence is a result, not an error.
+    async fn replay(&self, recording: &Recording, span: SpanRequest, control: Control) -> Result<Replayed>;
+
+    /// Replays a span and adds up to `count` evenly spaced snapshots to the recording. Returns their icounts.
+    async fn index(
+        &self,
+        recording: &Recording,
+        span: SpanRequest,
+        count: u32,
+        control: Control,
+    ) -> Result<Vec<u64>>;
+
+    /// Runs a span both as recorded and as `span` requests, and finds the first difference.
+    ///
+    /// With `every_instruction`, the built-in machine compares after each instruction. QEMU ignores the flag.
+    async fn compare(
+        &self,
+        recording: &Recording,
+        span: SpanRequest,
+        every_instruction: bool,
+        control: Control,
+    ) -> Result<Comparison>;
+
+    /// Replays up to `icount`, pauses there, and starts a gdb server.
+    async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer>;
+
+    /// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
+    async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>>;
+
+    /// Returns the icount at which each byte of the console was printed.
+    ///
+    /// `replayed` must be a replay of the whole recording with [`Control::notes_console`] set.
+    async fn console_icounts(&self, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>>;
+}
+
+/// Returns the backend for the emulator that made a recording.
+pub fn backend_for(manifest: &Manifest) -> &'static dyn Backend {
+    match manifest.emulator {
+        EmulatorSpec::Builtin { .. } => &builtin::BuiltinBackend,
+        EmulatorSpec::Qemu(_) => &qemu::QemuBackend,
+    }
+}
+
+/// A stored recording, together with the clients and emulators that are needed to work on it.
+#[derive(Clone)]
+pub struct Recording {
+    /// The clients and emulators.
+    pub context: TaskContext,
+    /// The recording's catalog row at the time it was looked up.
+    pub row: v1::RecordingRow,
+    /// The decoded manifest of the row.
+    pub manifest: Manifest,
+}
+
+impl Recording {
+    /// Looks up a recording in the store.
+    pub async fn open(context: &TaskContext, id: RecordingId) -> Result<Recording> {
+        let row = context.store.get(id).await.context("cannot look up the recording")?;
+        let manifest = Manifest::decode(&row.manifest)?;
+        Ok(Recording { context: context.clone(), row, manifest })
+    }
+
+    /// Returns the backend that can run this recording.
+    pub fn backend(&self) -> &'static dyn Backend {
+        backend_for(&self.manifest)
+    }
+
+    /// Returns the first icount of the recording. It is 0 unless `--keep-last` discarded the start.
+    pub fn first_icount(&self) -> u64 {
+        self.manifest.beginning(&self.row.snapshots).map_or(0, |first| first.icount)
+    }
+
+    /// Replays the whole recording with `build`, or with the recorded build if that is `None`.
+    pub async fn replay(&self, build: Option<String>, control: Control) -> Result<Replayed> {
+        self.backend().replay(self, SpanRequest { build, ..SpanRequest::default() }, control).await
+    }
+}
+
+/// A span to run, and how the run differs from the recorded one. The default is the whole recording, unchanged.
+#[derive(Clone, Debug, Default)]
+pub struct SpanRequest {
+    /// The start and end of the span.
+    pub bounds: v1::SpanBounds,
+    /// The emulator build to run, or `None` for the recorded build.
+    pub build: Option<String>,
+    /// Files, disks or a log that replace the recorded ones. Only QEMU supports them.
+    pub overrides: SideB,
+}
+
+impl SpanRequest {
+    /// Returns the name of the build to run.
+    fn build_name<'a>(&'a self, recording: &'a Recording) -> &'a str {
+        self.build.as_deref().unwrap_or(&recording.manifest.build)
+    }
+}
+
+/// The result of [`Backend::compare`].
+#[derive(Clone, Debug)]
+pub struct Comparison {
+    /// The first difference, or `None` if both runs are the same.
+    pub finding: Option<Finding>,
+    /// The number of instructions that both runs together executed during the search.
+    pub replayed_instructions: u64,
+}

@@ -1,0 +1,99 @@
+//! The backend for the built-in machine.
+//!
+//! It fetches a span before it waits for a slot, so that a slot is never idle during a download.
+
+use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
+use crate::builtin::debug::RecordingOrigin;
+use crate::builtin::replay::Span;
+use crate::builtin::{compare, debug, index, record, replay};
+use crate::console::{Console, Watermarks};
+use crate::control::{Control, Replayed};
+use crate::delivery::Recorded;
+use crate::gdb_server::{DebugOptions, GdbServer};
+use anyhow::Result;
+use heddle_link::telemetry::part_of_trace;
+use heddle_replay_engine::Build;
+use std::time::Duration;
+use tracing::{Instrument, info_span};
+
+pub(super) struct BuiltinBackend;
+
+#[tonic::async_trait]
+impl Backend for BuiltinBackend {
+    async fn record(
+        &self,
+        template: &Recording,
+        rerun: &Rerun<'_>,
+        console: Console,
+        watermarks: Watermarks,
+    ) -> Result<Recorded> {
+        let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
+        let request = rerun::builtin(blocks, &template.manifest, rerun).await?;
+        record::record(store, Some(coordinator_address.clone()), request, console, watermarks, &mut |_| {})
+            .await
+    }
+
+    async fn replay(&self, recording: &Recording, span: SpanRequest, control: Control) -> Result<Replayed> {
+        let (span, build) = fetch(recording, span).await?;
+        // Restoring the snapshot downloads its blocks, so it also happens before the wait for a slot.
+        let ready = replay::ready(span, build).await?;
+        let _slot = control.acquire_slot().await;
+        ready.replay(control).instrument(run_span()).await
+    }
+
+    async fn index(
+        &self,
+        recording: &Recording,
+        span: SpanRequest,
+        count: u32,
+        control: Control,
+    ) -> Result<Vec<u64>> {
+        let (span, build) = fetch(recording, span).await?;
+        let _slot = control.acquire_slot().await;
+        index::index(&recording.context.store, span, build, count, control).instrument(run_span()).await
+    }
+
+    async fn compare(
+        &self,
+        recording: &Recording,
+        span: SpanRequest,
+        every_instruction: bool,
+        control: Control,
+    ) -> Result<Comparison> {
+        let (span, build) = fetch(recording, span).await?;
+        let _slot = control.acquire_slot().await;
+        let (finding, replayed_instructions) =
+            compare::compare(span, build, every_instruction, control).instrument(run_span()).await?;
+        Ok(Comparison { finding, replayed_instructions })
+    }
+
+    async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {
+        debug::serve(origin(recording).await?, icount, options).await
+    }
+
+    async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
+        let (origin, end) = (origin(recording).await?, recording.row.committed_icount);
+        let time_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+        tokio::task::spawn_blocking(move || debug::icount_at_time(origin, end, time_ns)).await?
+    }
+
+    async fn console_icounts(&self, _: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
+        Ok(replayed.console_at.clone())
+    }
+}
+
+/// Resolves the requested build and fetches the span's files and events.
+async fn fetch(recording: &Recording, request: SpanRequest) -> Result<(Span, Build)> {
+    let context = &recording.context;
+    let build = context.builtin_build(request.build_name(recording))?;
+    let span = Span::fetch_of(&context.store, &context.blocks, recording.row.clone(), request.bounds);
+    Ok((span.instrument(part_of_trace(|| info_span!("fetch"))).await?, build))
+}
+
+async fn origin(recording: &Recording) -> Result<RecordingOrigin> {
+    RecordingOrigin::fetch(&recording.context.store, &recording.context.blocks, recording.manifest.id).await
+}
+
+fn run_span() -> tracing::Span {
+    part_of_trace(|| info_span!("run"))
+}

@@ -1,0 +1,118 @@
+//! The clients and emulators that are available to a task.
+
+use crate::blocks::BlockCache;
+use crate::qemu::doctor::{Unable, ensure_able};
+use crate::qemu::install::builds::{self, QemuBuild};
+use crate::qemu::install::uploaded::Brought;
+use anyhow::{Result, ensure};
+use heddle_archive::Catalog;
+use heddle_link::channel::Channel;
+use heddle_proto::qemu::BROUGHT;
+use heddle_proto::v1::coordinator_client::CoordinatorClient;
+use heddle_replay_engine::Build;
+use heddle_store::StoreClient;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The clients and emulators that a task uses. Clones share their connections and caches.
+#[derive(Clone)]
+pub struct TaskContext {
+    /// The client of the store.
+    pub store: StoreClient,
+    /// The cache of blocks that were read from the store.
+    pub blocks: BlockCache,
+    /// The client of the coordinator.
+    pub coordinator: CoordinatorClient<Channel>,
+    /// The coordinator's address, to which a recorder sends its heartbeats.
+    pub coordinator_address: String,
+    emulators: Arc<Emulators>,
+}
+
+/// The emulators that tasks may run.
+pub enum Emulators {
+    /// A node runs tasks for other users, so its configuration limits the emulators.
+    Node {
+        /// The installed QEMU builds that the node offers.
+        qemu: Vec<QemuBuild>,
+        /// The QEMU builds that users have uploaded.
+        uploaded: Brought,
+        /// Whether the built-in machine may run with an injected fault.
+        allows_injected_faults: bool,
+    },
+    /// A user's own command may run any emulator on this host.
+    Local {
+        /// The QEMU programs to choose from. If the list is empty, all installed programs are considered.
+        qemu_programs: Vec<PathBuf>,
+    },
+}
+
+impl TaskContext {
+    /// Creates a context with an empty block cache.
+    pub fn new(
+        store: StoreClient,
+        coordinator: CoordinatorClient<Channel>,
+        coordinator_address: String,
+        emulators: Emulators,
+    ) -> TaskContext {
+        let blocks = BlockCache::new(store.clone());
+        TaskContext { store, blocks, coordinator, coordinator_address, emulators: Arc::new(emulators) }
+    }
+
+    /// Returns the clients that archive operations need.
+    pub(crate) fn catalog(&self) -> Catalog {
+        Catalog { store: self.store.clone(), coordinator: self.coordinator.clone() }
+    }
+
+    /// Parses the name of a build of the built-in machine. Fails if the node does not allow that build.
+    pub(crate) fn builtin_build(&self, name: &str) -> Result<Build> {
+        let build: Build = name.parse()?;
+        let refuses_faults = matches!(*self.emulators, Emulators::Node { allows_injected_faults: false, .. });
+        ensure!(
+            build.fault.is_none() || !refuses_faults,
+            "cannot run {name}: this node does not offer builds with an injected fault"
+        );
+        Ok(build)
+    }
+
+    /// Returns the QEMU builds on this host that tasks may run.
+    ///
+    /// A local command searches for them only now, so that it starts no QEMU for a recording of the built-in machine.
+    pub(crate) async fn installed_qemu(&self) -> Vec<QemuBuild> {
+        let programs = match &*self.emulators {
+            Emulators::Node { qemu, .. } => return qemu.clone(),
+            Emulators::Local { qemu_programs } => qemu_programs.clone(),
+        };
+        let (builds, warnings) =
+            tokio::task::spawn_blocking(move || builds::offered(&programs)).await.unwrap_or_default();
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        builds
+    }
+
+    /// Returns the QEMU build with this name. A node fetches the build from the store if it is not installed.
+    pub(crate) async fn qemu_build(&self, name: &str) -> Result<QemuBuild> {
+        if let Some(build) = self.installed_qemu().await.into_iter().find(|build| build.is_called(name)) {
+            return Ok(build);
+        }
+        let Emulators::Node { uploaded, .. } = &*self.emulators else {
+            let message = format!("{name} is not installed on this machine; give its path with --qemu");
+            return Err(Unable(message).into());
+        };
+        if name.starts_with(BROUGHT) {
+            return uploaded.build(&self.store, &self.blocks, name).await;
+        }
+        // Archiving a recording also stores its emulator, in the same form as an uploaded one.
+        let stored = uploaded.build(&self.store, &self.blocks, &format!("{BROUGHT}{name}")).await;
+        stored.map_err(|error| Unable(format!("this node does not have {name}: {error:#}")).into())
+    }
+
+    /// Fails on a node if `build` is known to fail the `heddle doctor` check `check`, so that another node gets the task.
+    /// A local command tries the build anyway.
+    pub(crate) fn require_check(&self, build: &QemuBuild, check: &str) -> Result<(), Unable> {
+        match *self.emulators {
+            Emulators::Node { .. } => ensure_able(&build.name, check),
+            Emulators::Local { .. } => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Replays a range of icounts that need not start or end at a snapshot.
+
+use crate::builtin::replay::Span;
+use crate::control::Control;
+use anyhow::{Result, anyhow, ensure};
+use heddle_link::boxed;
+use heddle_proto::verdict::Proof;
+use heddle_proto::{Position, Verdict};
+use heddle_replay_engine::{Build, Emulator, schedule};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+/// Instructions between two looks at whether a replay is still wanted.
+const RUN: u64 = 1 << 20;
+
+/// Checkpoints run, by kind and role.
+type Checkpoints = BTreeMap<String, BTreeMap<String, u64>>;
+
+/// What a replay has counted so far.
+struct Counts {
+    position: Position,
+    role_checked: u64,
+    role_mismatches: u64,
+    checkpoints: Checkpoints,
+}
+
+impl Counts {
+    fn of(emulator: &mut Emulator) -> Counts {
+        let position = emulator.position();
+        let replayer = emulator.replayer();
+        let (role_checked, role_mismatches) =
+            replayer.as_ref().map_or((0, 0), |replayer| (replayer.role_checked, replayer.role_mismatches));
+        let checkpoints = replayer.map_or_else(Checkpoints::new, |replayer| replayer.checkpoints());
+        Counts { position, role_checked, role_mismatches, checkpoints }
+    }
+}
+
+/// Replays a span from its snapshot to icount `to`, or to the log's end if that comes first,
+/// and judges `from..=to`: the verdict counts what lies in there. A divergence on the way to
+/// `from` is a divergence, too.
+#[boxed]
+pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control: Control) -> Result<Verdict> {
+    ensure!(from <= to, "the range {from}..{to} is none");
+    let done = tokio::task::spawn_blocking(move || {
+        let mut emulator = span.emulator(build)?;
+        run_to(&mut emulator, from, &control)?;
+        let before = Counts::of(&mut emulator);
+        run_to(&mut emulator, to, &control)?;
+        let is_at_end = emulator.has_ended();
+        // Short of the log's end nothing else ends a replay.
+        if !is_at_end {
+            emulator.conclude();
+        }
+        let verdict = emulator.verdict()?;
+        let is_whole = is_at_end && before.position == Position::default();
+        Ok::<Verdict, String>(Verdict {
+            proof: if is_whole { verdict.proof } else { Proof::Spans },
+            ..since(before, verdict)
+        })
+    });
+    done.await?.map_err(|error| anyhow!(error))
+}
+
+/// Runs in one thread, roles taking turns: what happens is the same as on two.
+fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) -> Result<(), String> {
+    while !emulator.has_ended() && emulator.machine().icount() < icount {
+        if control.cancel.load(Ordering::Relaxed) {
+            return Err("cancelled".into());
+        }
+        let next = icount.min(emulator.machine().icount().saturating_add(RUN));
+        schedule::advance(emulator, next);
+        emulator.machine_mut().take_console();
+        emulator.machine_mut().take_frames();
+        control.progress.store(emulator.machine().icount(), Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// The verdict without what was counted before.
+fn since(before: Counts, mut verdict: Verdict) -> Verdict {
+    let (from, to) = (before.position, verdict.to);
+    verdict.from = from;
+    verdict.instructions = to.icount - from.icount;
+    verdict.events = to.event - from.event;
+    verdict.role_checked -= before.role_checked;
+    verdict.role_mismatches -= before.role_mismatches;
+    for (kind, roles) in before.checkpoints {
+        let counted = verdict.checkpoints.entry(kind).or_default();
+        for (role, count) in roles {
+            let left = counted.get(&role).copied().unwrap_or(0).saturating_sub(count);
+            counted.insert(role, left);
+        }
+        counted.retain(|_, count| *count > 0);
+    }
+    verdict.checkpoints.retain(|_, roles| !roles.is_empty());
+    verdict
+}

@@ -1,0 +1,81 @@
+//! A gdb server for a paused replay, as either emulator provides it.
+
+use anyhow::{Context, Result, anyhow};
+use heddle_link::temporary::Temporary;
+use std::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+/// The settings of a gdb server.
+pub struct DebugOptions {
+    /// The TCP address to listen on instead of a Unix socket. Only the built-in machine supports it.
+    pub listen: Option<String>,
+    /// Receives notices for the user while the replay runs to the requested icount.
+    pub notify: Box<dyn Fn(&str) + Send>,
+}
+
+/// Where a replay is paused, and how to connect gdb to it.
+#[derive(Clone, Debug)]
+pub struct GdbTarget {
+    /// The icount at which the replay is paused. It can be lower than the requested icount.
+    pub icount: u64,
+    /// The program counter.
+    pub pc: u64,
+    /// The current hart, if the guest runs on a built-in machine with several harts.
+    pub hart: Option<u32>,
+    /// The disassembled instruction at the program counter.
+    pub instruction: String,
+    /// The reason why the replay ended before the requested icount, if it did.
+    pub early_end: Option<String>,
+    /// The output of QEMU's monitor when it started the server. Empty for the built-in machine.
+    pub monitor_output: String,
+    /// The path of the Unix socket, or the TCP address.
+    pub address: String,
+    /// The gdb program that supports the guest's architecture.
+    pub program: &'static str,
+    /// The gdb commands that connect to the server.
+    pub commands: Vec<String>,
+    /// The notable gdb commands that this server supports, as a phrase for the user.
+    pub features: &'static str,
+}
+
+/// A running gdb server.
+pub struct GdbServer {
+    /// The paused replay.
+    pub target: GdbTarget,
+    thread: JoinHandle<Result<()>>,
+    /// Asks the thread to end. `None` if the thread cannot be interrupted and ends with the process.
+    pub(crate) stop: Option<mpsc::Sender<()>>,
+    /// The directory of the socket, if the thread does not own it.
+    pub(crate) _socket_dir: Option<Temporary>,
+}
+
+impl GdbServer {
+    /// Runs `serve` on a blocking thread and returns once it has sent its target.
+    pub(crate) async fn spawn(
+        serve: impl FnOnce(oneshot::Sender<GdbTarget>) -> Result<()> + Send + 'static,
+    ) -> Result<GdbServer> {
+        let (ready, target) = oneshot::channel();
+        let thread = tokio::task::spawn_blocking(move || serve(ready));
+        match target.await {
+            Ok(target) => Ok(GdbServer { target, thread, stop: None, _socket_dir: None }),
+            Err(_) => join(thread).await.and(Err(anyhow!("the gdb server ended before it was ready"))),
+        }
+    }
+
+    /// Serves gdb until `shutdown` completes or gdb kills the guest.
+    pub async fn serve_until(mut self, shutdown: impl Future<Output = ()>) -> Result<()> {
+        tokio::select! {
+            () = shutdown => {}
+            result = join(&mut self.thread) => return result,
+        }
+        let Some(stop) = self.stop else { return Ok(()) };
+        // Sending fails only if the thread has already ended.
+        let _ = stop.send(());
+        join(self.thread).await
+    }
+}
+
+async fn join(thread: impl Future<Output = Result<Result<()>, tokio::task::JoinError>>) -> Result<()> {
+    thread.await.context("the gdb server's thread failed")?
+}

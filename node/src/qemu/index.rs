@@ -1,0 +1,77 @@
+//! Adds snapshots to a finished QEMU recording by replaying it.
+
+use crate::control::Control;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::snapshot::Captured;
+use crate::qemu::span::QemuSpan;
+use crate::qemu::stepper;
+use anyhow::Result;
+use heddle_link::boxed;
+use heddle_proto::qemu::EVENT_COST;
+use heddle_proto::{Body, QemuEvent};
+use heddle_store::StoreClient;
+use std::sync::atomic::Ordering;
+use tokio::runtime::Handle;
+
+/// Further places that are tried where async events are queued.
+const ALTERNATIVES: usize = 6;
+
+/// Replays `span` and stores up to `count` snapshots of it. Returns the icounts of the new snapshots.
+#[boxed]
+pub async fn index(
+    store: &StoreClient,
+    span: QemuSpan,
+    build: QemuBuild,
+    count: u32,
+    control: Control,
+) -> Result<Vec<u64>> {
+    let row = store.get(span.manifest.id).await?;
+    let taken: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
+    let wanted = places(&span, count as usize, &taken);
+    let (store, runtime, id, epoch) = (store.clone(), Handle::current(), span.manifest.id, row.epoch);
+    let done = tokio::task::spawn_blocking(move || {
+        let mut made = vec![];
+        let is_cancelled = || control.cancel.load(Ordering::Relaxed);
+        stepper::index(&span, &build, &wanted, &is_cancelled, |captured: Captured| {
+            let icount = captured.root.position.icount;
+            let event = span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64;
+            runtime.block_on(captured.finish(event).store(&store, id, epoch))?;
+            made.push(icount);
+            Ok(())
+        })?;
+        anyhow::Ok(made)
+    });
+    done.await?
+}
+
+/// Where `count` snapshots cut a recording into parts of equal cost. Each place is in
+/// the middle of a run of instructions, where the log alone tells how to go on; no two
+/// are in one run, since a state in its middle already knows of the whole run.
+fn places(span: &QemuSpan, count: usize, taken: &[u64]) -> Vec<Vec<u64>> {
+    let (events, begin) = (&span.events, span.from.icount);
+    let cost = |at: usize| u128::from(events[at].icount - begin) + at as u128 * u128::from(EVENT_COST);
+    let is_free = |at: &usize| {
+        let (from, to) = (events[*at].icount, events[at + 1].icount);
+        // Not behind a shutdown, whose instructions come after it.
+        let is_shutdown = matches!(events[*at].body, Body::Qemu(QemuEvent::Shutdown { .. }));
+        to > from + 1 && !is_shutdown && !taken.iter().any(|icount| (from..=to).contains(icount))
+    };
+    let gaps: Vec<usize> = (0..events.len().saturating_sub(1)).filter(is_free).collect();
+    let Some(whole) = events.len().checked_sub(1).map(cost) else { return vec![] };
+    let mut next = 0;
+    let mut places = vec![];
+    for part in 1..=count as u128 {
+        let ideal = whole * part / (count as u128 + 1);
+        let first = gaps.partition_point(|at| cost(*at) < ideal).saturating_sub(1).max(next);
+        // A long run is cut where the ideal is, not at its beginning.
+        let place = |at: &usize| {
+            let (from, to) = (events[*at].icount, events[at + 1].icount);
+            let inside = ideal.saturating_sub(*at as u128 * u128::from(EVENT_COST)) as u64;
+            (begin + inside).clamp(from + 1, to - 1)
+        };
+        let alternatives: Vec<u64> = gaps.iter().skip(first).take(ALTERNATIVES).map(place).collect();
+        next = first + alternatives.len();
+        places.push(alternatives);
+    }
+    places
+}

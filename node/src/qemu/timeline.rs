@@ -1,0 +1,56 @@
+//! Maps guest time and console output to icounts, using only the event log of a QEMU recording.
+
+use crate::error::QueryError;
+use crate::log_reader::LogReader;
+use anyhow::{Result, bail};
+use heddle_proto::{Body, QemuEvent, QemuSpec};
+use heddle_qemu::clock::GuestClock;
+use std::time::Duration;
+
+/// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
+///
+/// `is_tail` states that the start of the recording was discarded.
+pub(crate) async fn icount_at_time(
+    mut log: LogReader,
+    spec: &QemuSpec,
+    is_tail: bool,
+    time: Duration,
+) -> Result<Option<u64>> {
+    let mut clock = GuestClock::new(&spec.icount);
+    if clock.is_counted() && (is_tail || spec.state.is_some()) {
+        let message = "cannot find a time in this recording: with a fixed -icount shift, the guest's clock is counted \
+                       from power-on, but the recording starts later; give an icount or text:TEXT instead";
+        bail!(QueryError::NotFound(message.into()));
+    }
+    let time_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+    while let Some((_, events)) = log.next().await? {
+        if let Some(icount) = events.iter().find_map(|event| clock.reaches(event, time_ns)) {
+            return Ok(Some(icount));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the icount at which each of the console's `console_bytes` bytes was printed.
+pub(crate) async fn console_icounts(
+    mut log: LogReader,
+    spec: &QemuSpec,
+    console_bytes: usize,
+) -> Result<Vec<u64>> {
+    let serial_lines = spec.arguments.iter().filter(|argument| *argument == "-serial").count();
+    let mut icounts = vec![];
+    while let Some((_, events)) = log.next().await? {
+        for event in events {
+            if let Body::Qemu(QemuEvent::CharWrite { written, .. }) = event.body {
+                let remaining = console_bytes.saturating_sub(icounts.len());
+                if serial_lines > 1 && written as usize > remaining {
+                    let message = "cannot map console output to icounts: the guest wrote to several serial lines, and \
+                                   QEMU's log does not record which line each write went to; use icounts instead";
+                    bail!(QueryError::NotFound(message.into()));
+                }
+                icounts.extend(std::iter::repeat_n(event.icount, remaining.min(written as usize)));
+            }
+        }
+    }
+    Ok(icounts)
+}

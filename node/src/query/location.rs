@@ -1,0 +1,81 @@
+//! Resolves a location that a user gives, such as a guest time or console text, to an icount.
+
+use crate::backend::Recording;
+use crate::control::Control;
+use crate::error::QueryError;
+use anyhow::{Context, Result, bail};
+use heddle_link::boxed;
+use std::time::Duration;
+
+/// A point in a recording.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// The point after this number of instructions.
+    Icount(u64),
+    /// The point this number of instructions before the end.
+    End(u64),
+    /// The point at which the guest's clock reaches this time since power-on.
+    Clock(Duration),
+    /// The point at which the console first finishes printing this text, which must not be empty.
+    Text(String),
+}
+
+/// Returns the icount of a location. An explicit icount may be past the end of the recording.
+///
+/// If the start of the recording was discarded, icount 0 and earlier times resolve to its first icount.
+#[boxed]
+pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> {
+    let (first, end) = (recording.first_icount(), recording.row.committed_icount);
+    let icount = match location {
+        Location::Icount(icount) => *icount,
+        Location::End(back) => end.checked_sub(*back).ok_or_else(|| {
+            QueryError::Invalid(format!(
+                "end-{back} is before the beginning of the recording, which ends at icount {end}"
+            ))
+        })?,
+        Location::Clock(time) => return Ok(find_time(recording, *time).await?.max(first)),
+        Location::Text(text) => find_text(recording, text).await?,
+    };
+    if (1..first).contains(&icount) {
+        bail!(QueryError::Invalid(format!(
+            "icount {icount} is before the beginning of the recording, which starts at icount {first}"
+        )));
+    }
+    Ok(icount.max(first))
+}
+
+/// Returns the icount of a location like [`resolve`], but fails if it is past the end of the recording.
+#[boxed]
+pub async fn resolve_within(recording: &Recording, location: &Location) -> Result<u64> {
+    let (icount, end) = (resolve(recording, location).await?, recording.row.committed_icount);
+    if icount > end {
+        bail!(QueryError::Invalid(format!(
+            "icount {icount} is out of range: the recording ends at icount {end}"
+        )));
+    }
+    Ok(icount)
+}
+
+async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
+    let Some(icount) = recording.backend().icount_at_time(recording, time).await? else {
+        bail!(QueryError::NotFound(format!(
+            "the guest's clock never reaches {} s; the recording ends at icount {}",
+            time.as_secs_f64(),
+            recording.row.committed_icount
+        )));
+    };
+    Ok(icount)
+}
+
+async fn find_text(recording: &Recording, text: &str) -> Result<u64> {
+    if text.is_empty() {
+        bail!(QueryError::Invalid("the console text to search for is empty".into()));
+    }
+    let replayed = recording.replay(None, Control { notes_console: true, ..Control::default() }).await?;
+    let offset = replayed.console.windows(text.len()).position(|window| window == text.as_bytes());
+    let offset = offset
+        .ok_or_else(|| QueryError::NotFound(format!("the guest never prints {text:?} on its console")))?;
+    let icounts = recording.backend().console_icounts(recording, &replayed).await?;
+    let icount = icounts.get(offset + text.len() - 1).copied();
+    icount.with_context(|| format!("cannot determine the icount at which the guest printed {text:?}"))
+}

@@ -1,0 +1,75 @@
+//! Verifies the part of a recording between two locations. Only the built-in machine supports this.
+
+use super::location::{Location, resolve};
+use crate::backend::Recording;
+use crate::bounds::bounds_before;
+use crate::builtin::range::replay_range;
+use crate::builtin::replay::Span;
+use crate::control::Control;
+use crate::error::QueryError;
+use anyhow::{Result, bail};
+use heddle_link::boxed;
+use heddle_proto::Verdict;
+
+/// A range of icounts in a recording.
+pub struct Range<'a> {
+    recording: &'a Recording,
+    from: u64,
+    /// The last icount, or `u64::MAX` to replay to the end of the log.
+    to: u64,
+    /// The number of instructions between two check events.
+    check_every: u64,
+}
+
+impl<'a> Range<'a> {
+    /// Resolves the ends of a range. They default to the start and the end of the recording.
+    pub async fn resolve(
+        recording: &'a Recording,
+        from: Option<Location>,
+        to: Option<Location>,
+    ) -> Result<Range<'a>> {
+        let Some((_, positions)) = recording.manifest.builtin() else {
+            bail!(QueryError::Invalid(
+                "--from and --to work only with recordings of the built-in machine".into()
+            ));
+        };
+        let end = recording.row.committed_icount;
+        let from = match from {
+            Some(location) => resolve(recording, &location).await?,
+            None => 0,
+        };
+        let to = match to {
+            Some(location) => resolve(recording, &location).await?,
+            None => end,
+        };
+        // A replay that stops at the last icount would not process the events that are logged at that icount.
+        let to = if to < end { to } else { u64::MAX };
+        if from > end || from > to {
+            bail!(QueryError::Invalid(format!(
+                "the range between --from and --to is empty; the recording ends at icount {end}"
+            )));
+        }
+        Ok(Range { recording, from, to, check_every: positions.check_every })
+    }
+
+    /// Replays from the last snapshot before the range, and returns the verdict for the range.
+    ///
+    /// `build` defaults to the recorded build.
+    #[boxed]
+    pub async fn replay(&self, build: Option<String>, control: Control) -> Result<Verdict> {
+        let Recording { context, row, manifest } = self.recording;
+        let build = context.builtin_build(build.as_ref().unwrap_or(&manifest.build))?;
+        let span =
+            Span::fetch(&context.store, &context.blocks, manifest.id, bounds_before(row, self.from)).await?;
+        let verdict = replay_range(span, build, self.from, self.to, control).await?;
+        // A divergence is detected only at an event, so a match without events proves nothing.
+        if verdict.is_match() && verdict.events == 0 {
+            bail!(QueryError::NotFound(format!(
+                "nothing was compared, because the range contains no event; the recording has a check event every {} \
+                 instructions",
+                self.check_every
+            )));
+        }
+        Ok(verdict)
+    }
+}

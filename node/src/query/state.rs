@@ -1,0 +1,268 @@
+//! Reads the registers, memory and device state of the built-in machine at a location in a recording.
+
+use super::location::{Location, resolve_within};
+use crate::backend::Recording;
+use crate::builtin::debug::RecordingOrigin;
+use crate::error::QueryError;
+use anyhow::{Context, Result, anyhow, bail};
+use heddle_link::boxed;
+use heddle_proto::Hash;
+use heddle_replay_engine::debugger::{Session, registers};
+use heddle_replay_engine::machine::hart::Hart;
+use heddle_replay_engine::machine::{Machine, RAM_BASE, View};
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The optional parts of a state query.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StateRequest {
+    /// The hart whose registers and address space to read. The default is the running hart.
+    pub hart: Option<usize>,
+    /// The memory to read.
+    pub memory: Option<MemoryRequest>,
+}
+
+/// A range of guest memory.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryRequest {
+    /// The address of the first byte.
+    pub address: u64,
+    /// The length in bytes. The caller must limit it, because that many bytes are allocated.
+    pub bytes: u64,
+    /// Whether the address is virtual rather than physical.
+    pub is_virtual: bool,
+}
+
+/// The state of the machine at one icount.
+///
+/// Registers and addresses are serialized as hexadecimal strings, because JSON numbers cannot hold 64 bits.
+#[derive(Clone, Debug, Serialize)]
+pub struct MachineState {
+    /// The number of instructions executed.
+    pub icount: u64,
+    /// The number of events replayed.
+    pub event: u64,
+    /// The guest's clock in nanoseconds.
+    pub virtual_ns: i64,
+    /// The privilege mode of the selected hart.
+    pub mode: String,
+    /// The program counter of the selected hart.
+    #[serde(serialize_with = "hex_number")]
+    pub pc: u64,
+    /// The disassembled instruction at the program counter.
+    pub instruction: String,
+    /// The integer registers.
+    pub registers: Vec<Register>,
+    /// The control and status registers.
+    pub csrs: Vec<Register>,
+    /// The floating-point registers.
+    pub floats: Vec<Register>,
+    /// The digest of the whole state.
+    pub digest: Hash,
+    /// The parts of the state from which the digest is computed, by name.
+    pub leaves: BTreeMap<String, Leaf>,
+    /// The requested memory.
+    pub memory: Option<MemoryDump>,
+    /// The overview of all harts, if the machine has more than one.
+    #[serde(flatten)]
+    pub smp: Option<Harts>,
+}
+
+/// The name and value of a register.
+#[derive(Clone, Debug, Serialize)]
+pub struct Register {
+    /// The register's name.
+    pub name: &'static str,
+    /// The register's value.
+    #[serde(serialize_with = "hex_number")]
+    pub value: u64,
+}
+
+/// One part of the state that the digest covers, such as a hart, a device or RAM.
+#[derive(Clone, Debug, Serialize)]
+pub struct Leaf {
+    /// The hash of this part.
+    pub hash: Hash,
+    /// The fields of this part. They are omitted for memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+}
+
+/// The contents of a range of guest memory.
+#[derive(Clone, Debug, Serialize)]
+pub struct MemoryDump {
+    /// The address of the first byte.
+    #[serde(serialize_with = "hex_number")]
+    pub address: u64,
+    /// Whether the address is virtual rather than physical.
+    #[serde(rename = "virtual")]
+    pub is_virtual: bool,
+    /// The contents, which are serialized as one hexadecimal string.
+    #[serde(serialize_with = "hex_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// The overview of a machine with several harts.
+#[derive(Clone, Debug, Serialize)]
+pub struct Harts {
+    /// The hart whose registers the state contains.
+    #[serde(rename = "hart")]
+    pub selected: u32,
+    /// The hart that has the current time slice.
+    #[serde(rename = "turn")]
+    pub running: u32,
+    /// All harts, in order.
+    pub harts: Vec<HartSummary>,
+}
+
+/// The position of one hart.
+#[derive(Clone, Debug, Serialize)]
+pub struct HartSummary {
+    /// The hart's number.
+    pub hart: u32,
+    /// The privilege mode.
+    pub mode: String,
+    /// The program counter.
+    #[serde(serialize_with = "hex_number")]
+    pub pc: u64,
+    /// Whether the hart is waiting for an interrupt.
+    #[serde(rename = "waits")]
+    pub is_waiting: bool,
+}
+
+/// Replays a recording up to `location` and returns the machine's state there.
+#[boxed]
+pub async fn state_at(
+    recording: &Recording,
+    location: &Location,
+    request: StateRequest,
+) -> Result<MachineState> {
+    let Some((machine, _)) = recording.manifest.builtin() else {
+        let message =
+            "only recordings of the built-in machine can show their state; use `heddle debug` for QEMU";
+        bail!(QueryError::Invalid(message.into()));
+    };
+    if let Some(hart) = request.hart {
+        check_hart(hart, machine.harts as usize)?;
+    }
+    let icount = resolve_within(recording, location).await?;
+    let context = &recording.context;
+    let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
+    let reading = tokio::task::spawn_blocking(move || {
+        let mut session = origin.session_at(icount)?;
+        if session.icount() != icount {
+            let reason = session.ending().unwrap_or_default();
+            return Err(if session.has_diverged() {
+                QueryError::Diverged(reason).into()
+            } else {
+                anyhow!(reason)
+            });
+        }
+        read_state(&mut session, request)
+    });
+    reading.await?
+}
+
+/// Fails if a machine with `count` harts has no hart with this number.
+fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
+    if hart < count {
+        return Ok(());
+    }
+    let available = match count {
+        1 => "one hart, number 0".to_string(),
+        _ => format!("{count} harts, numbers 0 to {}", count.saturating_sub(1)),
+    };
+    Err(QueryError::Invalid(format!("--hart {hart}: the recording's machine has {available}")))
+}
+
+fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineState> {
+    let (digest, leaves) = (session.digest(), read_leaves(session));
+    let machine = session.machine();
+    let number = request.hart.unwrap_or(machine.current_hart());
+    let view = machine.view_of(number).with_context(|| format!("the machine has no hart {number}"))?;
+    let hart = view.hart();
+    let list = |registers: Vec<(&'static str, u64)>| {
+        registers.into_iter().map(|(name, value)| Register { name, value }).collect()
+    };
+    let summary = |(number, hart): (u32, &Hart)| HartSummary {
+        hart: number,
+        mode: mode_name(hart),
+        pc: hart.pc,
+        is_waiting: hart.is_waiting(),
+    };
+    Ok(MachineState {
+        icount: session.icount(),
+        event: session.position().event,
+        virtual_ns: machine.virtual_now(),
+        mode: mode_name(hart),
+        pc: hart.pc,
+        instruction: view.instruction(hart.pc),
+        registers: list(registers::integers(hart)),
+        csrs: list(registers::csrs(hart, machine.icount(), number == machine.current_hart())),
+        floats: list(registers::floats(hart)),
+        digest,
+        leaves,
+        memory: request.memory.map(|range| read_memory(machine, view, range)).transpose()?,
+        smp: machine.named_hart().map(|running| Harts {
+            selected: number as u32,
+            running,
+            harts: (0..).zip(machine.all_harts()).map(summary).collect(),
+        }),
+    })
+}
+
+fn read_leaves(session: &mut Session) -> BTreeMap<String, Leaf> {
+    let hashes = session.leaves();
+    let mut values: BTreeMap<String, Value> = session.leaf_values().into_iter().collect();
+    let leaf = |(name, hash): (String, Hash)| {
+        let value = values.remove(&name);
+        (name, Leaf { hash, value })
+    };
+    hashes.into_iter().map(leaf).collect()
+}
+
+fn read_memory(machine: &Machine, view: View<'_>, request: MemoryRequest) -> Result<MemoryDump, QueryError> {
+    let MemoryRequest { address, bytes: length, is_virtual } = request;
+    let invalid = |reason: String| QueryError::Invalid(format!("--memory {address:#x}:{length}: {reason}"));
+    let bytes = if is_virtual {
+        let mut bytes = vec![0; length as usize];
+        let read = view.read(address, &mut bytes);
+        if read < bytes.len() {
+            return Err(invalid(format!("no RAM is mapped at {:#x}", address.wrapping_add(read as u64))));
+        }
+        bytes
+    } else {
+        let slice = machine.ram().slice(address.wrapping_sub(RAM_BASE), length as usize);
+        let end = RAM_BASE + machine.ram().len() as u64;
+        let outside =
+            || invalid(format!("the range is not entirely in RAM, which is {RAM_BASE:#x}..{end:#x}"));
+        slice.ok_or_else(outside)?.to_vec()
+    };
+    Ok(MemoryDump { address, is_virtual, bytes })
+}
+
+fn mode_name(hart: &Hart) -> String {
+    format!("{:?}", hart.mode).to_lowercase()
+}
+
+fn hex_number<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{number:#x}"))
+}
+
+fn hex_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&hex::encode(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_hart_error_lists_the_valid_harts() {
+        assert!(check_hart(0, 1).is_ok() && check_hart(7, 8).is_ok());
+        let error = |hart, count| check_hart(hart, count).map_err(|error| error.to_string());
+        assert_eq!(error(1, 1), Err("--hart 1: the recording's machine has one hart, number 0".into()));
+        assert_eq!(error(3, 3), Err("--hart 3: the recording's machine has 3 harts, numbers 0 to 2".into()));
+    }
+}

@@ -1,0 +1,113 @@
+//! Executes one leased task.
+
+use super::memory::Need;
+use super::{Worker, lease_key};
+use crate::backend::{Comparison, Recording, SpanRequest};
+use crate::control::Control;
+use crate::{archive, guest};
+use anyhow::{Context, Result, ensure};
+use heddle_proto::verdict::{SideB, TaskResult};
+use heddle_proto::wire::TaskKind;
+use heddle_proto::{CheckpointKind, RecordingId, Verdict, v1};
+use heddle_replay_engine::Snapshot;
+use tokio::sync::OwnedSemaphorePermit;
+
+impl Worker {
+    /// Runs a task to completion and returns its result.
+    pub(super) async fn execute(&self, task: &v1::Task, control: Control) -> Result<TaskResult> {
+        check_roles(&task.roles)?;
+        let id = RecordingId::from_slice(&task.recording)?;
+        match task.kind.parse()? {
+            TaskKind::Replay => {
+                let (recording, _memory) = self.admit(id).await?;
+                let replayed = recording.backend().replay(&recording, span_request(task)?, control).await?;
+                if let (TaskResult::Replay(verdict), Some(state)) = (&replayed.result, replayed.rest) {
+                    self.hand_off(id, task, verdict, state).await?;
+                }
+                Ok(replayed.result)
+            }
+            TaskKind::Lockstep => {
+                let (recording, _memory) = self.admit(id).await?;
+                let Comparison { finding, replayed_instructions } = recording
+                    .backend()
+                    .compare(&recording, span_request(task)?, task.every_instruction, control)
+                    .await?;
+                Ok(TaskResult::Lockstep { finding, replayed_instructions })
+            }
+            TaskKind::Index => {
+                let (recording, _memory) = self.admit(id).await?;
+                let snapshots = recording
+                    .backend()
+                    .index(&recording, span_request(task)?, task.snapshots, control)
+                    .await?;
+                Ok(TaskResult::Index { snapshots })
+            }
+            TaskKind::Record => {
+                let (template, _memory) = self.admit(id).await?;
+                let _slot = control.acquire_slot().await;
+                Ok(TaskResult::Recorded(guest::run(&template, &self.screens, task, control).await?))
+            }
+            TaskKind::Archive => {
+                // An archive step mostly waits for the network, so it frees its slot at once for a task leased ahead.
+                drop(control.acquire_slot().await);
+                let step =
+                    serde_json::from_slice(&task.guest).context("cannot parse the task's archive step")?;
+                Ok(TaskResult::Archived(archive::run(&self.context, id, step).await?))
+            }
+        }
+    }
+
+    /// Looks up a recording and waits until the node has enough free memory to run it.
+    async fn admit(&self, id: RecordingId) -> Result<(Recording, OwnedSemaphorePermit)> {
+        let recording = Recording::open(&self.context, id).await?;
+        let memory = self.memory.take(Need::of(&recording.manifest)).await?;
+        Ok((recording, memory))
+    }
+
+    /// Stores the state at which an interrupted replay stopped, so that another node can resume from it.
+    async fn hand_off(
+        &self,
+        id: RecordingId,
+        task: &v1::Task,
+        verdict: &Verdict,
+        state: Snapshot,
+    ) -> Result<()> {
+        let stored = self.context.store.put_blocks(id, state.blocks).await;
+        stored.context("cannot store the state of the interrupted replay")?;
+        self.handed_off.lock().push(v1::GivenBack {
+            task: lease_key(&task.job, task.index, task.attempt),
+            verdict: serde_json::to_vec(verdict).expect("a verdict has only string keys").into(),
+            snapshot_root: state.root.to_vec().into(),
+            icount: state.position.icount,
+            event: state.position.event,
+        });
+        Ok(())
+    }
+}
+
+fn span_request(task: &v1::Task) -> Result<SpanRequest> {
+    let overrides = match task.side_b.is_empty() {
+        true => SideB::default(),
+        false => serde_json::from_slice(&task.side_b).context("cannot parse the task's overrides")?,
+    };
+    Ok(SpanRequest {
+        bounds: task.span.clone().context("the task has no span")?,
+        build: Some(if task.against.is_empty() { &task.build } else { &task.against }.clone()),
+        overrides,
+    })
+}
+
+/// Fails if the coordinator's role plan contains a checkpoint kind or a thread role that this release does not know.
+fn check_roles(plan: &[v1::RolePlan]) -> Result<()> {
+    for entry in plan {
+        CheckpointKind::by_name(&entry.checkpoint).with_context(|| {
+            format!("the task's role plan contains the unknown checkpoint {}", entry.checkpoint)
+        })?;
+        ensure!(
+            ["vcpu", "iothread"].contains(&entry.role.as_str()),
+            "the task's role plan contains the unknown role {}",
+            entry.role
+        );
+    }
+    Ok(())
+}

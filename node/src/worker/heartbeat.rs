@@ -1,0 +1,67 @@
+//! Sends heartbeats, which renew a node's leases, and hands off its tasks when the node shuts down.
+
+use super::{RETRY_DELAY, Worker};
+use heddle_proto::v1;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tonic::Status;
+
+/// How long a node that is shutting down waits for its replays to stop at a state from which another node can resume.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDOFF_POLL: Duration = Duration::from_millis(5);
+/// How long a node that is shutting down waits for the coordinator to answer its last heartbeat.
+const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Worker {
+    /// Sends heartbeats forever, and cancels the tasks that the coordinator lists in its replies.
+    pub(super) async fn heartbeat_loop(self) {
+        let mut coordinator = self.context.coordinator.clone();
+        loop {
+            let reply = coordinator.heartbeat(self.heartbeat()).await;
+            let not_ready =
+                |status: &Status| format!("the node waits for a coordinator: {}", status.message());
+            self.ready.send_modify(|ready| *ready = reply.as_ref().map(drop).map_err(not_ready));
+            let mut interval = RETRY_DELAY;
+            if let Ok(reply) = reply {
+                let reply = reply.into_inner();
+                for key in reply.cancelled {
+                    if let Some(control) = self.running.lock().get(&key) {
+                        control.cancel.store(true, Ordering::Relaxed);
+                    }
+                }
+                interval = Duration::from_millis((reply.lease_ms / 4).clamp(20, 5000));
+            }
+            tokio::time::sleep(interval).await;
+        }
+    }
+
+    /// Stops leasing tasks and returns the running ones to the coordinator. Call this before the node shuts down.
+    pub async fn leave(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        self.running.lock().values().for_each(|control| control.hand_back.store(true, Ordering::Relaxed));
+        let deadline = Instant::now() + HANDOFF_TIMEOUT;
+        while !self.running.lock().is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(HANDOFF_POLL).await;
+        }
+        // The list is cloned, not taken, because a task that is just ending still looks itself up in it.
+        let given_back = self.handed_off.lock().clone();
+        let request = v1::HeartbeatRequest { leaves: true, given_back, ..self.heartbeat() };
+        // If this heartbeat is lost, the coordinator reassigns the tasks when their leases expire.
+        let _ =
+            tokio::time::timeout(LAST_HEARTBEAT_TIMEOUT, self.context.coordinator.clone().heartbeat(request))
+                .await;
+    }
+
+    fn heartbeat(&self) -> v1::HeartbeatRequest {
+        v1::HeartbeatRequest {
+            node: self.config.name.clone(),
+            builds: self.config.builds(),
+            slots: self.config.slots,
+            address: self.config.address.clone(),
+            running: self.running.lock().keys().cloned().collect(),
+            former_builds: self.config.former_builds(),
+            leaves: false,
+            given_back: vec![],
+        }
+    }
+}
