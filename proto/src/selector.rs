@@ -1,13 +1,45 @@
-//! Selectors: which things are meant, by their labels and by what else is known of them.
+//! Selectors filter recordings, jobs and other resources by their labels and fields.
 //!
-//! `suite=nightly,team!=kernel,arch in (riscv,x86),!flaky,age<7d`: all terms must hold. A key is a label, or where a
-//! thing has no such label, one of its fields.
+//! A selector such as `suite=nightly,team!=kernel,arch in (riscv,x86),!flaky,age<7d` matches a resource if all of
+//! its terms match. A key names a label or, if the resource has no such label, a field.
 
+use crate::units::{self, UnitError};
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// Terms that must all hold.
+/// The fields of recordings, jobs, batches, nodes, replicas, shards and archives that count something. For these
+/// keys `1M` is 1,000,000. For sizes and for all other labels it is 1,048,576.
+const COUNT_KEYS: &[&str] = &[
+    "applied",
+    "behind",
+    "busy",
+    "chunks",
+    "committed",
+    "committed_events",
+    "committed_icount",
+    "diverged",
+    "done",
+    "epoch",
+    "events",
+    "failed",
+    "first",
+    "harts",
+    "icount",
+    "instructions",
+    "jobs",
+    "left",
+    "matched",
+    "not_archived",
+    "recordings",
+    "shelved",
+    "slots",
+    "snapshots",
+    "tasks",
+    "term",
+];
+
+/// A list of terms that a resource must all match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector(Vec<Term>);
 
@@ -20,18 +52,18 @@ struct Term {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Test {
     In(Vec<String>),
-    /// Also of what has no such label.
+    /// Also matches a resource that lacks the key.
     NotIn(Vec<String>),
     Exists,
-    Lacks,
+    Missing,
     Above(u64),
     Below(u64),
 }
 
-/// A selector that can't be read.
+/// The error for a selector with an invalid term.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
-    "{term:?} is no selector: expected KEY=VALUE, KEY!=VALUE, KEY in (A,B), KEY notin (A,B), KEY, !KEY, KEY>N or KEY<N"
+    "{term:?} is not a valid selector: expected KEY=VALUE, KEY!=VALUE, KEY in (A,B), KEY notin (A,B), KEY, !KEY, KEY>N or KEY<N"
 )]
 pub struct BadSelector {
     term: String,
@@ -41,117 +73,117 @@ impl FromStr for Selector {
     type Err = BadSelector;
 
     fn from_str(text: &str) -> Result<Selector, BadSelector> {
-        parts(text).into_iter().map(parse).collect::<Result<_, _>>().map(Selector)
+        split_terms(text).into_iter().map(parse_term).collect::<Result<_, _>>().map(Selector)
     }
 }
 
-/// Whether a bracket behind this opens a list: elsewhere it is a part of a value.
+/// Returns whether a parenthesis after `before` opens an `in` or `notin` list. Any other parenthesis belongs to a
+/// value.
 fn opens_list(before: &str) -> bool {
     let word = before.trim_end().rsplit(|c: char| c.is_whitespace() || c == ',').next();
     matches!(word, Some("in" | "notin")) && before.trim().contains(char::is_whitespace)
 }
 
-/// What stands between the commas outside of lists.
-fn parts(text: &str) -> Vec<&str> {
-    let (mut is_list, mut from, mut parts) = (false, 0, vec![]);
+/// Splits a selector into terms at the commas that are outside of lists.
+fn split_terms(text: &str) -> Vec<&str> {
+    let (mut is_list, mut from, mut terms) = (false, 0, vec![]);
     for (at, c) in text.char_indices() {
         match c {
             '(' if opens_list(&text[from..at]) => is_list = true,
             ')' => is_list = false,
             ',' if !is_list => {
-                parts.push(&text[from..at]);
+                terms.push(&text[from..at]);
                 from = at + 1;
             }
             _ => {}
         }
     }
-    parts.push(&text[from..]);
-    parts
+    terms.push(&text[from..]);
+    terms
 }
 
-fn parse(part: &str) -> Result<Term, BadSelector> {
-    let term = part.trim();
-    let bad = || BadSelector { term: term.into() };
-    let made = |key: &str, test| {
+fn parse_term(text: &str) -> Result<Term, BadSelector> {
+    let term = text.trim();
+    let invalid = || BadSelector { term: term.into() };
+    let with_key = |key: &str, test| {
         let key = key.trim();
         let is_key = !key.is_empty() && !key.contains(|c: char| c.is_whitespace() || "!=<>()".contains(c));
-        is_key.then(|| Term { key: key.into(), test }).ok_or_else(bad)
+        is_key.then(|| Term { key: key.into(), test }).ok_or_else(invalid)
     };
     if let Some((before, list)) = term.split_once('(').filter(|(before, _)| opens_list(before)) {
-        let list = list.strip_suffix(')').ok_or_else(bad)?;
+        let list = list.strip_suffix(')').ok_or_else(invalid)?;
         let values = list.split(',').map(|value| value.trim().into()).collect();
-        let (key, word) = before.trim().rsplit_once(char::is_whitespace).ok_or_else(bad)?;
-        return made(key, if word == "in" { Test::In(values) } else { Test::NotIn(values) });
+        let (key, word) = before.trim().rsplit_once(char::is_whitespace).ok_or_else(invalid)?;
+        return with_key(key, if word == "in" { Test::In(values) } else { Test::NotIn(values) });
     }
     let values = |value: &str| vec![value.trim().to_string()];
-    // The first sign decides, so that a value may have others in it.
-    let sign = term.find(['=', '<', '>']);
-    match sign.map(|at| (&term[..at], &term[at..])) {
+    // Split at the first operator, so that the value may contain operator characters.
+    let operator = term.find(['=', '<', '>']);
+    match operator.map(|at| (&term[..at], &term[at..])) {
         Some((key, rest)) if rest.starts_with('=') => match key.strip_suffix('!') {
-            Some(key) => made(key, Test::NotIn(values(&rest[1..]))),
-            None => made(key, Test::In(values(rest.strip_prefix("==").unwrap_or(&rest[1..])))),
+            Some(key) => with_key(key, Test::NotIn(values(&rest[1..]))),
+            None => with_key(key, Test::In(values(rest.strip_prefix("==").unwrap_or(&rest[1..])))),
         },
         Some((key, rest)) => {
-            let bound = amount(key.trim(), rest[1..].trim()).ok_or_else(bad)?;
-            made(key, if rest.starts_with('>') { Test::Above(bound) } else { Test::Below(bound) })
+            let bound = parse_bound(key.trim(), rest[1..].trim()).map_err(|_| invalid())?;
+            with_key(key, if rest.starts_with('>') { Test::Above(bound) } else { Test::Below(bound) })
         }
         None => match term.strip_prefix('!') {
-            Some(key) => made(key, Test::Lacks),
-            None => made(term, Test::Exists),
+            Some(key) => with_key(key, Test::Missing),
+            None => with_key(term, Test::Exists),
         },
     }
 }
 
-/// A number: of seconds, with a unit of time behind it, for an `age`, else with one of bytes.
-fn amount(key: &str, text: &str) -> Option<u64> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let factor = match (key, unit) {
-        (_, "") | ("age", "s") => 1,
-        ("age", "m" | "min") => 60,
-        ("age", "h") => 3600,
-        ("age", "d") => 86_400,
-        ("age", "w") => 7 * 86_400,
-        ("age", "y") => 365 * 86_400,
-        ("age", _) => return None,
-        (_, "K" | "k") => 1 << 10,
-        (_, "M" | "m") => 1 << 20,
-        (_, "G" | "g") => 1 << 30,
-        (_, "T" | "t") => 1u64 << 40,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(factor)
+/// Parses the number in `KEY>N` or `KEY<N`, in the unit that belongs to the key.
+fn parse_bound(key: &str, text: &str) -> Result<u64, UnitError> {
+    match key {
+        "age" => units::parse_duration(text).map(|age| age.as_secs()),
+        _ => parse_number(key, text),
+    }
+}
+
+/// Parses a count if the key is one of [`COUNT_KEYS`], and a size otherwise.
+fn parse_number(key: &str, text: &str) -> Result<u64, UnitError> {
+    if COUNT_KEYS.contains(&key) { units::parse_count(text) } else { units::parse_size(text) }
+}
+
+/// Returns the number in the value of a label or field. Only digits with at most one unit letter qualify, so that
+/// a label such as `commit=1234b` is not mistaken for a size.
+fn numeric_value(key: &str, value: &str) -> Option<u64> {
+    let digits = value.strip_suffix(|last| "kmgtKMGT".contains(last)).unwrap_or(value);
+    parse_number(key, value).ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 impl Selector {
-    /// Whether all terms hold; `value` says what a thing has under a key.
+    /// Returns whether a resource matches all terms. `value` returns the resource's label or field for a key.
     pub fn selects(&self, value: impl Fn(&str) -> Option<String>) -> bool {
         self.0.iter().all(|term| {
-            let has = value(&term.key);
-            let number = || has.as_deref().and_then(|has| amount("", has));
+            let actual = value(&term.key);
+            let number = || actual.as_deref().and_then(|actual| numeric_value(&term.key, actual));
             match &term.test {
-                Test::In(values) => has.as_ref().is_some_and(|has| values.contains(has)),
-                Test::NotIn(values) => has.as_ref().is_none_or(|has| !values.contains(has)),
-                Test::Exists => has.is_some(),
-                Test::Lacks => has.is_none(),
-                Test::Above(bound) => number().is_some_and(|has| has > *bound),
-                Test::Below(bound) => number().is_some_and(|has| has < *bound),
+                Test::In(values) => actual.as_ref().is_some_and(|actual| values.contains(actual)),
+                Test::NotIn(values) => actual.as_ref().is_none_or(|actual| !values.contains(actual)),
+                Test::Exists => actual.is_some(),
+                Test::Missing => actual.is_none(),
+                Test::Above(bound) => number().is_some_and(|actual| actual > *bound),
+                Test::Below(bound) => number().is_some_and(|actual| actual < *bound),
             }
         })
     }
 
-    /// Whether a term is of this key.
+    /// Returns whether any term uses this key.
     pub fn is_about(&self, key: &str) -> bool {
         self.0.iter().any(|term| term.key == key)
     }
 
-    /// Whether [`Selector::labels`] say all: nothing is left to look at.
+    /// Returns whether [`Selector::labels`] covers every term, so that the caller needs no further filtering.
     pub fn is_of_labels(&self, fields: &[&str]) -> bool {
         self.labels(fields).len() == self.0.len()
     }
 
-    /// The labels that a thing must have in any case, but for the keys that are also `fields`: by them the store can
-    /// look things up.
+    /// Returns the `KEY=VALUE` terms that the store can look up in its label index. Keys in `fields` are left out,
+    /// because a resource can match them without having such a label.
     pub fn labels(&self, fields: &[&str]) -> HashMap<String, String> {
         let fixed = self.0.iter().filter(|term| !fields.contains(&term.key.as_str()));
         let fixed = fixed.filter_map(|term| match &term.test {
@@ -172,7 +204,7 @@ impl fmt::Display for Selector {
                 Test::In(values) => write!(f, "{key} in ({})", values.join(","))?,
                 Test::NotIn(values) => write!(f, "{key} notin ({})", values.join(","))?,
                 Test::Exists => write!(f, "{key}")?,
-                Test::Lacks => write!(f, "!{key}")?,
+                Test::Missing => write!(f, "!{key}")?,
                 Test::Above(bound) => write!(f, "{key}>{bound}")?,
                 Test::Below(bound) => write!(f, "{key}<{bound}")?,
             }
@@ -186,8 +218,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_terms_must_hold() {
-        let thing = HashMap::from([
+    fn selects_only_if_all_terms_match() {
+        let resource = HashMap::from([
             ("suite", "nightly"),
             ("arch", "riscv"),
             ("age", "90000"),
@@ -197,9 +229,9 @@ mod tests {
         ]);
         let selects = |text: &str| {
             let selector: Selector = text.parse().unwrap();
-            // What it prints means the same.
+            // The printed form parses to the same selector.
             assert_eq!(selector.to_string().parse(), Ok(selector.clone()), "{text}");
-            selector.selects(|key| thing.get(key).map(ToString::to_string))
+            selector.selects(|key| resource.get(key).map(ToString::to_string))
         };
         for text in [
             "suite=nightly",
@@ -243,7 +275,37 @@ mod tests {
     }
 
     #[test]
-    fn the_store_looks_things_up_by_what_is_a_label_for_sure() {
+    fn bounds_use_the_unit_of_their_key() {
+        for (text, expected) in [
+            ("instructions>1M", "instructions>1000000"),
+            ("instructions<1.5g", "instructions<1500000000"),
+            ("committed_events>2k", "committed_events>2000"),
+            ("size>1M", "size>1048576"),
+            ("bytes_stored<0.5GiB", "bytes_stored<536870912"),
+            ("any-label>1K", "any-label>1024"),
+            ("age>2y", "age>63072000"),
+            ("age<5min", "age<300"),
+            ("age<90", "age<90"),
+        ] {
+            assert_eq!(text.parse::<Selector>().unwrap().to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn compares_only_numeric_values() {
+        for (text, value, expected) in [
+            ("instructions>1M", "1000001", true),
+            ("instructions>1M", "1M", false),
+            ("ram>1000M", "1G", true),
+            ("commit>1", "1234b", false),
+        ] {
+            let selector: Selector = text.parse().unwrap();
+            assert_eq!(selector.selects(|_| Some(value.into())), expected, "{text} with {value}");
+        }
+    }
+
+    #[test]
+    fn labels_returns_only_equality_terms_on_labels() {
         let selector: Selector = "suite=nightly,name=boot,arch in (a,b),team!=x".parse().unwrap();
         assert_eq!(selector.labels(&["name"]), HashMap::from([("suite".into(), "nightly".into())]));
         let is_of_labels = |text: &str| text.parse::<Selector>().unwrap().is_of_labels(&["name"]);
