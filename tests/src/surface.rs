@@ -1,5 +1,5 @@
-//! What programs and scripts rely on, as text: commands, gRPC and JSON, a line for each thing that may
-//! not go away.
+//! Lists the interfaces that scripts and programs rely on (commands, gRPC and JSON keys) as lines of text, and
+//! compares them with the lists of earlier releases in `tests/released`.
 
 use crate::root;
 use clap::{Arg, ArgAction, Command, CommandFactory};
@@ -55,42 +55,49 @@ fn assert_each_line(list: &str, now: &BTreeSet<String>, is_kept: impl Fn(&str) -
     }
 }
 
-/// Every command, its flags with their values, and what it can't be called without.
+/// Returns a line for every command, flag, environment variable and enumerated value that the parser accepts.
+/// Aliases and hidden items are included, because scripts can use them.
 pub fn commands() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     let mut root = Args::command();
     root.build();
-    add_command(&root, "", &mut lines);
+    add_command(&root, root.get_name(), &mut lines);
     lines
 }
 
 fn add_command(command: &Command, path: &str, lines: &mut BTreeSet<String>) {
-    let path = format!("{path}{}", command.get_name());
-    lines.insert(path.clone());
-    let visible = |arg: &&Arg| !arg.is_hide_set();
-    for arg in command.get_arguments().filter(visible) {
-        let takes = matches!(arg.get_action(), ArgAction::Set | ArgAction::Append);
-        let name = match (arg.get_long(), arg.get_index()) {
-            (Some(long), _) => format!("--{long}{}", if takes { " VALUE" } else { "" }),
-            (None, index) => format!("argument {}", index.unwrap_or_default()),
-        };
-        lines.insert(format!("{path} {name}"));
-        if let Some(short) = arg.get_short() {
-            lines.insert(format!("{path} -{short}"));
-        }
-        if let Some(variable) = arg.get_env() {
-            lines.insert(format!("{path} ${}", variable.to_string_lossy()));
-        }
-        let values = arg.get_possible_values().into_iter().filter(|_| takes);
-        lines.extend(values.map(|value| format!("{path} {name} = {}", value.get_name())));
+    lines.insert(path.into());
+    for arg in command.get_arguments() {
+        lines.extend(argument_lines(arg).iter().map(|line| format!("{path} {line}")));
     }
-    for inner in command.get_subcommands().filter(|inner| inner.get_name() != "help" && !inner.is_hide_set())
-    {
-        add_command(inner, &format!("{path} "), lines);
+    for subcommand in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
+        for name in subcommand.get_all_aliases().chain([subcommand.get_name()]) {
+            add_command(subcommand, &format!("{path} {name}"), lines);
+        }
     }
 }
 
-/// What each command can't be called without: a new entry breaks every script that calls it.
+/// Returns a line for each name of an argument, for each value under each name, and for its environment variable.
+fn argument_lines(arg: &Arg) -> Vec<String> {
+    let takes_value = matches!(arg.get_action(), ArgAction::Set | ArgAction::Append);
+    let suffix = if takes_value { " VALUE" } else { "" };
+    let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+    let mut names: Vec<String> = longs.map(|long| format!("--{long}{suffix}")).collect();
+    names.extend(arg.get_index().map(|index| format!("argument {index}")));
+
+    let mut lines = names.clone();
+    for value in arg.get_possible_values().iter().filter(|_| takes_value) {
+        for value in value.get_name_and_aliases() {
+            lines.extend(names.iter().map(|name| format!("{name} = {value}")));
+        }
+    }
+    let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
+    lines.extend(shorts.map(|short| format!("-{short}")));
+    lines.extend(arg.get_env().map(|variable| format!("${}", variable.to_string_lossy())));
+    lines
+}
+
+/// Returns a line for each required argument. A new required argument would break every script that runs the command.
 pub fn required() -> BTreeSet<String> {
     fn add(command: &Command, path: &str, lines: &mut BTreeSet<String>) {
         let path = format!("{path}{}", command.get_name());
@@ -103,14 +110,15 @@ pub fn required() -> BTreeSet<String> {
     lines
 }
 
-/// Every method and every field of a message, by its number.
+/// Returns a line for every gRPC method, and for every message field with its number and type.
 pub fn grpc() -> BTreeSet<String> {
-    let set = FileDescriptorSet::decode(heddle_proto::DESCRIPTORS).expect("our own descriptors are whole");
+    let set = FileDescriptorSet::decode(heddle_proto::DESCRIPTORS)
+        .expect("the embedded gRPC descriptors are valid");
     let mut lines = BTreeSet::new();
     for file in set.file.iter().filter(|file| file.package() == "heddle.v1") {
         for service in &file.service {
             lines.extend(service.method.iter().map(|method| {
-                let stream = |is: bool| if is { "stream " } else { "" };
+                let stream = |is_stream: bool| if is_stream { "stream " } else { "" };
                 format!(
                     "{}/{} {}{} -> {}{}",
                     service.name(),
@@ -133,14 +141,14 @@ fn add_message(message: &DescriptorProto, lines: &mut BTreeSet<String>) {
             Type::Message | Type::Enum => field.type_name().to_string(),
             kind => kind.as_str_name().trim_start_matches("TYPE_").to_lowercase(),
         };
-        let many = if field.label() == Label::Repeated { "repeated " } else { "" };
-        lines.insert(format!("{} {} = {many}{kind} {}", message.name(), field.number(), field.name()));
+        let label = if field.label() == Label::Repeated { "repeated " } else { "" };
+        lines.insert(format!("{} {} = {label}{kind} {}", message.name(), field.number(), field.name()));
     }
     message.nested_type.iter().for_each(|nested| add_message(nested, lines));
 }
 
-/// Every key of a value, with the kind of what it holds.
-pub fn keys(of: &str, value: &Value) -> BTreeSet<String> {
+/// Returns a line for every key in a JSON value, with its path from `name` and the type of its value.
+pub fn keys(name: &str, value: &Value) -> BTreeSet<String> {
     fn add(path: String, value: &Value, lines: &mut BTreeSet<String>) {
         let kind = match value {
             Value::Object(fields) => {
@@ -157,6 +165,31 @@ pub fn keys(of: &str, value: &Value) -> BTreeSet<String> {
         lines.insert(format!("{path} {kind}"));
     }
     let mut lines = BTreeSet::new();
-    add(of.into(), value, &mut lines);
+    add(name.into(), value, &mut lines);
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::builder::PossibleValue;
+
+    #[test]
+    fn lists_aliases_and_hidden_items() {
+        let values = [PossibleValue::new("new").alias("old"), PossibleValue::new("secret").hide(true)];
+        let mode = Arg::new("mode").long("mode").alias("way").short('m').short_alias('w').hide(true);
+        let hidden = Command::new("hidden").alias("former").hide(true).arg(mode.value_parser(values));
+        let mut root = Command::new("tool").subcommand(hidden);
+        root.build();
+        let mut lines = BTreeSet::new();
+        add_command(&root, "tool", &mut lines);
+        for line in [
+            "tool hidden --mode VALUE = new",
+            "tool hidden --mode VALUE = secret",
+            "tool hidden -w",
+            "tool former --way VALUE = old",
+        ] {
+            assert!(lines.contains(line), "{line} is missing from {lines:#?}");
+        }
+    }
 }
