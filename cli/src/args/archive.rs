@@ -1,202 +1,206 @@
-//! The command line of `heddle archive`.
+//! The arguments of `archive`, `backup`, `restore` and `audit`.
 
-use super::{Many, Share, numbers};
+use super::{Many, Sample, Share, values};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_proto::selector::Selector;
-use std::str::FromStr;
+use heddle_proto::units::{parse_duration, parse_size};
 use std::time::Duration;
 
-/// `heddle archive`.
+/// A subcommand of `heddle archive`.
 #[derive(Subcommand, Debug)]
 pub enum Archive {
-    /// Set the cluster's archive, change its limits, or move it to a copy at another URL.
+    /// Set the location and limits of the cluster's archive.
+    ///
+    /// To move the archive, copy its objects to the new location and then set the new URL. Heddle checks that the copy
+    /// is complete, and deletes nothing at the old location.
     Set(Set),
-    /// Put recordings into the archive. What the replicas had of them on their disks goes, once it is there.
+    /// Move recordings from the replicas' disks to the archive.
+    ///
+    /// A recording leaves the disks only after every running replica has shown that it can read the archive.
     Push {
-        /// Which.
+        /// The recordings to archive.
         #[command(flatten)]
         of: Archived,
-        /// Leave them on the replicas' disks, too.
-        #[arg(long)]
+        /// Keep the recordings on the replicas' disks as well.
+        #[arg(long = "keep-local", alias = "keep-here")]
         keep_here: bool,
     },
-    /// Bring recordings back to the replicas' disks. They stay in the archive.
+    /// Copy archived recordings back to the replicas' disks.
+    ///
+    /// The recordings also stay in the archive.
     Pull {
-        /// Which.
+        /// The recordings to copy back.
         #[command(flatten)]
         of: Archived,
     },
-    /// Read again all that the archive has of recordings, and mend what is damaged from the replicas or a backup.
+    /// Verify archived recordings and repair damage.
+    ///
+    /// Reads the recordings from the archive and checks their hashes. Missing or corrupt data is restored from the
+    /// replicas or from a backup. Exits with 1 if a recording cannot be repaired.
     Verify {
-        /// Which.
+        /// The recordings to verify.
         #[command(flatten)]
         of: Archived,
     },
-    /// Keep to rules: archive what is old enough, delete what is older than it is kept.
+    /// Apply a retention policy: archive or delete old recordings.
+    ///
+    /// Pass at least one of --after, --max-local-size and --keep. Durations have the unit s, m (minutes), h, d, w or y.
     Apply(Apply),
-    /// Make the archive smaller: store what is new there against the first run of the same guest.
+    /// Shrink the archive by compressing similar recordings together.
+    ///
+    /// Compresses each newly archived recording against the first run of the same guest, and reads the result back
+    /// before it deletes the original. You can interrupt the command at any time.
     Compact {
-        /// The level of zstd, from 1 to 22.
+        /// zstd compression level, from 1 to 22.
         #[arg(long, default_value_t = heddle_archive::compact::LEVEL, value_parser = clap::value_parser!(i32).range(1..=22))]
         level: i32,
-        /// What it may send or read in a second: 20M. Without it, the archive's own limit holds.
-        #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+        /// Maximum bytes to transfer per second, such as 20M. Defaults to the limit given to `archive set`.
+        #[arg(long = "rate-limit", alias = "limit", value_name = "SIZE", value_parser = parse_size)]
         limit: Option<u64>,
     },
-    /// Free the space of deleted recordings. Anything without a record of its deletion is reported and kept.
+    /// Free the space of deleted recordings (garbage collection).
+    ///
+    /// Removes a recording from the archive only if the cluster has a record of its deletion. Other unused objects are
+    /// reported and kept.
     Sweep {
-        /// Only report what would be deleted.
+        /// Report what would be deleted, without deleting anything.
         #[arg(long)]
         dry_run: bool,
         /// Only delete objects older than this; newer ones may belong to a running upload.
-        #[arg(long, default_value = "1h", value_name = "TIME", value_parser = numbers::time)]
+        #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = parse_duration)]
         older_than: Duration,
-        /// Also delete recordings that the cluster does not have, unless they are under legal hold, and objects that
-        /// nothing refers to. Do not use this on a cluster that was restored from a copy until `archive restore` has run.
+        /// Also delete unreferenced objects, and recordings that the cluster does not have.
+        ///
+        /// Recordings under legal hold are kept. If the cluster's disks were restored from an older copy, run
+        /// `heddle archive restore` before you use this option.
         #[arg(long)]
         remove_unreferenced: bool,
     },
-    /// Take an archive over and restore the recordings that this cluster lacks. The previous owner can no longer change
-    /// the archive; for a drill, use `heddle restore` instead.
+    /// Take ownership of an archive and restore its recordings.
+    ///
+    /// Restores the recordings that this cluster does not have. The cluster that owned the archive can no longer change
+    /// it. To test an archive without taking ownership, use `heddle restore`.
     Restore {
-        /// The archive's URL.
+        /// URL of the archive.
         url: String,
-        /// Take this cluster's archive back from another cluster that has taken it over.
+        /// Reclaim this cluster's archive after another cluster has taken ownership of it.
         #[arg(long)]
         take_back: bool,
     },
 }
 
-/// `heddle archive set`.
+/// The arguments of `heddle archive set`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Set {
-    /// file:/DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Replicas and nodes take their
-    /// credentials from their environment.
+    /// Location of the archive: file:/DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+    ///
+    /// Replicas and nodes read the credentials from their own environment variables, such as AWS_ACCESS_KEY_ID.
     pub url: String,
-    /// Maximum bytes per second that each node sends or reads, such as 20M; 0 for no limit.
-    #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+    /// Maximum bytes that each node transfers per second, such as 20M; 0 means no limit.
+    #[arg(long = "rate-limit", alias = "limit", value_name = "SIZE", value_parser = parse_size)]
     pub limit: Option<u64>,
-    /// Maximum size of the archive, such as 2T; 0 for no limit. Recordings that do not fit stay on the replicas' disks.
-    #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+    /// Maximum size of the archive, such as 2T; 0 means no limit. Recordings that do not fit stay on the replicas'
+    /// disks.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub quota: Option<u64>,
-    /// Switch even if the location lacks data or the replicas cannot read it, for example because the archive is lost.
-    /// Missing data is restored from backups where possible.
+    /// Use the location even if it lacks data or the replicas cannot read it.
+    ///
+    /// Use this option after the archive was lost. Heddle restores the missing data from backups where possible.
     #[arg(long)]
     pub force: bool,
 }
 
-/// `heddle archive apply`.
+/// The arguments of `heddle archive apply`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Apply {
-    /// To which recordings the rules apply: suite=nightly.
+    /// Apply the policy to the recordings that match this selector, such as suite=nightly.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Selector,
-    /// Archive them once they are so old: 7d.
-    #[arg(long, value_name = "TIME", value_parser = numbers::time)]
+    /// Archive recordings older than this, such as 7d.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub after: Option<Duration>,
-    /// Archive the oldest of them, too, until the others take no more of a replica's disk: 500G.
-    #[arg(long, value_name = "SIZE", value_parser = numbers::bytes)]
+    /// Archive the oldest recordings until the rest use at most this much disk space per replica, such as 500G.
+    #[arg(id = "max_local_size", long = "max-local-size", alias = "room", value_name = "SIZE", value_parser = parse_size)]
     pub room: Option<u64>,
+    /// Delete recordings older than this from the cluster and the archive, such as 180d or 2y.
+    ///
+    /// Recordings under legal hold are kept. The unit m means minutes, not months.
+    #[arg(long, value_name = "DURATION", value_parser = values::retention)]
+    #[arg(required_unless_present_any = ["after", "max_local_size"])]
+    pub keep: Option<Duration>,
     /// Compact the archive afterwards.
     #[arg(long)]
     pub compact: bool,
-    /// Delete recordings older than this from the cluster and the archive, unless they are under legal hold: 180d, 2y.
-    /// The unit m means minutes, not months.
-    #[arg(long, value_name = "TIME", value_parser = numbers::retention, required_unless_present_any = ["after", "room"])]
-    pub keep: Option<Duration>,
-    /// Again and again, after so long: 1h.
-    #[arg(long, value_name = "TIME", value_parser = numbers::time)]
+    /// Keep running, and apply the policy again at this interval, such as 1h.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub every: Option<Duration>,
-    /// Only say which, and how much that frees.
+    /// List the affected recordings and the space that would be freed, without changing anything.
     #[arg(long)]
     pub dry_run: bool,
-    /// How the batch shares the nodes.
+    /// The scheduling options.
     #[command(flatten)]
     pub share: Share,
 }
 
-/// Which recordings are meant.
+/// The recordings that `archive push`, `pull` or `verify` works on.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Archived {
-    /// The recording.
+    /// Name or id of the recording.
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
     pub recording: String,
-    /// All that are selected, as one batch.
+    /// The options that select several recordings.
     #[command(flatten)]
     pub many: Many,
 }
 
-/// `heddle backup`.
+/// The arguments of `heddle backup`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Backup {
-    /// A directory of this machine, or an object store's URL as for `heddle archive`.
+    /// Location of the backup: a local directory, or an object store URL such as s3://BUCKET/PREFIX.
     #[arg(value_name = "DIR|URL")]
     pub to: String,
-    /// Also read back everything in the backup, and replace damaged data with the cluster's copy.
+    /// Also read the whole backup, and replace corrupt data with the cluster's copy.
     #[arg(long)]
     pub verify: bool,
-    /// Continue a backup that another cluster made. Its recordings stay in the backup.
+    /// Continue a backup that another cluster created. That cluster's recordings stay in the backup.
     #[arg(long)]
     pub take_over: bool,
-    /// Also delete recordings that the cluster does not have, unless they are under legal hold, and objects that nothing
-    /// refers to.
+    /// Also delete unreferenced objects, and recordings that the cluster does not have, from the backup. Recordings
+    /// under legal hold are kept.
     #[arg(long)]
     pub remove_unreferenced: bool,
 }
 
-/// `heddle restore`.
+/// The arguments of `heddle restore`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Restore {
-    /// The location of a backup or an archive.
+    /// Location of the backup or archive.
     #[arg(value_name = "DIR|URL")]
     pub from: String,
-    /// Restore only these recordings, and no results: name=boot-7 or suite=nightly,age<7d.
+    /// Restore only the recordings that match this selector, such as name=boot-7. Job results are then not restored.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
-    /// Also restore deleted recordings that the bucket still has, for example because of an object lock.
+    /// Also restore deleted recordings that are still in the bucket, for example because of an object lock.
     #[arg(long)]
     pub include_deleted: bool,
 }
 
-/// `heddle audit`.
+/// The arguments of `heddle audit`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Audit {
-    /// Of which recordings: suite=nightly,age>30d.
+    /// Take the sample from the recordings that match this selector, such as 'suite=nightly,age>30d'.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Selector,
     /// Number or percentage of recordings to audit, least recently checked first.
     #[arg(long, default_value = "1%", value_name = "COUNT|N%")]
     pub sample: Sample,
-    /// Again and again, after so long: 1d.
-    #[arg(long, value_name = "TIME", value_parser = numbers::time)]
+    /// Keep running, and audit another sample at this interval, such as 1d.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub every: Option<Duration>,
-    /// Only say which.
+    /// List the recordings in the sample without auditing them.
     #[arg(long)]
     pub dry_run: bool,
-    /// How the batch shares the nodes.
+    /// The scheduling options.
     #[command(flatten)]
     pub share: Share,
-}
-
-/// How many of many.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Sample {
-    /// So many.
-    Count(usize),
-    /// This part of them.
-    Share(f64),
-}
-
-impl FromStr for Sample {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Sample, String> {
-        let number = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
-        let number = number.filter(|number| *number > 0.0 && number.is_finite());
-        match number {
-            Some(share) if text.ends_with('%') => Ok(Sample::Share(share / 100.0)),
-            Some(count) if count.fract() == 0.0 => Ok(Sample::Count(count as usize)),
-            _ => Err(format!("{text:?} is no sample like 20 or 1%")),
-        }
-    }
 }

@@ -1,115 +1,114 @@
-//! The command line of batches: many recordings or runs at once.
+//! The arguments of `wait`, `retry`, `cancel`, `accept` and `rerun`, and the options that all batches share.
 
-use super::Kind;
+use super::{Kind, values};
 use clap::Args as ClapArgs;
 use heddle_proto::selector::Selector;
 use std::path::PathBuf;
 
-/// Which recordings are meant, where one is not named.
+/// The help heading of [`Share`].
+const SCHEDULING: &str = "Scheduling options";
+
+/// The options that make a command work on a batch of recordings instead of one.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Many {
-    /// All that are selected, as one batch: suite=nightly,age<7d.
+    /// Process all recordings that match this selector as one batch, such as 'suite=nightly,age<7d'.
     #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "recording")]
     pub selector: Option<Selector>,
-    /// Only say which.
+    /// List the selected recordings without processing them.
     #[arg(long, requires = "selector")]
     pub dry_run: bool,
-    /// How the batch shares the nodes.
+    /// The scheduling options.
     #[command(flatten)]
     pub share: Share,
 }
 
-/// How a batch shares the nodes with others. Users share them evenly, and so do a user's batches.
+/// The options that control how work shares the nodes. By default, users get equal shares, and so do the batches of
+/// one user.
 #[derive(ClapArgs, Debug, Clone, Default)]
 pub struct Share {
-    /// Batches with higher ones go first.
-    #[arg(long, default_value_t = 0, allow_hyphen_values = true, value_name = "N")]
+    /// Scheduling priority. Jobs and batches with a higher priority run first.
+    #[arg(long, default_value_t = 0, allow_hyphen_values = true, value_name = "N", help_heading = SCHEDULING)]
     pub priority: i32,
-    /// Of a batch, at most so many tasks at a time; 0: as many as there is room for.
-    #[arg(long, default_value_t = 0, value_name = "COUNT")]
+    /// Maximum number of the batch's tasks that run at the same time; 0 means no limit.
+    #[arg(long, default_value_t = 0, value_name = "COUNT", help_heading = SCHEDULING)]
     pub slots: u32,
 }
 
-/// `heddle wait`.
+/// The arguments of `heddle wait`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct WaitFor {
-    /// The batch.
+    /// Name of the batch, as listed by `heddle get batches`.
     pub batch: String,
-    /// Write JUnit's XML, with a test case a recording.
+    /// Write a JUnit XML report with one test case per recording.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
-    /// Hunt so many of those that diverge to their instruction, the shortest first.
-    #[arg(long, value_name = "COUNT", default_value_t = 20)]
+    /// Find the first diverging instruction in at most this many diverged recordings, shortest first.
+    #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20)]
     pub hunts: usize,
-    /// Give up waiting after so many seconds; the batch goes on.
-    #[arg(long, value_name = "SECONDS")]
+    /// Stop waiting after this time, such as 90s or 10m. The batch keeps running.
+    #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
     pub timeout: Option<u64>,
 }
 
-/// `heddle retry`.
+/// The arguments of `heddle retry`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Retry {
-    /// The batch.
+    /// Name of the batch, as listed by `heddle get batches`.
     pub batch: String,
-    /// Only what did not go well.
+    /// Retry only the jobs that did not succeed.
     #[arg(long)]
     pub failed: bool,
-    /// How the new batch shares the nodes.
+    /// The scheduling options of the new batch.
     #[command(flatten)]
     pub share: Share,
 }
 
-/// `heddle accept`.
+/// The arguments of `heddle cancel`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Cancel {
+    /// Name of the job or batch.
+    pub name: String,
+}
+
+/// The arguments of `heddle accept`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Accept {
-    /// What: a batch.
+    /// Resource type; must be `batch`.
+    #[arg(value_name = "TYPE", hide_possible_values = true)]
     pub kind: Kind,
-    /// Which.
+    /// Name of the batch, as listed by `heddle get batches`.
     pub name: String,
-    /// Its findings are not known any more.
+    /// Withdraw the acceptance, so that these findings fail later batches again.
     #[arg(long)]
     pub undo: bool,
 }
 
-/// `heddle label`.
-#[derive(ClapArgs, Debug, Clone)]
-pub struct Label {
-    /// The recording, unless -l selects some; then labels: KEY=VALUE sets one, KEY- takes it away.
-    #[arg(required = true, value_name = "RECORDING|LABEL")]
-    pub given: Vec<String>,
-    /// All that are selected.
-    #[arg(short = 'l', long, value_name = "SELECTOR")]
-    pub selector: Option<Selector>,
-    /// Only say which.
-    #[arg(long, requires = "selector")]
-    pub dry_run: bool,
-}
-
-/// `heddle rerun`.
+/// The arguments of `heddle rerun`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Rerun {
-    /// The recording whose guest is to run again.
+    /// Name or id of the recording whose guest to run again.
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
     pub recording: String,
-    /// All that are selected, as one batch.
+    /// The options that select several recordings.
     #[command(flatten)]
     pub many: Many,
-    /// Put another file in the place of one of the guest's: kernel=FILE, initrd=FILE, or by the file's name.
+    /// Replace one of the guest's files (repeatable). NAME is kernel, initrd, bios, drive0 or the recorded file name.
     #[arg(long, value_name = "NAME=FILE")]
     pub with: Vec<String>,
-    /// Labels of the new recordings, beside those of the old.
-    #[arg(long = "label", value_name = "K=V")]
+    /// Set a label on the new recordings, which also inherit the labels of the originals (repeatable).
+    #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// What a failure prints; without it, what Linux prints when it has failed.
+    /// Treat a guest as failed if its console prints this text (repeatable). By default, Heddle looks for Linux
+    /// failure messages such as a kernel panic.
     #[arg(long, value_name = "TEXT")]
     pub fail_on: Vec<String>,
-    /// A guest that prints nothing for so many seconds has failed.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Treat a guest as failed if it prints nothing for this long, such as 90s or 10m.
+    #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds)]
     pub stall: Option<u32>,
-    /// A guest that runs for so many seconds has failed.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Treat a guest as failed if it runs for longer than this, such as 90s or 10m.
+    #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds)]
     pub timeout: Option<u32>,
-    /// Write JUnit's XML, with a test case a guest.
+    /// Write a JUnit XML report with one test case per guest.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
 }

@@ -1,70 +1,167 @@
-//! The arguments of `heddle bench machine` and `heddle bench fleet`.
+//! The arguments of `bench`.
 
-use clap::Args as ClapArgs;
+use clap::builder::PossibleValue;
+use clap::{Args as ClapArgs, Subcommand};
 use std::path::PathBuf;
 
-/// `heddle bench machine`.
+/// A subcommand of `heddle bench`.
+#[derive(Subcommand, Debug)]
+pub enum Bench {
+    /// Compare the built-in RISC-V machine with QEMU.
+    Machine(BenchMachine),
+    /// Measure recording, storing and replaying Linux in QEMU.
+    Qemu(BenchQemu),
+    /// Compare the log store with etcd and NATS JetStream.
+    ///
+    /// Each system runs with three replicas on this machine.
+    Store(BenchStore),
+    /// Measure the scheduling overhead of large batches.
+    Fleet(BenchFleet),
+    /// Measure the size and replay speed of archived Linux boots.
+    Archive(BenchArchive),
+}
+
+/// The arguments of `heddle bench machine`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchMachine {
-    /// The directory that `tests/riscv-guest` makes; the rows of Linux need it.
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("speed").help("Instructions per second"),
+        PossibleValue::new("snapshots").help("Time to save and restore a snapshot"),
+        PossibleValue::new("boot").help("Time to boot Linux"),
+        PossibleValue::new("recording").help("CPU overhead of recording and replay"),
+        PossibleValue::new("idle").help("Cost of recording an idle guest"),
+        PossibleValue::new("seek").help("Time to reach a position in a recording"),
+    ])]
+    pub part: Vec<String>,
+    /// Directory of the Linux guest that `tests/riscv-guest` creates. If it is missing, the Linux results are skipped.
     #[arg(long, value_name = "DIR", default_value = "target/guests/riscv")]
     pub guest: PathBuf,
-    /// Iterations of the computing guest, about 213,000 instructions each.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    /// Loop iterations of the CPU-bound guest, at about 213,000 instructions each.
+    #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub iterations: u64,
-    /// Seconds that the idle guest sleeps while it is recorded in real time.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    /// Number of seconds that the idle guest sleeps while it is recorded in real time.
+    #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub idle_seconds: u64,
-    /// Only these parts; without any, all.
-    #[arg(long, value_name = "PART", value_parser = ["speed", "snapshots", "boot", "recording", "idle", "seek"])]
-    pub part: Vec<String>,
-    /// Runs of everything. The median counts.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
+    /// Number of times to repeat each measurement. The median is reported.
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// What one of the processes does that run side by side.
-    #[arg(long, hide = true)]
+    /// Run one workload as a child process of the benchmark.
+    #[arg(long = "one", hide = true)]
     pub one: Option<String>,
 }
 
-/// `heddle bench archive`.
+/// The arguments of `heddle bench qemu`.
 #[derive(ClapArgs, Debug, Clone)]
-pub struct BenchArchive {
-    /// The guest's kernels, which boot in turn.
-    #[arg(long, default_value = "target/guests/vmlinuz", num_args = 1..)]
-    pub kernel: Vec<PathBuf>,
-    /// Its initramfs, as `tests/linux-guest` makes it.
-    #[arg(long, default_value = "target/guests/initrd")]
+pub struct BenchQemu {
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("recording").help("Overhead of recording and replay, compared with plain QEMU"),
+        PossibleValue::new("spans").help("Speedup from replaying spans in parallel"),
+        PossibleValue::new("many").help("Many guests that are recorded at the same time"),
+        PossibleValue::new("stored").help("Stored size of a long log"),
+    ])]
+    pub part: Vec<String>,
+    /// Kernel of the guest.
+    #[arg(long, value_name = "FILE", default_value = "target/guests/vmlinuz")]
+    pub kernel: PathBuf,
+    /// Initial RAM disk of the guest, as created by `tests/linux-guest`.
+    #[arg(long, value_name = "FILE", default_value = "target/guests/initrd")]
     pub initrd: PathBuf,
-    /// How often it boots.
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
-    pub boots: u32,
-    /// An empty place for the archive; without one, a directory.
-    #[arg(long)]
-    pub url: Option<String>,
-    /// The program rclone, which copies as much to an s3:// place.
-    #[arg(long, value_name = "PROGRAM")]
-    pub rclone: Option<PathBuf>,
+    /// Loop iterations of the CPU-bound guest.
+    #[arg(long, default_value_t = 300, value_name = "COUNT")]
+    pub rounds: u32,
+    /// Loop iterations of the guest that produces a long log. The default produces at least 64 MiB.
+    #[arg(long, default_value_t = 1300, value_name = "COUNT")]
+    pub log_rounds: u32,
+    /// Number of seconds that the idle guest sleeps.
+    #[arg(long = "idle-seconds", alias = "idle", default_value_t = 25, value_name = "SECONDS")]
+    pub idle: u32,
+    /// Number of times to repeat each recording. The median is reported.
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
 }
 
-/// `heddle bench fleet`.
+/// The arguments of `heddle bench store`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BenchStore {
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("peers").help("Append throughput, compared with etcd and NATS JetStream"),
+        PossibleValue::new("steady").help("Appends under sustained load"),
+        PossibleValue::new("many").help("Many recordings that are written at the same time"),
+        PossibleValue::new("open").help("Time to open a large store"),
+        PossibleValue::new("grown").help("A large store, compared with a small one"),
+        PossibleValue::new("night").help("Cost of storing memory pages over a night of Linux boots"),
+    ])]
+    pub part: Vec<String>,
+    /// Number of seconds to measure each workload, after one second of warm-up.
+    #[arg(long, default_value_t = 8.0)]
+    pub seconds: f64,
+    /// In the part `peers`, run only the workload with this payload size in KiB.
+    #[arg(long = "payload-kib", alias = "load", value_name = "KIB")]
+    pub load: Option<usize>,
+    /// Number of recordings that the part `many` writes at the same time.
+    #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub recordings: u64,
+    /// Number of log chunks in the store that the part `open` opens.
+    #[arg(long, default_value_t = 1_000_000, value_name = "COUNT")]
+    pub chunks: u64,
+    /// Number of recordings in the large store of the part `grown`.
+    #[arg(long = "stored-recordings", alias = "listed", default_value_t = 20_000, value_name = "COUNT")]
+    #[arg(value_parser = clap::value_parser!(u64).range(200..))]
+    pub listed: u64,
+    /// Size in GiB of the large store of the part `grown`, on each of its three replicas.
+    #[arg(long = "stored-gib", alias = "gib", default_value_t = 4, value_name = "GIB")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub gib: u64,
+    /// Number of Linux boots that the part `night` simulates. Their memory pages are shortened to save disk space.
+    #[arg(long, default_value_t = 500, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(20..))]
+    pub boots: u64,
+}
+
+/// The arguments of `heddle bench fleet`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchFleet {
-    /// Recordings of 10 million instructions that are replayed.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..))]
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("replays").help("A batch of short replays, compared with direct replays and HyperQueue"),
+        PossibleValue::new("tasks").help("The coordinator's throughput for empty tasks"),
+    ])]
+    pub part: Vec<String>,
+    /// Number of recordings to replay, at 10 million instructions each.
+    #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(10..))]
     pub recordings: u32,
-    /// A Python that has HyperQueue: `pip install hyperqueue`.
+    /// Python interpreter that has the hyperqueue package. Without it, the comparison with HyperQueue is skipped.
     #[arg(long, value_name = "PYTHON")]
     pub hyperqueue: Option<PathBuf>,
-    /// Tasks without work of each batch.
-    #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u32).range(1000..=1_000_000))]
+    /// Number of empty tasks in each batch.
+    #[arg(long, default_value_t = 50_000, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1000..=1_000_000))]
     pub tasks: u32,
-    /// Results that lie in the store before the last batch.
-    #[arg(long, default_value_t = 1_000_000)]
+    /// Number of job results to store before the last batch runs.
+    #[arg(long = "finished-jobs", alias = "finished", default_value_t = 1_000_000, value_name = "COUNT")]
     pub finished: u32,
-    /// Nodes that wait meanwhile.
-    #[arg(long, default_value_t = 1000)]
+    /// Number of idle nodes that are connected while the last batch runs.
+    #[arg(long = "idle-nodes", alias = "idle", default_value_t = 1000, value_name = "COUNT")]
     pub idle: u32,
-    /// Only these parts; without any, all.
-    #[arg(long, value_name = "PART", value_parser = ["replays", "tasks"])]
-    pub part: Vec<String>,
+}
+
+/// The arguments of `heddle bench archive`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BenchArchive {
+    /// Kernels of the guest. The boots cycle through them.
+    #[arg(long, value_name = "FILE", default_value = "target/guests/vmlinuz", num_args = 1..)]
+    pub kernel: Vec<PathBuf>,
+    /// Initial RAM disk of the guest, as created by `tests/linux-guest`.
+    #[arg(long, value_name = "FILE", default_value = "target/guests/initrd")]
+    pub initrd: PathBuf,
+    /// Number of boots to record and archive.
+    #[arg(long, default_value_t = 20, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub boots: u32,
+    /// URL of an empty location for the archive. Defaults to a temporary directory.
+    #[arg(long)]
+    pub url: Option<String>,
+    /// Path of rclone, to compare the upload speed with. Requires an s3:// location in --url.
+    #[arg(long, value_name = "PROGRAM")]
+    pub rclone: Option<PathBuf>,
 }

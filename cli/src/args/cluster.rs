@@ -1,229 +1,314 @@
-//! The command line of a cluster's own parts: what serves, and who may come in.
+//! The arguments of the commands that run, check and secure a cluster.
 
+use super::values;
 use crate::local::{DEFAULT_LEASE_MS, DEFAULT_SHARDS};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_coordinator::Keeps;
 use heddle_link::access::Role;
 use heddle_proto::selector::Selector;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// `heddle certificate`.
+/// The help heading of [`Door`].
+const ACCESS: &str = "Access control options";
+
+/// The arguments of `heddle demo`.
 #[derive(ClapArgs, Debug, Clone)]
-pub struct Certificate {
-    /// Where the credentials go.
-    pub out: PathBuf,
-    /// The authority's directory; it is made if it is not there. Keep it from the parts.
+pub struct Demo {
+    /// Seed that selects the instruction, register and bit of the injected fault.
+    #[arg(long, default_value_t = 1, value_name = "N")]
+    pub seed: u64,
+    /// Keep the cluster's data in this directory instead of a temporary one.
     #[arg(long, value_name = "DIR")]
-    pub authority: PathBuf,
-    /// The holder's name, which appears in the audit log. Defaults to the name of the output directory.
-    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub name: Option<String>,
-    /// A name or an IP address under which the part is reached.
-    #[arg(long = "host", value_name = "HOST", default_value = "localhost")]
-    pub hosts: Vec<String>,
-    /// What its holder may do: without one, everything. A certificate with a role other than `part` is a
-    /// client's alone.
-    #[arg(long = "role", value_name = "ROLE")]
-    pub roles: Vec<Role>,
-    /// Limit its holder to recordings with this label.
-    #[arg(long = "only", value_name = "KEY=VALUE", requires = "roles")]
-    pub only: Vec<String>,
-    /// How long the certificate holds.
-    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(i64).range(1..=36500))]
-    pub days: i64,
+    pub keep: Option<PathBuf>,
 }
 
-/// `heddle token`.
+/// The arguments of `heddle doctor`.
 #[derive(ClapArgs, Debug, Clone)]
-pub struct Token {
-    /// Whose it is.
-    pub name: String,
-    /// The parts' file of tokens, which gets a line for it: `tokens`, where their certificates are.
-    #[arg(long, value_name = "FILE")]
-    pub file: PathBuf,
-    /// What its holder may do.
-    #[arg(long = "role", value_name = "ROLE", required = true)]
-    pub roles: Vec<Role>,
-    /// Limit its holder to recordings with this label.
-    #[arg(long = "only", value_name = "KEY=VALUE")]
-    pub only: Vec<String>,
+pub struct Doctor {
+    /// QEMU programs to test. Defaults to every QEMU on the PATH.
+    #[arg(value_name = "FILE")]
+    pub qemu: Vec<PathBuf>,
 }
 
-/// `heddle up`.
+/// The arguments of `heddle up`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Up {
-    /// Where the cluster's data lives, and what clients need is written.
+    /// Directory for the cluster's data, logs and connection details.
     #[arg(long, value_name = "DIR")]
     pub data: PathBuf,
-    /// Replicas of the store.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
+    /// Number of storage replicas, from 1 to 9.
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=9))]
     pub replicas: u64,
-    /// Shards of a new store: each is a Raft group of its own, and their leaders are spread.
-    #[arg(long, default_value_t = DEFAULT_SHARDS, value_parser = clap::value_parser!(u32).range(1..=1024))]
+    /// Number of shards (independent Raft groups) in the store. It is fixed when the cluster is created.
+    #[arg(long, default_value_t = DEFAULT_SHARDS, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub shards: u32,
-    /// Nodes.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=64))]
+    /// Number of worker nodes, from 0 to 64.
+    #[arg(long, default_value_t = 2, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(0..=64))]
     pub nodes: u64,
-    /// Replays at once on each node.
-    #[arg(long, default_value_t = 1)]
+    /// Number of tasks, such as replays, that each node runs at the same time.
+    #[arg(long, default_value_t = 1, value_name = "COUNT")]
     pub slots: u32,
-    /// A lease without a sign of life lasts so long, in milliseconds.
-    #[arg(long, default_value_t = DEFAULT_LEASE_MS, value_parser = clap::value_parser!(u64).range(800..=3_600_000))]
+    /// Reassign a node's tasks after this many milliseconds without a heartbeat.
+    #[arg(long, default_value_t = DEFAULT_LEASE_MS, value_name = "MS", value_parser = clap::value_parser!(u64).range(800..=3_600_000))]
     pub lease_ms: u64,
-    /// Parts talk by mutual TLS, with certificates made in the cluster's directory.
+    /// Use mutual TLS for all connections. Heddle creates the certificates in the data directory.
     #[arg(long)]
     pub mtls: bool,
-    /// Nodes offer builds with a planted fault, for tests and demos alone.
-    #[arg(long)]
+    /// Let the nodes run replays with an injected fault (`--against +flip:...`). Use this only for tests and demos.
+    #[arg(long = "allow-fault-injection", alias = "offer-planted")]
     pub offer_planted: bool,
-    /// Nodes run emulators that users bring with --against FILE, if they have such labels; `emulator` means all.
-    #[arg(long, value_name = "SELECTOR")]
+    /// Let the nodes run QEMU programs that users upload with --against, if their labels match this selector. The
+    /// selector `emulator` matches all uploads.
+    #[arg(long = "allow-emulators", alias = "emulators", value_name = "SELECTOR")]
     pub emulators: Option<Selector>,
-    /// A QEMU that nodes offer; without any, those on the PATH.
+    /// QEMU program for the nodes to use (repeatable). Defaults to every QEMU on the PATH.
     #[arg(long, value_name = "FILE")]
     pub qemu: Vec<PathBuf>,
-    /// Take an archive over, with all its recordings: see `heddle archive restore`.
+    /// Take ownership of the archive at this URL and restore its recordings, like `heddle archive restore`.
     #[arg(long, value_name = "URL")]
     pub restore: Option<String>,
 }
 
-/// `heddle serve`.
+/// A subcommand of `heddle serve`.
 #[derive(Subcommand, Debug)]
 pub enum Serve {
-    /// A replica of the log store.
+    /// Run a storage replica, which holds the recordings.
+    ///
+    /// Run an odd number of replicas. The store is available while a majority of them is running.
     Storage {
-        /// This replica's id, from 1. A name that ends with a number from 0, as a StatefulSet's pods have it,
-        /// stands for the next one: `store-0` is replica 1.
-        #[arg(long, value_parser = replica_id)]
+        /// Id of this replica, counting from 1. The name of a StatefulSet's pod also works: store-0 is replica 1.
+        #[arg(long, value_parser = values::replica_id)]
         id: u64,
-        /// The cluster's id.
-        #[arg(long, default_value_t = 1)]
+        /// Id of the cluster. It must be the same on all replicas.
+        #[arg(long, default_value_t = 1, value_name = "ID")]
         cluster_id: u64,
-        /// Its directory.
+        /// Directory for this replica's data.
         #[arg(long)]
         dir: PathBuf,
-        /// Where to listen.
-        #[arg(long)]
-        listen: std::net::SocketAddr,
-        /// All replicas of a new cluster, its own included: ID=URL.
+        /// Address to listen on.
+        #[arg(long, value_name = "IP:PORT")]
+        listen: SocketAddr,
+        /// Id and URL of a replica. For a new cluster, repeat the option for every replica, including this one.
         #[arg(long = "peer", value_name = "ID=URL", required = true)]
         peers: Vec<String>,
-        /// Where others reach this replica, if no --peer says it: it then joins the cluster of those that
-        /// --peer names.
+        /// URL at which others reach this replica, if no --peer has its id. The replica then joins the existing cluster
+        /// that the --peer options list.
         #[arg(long, value_name = "URL")]
         address: Option<String>,
-        /// Shards of a new cluster.
-        #[arg(long, default_value_t = DEFAULT_SHARDS, value_parser = clap::value_parser!(u32).range(1..=1024))]
+        /// Number of shards (independent Raft groups) in the store. It is fixed when the cluster is created.
+        #[arg(long, default_value_t = DEFAULT_SHARDS, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1024))]
         shards: u32,
-        /// A replica of the cluster to join, which `heddle replica add` has told of this one.
-        /// --peer then names this replica alone; cluster id and shards are the cluster's.
+        /// Join an existing cluster through the replica at this URL.
+        ///
+        /// Give only this replica in --peer, and run `heddle replica add` to complete the join. The cluster id and the
+        /// number of shards are taken from the cluster.
         #[arg(long, value_name = "URL")]
         join: Option<String>,
-        /// Rejoin as a new member after losing the directory, and copy the data from the other replicas.
-        /// Does nothing if the directory holds data.
+        /// Rejoin as a new member after losing the data directory, and copy the data from the other replicas. Has no
+        /// effect if the directory contains data.
         #[arg(long)]
         replace: bool,
-        /// The directory is a copy, and nothing was written since it was made: take part without asking
-        /// all other replicas.
+        /// Start from a copied data directory without waiting for all other replicas to approve it.
+        ///
+        /// Use this only if the replica has written nothing since the copy was made.
         #[arg(long)]
         trust_copy: bool,
-        /// Whom it lets in.
+        /// The access control options.
         #[command(flatten)]
         door: Door,
-        /// End when the parent process ends.
+        /// Exit when the parent process exits.
         #[arg(long, hide = true)]
         with_parent: bool,
     },
-    /// The coordinator.
+    /// Run a coordinator, which schedules jobs on the worker nodes.
     Coordinator {
-        /// Where to listen.
-        #[arg(long)]
-        listen: std::net::SocketAddr,
-        /// The store's replicas.
+        /// Address to listen on.
+        #[arg(long, value_name = "IP:PORT")]
+        listen: SocketAddr,
+        /// URL of a storage replica. Repeat the option for every replica.
         #[arg(long = "replica", value_name = "URL", required = true)]
         replicas: Vec<String>,
-        /// A lease without a sign of life lasts so long, in milliseconds.
-        #[arg(long, default_value_t = DEFAULT_LEASE_MS, value_parser = clap::value_parser!(u64).range(800..=3_600_000))]
+        /// Reassign a node's tasks after this many milliseconds without a heartbeat.
+        #[arg(long, default_value_t = DEFAULT_LEASE_MS, value_name = "MS", value_parser = clap::value_parser!(u64).range(800..=3_600_000))]
         lease_ms: u64,
-        /// One of several: it stands by while another leads, and takes over when that is silent. Nodes and users
-        /// name all of them, with commas between.
+        /// Enable failover: wait while another coordinator is active, and take over if its heartbeats stop.
+        ///
+        /// Pass this option to every coordinator, and give nodes and clients all of their URLs, separated by commas.
+        /// Without it, a new coordinator takes over immediately.
         #[arg(long)]
         standby: bool,
-        /// Where the others reach this one, if not where it listens.
+        /// With --standby, the URL at which others reach this coordinator. Defaults to the --listen address.
         #[arg(long, value_name = "URL", requires = "standby")]
         address: Option<String>,
-        /// Keep the results of jobs for so many days behind their end.
+        /// Keep the result of a job for this many days after the job ends.
         #[arg(long, default_value_t = Keeps::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
         keep_days: u32,
-        /// Keep at most so many results, the newest.
+        /// Maximum number of job results to keep. The oldest are deleted first.
         #[arg(long, default_value_t = Keeps::default().results, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
         keep_results: u64,
-        /// Whom it lets in.
+        /// The access control options.
         #[command(flatten)]
         door: Door,
-        /// End when the parent process ends.
+        /// Exit when the parent process exits.
         #[arg(long, hide = true)]
         with_parent: bool,
     },
-    /// A node.
+    /// Run a worker node, which executes replays and other jobs.
     Node {
-        /// Its name.
+        /// Name of this node, as shown by `heddle get nodes`.
         #[arg(long)]
         name: String,
-        /// Where to listen.
-        #[arg(long)]
-        listen: std::net::SocketAddr,
-        /// The store's replicas.
+        /// Address to listen on.
+        #[arg(long, value_name = "IP:PORT")]
+        listen: SocketAddr,
+        /// URL of a storage replica. Repeat the option for every replica.
         #[arg(long = "replica", value_name = "URL", required = true)]
         replicas: Vec<String>,
-        /// The coordinator.
-        #[arg(long)]
+        /// URL of the coordinator. Separate the URLs of several coordinators with commas.
+        #[arg(long, value_name = "URL")]
         coordinator: String,
-        /// Replays at once.
-        #[arg(long, default_value_t = 1)]
+        /// Number of tasks, such as replays, to run at the same time.
+        #[arg(long, default_value_t = 1, value_name = "COUNT")]
         slots: u32,
-        /// Offer builds with a planted fault, for tests and demos alone.
-        #[arg(long)]
+        /// Run replays with an injected fault (`--against +flip:...`). Use this only for tests and demos.
+        #[arg(long = "allow-fault-injection", alias = "offer-planted")]
         offer_planted: bool,
-        /// A QEMU to offer; without any, those on the PATH.
+        /// QEMU program to use (repeatable). Defaults to every QEMU on the PATH.
         #[arg(long, value_name = "FILE")]
         qemu: Vec<PathBuf>,
-        /// Run emulators that users bring with --against FILE, if they have such labels: team=compiler. Each has
-        /// namespaces of its own, without network, and sees nothing but its own files.
-        #[arg(long, value_name = "SELECTOR")]
+        /// Run QEMU programs that users upload with --against, if their labels match this selector, such as
+        /// team=compiler.
+        ///
+        /// The selector `emulator` matches all uploads. Each program runs in a sandbox that has no network and contains
+        /// only the program's own files.
+        #[arg(long = "allow-emulators", alias = "emulators", value_name = "SELECTOR")]
         emulators: Option<Selector>,
-        /// MiB that replays may take together, their files included; without it, what the host or its control
-        /// group has.
+        /// Memory limit in MiB for all running replays together, including their files. Defaults to the memory of the
+        /// host or the limit of the cgroup.
         #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
         memory: Option<u32>,
-        /// Whom it lets in.
+        /// The access control options.
         #[command(flatten)]
         door: Door,
-        /// End when the parent process ends.
+        /// Exit when the parent process exits.
         #[arg(long, hide = true)]
         with_parent: bool,
     },
 }
 
-/// A replica's id, by itself or by a pod's name.
-fn replica_id(text: &str) -> Result<u64, String> {
-    let id = match text.rsplit_once('-') {
-        Some((_, ordinal)) => ordinal.parse().ok().and_then(|ordinal: u64| ordinal.checked_add(1)),
-        None => text.parse().ok(),
-    };
-    id.ok_or_else(|| "expected a number from 1, or a name that ends with one, as store-0".into())
-}
-
-/// Whom a part lets in, once it has credentials (`--tls`).
+/// The access control options of a server that runs with `--tls`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Door {
-    /// A certificate without a role may do nothing, rather than everything.
-    #[arg(long, env = "HEDDLE_REQUIRE_ROLES")]
+    /// Reject certificates that have no role. By default, such a certificate has full access.
+    #[arg(long, env = "HEDDLE_REQUIRE_ROLES", help_heading = ACCESS)]
     pub require_roles: bool,
-    /// Give metrics to those, too, who show no certificate.
-    #[arg(long, env = "HEDDLE_OPEN_METRICS")]
+    /// Serve /metrics to unauthenticated clients too.
+    #[arg(long = "public-metrics", alias = "open-metrics", env = "HEDDLE_OPEN_METRICS", help_heading = ACCESS)]
     pub open_metrics: bool,
-    /// Append a line of JSON to this file for each call of a user's: who did what. `-` is standard output.
-    #[arg(long, env = "HEDDLE_AUDIT", value_name = "FILE")]
+    /// Append one line of JSON to this file for each request from a user. Use `-` for standard output.
+    #[arg(long = "audit-log", alias = "audit", env = "HEDDLE_AUDIT", value_name = "FILE", help_heading = ACCESS)]
     pub audit: Option<PathBuf>,
+}
+
+/// A subcommand of `heddle replica`.
+#[derive(Subcommand, Debug)]
+pub enum ReplicaCommand {
+    /// Add a storage replica to the cluster.
+    ///
+    /// First start the replica with `heddle serve storage --join`. It receives a copy of all data and then becomes a
+    /// voting member.
+    Add {
+        /// Id and URL of the new replica. The id must never have been used in this cluster.
+        #[arg(value_name = "ID=URL")]
+        replica: String,
+        /// The timeout option.
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Remove a storage replica permanently.
+    ///
+    /// You can stop the replica's process afterwards. Its id cannot be used again.
+    Remove {
+        /// Id of the replica, as listed by `heddle get replicas`.
+        id: u64,
+        /// The timeout option.
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Move shard leadership away from a replica before maintenance.
+    Drain {
+        /// Id of the replica, as listed by `heddle get replicas`.
+        id: u64,
+        /// The timeout option.
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Allow a drained replica to lead shards again.
+    Undrain {
+        /// Id of the replica, as listed by `heddle get replicas`.
+        id: u64,
+    },
+}
+
+/// The timeout for a membership change.
+#[derive(ClapArgs, Debug, Clone, Copy)]
+pub struct Wait {
+    /// Stop waiting after this time, such as 90s or 10m. The cluster continues with the change.
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = values::seconds)]
+    pub timeout: u64,
+}
+
+/// The arguments of `heddle scrub`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Scrub {
+    /// Maximum read rate on each replica, in MiB per second; 0 means no limit.
+    #[arg(long, default_value_t = 64, value_name = "MIB")]
+    pub rate: u64,
+}
+
+/// The arguments of `heddle certificate`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Certificate {
+    /// Directory to write the credentials to.
+    #[arg(id = "out", value_name = "DIR")]
+    pub out: PathBuf,
+    /// Directory of the certificate authority (CA), which is created on first use. It contains the CA's private key, so
+    /// do not copy it to the cluster's hosts.
+    #[arg(id = "authority", long = "ca-dir", alias = "authority", value_name = "DIR")]
+    pub authority: PathBuf,
+    /// Name of the certificate's holder, which appears in the audit log. Defaults to the name of the output directory.
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub name: Option<String>,
+    /// Host name or IP address at which clients reach the component (repeatable).
+    #[arg(long = "host", value_name = "HOST", default_value = "localhost")]
+    pub hosts: Vec<String>,
+    /// Grant a role: reader, recorder, replayer, operator, admin or part (repeatable).
+    ///
+    /// The role `part` is for the cluster's own components. A certificate with any other role cannot be used to run a
+    /// server. A certificate without a role has full access, unless the servers use --require-roles.
+    #[arg(long = "role", value_name = "ROLE")]
+    pub roles: Vec<Role>,
+    /// Restrict access to recordings that have this label (repeatable). Requires --role.
+    #[arg(long = "scope", alias = "only", value_name = "KEY=VALUE", requires = "roles")]
+    pub only: Vec<String>,
+    /// Number of days until the certificate expires.
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(i64).range(1..=36500))]
+    pub days: i64,
+}
+
+/// The arguments of `heddle token`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Token {
+    /// Name of the token's holder, which appears in the audit log.
+    pub name: String,
+    /// Tokens file to add the hash to. Copy it to the --tls directory of every component, under the name `tokens`.
+    #[arg(long, value_name = "FILE")]
+    pub file: PathBuf,
+    /// Grant a role: reader, recorder, replayer, operator or admin (repeatable).
+    #[arg(long = "role", value_name = "ROLE", required = true)]
+    pub roles: Vec<Role>,
+    /// Restrict access to recordings that have this label (repeatable).
+    #[arg(long = "scope", alias = "only", value_name = "KEY=VALUE")]
+    pub only: Vec<String>,
 }

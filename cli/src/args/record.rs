@@ -1,185 +1,227 @@
-//! The command line of `heddle record`.
+//! The arguments of `record`.
+//!
+//! `record --repeat` starts each run with its own command line, minus the repeat options. It recognizes those options
+//! by name, so a new name or alias in [`Repeat`] must also be added there.
 
-use super::{MOST_HARTS, numbers};
+use super::{HARTS_MAX, values};
+use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_node::builtin::network::Netdev;
 use heddle_node::delivery::out::Length;
+use heddle_proto::units::{parse_count, parse_size};
 use heddle_replay_engine::machine::MachineVersion;
 use std::path::PathBuf;
 
-/// `heddle record`.
+const MACHINE: &str = "Machine options";
+const REPEAT: &str = "Options for catching a rare failure";
+
+/// A subcommand of `heddle record`.
 #[derive(Subcommand, Debug)]
 pub enum Record {
-    /// The built-in RISC-V machine. Without firmware and kernel, the bundled guest.
+    /// Record a guest on the built-in RISC-V machine.
+    ///
+    /// The machine is compatible with QEMU's 64-bit `virt` board. Without --bios and --kernel, it runs a small bundled
+    /// guest.
+    ///
+    /// Your terminal is the guest's console. Ctrl-C ends the recording, and Ctrl-A Ctrl-C sends Ctrl-C to the guest.
+    /// The command exits with the guest's exit code.
     Builtin(Box<RecordBuiltin>),
-    /// A QEMU of yours: its own command line behind `--`.
+    /// Record a guest in QEMU.
+    ///
+    /// Give your usual QEMU command line after `--`. Heddle adds the options for recording. The guest runs with one CPU
+    /// and without KVM. Use `heddle doctor` to check that a QEMU can record and replay.
     Qemu(Box<RecordQemu>),
 }
 
-/// What every recording takes.
+/// The options that `record builtin` and `record qemu` share.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct RecordCommon {
-    /// The recording's name; without it, `builtin-` or `qemu-` and the first digits of its id.
-    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    /// Name of the recording. The default is derived from its id, such as builtin-1f2e3d4c.
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     pub name: Option<String>,
-    /// A label, KEY=VALUE.
-    #[arg(long = "label", value_name = "K=V")]
+    /// Set a label on the recording (repeatable).
+    #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// Where events wait for the store.
-    #[arg(long, value_name = "DIR")]
-    pub outbox: Option<PathBuf>,
-    /// How much may wait before the guest pauses.
-    #[arg(long, default_value = "256M", value_parser = parse_bytes_not_zero)]
-    pub outbox_bytes: u64,
-    /// End the recording, with exit code 0, once the console has printed this.
+    /// End the recording with exit code 0 when the console prints this text.
     #[arg(long, value_name = "TEXT")]
     pub until: Option<String>,
-    /// Type a line only once the console has printed this, for each line.
+    /// Wait for the console to print this text before sending each line of standard input to the guest.
     #[arg(long, value_name = "TEXT")]
     pub prompt: Option<String>,
-    /// Let a node of the cluster run the guest, with this terminal as its console. With --repeat all of them do.
+    /// Run the guest on a worker node, with this terminal as its console. With --repeat, the runs are spread over the
+    /// nodes.
     #[arg(long)]
     pub on_cluster: bool,
-    /// Keep only the last part of the guest: so much time (90s, 10m, 2h), so many bytes (500MB, 2GB) or so many
-    /// instructions (500M, 20G), and at most twice that. What came before is deleted while the guest runs.
-    #[arg(long, value_name = "LENGTH", value_parser = numbers::length, conflicts_with_all = ["on_cluster", "repeat"])]
+    /// Keep only the end of the recording: a duration (10m), a size (10MB) or a number of instructions (10M).
+    ///
+    /// Heddle keeps at least this much and at most twice as much, and deletes older data while the guest runs.
+    #[arg(long, value_name = "LENGTH", value_parser = values::keep_last, conflicts_with_all = ["on_cluster", "repeat"])]
     pub keep_last: Option<Length>,
-    /// To do it again and again.
+    /// Directory for the outbox, a file that buffers events until the cluster has stored them.
+    #[arg(long, value_name = "DIR")]
+    pub outbox: Option<PathBuf>,
+    /// Maximum size of the outbox. The guest pauses while the outbox is full.
+    #[arg(long, default_value = "256M", value_name = "SIZE", value_parser = values::nonzero_size)]
+    pub outbox_bytes: u64,
+    /// The options that repeat the recording.
     #[command(flatten)]
     pub repeat: Repeat,
 }
 
-/// Options that repeat a recording.
+/// The options that record a guest many times.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Repeat {
-    /// Record the guest so often, several at a time, as NAME-1, NAME-2, ...; exit 3 if it has failed. What is typed is
-    /// read from standard input once.
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Record the guest this many times, as NAME-1, NAME-2 and so on. Exits with 3 if a run fails.
+    ///
+    /// Standard input is read once and sent to every run.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPEAT)]
     pub repeat: Option<u32>,
-    /// Stop after the first failure.
-    #[arg(long, requires = "repeat")]
+    /// Stop repeating after the first failed run.
+    #[arg(long, requires = "repeat", help_heading = REPEAT)]
     pub until_fail: bool,
-    /// So many at a time; as many as there are CPUs, without it.
-    #[arg(long, value_name = "COUNT", requires = "repeat", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Maximum number of parallel runs. Defaults to the number of CPUs, or to no limit with --on-cluster.
+    #[arg(long, value_name = "COUNT", requires = "repeat", help_heading = REPEAT)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub jobs: Option<u32>,
-    /// What a failure prints; without it, what Linux prints when it has failed. An exit code other than 0 is a failure
-    /// in any case.
-    #[arg(long, value_name = "TEXT", requires = "repeat")]
+    /// Treat a run as failed if its console prints this text (repeatable).
+    ///
+    /// By default, Heddle looks for Linux failure messages such as a kernel panic. A run with a non-zero exit code
+    /// always counts as failed.
+    #[arg(long, value_name = "TEXT", requires = "repeat", help_heading = REPEAT)]
     pub fail_on: Vec<String>,
-    /// A guest that prints nothing for so many seconds has failed, and is ended.
-    #[arg(long, value_name = "SECONDS", requires = "repeat", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Stop a run and treat it as failed if it prints nothing for this long, such as 90s or 10m.
+    #[arg(long, value_name = "DURATION", requires = "repeat", help_heading = REPEAT)]
+    #[arg(value_parser = values::nonzero_seconds)]
     pub stall: Option<u32>,
-    /// Which recordings stay: failures with as many good ones to compare, all, or failures and the first good one.
-    #[arg(long, value_name = "WHICH", requires = "repeat", value_parser = ["fail", "all", "first-good"], default_value = "fail")]
+    /// Recordings to keep after the runs.
+    #[arg(long, value_name = "POLICY", requires = "repeat", default_value = "fail", help_heading = REPEAT)]
+    #[arg(value_parser = [
+        PossibleValue::new("fail").help("The failed runs, and as many passing runs for comparison (at least one)"),
+        PossibleValue::new("first-good").help("The failed runs and the first passing run"),
+        PossibleValue::new("all").help("Every run"),
+    ])]
     pub keep: String,
 }
 
-/// `heddle record qemu`.
+/// The arguments of `heddle record qemu`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct RecordQemu {
-    /// What every recording takes.
+    /// The options that both emulators share.
     #[command(flatten)]
     pub common: RecordCommon,
-    /// Instructions between snapshots, 0 for none but the last. Each stops the guest for
-    /// about a tenth of a second; `heddle index` makes them later without that.
-    #[arg(long, default_value = "0", value_parser = numbers::count)]
+    /// Take a snapshot every COUNT instructions, such as 500M; 0 takes only the final snapshot.
+    ///
+    /// Each snapshot pauses the guest for about 0.1 seconds. To avoid the pauses, add snapshots later with
+    /// `heddle index`.
+    #[arg(long, default_value = "0", value_name = "COUNT", value_parser = parse_count)]
     pub snapshot_every: u64,
-    /// Take no snapshot at the end: the last stretch is then proven by its events and
-    /// roles alone.
+    /// Skip the final snapshot. Replays then check the events at the end of the recording, but not the final state.
     #[arg(long)]
     pub no_last_snapshot: bool,
-    /// Where events' thread roles come from: `by-rule` allows a QEMU that does not load
-    /// the tap (static, musl, set-uid), and guesses them by the log's grammar.
-    #[arg(long, value_parser = ["tap", "by-rule"], default_value = "tap")]
+    /// How to determine which QEMU thread (CPU or devices) produced each event.
+    #[arg(long, value_name = "METHOD", value_parser = roles_parser(), default_value = "tap")]
     pub roles: String,
-    /// Keep the recording only if the guest fails: exit code other than 0.
-    #[arg(long, value_name = "WHEN", value_parser = ["always", "fail"], default_value = "always",
-          conflicts_with = "repeat")]
+    /// When to keep the recording: always, or only if the guest fails with a non-zero exit code.
+    #[arg(long, value_name = "WHEN", value_parser = ["always", "fail"], default_value = "always")]
+    #[arg(conflicts_with = "repeat")]
     pub keep_if: String,
-    /// Refuse what can't be recorded as it was typed: KVM, several CPUs, the host's CPU, sleep=off. Without it QEMU's
-    /// own emulation takes their place, and a note says so.
+    /// Fail if a QEMU option cannot be recorded as given.
+    ///
+    /// By default, Heddle replaces KVM, multiple CPUs, `-cpu host` and `sleep=off` with settings that it can record,
+    /// and prints a note.
     #[arg(long)]
     pub strict: bool,
-    /// QEMU and its options.
-    #[arg(last = true, required = true, value_name = "QEMU")]
+    /// QEMU program and its options.
+    #[arg(last = true, required = true, value_name = "QEMU_COMMAND")]
     pub command: Vec<String>,
 }
 
-/// `heddle record builtin`.
+/// Returns the parser of `--roles`. It maps `infer` to its released name, `by-rule`, which the command looks for.
+fn roles_parser() -> impl TypedValueParser<Value = String> {
+    PossibleValuesParser::new([
+        PossibleValue::new("tap").help("Observe the threads with a library that is preloaded into QEMU"),
+        PossibleValue::new("infer")
+            .alias("by-rule")
+            .help("Infer the threads from the log; use this for a static, musl or set-uid QEMU"),
+    ])
+    .map(|method| if method == "infer" { "by-rule".into() } else { method })
+}
+
+/// The arguments of `heddle record builtin`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct RecordBuiltin {
-    /// What every recording takes.
+    /// The options that both emulators share.
     #[command(flatten)]
     pub common: RecordCommon,
-    /// Firmware: raw or ELF; `default` is the OpenSBI that is installed, `none` none.
-    #[arg(long, value_name = "FILE")]
+    /// Take a snapshot every COUNT instructions (a multiple of 10M); 0 disables snapshots.
+    ///
+    /// Parallel replays start at snapshots. You can add more later with `heddle index`.
+    #[arg(long, default_value = "50M", value_name = "COUNT", value_parser = parse_count)]
+    pub snapshot_every: u64,
+    /// Firmware, as a raw image or an ELF file. Use `default` for the installed OpenSBI, or `none` for no firmware.
+    #[arg(long, value_name = "FILE", help_heading = MACHINE)]
     pub bios: Option<PathBuf>,
-    /// Kernel, also one that is compressed by gzip or zstd, or in a uImage or zboot; without firmware, a bare-metal
-    /// ELF.
-    #[arg(long, value_name = "FILE")]
+    /// Kernel image, or a bare-metal ELF file if there is no firmware. Heddle unpacks gzip, zstd, uImage and zboot
+    /// images.
+    #[arg(long, value_name = "FILE", help_heading = MACHINE)]
     pub kernel: Option<PathBuf>,
     /// Initial RAM disk.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = MACHINE)]
     pub initrd: Option<PathBuf>,
     /// Kernel command line.
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "CMDLINE", help_heading = MACHINE)]
     pub append: String,
-    /// A device tree to hand to the guest instead of the machine's own. It is taken as it is:
-    /// it has to say where the initial RAM disk lies, and the command line.
-    #[arg(long, value_name = "FILE", conflicts_with = "append")]
-    pub dtb: Option<PathBuf>,
-    /// Put an `rng-seed` made from this number into the machine's own device tree, for the
-    /// kernel's random numbers. Without one, Linux collects jitter for them, which takes some
-    /// 150 million instructions of a boot. The manifest keeps the number, so that replays have
-    /// it. Guests of one seed begin with the same random numbers: nothing for secrets, for
-    /// which --rng gives a device. A tree given by --dtb has its own, if any.
-    #[arg(long, value_name = "N")]
-    pub seed: Option<u64>,
-    /// Write the device tree that the guest would get to FILE, and record nothing.
-    #[arg(long, value_name = "FILE")]
-    pub dump_dtb: Option<PathBuf>,
-    /// A disk, as a raw image of at most 4 GiB; writes go to an overlay, the file is never
-    /// touched. Up to 8, with the other virtio devices.
-    #[arg(long = "drive", value_name = "FILE")]
-    pub drives: Vec<PathBuf>,
-    /// A virtio network card on a Unix datagram socket, one frame a datagram. PATH is made for
-    /// the recording; frames go to the peer, or else to who sent last.
-    #[arg(long, value_name = "unix:PATH[,peer=PATH]")]
-    pub netdev: Option<Netdev>,
-    /// A virtio entropy device; what it gave is in the log.
-    #[arg(long)]
-    pub rng: bool,
-    /// A virtio console. What is typed goes there instead of to the UART; both print here.
-    #[arg(long)]
-    pub virtio_console: bool,
-    /// Version of the machine, as QEMU's machine types have them; without it the newest. A recording
-    /// replays on the one that it was made on, in every later release.
-    #[arg(long, value_name = "N", value_parser = parse_machine)]
-    pub machine: Option<MachineVersion>,
-    /// Harts. They take turns of instructions on one thread, so that more of them make a guest
-    /// parallel, but not faster. The bundled guest has one.
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MOST_HARTS))]
-    pub harts: u32,
-    /// Guest RAM: 16M, 1G; 128M without it. The bundled guest has 16M, and takes none.
-    #[arg(long, value_parser = numbers::bytes)]
+    /// Size of the guest's RAM, from 2M to 4G (default 128M). The bundled guest always has 16M and refuses this option.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, help_heading = MACHINE)]
     pub memory: Option<u64>,
-    /// Nanoseconds an instruction, as a power of two.
-    #[arg(long, default_value_t = 3)]
+    /// Number of harts (CPUs), up to 8. The bundled guest has one.
+    ///
+    /// The harts run in time slices on one host thread, so more harts do not make the guest faster.
+    #[arg(long, default_value_t = 1, value_name = "COUNT", help_heading = MACHINE)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
+    pub harts: u32,
+    /// Add a virtio disk from a raw image of up to 4 GiB (repeatable).
+    ///
+    /// Writes go to an overlay, so the file never changes. The machine has at most 8 virtio devices, including disks.
+    #[arg(long = "drive", value_name = "FILE", help_heading = MACHINE)]
+    pub drives: Vec<PathBuf>,
+    /// Add a virtio network card that is connected to a Unix datagram socket.
+    ///
+    /// Heddle creates the socket at PATH, and each datagram carries one Ethernet frame. Outgoing frames go to the peer
+    /// socket or, without a peer, to the most recent sender.
+    #[arg(long, value_name = "unix:PATH[,peer=PATH]", help_heading = MACHINE)]
+    pub netdev: Option<Netdev>,
+    /// Add a virtio entropy device. The random bytes are saved in the recording.
+    #[arg(long, help_heading = MACHINE)]
+    pub rng: bool,
+    /// Add a virtio console, which receives your input instead of the UART. The output of both devices is printed.
+    #[arg(long, help_heading = MACHINE)]
+    pub virtio_console: bool,
+    /// Seed the kernel's random number generator with a value derived from N.
+    ///
+    /// Heddle adds an `rng-seed` property to the generated device tree, but not to one given with --dtb. Without a seed,
+    /// Linux spends about 150 million instructions of its boot on collecting entropy. Guests with the same seed start
+    /// with the same random numbers, so use --rng instead if the guest creates secrets.
+    #[arg(long, value_name = "N", help_heading = MACHINE)]
+    pub seed: Option<u64>,
+    /// Use this device tree instead of the generated one.
+    ///
+    /// Heddle does not modify the tree, so it must contain the kernel command line and the address of the initial RAM
+    /// disk.
+    #[arg(long, value_name = "FILE", conflicts_with = "append", help_heading = MACHINE)]
+    pub dtb: Option<PathBuf>,
+    /// Write the guest's device tree to this file and exit without recording.
+    #[arg(long, value_name = "FILE", help_heading = MACHINE)]
+    pub dump_dtb: Option<PathBuf>,
+    /// Version of the built-in machine. Defaults to the newest.
+    ///
+    /// A recording always replays on the version that recorded it, even in later Heddle releases.
+    #[arg(long, value_name = "VERSION", value_parser = values::machine_version, help_heading = MACHINE)]
+    pub machine: Option<MachineVersion>,
+    /// Advance the guest's clock by 2^N nanoseconds per instruction.
+    #[arg(long, default_value_t = 3, value_name = "N", help_heading = MACHINE)]
     pub shift: u32,
-    /// Whether idle time passes in real time or is jumped over.
-    #[arg(long, default_value = "on", value_parser = ["on", "off"])]
+    /// Wait in real time while the guest is idle (on), or skip the idle time (off).
+    #[arg(long, default_value = "on", value_name = "MODE", value_parser = ["on", "off"], help_heading = MACHINE)]
     pub sleep: String,
-    /// Instructions between snapshots, 0 for none; a multiple of 10M. `heddle index` makes
-    /// them later.
-    #[arg(long, default_value = "50M", value_parser = numbers::count)]
-    pub snapshot_every: u64,
-}
-
-fn parse_machine(text: &str) -> Result<MachineVersion, String> {
-    let known = || format!("there are machines 1 to {}", MachineVersion::NEWEST.number());
-    text.parse().ok().and_then(MachineVersion::new).ok_or_else(known)
-}
-
-fn parse_bytes_not_zero(text: &str) -> Result<u64, String> {
-    numbers::bytes(text).and_then(|bytes| if bytes == 0 { Err("at least 1 byte".into()) } else { Ok(bytes) })
 }

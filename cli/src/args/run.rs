@@ -1,55 +1,39 @@
-//! The argument of `heddle run`.
+//! The arguments of `run`.
 
-use super::{MOST_HARTS, numbers};
+use super::{HARTS_MAX, values};
 use clap::Args as ClapArgs;
+use heddle_proto::units::parse_count;
 use std::path::PathBuf;
 
-const MEMORY_STEP: u64 = 2 << 20;
-const MEMORY_MAX: u64 = 4 << 30;
-
-/// `heddle run`.
+/// The arguments of `heddle run`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Run {
-    /// A bare-metal RISC-V ELF. It begins at its entry, in machine mode, on every hart, with the
-    /// hart's number in a0 and the device tree's address in a1. It ends by a store to the test
-    /// finisher, or to `tohost` where it has that symbol; its exit code is ours, by its low byte,
-    /// or 1 where that alone is 0. One over 65535 counts as 65535. Where it has `tohost` or a
-    /// signature, `menvcfg.ADUE` begins as 0: A and D of page tables are the program's to set.
+    /// Bare-metal RISC-V ELF file to run.
     pub elf: PathBuf,
-    /// Harts. They take turns of instructions on one thread.
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MOST_HARTS))]
+    /// Number of harts (CPUs), up to 8. They run in time slices on one host thread.
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
     pub harts: u32,
-    /// Guest RAM: 16M, 1G.
-    #[arg(long, default_value = "128M", value_parser = parse_memory)]
+    /// Size of the guest's RAM: a multiple of 2M, up to 4G.
+    #[arg(long, default_value = "128M", value_name = "SIZE", value_parser = values::guest_memory)]
     pub memory: u64,
-    /// Put an `rng-seed` made from this number into the device tree, as `heddle record builtin
-    /// --seed` does. Guests of one seed have the same: nothing for secrets.
+    /// Add an `rng-seed` property derived from N to the device tree. The value is predictable, so do not use it for
+    /// secrets.
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
-    /// Give up after so many instructions.
-    #[arg(long, value_name = "N", value_parser = numbers::count)]
+    /// Stop the program after this many instructions, such as 500M.
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     pub max_instructions: Option<u64>,
-    /// Type standard input at the guest's console, too. What the guest prints is on
-    /// standard output either way.
+    /// Send standard input to the guest's console. Console output always goes to standard output.
     #[arg(long)]
     pub console: bool,
-    /// Write what an architectural test leaves, however it ends by itself: the memory from its
-    /// ELF's symbol `begin_signature` to `end_signature`, in hex, as Spike's `+signature` does.
+    /// Write the signature of a RISC-V architectural test to this file.
+    ///
+    /// The signature is the memory from the symbol `begin_signature` to `end_signature`, in the hexadecimal format of
+    /// Spike's `+signature`. It is written when the program exits, whatever its exit code.
     #[arg(long, value_name = "FILE")]
     pub signature: Option<PathBuf>,
-    /// Bytes a line of the signature: 4, 8 or 16. The one at the lowest address is the last.
-    #[arg(long, value_name = "BYTES", default_value = "16", value_parser = parse_granule, requires = "signature")]
+    /// Bytes per line of the signature: 4, 8 or 16. Each line ends with the byte at the lowest address.
+    #[arg(long, value_name = "BYTES", default_value = "16", requires = "signature")]
+    #[arg(value_parser = values::signature_granularity)]
     pub signature_granularity: usize,
-}
-
-fn parse_granule(text: &str) -> Result<usize, String> {
-    let granule = text.parse::<usize>().ok().filter(|bytes| [4, 8, 16].contains(bytes));
-    granule.ok_or_else(|| format!("{text:?} is not 4, 8 or 16"))
-}
-
-/// Guest RAM, in the bounds that a recording's has.
-fn parse_memory(text: &str) -> Result<u64, String> {
-    let bytes = numbers::bytes(text)?;
-    let fits = bytes % MEMORY_STEP == 0 && (MEMORY_STEP..=MEMORY_MAX).contains(&bytes);
-    fits.then_some(bytes).ok_or_else(|| format!("{text:?} is not a multiple of 2M, from 2M to 4G"))
 }

@@ -1,0 +1,126 @@
+//! Adds the text that clap cannot derive to `--help`: the commands grouped by task, examples and exit codes.
+
+use clap::Command;
+
+/// The heading of the options that every command accepts.
+pub const GLOBAL: &str = "Global options";
+
+/// The groups of `heddle --help`, each with its commands in display order.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Record", &["record", "rerun", "run", "import", "export", "label", "delete"]),
+    ("Replay", &["replay", "hunt", "index", "wait", "retry", "cancel", "accept"]),
+    ("Inspect", &["get", "describe", "debug", "state", "events", "diff", "plot"]),
+    ("Archive and back up", &["archive", "audit", "backup", "restore"]),
+    ("Operate a cluster", &["up", "serve", "replica", "scrub", "certificate", "token"]),
+    ("Other", &["demo", "doctor", "bench", "completions"]),
+];
+
+/// The examples of all commands. Each command has a section that starts with a line such as `[heddle archive push]`.
+const EXAMPLES: &str = include_str!("examples.txt");
+
+const EXIT_CODES: &str = "  \
+  0    Success
+  1    Unexpected error
+  2    Invalid command line
+  3    A replay diverged, or a guest of `rerun` or `record --repeat` failed
+  4    Nothing matches the name or selector
+  5    Stored data is corrupt
+  6    A different emulator or Heddle version is required
+  7    The coordinator or a majority of the storage replicas is unreachable
+  8    Timed out
+  130  Interrupted by Ctrl-C
+  Otherwise, `record` and `run` exit with the guest's exit code.";
+
+/// Adds the command groups and exit codes to the root command, and examples to every command.
+pub fn extend(root: Command) -> Command {
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{}{{options}}{{after-help}}",
+        command_groups(&root),
+        heading(&root, GLOBAL),
+    );
+    let root = add_examples(root, "");
+    let footer = format!(
+        "{}\n\n{}{EXIT_CODES}\n\nRun `heddle COMMAND --help` for the options and examples of a command.",
+        root.get_after_help().map(|examples| examples.ansi().to_string()).unwrap_or_default(),
+        heading(&root, "Exit codes"),
+    );
+    root.help_template(template).after_help(footer)
+}
+
+/// Formats a line in the style of clap's own headings.
+fn heading(command: &Command, title: &str) -> String {
+    let style = command.get_styles().get_header();
+    format!("{style}{title}:{style:#}\n")
+}
+
+/// Lists the commands of each group with their summaries.
+fn command_groups(root: &Command) -> String {
+    let style = root.get_styles().get_literal();
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut text = String::new();
+    for (title, names) in GROUPS {
+        text += &heading(root, title);
+        for name in names {
+            let summary =
+                root.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+            text += &format!("  {style}{name:width$}{style:#}  {summary}\n");
+        }
+        text += "\n";
+    }
+    text
+}
+
+/// Adds examples to a command and its subcommands. `parents` has the names of the enclosing commands, each followed
+/// by a space.
+fn add_examples(mut command: Command, parents: &str) -> Command {
+    let path = format!("{parents}{}", command.get_name());
+    if let Some(examples) = examples(&path) {
+        let text = heading(&command, "Examples") + &examples;
+        command = command.after_help(text);
+    }
+    command.mut_subcommands(|subcommand| add_examples(subcommand, &format!("{path} ")))
+}
+
+/// Returns the indented examples of a command such as `heddle archive push`.
+fn examples(path: &str) -> Option<String> {
+    let (_, rest) = EXAMPLES.split_once(&format!("[{path}]\n"))?;
+    let lines = rest.lines().take_while(|line| !line.starts_with('['));
+    let lines: Vec<String> = lines.map(|line| format!("  {line}").trim_end().into()).collect();
+    Some(lines.join("\n").trim_end().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Args;
+    use clap::CommandFactory;
+
+    #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let root = Args::command();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible, "add each new command to GROUPS");
+    }
+
+    #[test]
+    fn every_example_section_belongs_to_a_command() {
+        let root = Args::command();
+        for path in EXAMPLES.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']')) {
+            let command =
+                path.split(' ').skip(1).try_fold(&root, |parent, name| parent.find_subcommand(name));
+            assert!(command.is_some(), "examples.txt has a section for the unknown command `{path}`");
+        }
+    }
+
+    #[test]
+    fn global_options_have_their_own_heading() {
+        let help = Args::command().try_get_matches_from(["heddle", "replay", "-h"]).unwrap_err().to_string();
+        let (own, global) = help.split_once("Global options:").unwrap();
+        assert!(own.contains("--spans") && !own.contains("--cluster"), "{help}");
+        assert!(global.contains("--cluster") && global.contains("Examples:"), "{help}");
+    }
+}

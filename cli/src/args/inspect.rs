@@ -1,0 +1,155 @@
+//! The arguments of the read-only commands: `get`, `describe`, `debug`, `state`, `events`, `diff` and `plot`.
+
+use super::values::{self, position_help};
+use super::{MemoryRange, Place};
+use clap::{Args as ClapArgs, ValueEnum};
+use heddle_proto::selector::Selector;
+use std::path::PathBuf;
+
+/// A type of resource. The command line accepts the singular and the plural.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    /// Recorded executions of guests.
+    #[value(alias = "recording")]
+    Recordings,
+    /// Replays, hunts and other work, each on one recording.
+    #[value(alias = "job")]
+    Jobs,
+    /// Worker nodes, which run the jobs.
+    #[value(alias = "node")]
+    Nodes,
+    /// Storage replicas, which hold the recordings.
+    #[value(alias = "replica")]
+    Replicas,
+    /// The store's Raft groups and their leaders.
+    #[value(alias = "shard")]
+    Shards,
+    /// Groups of jobs that were submitted together.
+    #[value(alias = "batch")]
+    Batches,
+    /// The cluster's archive.
+    #[value(alias = "archive")]
+    Archives,
+}
+
+/// The arguments of `heddle get`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Get {
+    /// Type of resource to list, in the singular or plural.
+    #[arg(value_name = "TYPE")]
+    pub kind: Kind,
+    /// Show only the resource with this name. For jobs, a batch name lists the jobs of that batch.
+    pub name: Option<String>,
+    /// Show only the resources that match this selector, such as 'suite=nightly,age<7d'.
+    ///
+    /// A selector is a comma-separated list of terms that must all match: KEY=VALUE, KEY!=VALUE, KEY in (A,B), KEY notin
+    /// (A,B), KEY (is set), !KEY (is not set), KEY>N or KEY<N. A key is a label, or a field such as name, state, result,
+    /// age (7d), size (100M, in units of 1024) or instructions (1M, in units of 1000).
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    pub selector: Option<Selector>,
+    /// Show only the newest COUNT rows, or with --sort, the last COUNT rows.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: Option<u32>,
+    /// Sort in ascending order by a field of the JSON output. Use last-verified to sort recordings by the time of their
+    /// last matching replay.
+    #[arg(long, value_name = "FIELD", value_parser = values::sort_field)]
+    pub sort: Option<String>,
+    /// Keep running, and print the list again whenever it changes.
+    #[arg(long, short = 'w')]
+    pub watch: bool,
+}
+
+/// The arguments of `heddle describe`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Describe {
+    /// Type of the resource, in the singular or plural.
+    #[arg(value_name = "TYPE")]
+    pub kind: Kind,
+    /// Name of the resource. For a recording, the first four or more characters of its id also work.
+    pub name: String,
+}
+
+/// The arguments of `heddle debug`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Debug {
+    /// Name or id of the recording.
+    pub recording: String,
+    /// Position to stop at, such as 400M, end-1M, 7.5s or 'text:Run /init'.
+    #[arg(long, value_name = "POSITION", long_help = position_help!("Position to stop at"))]
+    pub at: Place,
+    /// Wait for gdb on this TCP address instead of a private Unix socket (built-in machine only). Anyone who can reach
+    /// the address can connect.
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen: Option<String>,
+    /// QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
+    #[arg(long, value_name = "FILE")]
+    pub qemu: Vec<PathBuf>,
+}
+
+/// The arguments of `heddle state`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct State {
+    /// Name or id of the recording.
+    pub recording: String,
+    /// Position to inspect, such as 400M, end-1M, 7.5s or 'text:Run /init'.
+    #[arg(long, value_name = "POSITION", long_help = position_help!("Position to inspect"))]
+    pub at: Place,
+    /// Hart (CPU) to show, counting from 0. Defaults to the hart that is running at that position.
+    #[arg(long, value_name = "N")]
+    pub hart: Option<usize>,
+    /// Print up to 1 MiB of memory, such as 0x80000000:256. Without --virtual, ADDR is a physical address in RAM.
+    #[arg(long, value_name = "ADDR:LEN")]
+    pub memory: Option<MemoryRange>,
+    /// Treat the address in --memory as virtual, and translate it with the hart's page table.
+    #[arg(long, requires = "memory")]
+    pub r#virtual: bool,
+    /// Print the state of devices and timers, not only its hashes. JSON and YAML output always includes this state.
+    #[arg(long = "devices", alias = "leaves")]
+    pub leaves: bool,
+}
+
+/// The arguments of `heddle events`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Events {
+    /// Name or id of the recording.
+    pub recording: String,
+    /// Print only events of this kind, such as block, char or clock-host.
+    #[arg(long)]
+    pub kind: Option<String>,
+    /// Print only events of this emulator thread: vcpu runs the guest's CPU, and iothread runs its devices.
+    #[arg(long, value_parser = ["vcpu", "iothread"])]
+    pub role: Option<String>,
+    /// Start at this position, such as 400M, end-1M, 7.5s or 'text:Run /init'.
+    #[arg(long, value_name = "POSITION", default_value = "0", long_help = position_help!("Start at this position"))]
+    pub from: Place,
+    /// Stop at this position.
+    #[arg(long, value_name = "POSITION")]
+    pub to: Option<Place>,
+    /// Keep printing new events until the recording ends.
+    #[arg(short, long)]
+    pub follow: bool,
+}
+
+/// The arguments of `heddle diff`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Diff {
+    /// First recording, or the word `batch`.
+    #[arg(id = "a", value_name = "FIRST")]
+    pub a: String,
+    /// Second recording, or the older batch.
+    #[arg(id = "b", value_name = "SECOND")]
+    pub b: String,
+    /// Bad recording to compare with the first two, or the newer batch.
+    #[arg(value_name = "THIRD")]
+    pub c: Option<String>,
+}
+
+/// The arguments of `heddle plot`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Plot {
+    /// Name or id of the recording.
+    pub recording: String,
+    /// Image file to write, ending in .svg or .png. In this command, -o means --out and not --output.
+    #[arg(short = 'o', long = "out", value_name = "FILE")]
+    pub out: PathBuf,
+}

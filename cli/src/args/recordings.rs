@@ -1,0 +1,82 @@
+//! The arguments of the commands that manage stored recordings: `label`, `delete`, `export` and `import`.
+
+use super::Kind;
+use clap::Args as ClapArgs;
+use heddle_proto::selector::Selector;
+use std::path::PathBuf;
+
+/// The arguments of `heddle label`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Label {
+    /// Name or id of the recording (omit it with -l), followed by the changes. KEY=VALUE sets a label, and KEY- removes
+    /// it.
+    #[arg(id = "given", required = true, value_name = "RECORDING|CHANGE")]
+    pub given: Vec<String>,
+    /// Change all recordings that match this selector, such as suite=nightly.
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    pub selector: Option<Selector>,
+    /// List the selected recordings without changing them.
+    #[arg(long, requires = "selector")]
+    pub dry_run: bool,
+}
+
+/// The arguments of `heddle delete`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Delete {
+    /// Resource type; must be `recording` or `recordings`.
+    #[arg(value_name = "TYPE", hide_possible_values = true)]
+    pub kind: Kind,
+    /// Name or id of the recording. If several recordings have this name, the newest is deleted.
+    #[arg(required_unless_present = "selector", conflicts_with = "selector")]
+    pub name: Option<String>,
+    /// Delete all recordings that match this selector, such as 'suite=nightly,age>30d'.
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    pub selector: Option<Selector>,
+    /// List the selected recordings without deleting them.
+    #[arg(long, requires = "selector")]
+    pub dry_run: bool,
+}
+
+/// The arguments of `heddle export`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Export {
+    /// Name or id of the recording.
+    #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
+    pub recording: String,
+    /// Export all recordings that match this selector, such as suite=nightly. Requires --to.
+    #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "recording", requires = "to")]
+    pub selector: Option<Selector>,
+    /// Write each recording to DIR/NAME-ID.heddle instead of standard output.
+    #[arg(long, value_name = "DIR")]
+    pub to: Option<PathBuf>,
+    /// List the selected recordings without exporting them.
+    #[arg(long, requires = "selector")]
+    pub dry_run: bool,
+    /// Write only the log, in QEMU's own format, and print the QEMU command that replays it without Heddle (QEMU
+    /// recordings only).
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["selector", "to"])]
+    pub qemu_log: Option<PathBuf>,
+}
+
+/// The arguments of `heddle import`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Import {
+    /// File written by `heddle export`.
+    #[arg(required_unless_present = "qemu_log")]
+    pub file: Option<PathBuf>,
+    /// Import a log that QEMU recorded with `-icount rr=record,rrfile=FILE`.
+    ///
+    /// Give the original QEMU command line after `--`. The files that it names must not have changed since the log was
+    /// recorded.
+    #[arg(long, value_name = "FILE", requires = "command", conflicts_with = "file")]
+    pub qemu_log: Option<PathBuf>,
+    /// With --qemu-log, the name of the new recording.
+    #[arg(long, requires = "qemu_log")]
+    pub name: Option<String>,
+    /// With --qemu-log, set a label on the new recording (repeatable).
+    #[arg(long = "label", value_name = "KEY=VALUE", requires = "qemu_log")]
+    pub labels: Vec<String>,
+    /// With --qemu-log, the QEMU program and the options that recorded the log.
+    #[arg(last = true, value_name = "QEMU_COMMAND", requires = "qemu_log")]
+    pub command: Vec<String>,
+}

@@ -1,0 +1,165 @@
+//! The arguments of `replay`, `hunt` and `index`.
+
+use super::values::{self, position_help};
+use super::{Many, Place, Share};
+use clap::Args as ClapArgs;
+use heddle_proto::selector::Selector;
+use std::path::PathBuf;
+
+const BATCH: &str = "Batch options";
+const LOCAL: &str = "Options that replay in this process instead of on a node";
+
+/// The arguments of `heddle replay`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Replay {
+    /// Name or id of the recording.
+    #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
+    pub recording: String,
+    /// Split the recording at its snapshots into at most this many spans, and replay them in parallel.
+    ///
+    /// By default, a single recording is not split. In a batch, Heddle splits the recordings that would otherwise delay
+    /// the end of the batch. Use `heddle index` to add snapshots.
+    #[arg(long, value_name = "COUNT")]
+    pub spans: Option<u32>,
+    /// Replay on this emulator instead of the one that made the recording.
+    ///
+    /// EMULATOR is a version listed by `heddle get nodes -o wide`, or the path of a QEMU program, such as
+    /// ./qemu-system-x86_64. A path must contain a slash. Heddle uploads the program, and nodes started with
+    /// --allow-emulators run it.
+    ///
+    /// For testing, `+flip:ICOUNT:xN:BIT` is the built-in machine with an injected fault: it flips bit BIT of register
+    /// xN after ICOUNT instructions.
+    #[arg(long, value_name = "EMULATOR")]
+    pub against: Option<String>,
+    /// Set a label on the QEMU that --against uploads (repeatable). Nodes match it with their --allow-emulators.
+    #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]
+    pub labels: Vec<String>,
+    /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
+    /// batch is cancelled.
+    #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
+    pub timeout: Option<u64>,
+    /// Exit with 125 on any error other than a divergence, so that `git bisect run` skips the commit.
+    #[arg(long)]
+    pub bisect: bool,
+    /// Replay all recordings that match this selector as one batch, such as 'suite=nightly,age<7d'.
+    #[arg(short = 'l', long, value_name = "SELECTOR", help_heading = BATCH)]
+    #[arg(conflicts_with_all = ["recording", "from", "to", "console", "qemu"])]
+    pub selector: Option<Selector>,
+    /// List the selected recordings without replaying them.
+    #[arg(long, requires = "selector", help_heading = BATCH)]
+    pub dry_run: bool,
+    /// Stop the batch at the first recording that does not match.
+    #[arg(long, requires = "selector", help_heading = BATCH)]
+    pub fail_fast: bool,
+    /// With --against, find the first diverging instruction in at most this many diverged recordings, shortest first.
+    ///
+    /// Divergences that have the same cause are reported as one finding.
+    #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]
+    pub hunts: usize,
+    /// Write a JUnit XML report with one test case per recording.
+    #[arg(long, value_name = "FILE", requires = "selector", help_heading = BATCH)]
+    pub junit: Option<PathBuf>,
+    /// The scheduling options.
+    #[command(flatten)]
+    pub share: Share,
+    /// Replay the whole recording and print the guest's console output.
+    #[arg(long, conflicts_with = "spans", help_heading = LOCAL)]
+    pub console: bool,
+    /// With --console, prefix each line with the instruction count at which the guest started to print it.
+    #[arg(long = "show-icount", alias = "marks", requires = "console", help_heading = LOCAL)]
+    pub marks: bool,
+    /// With --console, the QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
+    #[arg(long, value_name = "FILE", requires = "console", conflicts_with = "spans", help_heading = LOCAL)]
+    pub qemu: Vec<PathBuf>,
+    /// Verify only from this position, such as 400M or end-1M (built-in machine only).
+    #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
+    #[arg(long_help = position_help!(
+        "Verify only from this position (built-in machine only). The replay starts at the preceding snapshot"
+    ))]
+    pub from: Option<Place>,
+    /// Verify only up to this position (built-in machine only).
+    #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
+    pub to: Option<Place>,
+}
+
+impl Replay {
+    /// Returns the arguments for replaying one whole recording in this process, on the emulator that recorded it.
+    pub fn whole(recording: &str) -> Replay {
+        Replay {
+            recording: recording.into(),
+            selector: None,
+            dry_run: false,
+            fail_fast: false,
+            hunts: 0,
+            junit: None,
+            spans: None,
+            share: Share::default(),
+            from: None,
+            to: None,
+            against: None,
+            labels: vec![],
+            console: true,
+            marks: false,
+            qemu: vec![],
+            timeout: None,
+            bisect: false,
+        }
+    }
+}
+
+/// The arguments of `heddle hunt`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Hunt {
+    /// Name or id of the recording.
+    #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
+    pub recording: String,
+    /// The options that select several recordings.
+    #[command(flatten)]
+    pub many: Many,
+    /// Compare this emulator with the one that made the recording.
+    ///
+    /// EMULATOR is a version listed by `heddle get nodes -o wide`, or the path of a QEMU program, such as
+    /// ./qemu-system-x86_64. A path must contain a slash. Heddle uploads the program, and nodes started with
+    /// --allow-emulators run it.
+    ///
+    /// For testing, `+flip:ICOUNT:xN:BIT` is the built-in machine with an injected fault: it flips bit BIT of register
+    /// xN after ICOUNT instructions.
+    #[arg(long, value_name = "EMULATOR")]
+    pub against: Option<String>,
+    /// Set a label on the QEMU that --against uploads (repeatable). Nodes match it with their --allow-emulators.
+    #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]
+    pub labels: Vec<String>,
+    /// Compare with a replay in which FILE replaces one of the guest's files (QEMU only, repeatable).
+    ///
+    /// NAME is the recorded file name, as shown by `heddle describe recording`.
+    #[arg(long, value_name = "NAME=FILE", conflicts_with = "selector")]
+    pub with: Vec<String>,
+    /// Compare with a replay that uses the event log of another recording (QEMU only).
+    #[arg(long, value_name = "RECORDING", conflicts_with = "selector")]
+    pub log: Option<String>,
+    /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
+    /// batch is cancelled.
+    #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
+    pub timeout: Option<u64>,
+}
+
+/// The arguments of `heddle index`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Index {
+    /// Name or id of the recording.
+    #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
+    pub recording: String,
+    /// The options that select several recordings.
+    #[command(flatten)]
+    pub many: Many,
+    /// Number of snapshots to create, from 1 to 512.
+    ///
+    /// Heddle spaces the snapshots so that each span takes about the same time to replay. On the built-in machine they
+    /// fall on multiples of 1,000,000 instructions, and positions that already have a snapshot are skipped.
+    #[arg(long, default_value_t = 7, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=512))]
+    pub snapshots: u32,
+    /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
+    /// batch is cancelled.
+    #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
+    pub timeout: Option<u64>,
+}

@@ -1,0 +1,77 @@
+//! Tests of the rules between options, of renamed flags and of timeouts.
+
+use super::*;
+
+/// Parses a command line, and returns the arguments in their debug format or the error message.
+fn parse(line: &str) -> Result<String, String> {
+    Args::try_parse_from(line.split(' ')).map(|args| format!("{args:?}")).map_err(|error| error.to_string())
+}
+
+#[test]
+fn rejects_options_that_would_have_no_effect() {
+    let cases = [
+        ("heddle replay a --console --spans 2", "--spans"),
+        ("heddle replay a --qemu q", "--console"),
+        ("heddle replay a --qemu q --spans 2", "--spans"),
+        ("heddle replay a --qemu q --from 1", "--from"),
+        ("heddle replay a --console --to 1", "--to"),
+        ("heddle run a --signature-granularity 4", "--signature <FILE>"),
+        ("heddle state a --at 1 --virtual", "--memory"),
+        ("heddle archive apply -l a", "--keep"),
+        ("heddle certificate --ca-dir c --scope a=b d", "--role"),
+    ];
+    for (line, option) in cases {
+        let error = parse(line).unwrap_err();
+        assert!(error.contains(option), "{line}: {error}");
+    }
+}
+
+#[test]
+fn default_values_cause_no_conflicts() {
+    for line in [
+        "heddle replay a --console --qemu q --timeout 3",
+        "heddle replay a --spans 2 --timeout 3",
+        "heddle replay a --from 1 --to 2",
+        "heddle run a",
+        "heddle run a --signature f --signature-granularity 4",
+        "heddle record builtin",
+    ] {
+        assert_eq!(parse(line).err(), None, "{line}");
+    }
+}
+
+#[test]
+fn released_names_mean_the_same_as_their_replacements() {
+    for (line, old, new) in [
+        ("heddle up --data d ?", "--offer-planted", "--allow-fault-injection"),
+        ("heddle archive apply -l a ? 1G", "--room", "--max-local-size"),
+        ("heddle archive compact ? 1M", "--limit", "--rate-limit"),
+        ("heddle certificate ? c d", "--authority", "--ca-dir"),
+        ("heddle record qemu --roles ? -- qemu", "by-rule", "infer"),
+        ("heddle get recordings --sort ?", "last-proved", "last-verified"),
+    ] {
+        let [old, new] = [old, new].map(|name| parse(&line.replace('?', name)).unwrap());
+        assert_eq!(old, new, "{line}");
+    }
+}
+
+#[test]
+fn every_timeout_accepts_seconds_or_a_duration() {
+    for command in [
+        "replay a --timeout",
+        "hunt a --timeout",
+        "index a --timeout",
+        "wait a --timeout",
+        "rerun a --timeout",
+        "rerun a --stall",
+        "record builtin --repeat 2 --stall",
+        "replica add 4=url --timeout",
+        "replica drain 1 --timeout",
+        "replica remove 1 --timeout",
+    ] {
+        let [seconds, years] =
+            ["63072000", "2y"].map(|value| parse(&format!("heddle {command} {value}")).unwrap());
+        assert!(seconds.contains("63072000"), "{seconds}");
+        assert_eq!(seconds, years, "{command}");
+    }
+}

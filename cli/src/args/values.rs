@@ -1,0 +1,289 @@
+//! Parsers for option values that add rules to the sizes, counts and durations of [`heddle_proto::units`].
+
+use heddle_node::delivery::out::Length;
+use heddle_proto::units::{self, UnitError};
+use heddle_replay_engine::machine::MachineVersion;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// Guest RAM is a multiple of this many bytes.
+const GUEST_MEMORY_STEP: u64 = 2 << 20;
+const GUEST_MEMORY_MAX: u64 = 4 << 30;
+/// The maximum number of bytes that `heddle state --memory` prints.
+const MEMORY_RANGE_MAX: u64 = 1 << 20;
+
+/// An invalid option value. clap prints the option and the value before this message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// The value is not a size, a count or a duration.
+    #[error(transparent)]
+    Unit(#[from] UnitError),
+    /// The value does not have the form or the range that the text describes.
+    #[error("expected {0}")]
+    Expected(&'static str),
+    /// A retention period is a small number without a unit.
+    #[error("{0} has no unit: write {0}d for days, or {0}s for seconds")]
+    MissingUnit(u64),
+    /// The value is not a version of the built-in machine.
+    #[error("expected a machine version from 1 to {}", MachineVersion::NEWEST.number())]
+    UnknownMachine,
+    /// The length of a memory range is zero or too large.
+    #[error("LEN must be from 1 to {MEMORY_RANGE_MAX} bytes")]
+    MemoryRangeLength,
+}
+
+/// Parses a duration and returns it in seconds.
+pub fn seconds(text: &str) -> Result<u64, UnitError> {
+    units::parse_duration(text).map(|duration| duration.as_secs())
+}
+
+/// Parses a duration that is not zero, and returns it in seconds.
+pub fn nonzero_seconds(text: &str) -> Result<u32, ValueError> {
+    match u32::try_from(seconds(text)?) {
+        Ok(0) => Err(ValueError::Expected("at least 1 second")),
+        Ok(seconds) => Ok(seconds),
+        Err(_) => Err(UnitError::TooLarge(text.into()).into()),
+    }
+}
+
+/// Parses a size that is not zero, and returns it in bytes.
+pub fn nonzero_size(text: &str) -> Result<u64, ValueError> {
+    match units::parse_size(text)? {
+        0 => Err(ValueError::Expected("at least 1 byte")),
+        bytes => Ok(bytes),
+    }
+}
+
+/// Parses the size of guest RAM, with the same bounds as in a recording.
+pub fn guest_memory(text: &str) -> Result<u64, ValueError> {
+    let bytes = units::parse_size(text)?;
+    let is_valid = bytes % GUEST_MEMORY_STEP == 0 && (GUEST_MEMORY_STEP..=GUEST_MEMORY_MAX).contains(&bytes);
+    is_valid.then_some(bytes).ok_or(ValueError::Expected("a multiple of 2M, from 2M to 4G"))
+}
+
+/// Parses a retention period. Refuses a small number without a unit, because a user who writes 30 does not mean
+/// seconds.
+pub fn retention(text: &str) -> Result<Duration, ValueError> {
+    match text.parse::<u64>() {
+        Ok(number @ 1..3600) => Err(ValueError::MissingUnit(number)),
+        _ => Ok(units::parse_duration(text)?),
+    }
+}
+
+/// Parses the value of `--keep-last`. The unit selects the quantity: `10m` is a duration, `10MB` is a size, and
+/// `10M` is a number of instructions.
+pub fn keep_last(text: &str) -> Result<Length, ValueError> {
+    let length = match text.chars().next_back() {
+        Some('s' | 'm' | 'h' | 'd' | 'w' | 'y') => units::parse_duration(text).ok().map(Length::Time),
+        Some('B' | 'b') => units::parse_size(text).ok().map(Length::Bytes),
+        Some('A'..='Z') => units::parse_count(text).ok().map(Length::Instructions),
+        _ => None,
+    };
+    match length {
+        None => {
+            Err(ValueError::Expected("a duration like 10m, a size like 2GB or an instruction count like 20G"))
+        }
+        Some(Length::Time(Duration::ZERO) | Length::Instructions(0) | Length::Bytes(0)) => {
+            Err(ValueError::Expected("a length greater than zero"))
+        }
+        Some(length) => Ok(length),
+    }
+}
+
+/// Parses a version of the built-in machine.
+pub fn machine_version(text: &str) -> Result<MachineVersion, ValueError> {
+    text.parse().ok().and_then(MachineVersion::new).ok_or(ValueError::UnknownMachine)
+}
+
+/// Parses the number of bytes in each line of a signature file.
+pub fn signature_granularity(text: &str) -> Result<usize, ValueError> {
+    text.parse().ok().filter(|bytes| [4, 8, 16].contains(bytes)).ok_or(ValueError::Expected("4, 8 or 16"))
+}
+
+/// Parses a replica id, or derives it from the name of a StatefulSet's pod: `store-0` is replica 1.
+pub fn replica_id(text: &str) -> Result<u64, ValueError> {
+    let id = match text.rsplit_once('-') {
+        Some((_, ordinal)) => ordinal.parse().ok().and_then(|ordinal: u64| ordinal.checked_add(1)),
+        None => text.parse().ok(),
+    };
+    id.ok_or(ValueError::Expected("a number from 1, or a pod name such as store-0"))
+}
+
+/// Parses the value of `get --sort`. Maps `last-verified` to its released name, which the command looks for.
+pub fn sort_field(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(if text == "last-verified" { "last-proved" } else { text }.into())
+}
+
+/// The long help of the options that take a [`Place`].
+macro_rules! position_help {
+    ($summary:literal) => {
+        concat!(
+            $summary,
+            ".\n\nPOSITION is an instruction count (400M), a distance from the end (end, end-1M), a time on the \
+             guest's clock (7.5s, 20ms), or the moment when the console prints some text ('text:Run /init')."
+        )
+    };
+}
+pub(super) use position_help;
+
+/// A position in a recording, as the user wrote it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// The number of instructions since power-on.
+    Icount(u64),
+    /// The number of instructions before the end of the recording.
+    End(u64),
+    /// The time since power-on, on the guest's clock.
+    Clock(Duration),
+    /// The moment when the console has just printed this text.
+    Text(String),
+}
+
+impl FromStr for Place {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<Place, ValueError> {
+        match text.strip_prefix("text:") {
+            Some("") => return Err(ValueError::Expected("the text to search for after \"text:\"")),
+            Some(wanted) => return Ok(Place::Text(wanted.into())),
+            None => {}
+        }
+        if let Some(offset) = text.strip_prefix("end") {
+            return match offset.strip_prefix('-') {
+                Some(count) => Ok(Place::End(units::parse_count(count)?)),
+                None if offset.is_empty() => Ok(Place::End(0)),
+                None => Err(ValueError::Expected("end, or a distance from the end like end-1M")),
+            };
+        }
+        // Try "s" last, because it is a suffix of the other units.
+        for (unit, nanos) in [("ms", 1_000_000), ("us", 1_000), ("s", 1_000_000_000)] {
+            if let Some(Ok(number)) = text.strip_suffix(unit).map(|number| number.trim_end().parse::<f64>()) {
+                return Duration::try_from_secs_f64(number * f64::from(nanos) / 1e9)
+                    .map(Place::Clock)
+                    .map_err(|_| ValueError::Expected("a time on the guest's clock like 7.5s or 20ms"));
+            }
+        }
+        units::parse_count(text)
+            .map(Place::Icount)
+            .map_err(|_| ValueError::Expected("a position like 400M, end-1M, 7.5s or 'text:Run /init'"))
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Place::Icount(icount) => write!(f, "{icount}"),
+            Place::End(0) => write!(f, "end"),
+            Place::End(offset) => write!(f, "end-{offset}"),
+            Place::Clock(clock) => write!(f, "{}s", clock.as_secs_f64()),
+            Place::Text(text) => write!(f, "text:{text}"),
+        }
+    }
+}
+
+/// A range of guest memory, as given to `heddle state --memory`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryRange {
+    /// The address of the first byte.
+    pub address: u64,
+    /// The length in bytes.
+    pub bytes: u64,
+}
+
+impl FromStr for MemoryRange {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<MemoryRange, ValueError> {
+        let number = |text: &str| match text.strip_prefix("0x") {
+            Some(digits) => u64::from_str_radix(digits, 16),
+            None => text.parse(),
+        };
+        let range = text.split_once(':').and_then(|(address, bytes)| {
+            Some(MemoryRange { address: number(address).ok()?, bytes: number(bytes).ok()? })
+        });
+        let range = range.ok_or(ValueError::Expected("ADDR:LEN, as in 0x80000000:256"))?;
+        if !(1..=MEMORY_RANGE_MAX).contains(&range.bytes) {
+            return Err(ValueError::MemoryRangeLength);
+        }
+        Ok(range)
+    }
+}
+
+/// The size of an audit's sample.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Sample {
+    /// A number of recordings.
+    Count(usize),
+    /// A fraction of the selected recordings, where 1.0 means all of them.
+    Share(f64),
+}
+
+impl FromStr for Sample {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<Sample, ValueError> {
+        let number = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
+        match number.filter(|number| *number > 0.0 && number.is_finite()) {
+            Some(percent) if text.ends_with('%') => Ok(Sample::Share(percent / 100.0)),
+            Some(count) if count.fract() == 0.0 => Ok(Sample::Count(count as usize)),
+            _ => Err(ValueError::Expected("a number like 20 or a percentage like 1%, greater than zero")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_last_distinguishes_durations_sizes_and_counts() {
+        for (text, expected) in [
+            ("10m", Length::Time(Duration::from_secs(600))),
+            ("2y", Length::Time(Duration::from_secs(63_072_000))),
+            ("10MB", Length::Bytes(10 << 20)),
+            ("2GB", Length::Bytes(2 << 30)),
+            ("10M", Length::Instructions(10_000_000)),
+            ("2G", Length::Instructions(2_000_000_000)),
+        ] {
+            assert_eq!(keep_last(text), Ok(expected), "{text}");
+        }
+        for text in ["", "10", "0s", "0M", "1.5h", "m", "10min", "5k"] {
+            assert!(keep_last(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn short_retention_periods_need_a_unit() {
+        assert!(retention("30").is_err_and(|error| error.to_string().contains("30d")));
+        assert_eq!(
+            ["30s", "86400", "2y"].map(retention),
+            [30, 86_400, 63_072_000].map(|seconds| Ok(Duration::from_secs(seconds)))
+        );
+    }
+
+    #[test]
+    fn guest_timeouts_are_positive_and_fit_in_32_bits() {
+        assert_eq!(["90", "2m", "4294967295"].map(nonzero_seconds), [90, 120, u32::MAX].map(Ok));
+        assert!(["0", "0m", "4294967296", "200y"].iter().all(|text| nonzero_seconds(text).is_err()));
+    }
+
+    #[test]
+    fn parses_every_form_of_position() {
+        let positions = [
+            ("123", Place::Icount(123)),
+            ("1.5M", Place::Icount(1_500_000)),
+            ("end", Place::End(0)),
+            ("end-1M", Place::End(1_000_000)),
+            ("7.5s", Place::Clock(Duration::from_millis(7500))),
+            ("20ms", Place::Clock(Duration::from_millis(20))),
+            ("text:Run /init", Place::Text("Run /init".into())),
+        ];
+        for (text, expected) in positions {
+            assert_eq!(text.parse(), Ok(expected), "{text}");
+        }
+        for text in ["", "ending", "end+1", "text:", "-1s", "soon", "1e40s"] {
+            assert!(text.parse::<Place>().is_err(), "{text}");
+        }
+    }
+}
