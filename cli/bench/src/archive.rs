@@ -1,6 +1,7 @@
-//! `heddle bench archive`: what a year of nightly boots takes, and how fast it goes there and replays from there.
+//! `heddle bench archive`: measures the archived size of many Linux boots, the upload speed, and replays from
+//! the archive.
 
-use super::cost::middle;
+use super::cost::median;
 use super::{Rows, heddle, start_cluster};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_archive::{Archive, Bucket, Settings};
@@ -18,26 +19,26 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// Replays of each kind; the median counts.
+/// The number of times to repeat each replay. The median is reported.
 const REPLAYS: usize = 3;
-/// Blocks that are read at a time.
+/// The number of blocks to read in one request.
 const BLOCKS: usize = 4096;
-/// How the peer's files are cut.
+/// The size of each file that rclone uploads.
 const FILE_BYTES: u64 = 16 << 20;
 
-/// Runs `heddle` on the cluster; what it printed, and how long it took.
-fn on(dir: &Path, arguments: &[&str]) -> Result<(Vec<u8>, f64)> {
-    let began = Instant::now();
+/// Runs `heddle` against the cluster in `dir`, and returns its standard output and the elapsed seconds.
+fn run_heddle(dir: &Path, arguments: &[&str]) -> Result<(Vec<u8>, f64)> {
+    let started_at = Instant::now();
     let mut command = Command::new(heddle());
     let done = command.arg("--cluster").arg(dir).args(arguments).stdin(Stdio::null()).output()?;
     ensure!(done.status.success(), "heddle {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
-    Ok((done.stdout, began.elapsed().as_secs_f64()))
+    Ok((done.stdout, started_at.elapsed().as_secs_f64()))
 }
 
-/// Boots are recorded, archived, and replayed from the archive.
+/// Records Linux boots, archives them and replays one from the archive.
 pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     let mut rows = Rows::default();
-    let dir = tempfile::tempdir().context("make a directory")?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let url = command.url.clone().unwrap_or_else(|| format!("file:{}", dir.path().join("archive").display()));
     let mut cluster = start_cluster(&dir.path().join("cluster"), 1).await?;
     let home = dir.path().join("cluster");
@@ -45,31 +46,31 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
         |first| (first..command.boots).step_by(2).try_for_each(|number| boot(&home, &command, number));
     std::thread::scope(|scope| {
         let odd = scope.spawn(|| boots(1));
-        boots(0).and(odd.join().expect("a boot does not panic"))
+        boots(0).and(odd.join().expect("the recording thread panicked"))
     })?;
     let client = Cluster::in_dir(&home)?;
-    let replay = || -> Result<f64> { Ok(on(&home, &["replay", "boot-0"])?.1) };
+    let replay = || -> Result<f64> { Ok(run_heddle(&home, &["replay", "boot-0"])?.1) };
     let hot_first = replay()?;
-    let hot = middle((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
+    let hot = median((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
 
-    on(&home, &["archive", "set", &url])?;
-    let (_, pushed) = on(&home, &["archive", "push", "-l", "suite=bench"])?;
-    // Pushes that run at the same time may both send what they share.
-    on(&home, &["archive", "sweep", "--older-than", "0s"])?;
+    run_heddle(&home, &["archive", "set", &url])?;
+    let (_, pushed) = run_heddle(&home, &["archive", "push", "-l", "suite=bench"])?;
+    // Concurrent pushes may each upload the data that they share, so remove the duplicates before measuring.
+    run_heddle(&home, &["archive", "sweep", "--older-than", "0s"])?;
     let sent = bytes_in(&url).await?;
-    let (_, compacted) = on(&home, &["archive", "compact"])?;
-    // A new node has no block in its memory. It is ready once it has done a task.
+    let (_, compacted) = run_heddle(&home, &["archive", "compact"])?;
+    // Restart the node to empty its block cache. The verify task then waits until the node is ready.
     cluster.kill("node-1").await?;
     cluster.start_part("node-1")?;
-    on(&home, &["archive", "verify", "boot-0"])?;
+    run_heddle(&home, &["archive", "verify", "boot-0"])?;
     let cold = replay()?;
-    let warm = middle((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
+    let warm = median((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
     let first: Value =
-        serde_json::from_slice(&on(&home, &["describe", "recording", "boot-0", "-o", "json"])?.0)?;
-    ensure!(first["archived"]["is_here"] == false, "the recording is not in the archive alone: {first}");
+        serde_json::from_slice(&run_heddle(&home, &["describe", "recording", "boot-0", "-o", "json"])?.0)?;
+    ensure!(first["archived"]["is_here"] == false, "the recording is still on the replicas' disks: {first}");
     let bytes = bytes_in(&url).await?;
 
-    // With the QEMU that the archive has, too.
+    // The baseline's input includes the blocks of the stored QEMU, because the archive contains them too.
     let blocks = dir.path().join("blocks");
     let instructions = write_blocks(&client, &blocks).await?;
     copy(&mut rows, &command, &blocks, (sent, pushed), dir.path())?;
@@ -83,13 +84,13 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     );
     rows.row("replay from the archive, again", warm, "from the replicas' disks", hot, "s", "<= 1.02");
     let name = format!("{} boots, stored", command.boots);
-    let began = Instant::now();
+    let started_at = Instant::now();
     let best = compressed(&blocks)?;
     rows.row(
         "compaction, one thread",
         compacted,
         "zstd -19 --long, two threads",
-        began.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
         "s",
         "for information",
     );
@@ -102,25 +103,27 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     Ok(OK)
 }
 
-/// What the archive takes, its entries included.
+/// Returns the size of the archive in bytes, including its metadata.
 async fn bytes_in(url: &str) -> Result<f64> {
     Ok(Archive { bucket: Bucket::open(url)?, settings: Settings::default() }.bytes().await? as f64)
 }
 
 fn boot(home: &Path, command: &BenchArchive, number: u32) -> Result<()> {
-    let text = |path: &Path| path.to_str().map(String::from).context("the guest's path is no text");
+    let text =
+        |path: &Path| path.to_str().map(String::from).context("the path of a guest file is not valid UTF-8");
     let (kernel, initrd) =
         (text(&command.kernel[number as usize % command.kernel.len()])?, text(&command.initrd)?);
-    // Each boot does something else, as those of a night do.
+    // Vary the work of the boots, as a nightly test suite would.
     let append = format!("console=ttyS0 noline rounds={}", 2 + number % 7);
     let name = format!("boot-{number}");
     let record = ["record", "qemu", "--name", &name, "--label", "suite=bench", "--"];
     let guest = ["qemu-system-x86_64", "-M", "pc", "-m", "256", "-nographic", "-no-reboot", "-nic", "none"];
     let files = ["-kernel", &kernel, "-initrd", &initrd, "-append", &append];
-    on(home, &[&record[..], &guest, &files].concat()).map(drop)
+    run_heddle(home, &[&record[..], &guest, &files].concat()).map(drop)
 }
 
-/// Writes all blocks of all recordings, each once and uncompressed; how many instructions the recordings have.
+/// Writes each distinct block of all recordings to a file, uncompressed. Returns the total number of
+/// instructions in the recordings.
 async fn write_blocks(client: &Cluster, to: &Path) -> Result<u64> {
     let mut out = BufWriter::new(File::create(to)?);
     let (mut seen, mut instructions) = (HashSet::new(), 0);
@@ -144,7 +147,8 @@ async fn write_blocks(client: &Cluster, to: &Path) -> Result<u64> {
     Ok(instructions)
 }
 
-/// Bytes that the best general compression leaves: nothing of it can be read without all before it.
+/// Returns the size of the file after `zstd -19 --long`. Unlike the archive, that format does not allow
+/// random access.
 fn compressed(blocks: &Path) -> Result<f64> {
     let mut command = Command::new("zstd");
     let mut child = command
@@ -152,14 +156,14 @@ fn compressed(blocks: &Path) -> Result<f64> {
         .arg(blocks)
         .stdout(Stdio::piped())
         .spawn()
-        .context("start zstd")?;
-    let mut out = child.stdout.take().context("zstd's output")?;
+        .context("cannot start zstd")?;
+    let mut out = child.stdout.take().context("zstd has no output pipe")?;
     let bytes = std::io::copy(&mut out, &mut std::io::sink())?;
     ensure!(child.wait()?.success(), "zstd failed");
     Ok(bytes as f64)
 }
 
-/// The same number of bytes by rclone, to the same place.
+/// Compares the push with rclone uploading the same number of bytes to the same object store.
 fn copy(
     rows: &mut Rows,
     command: &BenchArchive,
@@ -170,10 +174,12 @@ fn copy(
     const NAME: &str = "push";
     const TARGET: &str = ">= 0.9";
     let (Some(rclone), Some(url)) = (&command.rclone, &command.url) else {
-        rows.without(NAME, "rclone copy", TARGET, "needs --rclone and --url");
+        rows.skipped(NAME, "rclone copy", TARGET, "needs --rclone and --url");
         return Ok(());
     };
-    let Some(place) = url.strip_prefix("s3://") else { bail!("--rclone is for an archive at s3://") };
+    let Some(destination) = url.strip_prefix("s3://") else {
+        bail!("--rclone requires an s3:// location in --url")
+    };
     let from = dir.join("files");
     std::fs::create_dir(&from)?;
     let mut source = File::open(blocks)?;
@@ -187,18 +193,19 @@ fn copy(
             break;
         }
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let endpoint = std::env::var("AWS_ENDPOINT").unwrap_or_default();
-    let to = format!(":s3,provider=Other,env_auth=true,endpoint='{endpoint}':{place}-copied");
-    // Without keys it would ask the cloud's metadata address for some.
+    let to = format!(":s3,provider=Other,env_auth=true,endpoint='{endpoint}':{destination}-copied");
+    // Without keys, rclone would request credentials from the cloud's instance metadata service, so disable
+    // that.
     let status = Command::new(rclone)
         .env("AWS_EC2_METADATA_DISABLED", "true")
         .args(["copy", "--config", "", "--s3-no-check-bucket"])
         .arg(&from)
         .arg(to)
         .status();
-    ensure!(status.context("start rclone")?.success(), "rclone failed");
-    let copied = began.elapsed().as_secs_f64();
+    ensure!(status.context("cannot start rclone")?.success(), "rclone failed");
+    let copied = started_at.elapsed().as_secs_f64();
     rows.row(NAME, bytes / 1e6 / pushed, "rclone copy", bytes / 1e6 / copied, "MB/s", TARGET);
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! `heddle bench fleet`: many recordings on few nodes, and what the coordinator takes of it.
+//! `heddle bench fleet`: measures the scheduling overhead of replaying many recordings on a few nodes.
 
-use super::cost::{Cost, Meter, cpu_of_parts, parts_at_rest};
+use super::cost::{Cost, Meter, cluster_cpu_seconds, wait_until_cluster_idle};
 use super::{Rows, cluster_config, heddle};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchFleet, Format};
@@ -22,9 +22,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Recordings that are replayed in this process, for what they cost bare.
-const BARE: usize = 100;
-/// A guest that counts down from 5 million and switches the machine off: two instructions a step.
+/// The number of recordings that are replayed in this process, to measure a replay without the cluster's
+/// overhead.
+const DIRECT_REPLAYS: usize = 100;
+/// A guest that counts down from 5 million, with two instructions per step, and then powers off.
 const GUEST: [u32; 8] = [
     0x004c_52b7, // lui t0, 0x4c5
     0xfff2_8293, // addi t0, t0, -1
@@ -35,13 +36,13 @@ const GUEST: [u32; 8] = [
     0x0073_2023, // sw t2, 0(t1)
     0x0000_006f, // j .
 ];
-/// Tasks that a node without work to do asks for.
-const TOGETHER: u32 = 64;
-/// Such nodes.
-const HANDS: usize = 16;
-/// The build that they offer.
+/// The number of tasks that a simulated node leases in one request.
+const TASKS_PER_LEASE: u32 = 64;
+/// The number of simulated nodes, which report a result without doing any work.
+const SIMULATED_NODES: usize = 16;
+/// The emulator version that the simulated nodes advertise.
 const NO_BUILD: &str = "none";
-/// Runs a `heddle` a task, as a user of HyperQueue would.
+/// A Python script that runs one `heddle replay` process per HyperQueue task, and prints the elapsed seconds.
 const HYPERQUEUE: &str = r#"
 import sys, time
 from hyperqueue import LocalCluster, Job
@@ -56,15 +57,15 @@ with LocalCluster(worker_config=WorkerConfig(cores=2)) as queue:
     print(time.time() - began)
 "#;
 
-/// Runs the parts that are asked for.
+/// Runs the selected parts of the fleet benchmark.
 pub async fn fleet(command: BenchFleet, format: Format) -> Result<u8> {
     let mut rows = Rows::default();
-    let dir = tempfile::tempdir().context("make a directory")?;
-    let is_asked = |part: &str| command.part.is_empty() || command.part.iter().any(|asked| asked == part);
-    if is_asked("replays") {
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
+    if is_wanted("replays") {
         replays(&mut rows, &dir.path().join("replays"), &command).await?;
     }
-    if is_asked("tasks") {
+    if is_wanted("tasks") {
         tasks(&mut rows, &dir.path().join("tasks"), &command).await?;
     }
     rows.print("fleet", format)?;
@@ -75,8 +76,8 @@ async fn start(dir: &Path, nodes: u64) -> Result<LocalCluster> {
     LocalCluster::start(LocalConfig { lease_ms: DEFAULT_LEASE_MS, ..cluster_config(dir, nodes) }).await
 }
 
-/// Runs `heddle` on the cluster.
-fn on(dir: &Path, arguments: &[&str]) -> Result<Vec<u8>> {
+/// Runs `heddle` against the cluster in `dir`, and returns its standard output.
+fn run_heddle(dir: &Path, arguments: &[&str]) -> Result<Vec<u8>> {
     let mut command = Command::new(heddle());
     let done = command.arg("--cluster").arg(dir).args(arguments).stdin(Stdio::null()).output()?;
     ensure!(done.status.success(), "heddle {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
@@ -91,7 +92,7 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
     let (guest, count) = (guest.display().to_string(), command.recordings.to_string());
     let record =
         ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--label", "suite=bench"];
-    on(dir, &[&record[..], &["--on-cluster", "--keep", "all", "--repeat", &count]].concat())?;
+    run_heddle(dir, &[&record[..], &["--on-cluster", "--keep", "all", "--repeat", &count]].concat())?;
     let recordings: Vec<RecordingId> = client
         .store
         .list()
@@ -100,16 +101,20 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
         .filter(|row| row.committed_events > 0)
         .map(|row| RecordingId::from_slice(&row.recording))
         .collect::<Result<_, _>>()?;
-    ensure!(recordings.len() == command.recordings as usize, "{} were recorded", recordings.len());
+    ensure!(
+        recordings.len() == command.recordings as usize,
+        "expected {count} recordings, found {}",
+        recordings.len()
+    );
     let bare = bare(&client, &recordings).await?;
-    parts_at_rest().await;
-    let (before, began) = (cpu_of_parts(), Instant::now());
-    on(dir, &["replay", "-l", "suite=bench"])?;
-    let batch = Cost { cpu: cpu_of_parts() - before, wall: began.elapsed().as_secs_f64() };
+    wait_until_cluster_idle().await;
+    let (before, started_at) = (cluster_cpu_seconds(), Instant::now());
+    run_heddle(dir, &["replay", "-l", "suite=bench"])?;
+    let batch = Cost { cpu: cluster_cpu_seconds() - before, wall: started_at.elapsed().as_secs_f64() };
     let all = recordings.len() as f64;
-    let name = |what: &str| format!("{what}, {count} recordings of 10 M instructions");
+    let name = |metric: &str| format!("{metric}, {count} recordings of 10 M instructions");
     rows.row(&name("CPU of a batch"), batch.cpu, "bare replays", bare * all, "s", "<= 1.15");
-    // Two nodes on two cores.
+    // The two nodes occupy two cores, so double the wall-clock time.
     rows.row(&name("two cores for a batch"), batch.wall * 2.0, "bare replays", bare * all, "s", "<= 1.15");
     hyperqueue(rows, dir, command, &recordings, batch.wall)?;
     spans(rows, dir, &client, &guest).await?;
@@ -117,11 +122,11 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
     Ok(())
 }
 
-/// CPU seconds of a replay in this process, its recording fetched before.
+/// Returns the mean CPU seconds of a replay in this process, excluding the time to fetch the recording.
 async fn bare(client: &Cluster, recordings: &[RecordingId]) -> Result<f64> {
     let blocks = BlockCache::new(client.store.clone());
     let mut spans = vec![];
-    for id in recordings.iter().take(BARE) {
+    for id in recordings.iter().take(DIRECT_REPLAYS) {
         spans.push(Span::fetch(&client.store, &blocks, *id, v1::SpanBounds::default()).await?);
     }
     let (count, meter) = (spans.len() as f64, Meter::start());
@@ -144,44 +149,47 @@ fn hyperqueue(
 ) -> Result<()> {
     let (name, peer, target) = ("time of a batch", "HyperQueue, a heddle a task", "<= 0.33");
     let Some(python) = &command.hyperqueue else {
-        rows.without(name, peer, target, "--hyperqueue names no Python that has it");
+        rows.skipped(name, peer, target, "pass --hyperqueue to compare with HyperQueue");
         return Ok(());
     };
     let ids = dir.join("ids");
     std::fs::write(&ids, recordings.iter().map(|id| format!("{id}\n")).collect::<String>())?;
     let mut run = Command::new(python);
     run.args(["-c", HYPERQUEUE]).arg(heddle()).arg(dir).stdin(std::fs::File::open(&ids)?).current_dir(dir);
-    let done = run.output().with_context(|| format!("start {}", python.display()))?;
-    let said = String::from_utf8_lossy(&done.stdout);
-    let took = said.lines().last().and_then(|line| line.trim().parse::<f64>().ok());
+    let done = run.output().with_context(|| format!("cannot start {}", python.display()))?;
+    let stdout = String::from_utf8_lossy(&done.stdout);
+    let took = stdout.lines().last().and_then(|line| line.trim().parse::<f64>().ok());
     match took {
         Some(took) => rows.row(name, ours, peer, took, "s", target),
-        None => rows.without(name, peer, target, String::from_utf8_lossy(&done.stderr).trim()),
+        None => rows.skipped(name, peer, target, String::from_utf8_lossy(&done.stderr).trim()),
     }
     Ok(())
 }
 
-/// What a span takes beside its instructions.
+/// Measures the fixed overhead of each span of a parallel replay.
 async fn spans(rows: &mut Rows, dir: &Path, client: &Cluster, guest: &str) -> Result<()> {
     const SPANS: u32 = 32;
-    // The same guest, 64 times as long.
+    // Make the guest run 64 times as long.
     let mut long = GUEST;
     long[0] = 0x1314_02b7; // lui t0, 0x13140
     std::fs::write(guest, long.map(u32::to_le_bytes).concat())?;
     let record = ["record", "builtin", "--bios", guest, "--memory", "4M", "--sleep", "off", "--name", "long"];
-    on(dir, &[&record[..], &["--snapshot-every", "10000000"]].concat())?;
+    run_heddle(dir, &[&record[..], &["--snapshot-every", "10000000"]].concat())?;
     let took = |spans: u32| -> Result<f64> {
         let mut times = vec![];
         for _ in 0..5 {
-            let began = Instant::now();
-            on(dir, &["replay", "long", "--spans", &spans.to_string()])?;
-            times.push(began.elapsed().as_secs_f64());
+            let started_at = Instant::now();
+            run_heddle(dir, &["replay", "long", "--spans", &spans.to_string()])?;
+            times.push(started_at.elapsed().as_secs_f64());
         }
-        Ok(super::middle(times))
+        Ok(super::median(times))
     };
     let row = client.store.find(v1::ListRequest { name: "long".into(), ..Default::default() }).await?;
-    ensure!(row.first().is_some_and(|row| row.snapshots.len() > SPANS as usize), "it has snapshots");
-    // Both nodes work in both cases.
+    ensure!(
+        row.first().is_some_and(|row| row.snapshots.len() > SPANS as usize),
+        "the recording has too few snapshots for {SPANS} spans"
+    );
+    // Compare with two spans instead of one, so that both nodes are busy in both runs.
     let (two, many) = (took(2)?, took(SPANS)?);
     let each = (many - two) * 2.0 / f64::from(SPANS - 2) * 1e3;
     rows.row("a span beside its instructions", each.max(0.0), "the target", 5.0, "ms", "<= 1");
@@ -195,7 +203,7 @@ async fn tasks(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()> 
         Ok(CoordinatorClient::new(connect(&url)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     };
     let count = command.tasks;
-    // The first ones find caches cold.
+    // Warm up the caches with a batch that is not measured.
     empty_batch(client, "warm", count / 4).await?;
     let alone = empty_batch(client, "alone", count).await?;
     rows.row("tasks without work", f64::from(count) / alone, "the target", 5000.0, "a second", ">= 1");
@@ -231,14 +239,15 @@ fn verdict() -> Result<Vec<u8>> {
     Ok(serde_json::to_vec(&TaskResult::Replay(verdict))?)
 }
 
-/// Seconds in which so many tasks are leased, and reported at once, until all of that is on the replicas' disks.
+/// Submits `count` tasks that simulated nodes complete immediately. Returns the seconds until all results are
+/// stored durably.
 async fn empty_batch(
     client: impl Fn() -> Result<CoordinatorClient<Channel>>,
     name: &str,
     count: u32,
 ) -> Result<f64> {
-    for hand in 0..HANDS {
-        show_life(&mut client()?, &format!("hand-{hand}"), NO_BUILD).await?;
+    for number in 0..SIMULATED_NODES {
+        send_heartbeat(&mut client()?, &format!("hand-{number}"), NO_BUILD).await?;
     }
     let entry = |_| v1::BatchEntry {
         recording: rand::random::<[u8; 16]>().to_vec().into(),
@@ -255,16 +264,16 @@ async fn empty_batch(
     );
     client()?.submit_batch(tokio_stream::iter(parts)).await?;
     let verdict = bytes::Bytes::from(verdict()?);
-    let (began, mut hands) = (Instant::now(), JoinSet::new());
-    for hand in 0..HANDS {
+    let (started_at, mut nodes) = (Instant::now(), JoinSet::new());
+    for number in 0..SIMULATED_NODES {
         let (mut client, verdict) = (client()?, verdict.clone());
-        hands.spawn(async move {
-            let node = format!("hand-{hand}");
+        nodes.spawn(async move {
+            let node = format!("hand-{number}");
             loop {
                 let request = v1::LeaseRequest {
                     node: node.clone(),
                     builds: vec![NO_BUILD.into()],
-                    tasks: TOGETHER,
+                    tasks: TASKS_PER_LEASE,
                     ..Default::default()
                 };
                 let leased = client.lease(request).await?.into_inner();
@@ -283,18 +292,18 @@ async fn empty_batch(
             }
         });
     }
-    while let Some(done) = hands.join_next().await {
+    while let Some(done) = nodes.join_next().await {
         done??;
     }
-    let took = began.elapsed().as_secs_f64();
+    let took = started_at.elapsed().as_secs_f64();
     let request = v1::BatchesRequest { id: name.into() };
     let batches = client()?.batches(request).await?.into_inner().batches;
     let matched = batches.first().map_or(0, |batch| batch.matched);
-    ensure!(matched == count, "{matched} of {count} results are there");
+    ensure!(matched == count, "the batch has only {matched} of {count} results");
     Ok(took)
 }
 
-async fn show_life(client: &mut CoordinatorClient<Channel>, node: &str, build: &str) -> Result<()> {
+async fn send_heartbeat(client: &mut CoordinatorClient<Channel>, node: &str, build: &str) -> Result<()> {
     let request = v1::HeartbeatRequest {
         node: node.into(),
         builds: vec![build.into()],
@@ -305,7 +314,7 @@ async fn show_life(client: &mut CoordinatorClient<Channel>, node: &str, build: &
     Ok(())
 }
 
-/// Nodes that wait for work which never comes; as long as what it gives lives.
+/// Starts nodes that poll for work but never receive any. They run until the returned set is dropped.
 async fn idle_nodes(
     client: impl Fn() -> Result<CoordinatorClient<Channel>>,
     count: u32,
@@ -317,7 +326,7 @@ async fn idle_nodes(
         let (node, mut client, mut beats) = (format!("idle-{number}"), client.clone(), client.clone());
         let beating = node.clone();
         nodes.spawn(async move {
-            while show_life(&mut beats, &beating, "other").await.is_ok() {
+            while send_heartbeat(&mut beats, &beating, "other").await.is_ok() {
                 tokio::time::sleep(Duration::from_millis(DEFAULT_LEASE_MS / 4)).await;
             }
         });
@@ -327,7 +336,7 @@ async fn idle_nodes(
             while client.lease(request.clone()).await.is_ok() {}
         });
     }
-    // All of them have asked.
+    // Give every node time to send its first lease request.
     tokio::time::sleep(Duration::from_secs(3)).await;
     Ok(nodes)
 }

@@ -1,6 +1,8 @@
-//! `heddle bench`: figures as ratios against a named peer in the same run.
+//! The benchmarks of `heddle bench`. Each figure is a ratio to a baseline that is measured in the same run.
 //!
-//! A program of its own, which `heddle` hands over to: whoever uses Heddle need not build it.
+//! They are a separate program, which `heddle` executes, so that users do not have to build the baselines'
+//! clients.
+//! The names of rows and baselines appear in the JSON output, so they stay the same between releases.
 #![forbid(unsafe_code)]
 
 pub mod archive;
@@ -14,7 +16,7 @@ pub mod qemu;
 pub mod store;
 
 use anyhow::Result;
-use cost::{middle, quartiles};
+use cost::{median, quartiles};
 use heddle_cli::args::Format;
 use heddle_cli::args::{Args, Bench, Command};
 use heddle_cli::exit::{USAGE, coded};
@@ -35,11 +37,11 @@ pub async fn run(args: Args) -> Result<u8> {
         Command::Bench(Bench::Store(command)) => store::store(command, args.output).await,
         Command::Bench(Bench::Archive(command)) => archive::archive(command, args.output).await,
         Command::Bench(Bench::Fleet(command)) => fleet::fleet(command, args.output).await,
-        _ => Err(coded(USAGE, "this program has `heddle bench` alone")),
+        _ => Err(coded(USAGE, "heddle-bench runs only `heddle bench`; use heddle for other commands")),
     }
 }
 
-/// The program that is measured: the one beside this.
+/// Returns the path of the `heddle` program to measure, which is in the same directory as this program.
 fn heddle() -> PathBuf {
     std::env::current_exe().map_or_else(|_| "heddle".into(), |program| program.with_file_name("heddle"))
 }
@@ -47,13 +49,13 @@ fn heddle() -> PathBuf {
 const COLUMNS: [Column; 5] = [
     Column("", "name", false),
     Column("OURS", "ours", false),
-    Column("PEER", "peer", false),
+    Column("BASELINE", "peer", false),
     Column("RATIO", "ratio", false),
     Column("TARGET", "target", false),
 ];
 
-/// A row for people: figures with their units, and whether the target is met.
-fn shown(row: &Value) -> Value {
+/// Formats a result for the table, with units and a note if the target was missed.
+fn table_row(row: &Value) -> Value {
     let number = |key: &str| row[key].as_f64().map(|value| format!("{value:.2}"));
     let unit = row["unit"].as_str().unwrap_or_default();
     let peer = row["peer"].as_str().unwrap_or_default();
@@ -67,18 +69,18 @@ fn shown(row: &Value) -> Value {
     })
 }
 
-/// The rows of a benchmark.
+/// The results of a benchmark, one row per measurement.
 #[derive(Default)]
 pub struct Rows(Vec<Value>);
 
 impl Rows {
-    /// A row: ours against a peer, and whether the ratio keeps to the target, which begins
-    /// with `<=` or `>=` if it is one.
+    /// Adds a row that compares Heddle's value with the baseline `peer`. If `target` starts with `<=` or
+    /// `>=`, the row also records whether the ratio meets that bound.
     pub fn row(&mut self, name: &str, ours: f64, peer: &str, peer_value: f64, unit: &str, target: &str) {
-        self.row_of(name, (ours, peer_value), ours / peer_value.max(1e-9), peer, unit, target);
+        self.push_row(name, (ours, peer_value), ours / peer_value.max(1e-9), peer, unit, target);
     }
 
-    fn row_of(
+    fn push_row(
         &mut self,
         name: &str,
         (ours, peer_value): (f64, f64),
@@ -96,26 +98,26 @@ impl Rows {
         }));
     }
 
-    /// A row of pairs that ran side by side: the medians of both sides, and of the pairs' ratios. With
-    /// all pairs, in the order in which they were measured, and the ratios between which half of them
-    /// lie: they say how far the figure can be trusted.
+    /// Adds a row for pairs of runs that executed concurrently, with the median of each side and the median
+    /// ratio. The row also lists all pairs and the quartiles of their ratios, which show how noisy the result
+    /// is.
     pub fn pairs(&mut self, name: &str, pairs: &[(f64, f64)], peer: &str, unit: &str, target: &str) {
         let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.iter().copied().unzip();
         let ratios: Vec<f64> = pairs.iter().map(|(ours, theirs)| ours / theirs.max(1e-9)).collect();
         let half = quartiles(ratios.clone());
-        self.row_of(name, (middle(ours), middle(theirs)), middle(ratios), peer, unit, target);
-        eprintln!("    half of {} pairs between {:.3} and {:.3}", pairs.len(), half.0, half.1);
+        self.push_row(name, (median(ours), median(theirs)), median(ratios), peer, unit, target);
+        eprintln!("    the middle half of {} ratios is between {:.3} and {:.3}", pairs.len(), half.0, half.1);
         if let Some(row) = self.0.last_mut() {
             (row["pairs"], row["half_between"]) = (json!(pairs), json!([half.0, half.1]));
         }
     }
 
-    /// A row without its peer, and why.
-    pub fn without(&mut self, name: &str, peer: &str, target: &str, why: &str) {
-        eprintln!("  {name}: {peer}: {why}");
+    /// Adds a row for a measurement that was skipped, with the reason.
+    pub fn skipped(&mut self, name: &str, peer: &str, target: &str, reason: &str) {
+        eprintln!("  {name}: {peer}: {reason}");
         self.0.push(json!({
             "name": name, "ours": null, "peer": peer, "peer_value": null, "unit": null,
-            "ratio": null, "target": target, "holds": null, "reason": why,
+            "ratio": null, "target": target, "holds": null, "reason": reason,
         }));
     }
 
@@ -124,12 +126,13 @@ impl Rows {
         let value = json!({ "bench": bench, "rows": self.0 });
         match format {
             Format::Json | Format::Yaml => output::value(format, &value),
-            _ => output::rows(format, &COLUMNS, &self.0.iter().map(shown).collect::<Vec<_>>()),
+            _ => output::rows(format, &COLUMNS, &self.0.iter().map(table_row).collect::<Vec<_>>()),
         }
     }
 }
 
-/// Three replicas, a coordinator and so many nodes, in processes of their own.
+/// Returns the configuration of a cluster with three replicas, a coordinator and `nodes` nodes, each in its
+/// own process.
 fn cluster_config(dir: &Path, nodes: u64) -> LocalConfig {
     LocalConfig {
         program: heddle(),

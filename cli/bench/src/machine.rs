@@ -1,8 +1,9 @@
-//! `heddle bench machine`: how fast the built-in machine is, and what recording, replaying, idling,
-//! snapshots and seeking cost on it, beside QEMU's riscv64 with the same guests.
+//! `heddle bench machine`: measures the speed of the built-in machine and the cost of recording, replay, idle
+//! time, snapshots and seeking. The baseline is `qemu-system-riscv64` with the same guests.
 //!
-//! What guests take is told by the process they run in, from power-on: this one, or, where it is
-//! compared in hundredths, one for each, side by side. The store is three replicas, on the other CPUs.
+//! A guest's cost is measured from power-on, by the process that runs it. To resolve differences of a few
+//! percent, two guests run concurrently in child processes. The store has three replicas, which run on other
+//! CPUs.
 
 mod compute;
 mod engine;
@@ -24,18 +25,19 @@ use heddle_cli::exit::OK;
 use std::path::PathBuf;
 use together::Pinned;
 
-/// The parts that need a store.
+/// The parts of the benchmark that need a running store.
 const WITH_STORE: [&str; 4] = ["boot", "recording", "idle", "seek"];
-/// Why rows of QEMU are missing.
-const NO_PEER: &str = "not installed: apt-get install qemu-system-misc";
-/// Why rows of Linux are missing.
-const NO_LINUX: &str = "the guest is not there: tests/riscv-guest makes it, --guest names it";
+/// The reason given for skipped comparisons with QEMU.
+const NO_QEMU: &str = "not installed: apt-get install qemu-system-misc";
+/// The reason given for skipped measurements of Linux.
+const NO_LINUX: &str =
+    "the Linux guest is missing; tests/riscv-guest makes it, or pass its directory to --guest";
 
-/// What the parts share that need a store.
+/// The state that the parts in [`WITH_STORE`] share.
 struct Bench<'a> {
     command: &'a BenchMachine,
     recorder: Recorder,
-    /// Debian's Linux, if its files are there.
+    /// The Debian Linux guest, or `None` if its files are missing.
     linux: Option<Guest>,
     dir: PathBuf,
     rows: Rows,
@@ -43,21 +45,21 @@ struct Bench<'a> {
 
 /// Runs the benchmark of the built-in machine.
 pub async fn machine(command: BenchMachine, cluster: Option<&str>, format: Format) -> Result<u8> {
-    if let Some(what) = &command.one {
-        one::one(&command, cluster, what).await?;
+    if let Some(workload) = &command.one {
+        one::one(&command, cluster, workload).await?;
         return Ok(OK);
     }
-    let dir = tempfile::tempdir().context("make a directory")?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let linux = Guest::linux(&command.guest)?;
     if !installed(peer::PROGRAM) {
-        eprintln!("  {} is {NO_PEER}; the rows beside it are missing", peer::PROGRAM);
+        eprintln!("  skipping the comparisons with {}, which is {NO_QEMU}", peer::PROGRAM);
     }
     if linux.is_none() {
-        eprintln!("  Linux in {}: {NO_LINUX}; its rows are missing", command.guest.display());
+        eprintln!("  skipping Linux in {}: {NO_LINUX}", command.guest.display());
     }
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
     let mut rows = Rows::default();
-    // Before the store runs, so that it takes nothing from them.
+    // These parts run before the store starts, so that the store does not compete with them for CPU time.
     if is_wanted("speed") {
         speed::speed(&mut rows, &command, dir.path())?;
     }
@@ -66,7 +68,7 @@ pub async fn machine(command: BenchMachine, cluster: Option<&str>, format: Forma
     }
     if WITH_STORE.into_iter().any(is_wanted) {
         let pinned = Pinned::to_others()?;
-        // What replays is this process.
+        // The cluster needs no nodes, because the benchmark replays in its own processes.
         let cluster = start_cluster(&dir.path().join("cluster"), 0).await?;
         drop(pinned);
         let recorder = Recorder::new(Cluster::in_dir(cluster.dir())?);

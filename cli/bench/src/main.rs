@@ -1,8 +1,8 @@
-//! `heddle-bench`: what `heddle bench` runs.
+//! The `heddle-bench` program, which `heddle bench` executes.
 
 use std::process::ExitCode;
 
-/// As in `heddle`: what recordings cost in there is measured here, too.
+/// The same allocator as in `heddle`, because some benchmarks record guests inside this process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,8 +1,8 @@
-//! A night of small boots, each with the pages of a booted Linux: what a page costs the store at the
-//! night's end, beside its beginning.
+//! Simulates a night of Linux boots, and compares the store's cost per memory page at the end of the night
+//! with the cost at the start.
 
 use super::Rows;
-use super::cost::{cpu_of_parts, parts_at_rest};
+use super::cost::{cluster_cpu_seconds, wait_until_cluster_idle};
 use super::growth::reopen;
 use super::store::start;
 use anyhow::{Context, Result, ensure};
@@ -15,51 +15,51 @@ use std::ops::Range;
 use std::path::Path;
 use tokio::task::JoinSet;
 
-/// Pages that a boot in 256 MB stores.
+/// The number of pages that a Linux boot with 256 MB of RAM stores.
 const PAGES: u64 = 7000;
-/// Bytes of a page that are not zeros: what is stored of it is some 100 bytes.
+/// The number of non-zero bytes in each simulated page. Such a page takes about 100 bytes in the store.
 const BYTES: usize = 64;
-/// Boots at a time.
-const AT_ONCE: usize = 4;
-/// The night's beginning and end are a part of so many each.
+/// The number of boots to store concurrently.
+const CONCURRENCY: usize = 4;
+/// The benchmark measures the first and the last `1 / PARTS` of the boots.
 const PARTS: u64 = 10;
 
-/// So many boots on three replicas.
+/// Stores `boots` simulated boots on three replicas.
 pub async fn run(rows: &mut Rows, dir: &Path, boots: u64) -> Result<()> {
     let (mut cluster, store) = start(dir, DEFAULT_SHARDS, None).await?;
     let part = (boots / PARTS).max(1);
-    let first = cost_of(&store, 0..part).await?;
+    let first = cpu_per_page(&store, 0..part).await?;
     let (took, memory) = reopen(&mut cluster, &store).await?;
     store_boots(&store, part..boots - part).await?;
-    let last = cost_of(&store, boots - part..boots).await?;
+    let last = cpu_per_page(&store, boots - part..boots).await?;
     let (took_last, memory_last) = reopen(&mut cluster, &store).await?;
-    let name = |what: &str| format!("{what}, after {boots} boots");
+    let name = |metric: &str| format!("{metric}, after {boots} boots");
     let peer = format!("after {part}");
     rows.row(&name("the replicas' CPU for a page"), last, &peer, first, "us", "<= 1.3");
     rows.row(&name("start after kill -9"), took_last, &peer, took, "s", "<= 1.3");
     rows.row(&name("memory after it"), memory_last / 1e6, &peer, memory / 1e6, "MB", "<= 1.3");
-    let catalog = bytes_of(&cluster.dir().join("replica-1/catalog"))? as f64 / (boots * PAGES) as f64;
+    let catalog = directory_size(&cluster.dir().join("replica-1/catalog"))? as f64 / (boots * PAGES) as f64;
     rows.row("catalog, for each page", catalog, "the most there may be", 4.0, "bytes", "<= 1");
     cluster.stop().await;
     let _ = std::fs::remove_dir_all(dir);
     Ok(())
 }
 
-/// CPU microseconds of all replicas for each page.
-async fn cost_of(store: &StoreClient, boots: Range<u64>) -> Result<f64> {
+/// Stores a range of boots, and returns the CPU microseconds that all replicas together used per page.
+async fn cpu_per_page(store: &StoreClient, boots: Range<u64>) -> Result<f64> {
     let pages = (boots.end - boots.start) * PAGES;
-    parts_at_rest().await;
-    let before = cpu_of_parts();
+    wait_until_cluster_idle().await;
+    let before = cluster_cpu_seconds();
     store_boots(store, boots).await?;
-    parts_at_rest().await;
-    Ok((cpu_of_parts() - before) * 1e6 / pages as f64)
+    wait_until_cluster_idle().await;
+    Ok((cluster_cpu_seconds() - before) * 1e6 / pages as f64)
 }
 
 async fn store_boots(store: &StoreClient, boots: Range<u64>) -> Result<()> {
     let mut running = JoinSet::new();
     for boot in boots {
-        if running.len() >= AT_ONCE {
-            running.join_next().await.context("some run")???;
+        if running.len() >= CONCURRENCY {
+            running.join_next().await.context("no task is running")???;
         }
         running.spawn(store_boot(store.clone(), boot));
     }
@@ -77,7 +77,7 @@ async fn store_boot(store: StoreClient, boot: u64) -> Result<()> {
         page
     };
     let pages: Vec<Vec<u8>> = (0..PAGES).map(page).collect();
-    // As a recorder's snapshots have them.
+    // Compress the pages in the same way as a recorder's snapshots.
     let blocks = Block::compressed(pages.iter().map(Vec::as_slice), &mut Slabs::default());
     let pages: Vec<(Hash, Block)> = pages.iter().map(|page| Hash::of(page)).zip(blocks).collect();
     let id = RecordingId(rand::random());
@@ -89,12 +89,16 @@ async fn store_boot(store: StoreClient, boot: u64) -> Result<()> {
     Ok(())
 }
 
-/// Bytes of all files below a directory.
-fn bytes_of(dir: &Path) -> Result<u64> {
+/// Returns the total size of all files below a directory.
+fn directory_size(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        bytes += if entry.file_type()?.is_dir() { bytes_of(&entry.path())? } else { entry.metadata()?.len() };
+        bytes += if entry.file_type()?.is_dir() {
+            directory_size(&entry.path())?
+        } else {
+            entry.metadata()?.len()
+        };
     }
     Ok(bytes)
 }

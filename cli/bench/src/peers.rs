@@ -1,13 +1,14 @@
-//! What the log store is measured against: etcd and JetStream, three members each on this machine.
+//! The baselines for the log store: etcd and NATS JetStream, each with three members on this machine.
 //!
-//! - Every peer gets the same load: `window` operations in flight over one connection to its
-//!   leader, of incompressible bytes that were made before.
-//! - What is acknowledged within the measured seconds counts, whenever it was sent. So a
-//!   warm-up and the draining at the end are neither in the bytes nor in the time.
-//! - An operation that fails or is never acknowledged ends the run in an error: a figure
-//!   without it would be of another load.
+//! - Every system gets the same load: `window` operations in flight over one connection to its leader, with
+//!   pregenerated incompressible payloads.
+//! - An operation counts if it is acknowledged within the measured interval, whenever it was sent. The
+//!   warm-up and the final drain therefore affect neither the bytes nor the time.
+//! - An operation that fails or is never acknowledged fails the run, because ignoring it would change the
+//!   load.
 //!
-//! The members end with their owner. `stop` also waits for it, so that their directory can go.
+//! The member processes are killed when their owner is dropped. `stop` also waits for them to exit, so that
+//! their directory can be removed.
 
 mod etcd;
 mod members;
@@ -23,34 +24,37 @@ use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::time::{Duration, Instant};
 
-/// Until connections, caches and congestion windows have settled.
+/// The time for connections, caches and congestion windows to settle before the measurement starts.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Distinct payloads: enough that no two neighbours are alike, and few to make.
+/// The number of distinct payloads. Consecutive operations get different payloads, and generating them stays
+/// cheap.
 const PAYLOADS: usize = 16;
-/// Largest payload: half of the message limit that the peers are started with.
+/// The maximum payload size, which is half of the message size limit.
 const PAYLOAD_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
-/// The message limit that the peers are started with.
+/// The message size limit that the baselines are configured with.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Most operations in flight: etcd refuses new ones once 5,000 wait to be applied.
+/// The maximum number of operations in flight. etcd refuses new operations once 5,000 are waiting to be
+/// applied.
 const WINDOW_MAX: usize = 4096;
-/// Longest time: it bounds the latencies that are kept, to some 400 MB at 80,000 a second.
+/// The maximum duration of a measurement. It limits the stored latencies to about 400 MB at 80,000 operations
+/// per second.
 const SECONDS_MAX: f64 = 600.0;
-/// Silence for so long is a failure, not a latency.
+/// An operation that is not acknowledged within this time counts as failed.
 const STALL: Duration = Duration::from_secs(20);
 
-/// What is asked of a peer.
+/// A workload for the store or a baseline.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Bytes of each operation.
+    /// The payload size of each operation.
     pub payload_bytes: usize,
-    /// Operations in flight.
+    /// The number of operations in flight.
     pub window: usize,
-    /// Seconds that count, after the warm-up.
+    /// The duration of the measurement in seconds, after the warm-up.
     pub seconds: f64,
 }
 
 impl Load {
-    /// The payloads, made beforehand: random, so that nobody saves by compressing them.
+    /// Generates the payloads. They are random, so that no system benefits from compression.
     pub fn payloads(&self) -> Result<Vec<Bytes>> {
         self.check()?;
         let mut random = StdRng::seed_from_u64(0);
@@ -65,41 +69,51 @@ impl Load {
     /// Starts the clock.
     pub fn start(&self) -> Result<Timing> {
         self.check()?;
-        let began = Instant::now();
-        let from = began + WARM_UP;
-        Ok(Timing { began, from, until: from + Duration::from_secs_f64(self.seconds) })
+        let started_at = Instant::now();
+        let from = started_at + WARM_UP;
+        Ok(Timing { started_at, from, until: from + Duration::from_secs_f64(self.seconds) })
     }
 
-    /// Refuses a load that one of the peers can't take.
+    /// Rejects a load that exceeds the limits of a baseline.
     fn check(&self) -> Result<()> {
         let (bytes, window) = (self.payload_bytes, self.window);
-        ensure!((1..=PAYLOAD_BYTES_MAX).contains(&bytes), "payloads have 1 to {PAYLOAD_BYTES_MAX} bytes");
-        ensure!((1..=WINDOW_MAX).contains(&window), "a window has 1 to {WINDOW_MAX} operations");
-        ensure!(self.seconds > 0.0 && self.seconds <= SECONDS_MAX, "at most {SECONDS_MAX} seconds count");
+        ensure!(
+            (1..=PAYLOAD_BYTES_MAX).contains(&bytes),
+            "the payload must be 1 to {PAYLOAD_BYTES_MAX} bytes, not {bytes}"
+        );
+        ensure!(
+            (1..=WINDOW_MAX).contains(&window),
+            "the window must be 1 to {WINDOW_MAX} operations, not {window}"
+        );
+        ensure!(
+            self.seconds > 0.0 && self.seconds <= SECONDS_MAX,
+            "a measurement must last more than 0 and at most {SECONDS_MAX} seconds"
+        );
         Ok(())
     }
 }
 
-/// When an acknowledgement counts.
+/// The interval in which acknowledgements are measured.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    began: Instant,
+    started_at: Instant,
     from: Instant,
     until: Instant,
 }
 
 impl Timing {
-    /// The start of the warm-up.
-    pub fn began(&self) -> Instant {
-        self.began
+    /// Returns the time at which the warm-up started.
+    pub fn started_at(&self) -> Instant {
+        self.started_at
     }
 
-    /// Nothing more is to be sent.
+    /// Returns whether the measured interval has ended, so that the client should stop sending.
     pub fn is_over(&self, now: Instant) -> bool {
         now >= self.until
     }
 
-    /// Takes an acknowledgement at `now` of what was `sent` then, if it counts.
+    /// Records the latency of an operation if its acknowledgement at `now` falls within the measured
+    /// interval.
     pub fn take(&self, sent: Instant, now: Instant, latencies_ms: &mut Vec<f64>) {
         if (self.from..self.until).contains(&now) {
             latencies_ms.push(now.duration_since(sent).as_secs_f64() * 1e3);
@@ -107,31 +121,31 @@ impl Timing {
     }
 }
 
-/// What was acknowledged within the measured seconds.
+/// The operations that were acknowledged within the measured interval.
 #[derive(Clone, Debug)]
 pub struct Measured {
-    /// Their payloads' bytes.
+    /// The total size of their payloads.
     pub bytes: u64,
-    /// The measured seconds.
+    /// The length of the interval in seconds.
     pub seconds: f64,
-    /// From before sending to the acknowledgement, of every operation, in no order.
+    /// The time from sending each operation to its acknowledgement, in no particular order.
     pub latencies_ms: Vec<f64>,
 }
 
 impl Measured {
-    /// Of the latencies that counted; nothing at all is an error.
+    /// Creates a result from the recorded latencies. Fails if there are none.
     pub fn new(load: &Load, latencies_ms: Vec<f64>) -> Result<Measured> {
         ensure!(!latencies_ms.is_empty(), "nothing was acknowledged within {} s", load.seconds);
         let ops = latencies_ms.len() as u64;
         Ok(Measured { bytes: ops * load.payload_bytes as u64, seconds: load.seconds, latencies_ms })
     }
 
-    /// Payload bytes a second, in millions.
+    /// Returns the payload throughput in MB (10^6 bytes) per second.
     pub fn mb_per_second(&self) -> f64 {
         self.bytes as f64 / 1e6 / self.seconds.max(1e-9)
     }
 
-    /// The latency in milliseconds that `p` of a hundred operations keep to.
+    /// Returns the `p`th percentile of the latency, in milliseconds.
     pub fn percentile(&self, p: f64) -> f64 {
         let mut sorted = self.latencies_ms.clone();
         sorted.sort_by(f64::total_cmp);
@@ -148,7 +162,7 @@ mod tests {
     const LOAD: Load = Load { payload_bytes: 1000, window: 4, seconds: 2.0 };
 
     #[test]
-    fn a_percentile_is_the_nearest_rank() {
+    fn percentile_uses_nearest_rank() {
         let measured = Measured::new(&LOAD, (1..=200).rev().map(f64::from).collect()).unwrap();
         let ranks = [0.0, 50.0, 99.0, 100.0, 200.0].map(|p| measured.percentile(p));
         assert_eq!(ranks, [1.0, 100.0, 198.0, 200.0, 200.0]);
@@ -157,9 +171,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_acknowledged_within_the_time_counts() {
+    fn counts_only_acknowledgements_within_the_interval() {
         let timing = LOAD.start().unwrap();
-        let at = |ms: u64| timing.began() + Duration::from_millis(ms);
+        let at = |ms: u64| timing.started_at() + Duration::from_millis(ms);
         let mut latencies_ms = vec![];
         for (sent, now) in [(0, 999), (900, 1000), (2990, 2999), (2990, 3000)] {
             timing.take(at(sent), at(now), &mut latencies_ms);
@@ -170,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_no_peer_can_take_is_refused() {
+    fn rejects_loads_beyond_the_limits() {
         let refused = [
             Load { payload_bytes: 0, ..LOAD },
             Load { payload_bytes: PAYLOAD_BYTES_MAX + 1, ..LOAD },

@@ -1,6 +1,6 @@
-//! `heddle bench qemu`: recording, storing and replaying Debian's Linux on QEMU.
+//! `heddle bench qemu`: measures recording, storing and replaying Debian Linux on QEMU.
 
-use super::cost::{Cost, cpu_of_parts, median, timed};
+use super::cost::{Cost, cluster_cpu_seconds, median_cost, timed};
 use super::{Rows, start_cluster};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchQemu, Format};
@@ -17,15 +17,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// Recordings that are replayed one at a time and all at once.
+/// The number of recordings that are replayed first sequentially and then concurrently.
 const MANY: u32 = 4;
-/// What the store's index has for a chunk: key and row, rounded up.
+/// The size of a chunk's key and row in the store's index, rounded up.
 const CHUNK_ROW_BYTES: u64 = 128;
-/// Events between two looks at how full a chunk is.
-const LOOK_EVENTS: usize = 1 << 12;
+/// The number of events to add to a chunk between two checks of its size.
+const EVENTS_PER_SIZE_CHECK: usize = 1 << 12;
 
-/// The beginning of the parameters of the guest with a long log: 128 ns an instruction,
-/// so that its timer ticks often.
+/// The prefix of the kernel arguments that marks the guest with a long log. This guest runs at 128 ns per
+/// instruction, so that its timer fires often.
 const LONG_LOG: &str = "long-log";
 
 struct Bench<'a> {
@@ -47,7 +47,7 @@ impl Bench<'_> {
         line
     }
 
-    /// Plain QEMU, recording to a local file or replaying from it.
+    /// Runs QEMU without Heddle, to record to a local file or to replay from it.
     fn plain(&self, mode: &str, append: &str, is_pinned: bool) -> Result<Cost> {
         let log = self.dir.join(format!("{}.log", append.replace(['=', ' '], "-")));
         let mut command = Command::new(if is_pinned { "taskset" } else { "qemu-system-x86_64" });
@@ -65,15 +65,16 @@ impl Bench<'_> {
         command
     }
 
-    /// CPU seconds of a recording and of the cluster's parts meanwhile.
+    /// Records a guest, and returns the CPU seconds of the recorder and the cluster together.
     fn record_cpu(&self, name: &str, append: &str, more: &[&str]) -> Result<f64> {
-        let (cost, _, parts) = self.record(name, append, more)?;
-        Ok(cost.cpu + parts)
+        let (cost, _, components) = self.record(name, append, more)?;
+        Ok(cost.cpu + components)
     }
 
-    /// Records through the cluster: the recorder's cost, QEMU's own CPU seconds, and the parts'.
+    /// Records a guest to the cluster. Returns the cost of `heddle record`, the CPU seconds of QEMU, and the
+    /// CPU seconds of the cluster's components.
     fn record(&self, name: &str, append: &str, more: &[&str]) -> Result<(Cost, f64, f64)> {
-        let before = cpu_of_parts();
+        let before = cluster_cpu_seconds();
         let mut arguments: Vec<String> = ["record", "qemu", "--name", name].map(String::from).into();
         arguments.extend(more.iter().map(ToString::to_string));
         arguments.extend(["--".into(), "qemu-system-x86_64".into()]);
@@ -82,23 +83,24 @@ impl Bench<'_> {
             arguments.extend(["-icount".into(), "shift=7".into()]);
         }
         let (cost, out) = timed(&mut self.heddle(&arguments))?;
-        let said: Value = serde_json::from_slice(&out).context("the recording's summary")?;
-        Ok((cost, said["qemu_cpu_seconds"].as_f64().unwrap_or(0.0), cpu_of_parts() - before))
+        let output: Value =
+            serde_json::from_slice(&out).context("cannot parse the output of heddle record")?;
+        Ok((cost, output["qemu_cpu_seconds"].as_f64().unwrap_or(0.0), cluster_cpu_seconds() - before))
     }
 
     fn replay(&self, name: &str, spans: u32) -> Result<Cost> {
         let arguments = ["replay".into(), name.into(), "--spans".into(), spans.to_string()];
-        let before = cpu_of_parts();
+        let before = cluster_cpu_seconds();
         let (cost, _) = timed(&mut self.heddle(&arguments))?;
-        Ok(Cost { cpu: cost.cpu + cpu_of_parts() - before, ..cost })
+        Ok(Cost { cpu: cost.cpu + cluster_cpu_seconds() - before, ..cost })
     }
 
-    /// How many snapshots a recording has.
+    /// Returns the number of snapshots in a recording.
     fn snapshots(&self, name: &str) -> Result<f64> {
         let arguments = ["get", "recording", name].map(String::from);
         let (_, out) = timed(&mut self.heddle(&arguments))?;
-        let said: Value = serde_json::from_slice(&out).context("the recording's row")?;
-        said["snapshots"].as_f64().context("a number of snapshots")
+        let output: Value = serde_json::from_slice(&out).context("cannot parse the output of heddle get")?;
+        output["snapshots"].as_f64().context("the output of heddle get has no snapshot count")
     }
 
     fn index(&self, name: &str, snapshots: u32) -> Result<Cost> {
@@ -111,12 +113,13 @@ impl Bench<'_> {
 pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     for file in [&command.kernel, &command.initrd] {
         if !file.is_file() {
-            let what = format!("{} is not there; tests/linux-guest makes the guest", file.display());
-            return Err(coded(USAGE, what));
+            let message =
+                format!("{} does not exist; run tests/linux-guest to create the guest", file.display());
+            return Err(coded(USAGE, message));
         }
     }
     QemuBuild::probe(Path::new("qemu-system-x86_64"))?;
-    let dir = tempfile::tempdir().context("make a directory")?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let cluster = start_cluster(&dir.path().join("cluster"), 2).await?;
     let client = Cluster::in_dir(cluster.dir())?;
     let mut bench =
@@ -142,24 +145,24 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     Ok(OK)
 }
 
-/// What recording and streaming costs over `rr=record` to a local file.
+/// Compares recording to the cluster with QEMU's own `rr=record` to a local file.
 fn recording(bench: &mut Bench, computing: &str) -> Result<()> {
-    let (mut plain, mut ours, mut qemu, mut parts) = (vec![], vec![], vec![], vec![]);
+    let (mut plain, mut ours, mut qemu, mut components) = (vec![], vec![], vec![], vec![]);
     for run in 0..bench.command.runs {
         plain.push(bench.plain("record", computing, false)?);
         let name = format!("record-{run}");
         let (cost, own, others) = bench.record(&name, computing, &["--no-last-snapshot"])?;
         ours.push(cost);
         qemu.push(Cost { cpu: own, wall: own });
-        parts.push(Cost { cpu: others, wall: others });
+        components.push(Cost { cpu: others, wall: others });
     }
-    let (plain, ours) = (median(plain), median(ours));
-    let (qemu, parts) = (median(qemu), median(parts));
+    let (plain, ours) = (median_cost(plain), median_cost(ours));
+    let (qemu, components) = (median_cost(qemu), median_cost(components));
     let peer = "QEMU rr=record to a local file";
     bench.rows.row("record, QEMU's CPU", qemu.cpu, peer, plain.cpu, "CPU s", "<= 1.05");
-    bench.rows.row("record, all CPU", ours.cpu + parts.cpu, peer, plain.cpu, "CPU s", "<= 1.10");
+    bench.rows.row("record, all CPU", ours.cpu + components.cpu, peer, plain.cpu, "CPU s", "<= 1.10");
     bench.rows.row("record, wall", ours.wall, peer, plain.wall, "s", "for information");
-    let without = ours.cpu + parts.cpu;
+    let without = ours.cpu + components.cpu;
     let last = bench.record_cpu("computing", computing, &[])? - without;
     bench.rows.row("a snapshot at the end", last, peer, plain.cpu, "CPU s", "for information");
     let every = bench.record_cpu("snapshots", computing, &["--snapshot-every", "2000000000"])?;
@@ -169,7 +172,7 @@ fn recording(bench: &mut Bench, computing: &str) -> Result<()> {
     Ok(())
 }
 
-/// Spans and many recordings on two cores.
+/// Compares a parallel replay on two cores with QEMU's serial replay.
 fn parallel(bench: &mut Bench, computing: &str, idle: &str) -> Result<()> {
     let recorded = bench.plain("record", computing, false)?;
     let serial = bench.plain("replay", computing, false)?;
@@ -230,21 +233,21 @@ fn parallel(bench: &mut Bench, computing: &str, idle: &str) -> Result<()> {
     Ok(())
 }
 
-/// Many recordings, one after the other and all at once.
+/// Compares replaying several recordings sequentially with replaying them concurrently.
 fn many(bench: &mut Bench) -> Result<()> {
     let guest = format!("rounds={}", bench.command.rounds / MANY);
     let names: Vec<String> = (0..MANY).map(|number| format!("many-{number}")).collect();
     for name in &names {
         bench.record(name, &guest, &[])?;
     }
-    // Once before, so that nothing is fetched for the first time while it counts.
+    // Replay once before measuring, to warm up the caches.
     bench.replay(&names[0], 1)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     for name in &names {
         bench.replay(name, 1)?;
     }
-    let one_by_one = began.elapsed().as_secs_f64();
-    let began = Instant::now();
+    let one_by_one = started_at.elapsed().as_secs_f64();
+    let started_at = Instant::now();
     let mut running = vec![];
     for name in &names {
         let arguments = ["replay".into(), name.clone()];
@@ -252,14 +255,14 @@ fn many(bench: &mut Bench) -> Result<()> {
         running.push(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
     }
     for mut child in running {
-        ensure!(child.wait()?.success(), "a replay beside others diverged");
+        ensure!(child.wait()?.success(), "one of the concurrent replays failed");
     }
-    let at_once = began.elapsed().as_secs_f64();
+    let at_once = started_at.elapsed().as_secs_f64();
     bench.rows.row("many recordings, one at a time", one_by_one, "all at once", at_once, "s", ">= 1.8");
     Ok(())
 }
 
-/// Bytes of a sealed recording against zstd -19 of the whole log.
+/// Compares the stored size of a sealed recording with its whole log compressed by `zstd -19`.
 async fn stored(bench: &mut Bench<'_>) -> Result<()> {
     let guest = format!("{LONG_LOG} rounds={}", bench.command.log_rounds);
     bench.record("long", &guest, &["--no-last-snapshot"])?;
@@ -267,36 +270,36 @@ async fn stored(bench: &mut Bench<'_>) -> Result<()> {
     let events = recordings::events(&bench.client.store, recording.id()).await?;
     let mut log = vec![];
     encode(&mut log, &mut 0, &events)?;
-    let began = Instant::now();
-    let best = zstd::bulk::compress(&log, 19).context("compress the log")?.len() as f64;
-    let zstd_seconds = began.elapsed().as_secs_f64();
+    let started_at = Instant::now();
+    let best = zstd::bulk::compress(&log, 19).context("cannot compress the log")?.len() as f64;
+    let zstd_seconds = started_at.elapsed().as_secs_f64();
     let peer = format!("zstd -19 of the {:.1} MiB log", log.len() as f64 / f64::from(1 << 20));
     let row = &recording.row;
     let sealed = (row.bytes_stored + row.chunks * CHUNK_ROW_BYTES) as f64;
     bench.rows.row("stored, sealed", sealed, &peer, best, "bytes", "<= 1.00");
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut builder = ChunkBuilder::new(RecordingId::default());
     let mut large = 0;
-    for part in events.chunks(LOOK_EVENTS) {
+    for part in events.chunks(EVENTS_PER_SIZE_CHECK) {
         part.iter().for_each(|event| builder.push(event));
         if builder.raw_bytes() >= LARGE_BYTES {
             large += builder.take().map_or(0, |chunk| chunk.bytes.len());
         }
     }
     large += builder.take().map_or(0, |chunk| chunk.bytes.len());
-    let own_seconds = began.elapsed().as_secs_f64();
-    ensure!(large > 0, "nothing was encoded");
+    let own_seconds = started_at.elapsed().as_secs_f64();
+    ensure!(large > 0, "the log encoded to zero bytes");
     let speed = |seconds: f64| log.len() as f64 / 1e6 / seconds.max(1e-9);
     bench.rows.row("encoding", speed(own_seconds), "zstd -19", speed(zstd_seconds), "MB/s", ">= 20");
-    let began = Instant::now();
+    let started_at = Instant::now();
     let middle = events.len() as u64 / 2;
     let chunks = bench.client.store.read(recording.id(), middle, middle + 1).await?;
-    let found = chunks.first().context("the event's chunk")?.events()?;
-    ensure!(!found.is_empty(), "an empty chunk");
-    let one = began.elapsed().as_secs_f64();
-    let began = Instant::now();
+    let found = chunks.first().context("the store returned no chunk for the middle event")?.events()?;
+    ensure!(!found.is_empty(), "the chunk of the middle event is empty");
+    let one = started_at.elapsed().as_secs_f64();
+    let started_at = Instant::now();
     recordings::events(&bench.client.store, recording.id()).await?;
-    let all = began.elapsed().as_secs_f64();
+    let all = started_at.elapsed().as_secs_f64();
     bench.rows.row("reading one event in the middle", one, "reading all", all, "s", "for information");
     Ok(())
 }

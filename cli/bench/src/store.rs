@@ -1,7 +1,8 @@
-//! `heddle bench store`: replicated durable appends against etcd and JetStream.
+//! `heddle bench store`: compares replicated, durable appends with etcd and NATS JetStream.
 //!
-//! Ours are three replicas as processes, each acknowledged chunk fsynced on a majority and
-//! indexed; the client makes chains of chunks with random payloads and checks nothing away.
+//! Heddle's store runs as three replica processes. It indexes each chunk and fsyncs it on a majority before
+//! it acknowledges it. The client sends valid hash chains of chunks with random payloads, so the store
+//! performs all of its checks.
 
 use super::Rows;
 use super::growth;
@@ -25,18 +26,19 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
-const OURS: &str = "ours: fdatasync on a majority, CRC32C and BLAKE3 checked, indexed";
-/// Loads: payload bytes, operations in flight, least ratio to etcd's throughput, and that
-/// with mutual TLS on our side alone.
+const OURS: &str = "Heddle: fdatasync on a majority, CRC32C and BLAKE3 checked, indexed";
+/// The workloads: the payload size, the operations in flight, the target ratio to etcd's throughput, and the
+/// target ratio when only Heddle uses mutual TLS.
 const LOADS: [(usize, usize, &str, &str); 3] = [
     (64 << 10, 64, ">= 4", ">= 3"),
     (4 << 10, 1024, ">= 10", ">= 8"),
     (64 << 10, 1, "for information", "for information"),
 ];
-/// Bytes of chunks in one request, about.
-const TOGETHER_BYTES: usize = 128 << 10;
-/// Bytes of a recording in the steady state, and how many are kept.
+/// The approximate size of the chunks in one append request.
+const REQUEST_BYTES: usize = 128 << 10;
+/// The size of each recording in the steady-state benchmark.
 const STEADY_BYTES: u64 = 128 << 20;
+/// The number of recordings that the steady-state benchmark keeps.
 const STEADY_KEPT: usize = 4;
 
 pub(crate) async fn start(
@@ -53,7 +55,7 @@ pub(crate) async fn start(
     })
     .await?;
     let store = Cluster::in_dir(cluster.dir())?.store;
-    // Leaders go to their places first; a move in the middle of a load is another load.
+    // Wait until each shard has its preferred leader, because a leader change would disturb the measurement.
     let until = Instant::now() + Duration::from_secs(30);
     loop {
         let rows = store.replicas().await;
@@ -71,7 +73,7 @@ pub(crate) async fn start(
     }
 }
 
-/// Makes a chain of chunks.
+/// A generator of chunks that form a valid hash chain.
 struct Chain {
     header: ChunkHeader,
     payloads: Vec<(Bytes, Hash)>,
@@ -114,7 +116,8 @@ impl Chain {
     }
 }
 
-/// Appends to one recording until the time is over, or so many bytes are in; latencies that count.
+/// Appends to a new recording until the measured interval ends or `bytes_max` bytes are sent. Returns the
+/// recorded latencies, the recording's id, the hash of the last chunk and the writer's epoch.
 pub(crate) async fn append(
     store: &StoreClient,
     load: &Load,
@@ -123,8 +126,8 @@ pub(crate) async fn append(
 ) -> Result<(Vec<f64>, RecordingId, Hash, u64)> {
     let id = RecordingId(rand::random());
     let epoch = store.open(id, b"bench", b"{}", false).await?.epoch;
-    // The first chunk finds the leader. A stream that begins elsewhere, or whose leader
-    // changes, is begun again with what was not acknowledged.
+    // The first chunk locates the leader. If the stream reaches another replica or the leader changes, a new
+    // stream resends the unacknowledged chunks.
     let mut chain = Chain::new(id, load)?;
     let first = chain.next();
     let mut pending = VecDeque::from([(Instant::now(), first)]);
@@ -148,7 +151,8 @@ pub(crate) async fn append(
                 let now = Instant::now();
                 while acknowledged < reply.committed_events {
                     acknowledged += 1;
-                    let (sent, _) = pending.pop_front().context("an answer to nothing")?;
+                    let (sent, _) =
+                        pending.pop_front().context("the store acknowledged a chunk that was not sent")?;
                     timing.take(sent, now, &mut latencies);
                 }
                 let is_full = chain.made as u64 * load.payload_bytes as u64 >= bytes_max;
@@ -158,16 +162,16 @@ pub(crate) async fn append(
                     }
                     continue;
                 }
-                // What the window lets go at once shares messages.
+                // Fill the window, with several chunks per request.
                 while pending.len() < load.window {
                     let free = load.window - pending.len();
-                    let count = free.min(TOGETHER_BYTES / load.payload_bytes).max(1);
+                    let count = free.min(REQUEST_BYTES / load.payload_bytes).max(1);
                     let chunks: Vec<Bytes> = (0..count).map(|_| chain.next()).collect();
                     let mut message = request(chunks[0].clone());
                     message.more = chunks[1..].to_vec();
                     let now = Instant::now();
                     pending.extend(chunks.into_iter().map(|chunk| (now, chunk)));
-                    // Why the stream has ended, its replies say.
+                    // If the stream has closed, the next reply reports the reason.
                     if sender.send(message).await.is_err() {
                         break;
                     }
@@ -179,12 +183,12 @@ pub(crate) async fn append(
         let status = match error.downcast_ref::<tonic::Status>() {
             Some(status) if is_transient(status) => status.clone(),
             _ => match error.downcast_ref::<StoreError>() {
-                Some(StoreError::Unavailable(what)) => tonic::Status::unavailable(what.to_string()),
+                Some(StoreError::Unavailable(reason)) => tonic::Status::unavailable(reason.to_string()),
                 _ => return Err(error),
             },
         };
-        ensure!(attempt < 50, "the leader changes again and again: {status}");
-        // Names of leaders come with refusals of single calls.
+        ensure!(attempt < 50, "cannot append after 50 leader changes: {status}");
+        // Make a unary call, because its refusal tells the client which replica is the leader.
         store.get(id).await?;
         store.redirect(id, tried, &status);
     }
@@ -192,7 +196,7 @@ pub(crate) async fn append(
     Ok((latencies, id, chain.header.previous, epoch))
 }
 
-/// Bytes a process has written to files.
+/// Returns the number of bytes that a process has written to storage.
 fn write_bytes(pid: Option<u32>) -> f64 {
     let text = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/io")).ok());
     let text = text.unwrap_or_default();
@@ -200,14 +204,14 @@ fn write_bytes(pid: Option<u32>) -> f64 {
     line.and_then(|bytes| bytes.parse().ok()).unwrap_or(0.0)
 }
 
-/// The most bytes that any replica has written.
+/// Returns the bytes that each replica has written, and the largest increase over `before`.
 fn most_written(cluster: &LocalCluster, before: &[f64]) -> (Vec<f64>, f64) {
     let now: Vec<f64> = (1..=3).map(|id| write_bytes(cluster.pid(&format!("replica-{id}")))).collect();
     let most = now.iter().zip(before).map(|(now, before)| now - before).fold(0.0, f64::max);
     (now, most)
 }
 
-/// Resident bytes of a process.
+/// Returns the resident memory of a process in bytes.
 pub(crate) fn resident(pid: Option<u32>) -> f64 {
     let text = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/statm")).ok());
     let pages = text.and_then(|text| text.split_whitespace().nth(1)?.parse::<f64>().ok());
@@ -216,7 +220,7 @@ pub(crate) fn resident(pid: Option<u32>) -> f64 {
 
 /// Runs the store's benchmark.
 pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
-    let dir = tempfile::tempdir().context("make a directory")?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let mut rows = Rows::default();
     eprintln!("  {OURS}\n  {ETCD_SETTINGS}\n  {NATS_SETTINGS}");
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
@@ -226,8 +230,8 @@ pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
                 continue;
             }
             let load = Load { payload_bytes, window, seconds: command.seconds };
-            let (parts, tls) = (dir.path().join(number.to_string()), dir.path().join("tls"));
-            against_peers(&mut rows, &parts, &tls, &load, [target, tls_target]).await?;
+            let (load_dir, tls) = (dir.path().join(number.to_string()), dir.path().join("tls"));
+            against_peers(&mut rows, &load_dir, &tls, &load, [target, tls_target]).await?;
         }
     }
     if is_wanted("steady") {
@@ -249,11 +253,11 @@ pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
     Ok(OK)
 }
 
-fn name_of(load: &Load) -> String {
+fn load_name(load: &Load) -> String {
     format!("{} KiB x {}", load.payload_bytes >> 10, load.window)
 }
 
-/// Our own throughput, and the most bytes that a replica wrote.
+/// Measures Heddle's store, and also returns the largest number of bytes that a replica wrote.
 async fn measure_ours(dir: &Path, load: &Load, tls: Option<&Path>) -> Result<(Measured, f64)> {
     let (cluster, store) = start(dir, 1, tls).await?;
     let (before, _) = most_written(&cluster, &[0.0; 3]);
@@ -273,10 +277,10 @@ async fn against_peers(
     load: &Load,
     [target, tls_target]: [&str; 2],
 ) -> Result<()> {
-    let name = name_of(load);
+    let name = load_name(load);
     let (ours, written) = measure_ours(&dir.join("heddle"), load, None).await?;
     let (ours_tls, _) = measure_ours(&dir.join("heddle-tls"), load, Some(tls)).await?;
-    // The warm-up writes, too; its bytes are in both.
+    // The bytes written include the warm-up, so scale the payload to include it too.
     let share = 1.0 + 1.0 / load.seconds;
     let payload = ours.bytes as f64 * share;
     rows.row(
@@ -318,7 +322,7 @@ async fn against_peers(
             tls_target,
         );
     } else {
-        rows.without(&name, "etcd", target, "not installed: apt-get install etcd-server");
+        rows.skipped(&name, "etcd", target, "not installed: apt-get install etcd-server");
     }
     if installed("nats-server") {
         let nats = Nats::start(&dir.join("nats")).await?;
@@ -326,13 +330,14 @@ async fn against_peers(
         nats.stop().await;
         compare(rows, "JetStream (not durable)", &theirs?, "for information");
     } else {
-        rows.without(&name, "JetStream", "for information", "not installed: apt-get install nats-server");
+        rows.skipped(&name, "JetStream", "for information", "not installed: apt-get install nats-server");
     }
     let _ = std::fs::remove_dir_all(dir);
     Ok(())
 }
 
-/// Recordings come and go: segments are recycled, what lives is moved, checkpoints are written.
+/// Measures the steady state, in which old recordings are deleted as new ones arrive. The store then recycles
+/// segments, moves live data and writes checkpoints.
 async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
     let (cluster, store) = start(dir, 1, None).await?;
     let load = Load { payload_bytes: 64 << 10, window: 64, seconds };
@@ -347,9 +352,9 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
         let row = store.get(id).await?;
         store.seal(id, epoch, row.committed_events, last, false).await?;
         kept.push_back(id);
-        // Counted once the store has as many segments as it will have.
+        // Start counting once the store has reached its final number of segments.
         if kept.len() > STEADY_KEPT {
-            store.delete(kept.pop_front().context("one is kept")?).await?;
+            store.delete(kept.pop_front().context("no recording is left to delete")?).await?;
             match recycled_from {
                 None => {
                     before = most_written(&cluster, &[0.0; 3]).0;
@@ -361,7 +366,8 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
     }
     let (_, written) = most_written(&cluster, &before);
     let journal = store.replicas().await.iter().map(|row| row.journal_bytes).max().unwrap_or(0) as f64;
-    let took = recycled_from.context("too short for a steady state: give it more --seconds")?.elapsed();
+    let took =
+        recycled_from.context("the run was too short to reach a steady state; increase --seconds")?.elapsed();
     rows.row("steady state, bytes written", written / 1e6, "payload", payload / 1e6, "MB", "<= 1.10");
     rows.row("steady state, payload", payload / 1e6, "the store's segments", journal / 1e6, "MB", ">= 2");
     let rate = payload / 1e6 / took.as_secs_f64();
@@ -371,7 +377,7 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
     Ok(())
 }
 
-/// Many recordings at once on 64 shards against one.
+/// Compares the throughput of many concurrent recordings on 64 shards with that of one recording.
 async fn many(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()> {
     let (cluster, store) = start(dir, 64, None).await?;
     let one = Load { payload_bytes: 64 << 10, window: 64, seconds: command.seconds };
@@ -388,7 +394,7 @@ async fn many(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()> {
         let store = store.clone();
         running.spawn(async move { append(&store, &each, timing, u64::MAX).await });
     }
-    let middle = timing.began() + Duration::from_secs_f64(1.0 + command.seconds / 2.0);
+    let middle = timing.started_at() + Duration::from_secs_f64(1.0 + command.seconds / 2.0);
     tokio::time::sleep_until(middle.into()).await;
     let during = memory(&cluster);
     let mut latencies = vec![];
@@ -405,7 +411,7 @@ async fn many(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()> {
     Ok(())
 }
 
-/// Opening a store that holds many chunks, and a seek in it.
+/// Measures seeking in a store with many chunks, and restarting one of its replicas.
 async fn open(rows: &mut Rows, dir: &Path, chunks: u64) -> Result<()> {
     let (mut cluster, store) = start(dir, 1, None).await?;
     let load = Load { payload_bytes: 512, window: 4096, seconds: 600.0 };
@@ -414,32 +420,36 @@ async fn open(rows: &mut Rows, dir: &Path, chunks: u64) -> Result<()> {
     let seek = async |event: u64| {
         let mut times = vec![];
         for step in 0..200u64 {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let found = store.read(id, event + step % 7, event + step % 7 + 1).await?;
-            ensure!(found.len() == 1, "a seek found {} chunks", found.len());
-            times.push(began.elapsed().as_secs_f64() * 1e3);
+            ensure!(found.len() == 1, "a seek returned {} chunks instead of one", found.len());
+            times.push(started_at.elapsed().as_secs_f64() * 1e3);
         }
         times.sort_by(f64::total_cmp);
         anyhow::Ok(times[times.len() / 2])
     };
     let (near, far) = (seek(10).await?, seek(chunks - 20).await?);
     rows.row("seek near a long recording's end, p50", far, "near its beginning", near, "ms", "<= 1.5");
-    // Long enough for the rows to be on disk, as they are in a store that was idle.
+    // Wait until the index rows are flushed to disk, as they would be in an idle store.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill("replica-2").await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     cluster.start_part("replica-2")?;
     let address = store.addresses()[1].clone();
     let alone = StoreClient::new(vec![address]).with_patience(Duration::from_secs(60));
     let row = loop {
         match alone.get(id).await {
             Ok(row) => break row,
-            Err(StoreError::Unavailable(_)) if began.elapsed() < Duration::from_secs(120) => {}
+            Err(StoreError::Unavailable(_)) if started_at.elapsed() < Duration::from_secs(120) => {}
             Err(error) => return Err(error.into()),
         }
     };
-    ensure!(row.committed_events >= chunks, "{} of {chunks} chunks are there", row.committed_events);
-    let took = began.elapsed().as_secs_f64();
+    ensure!(
+        row.committed_events >= chunks,
+        "the restarted replica has only {} of {chunks} chunks",
+        row.committed_events
+    );
+    let took = started_at.elapsed().as_secs_f64();
     let name = format!("open after kill -9, {chunks} chunks");
     rows.row(&name, took, "3 s", 3.0, "s", "<= 1");
     cluster.stop().await;

@@ -1,34 +1,34 @@
-//! The bench's own guest, and what it is told to do.
+//! The benchmark guest and its parameters.
 //!
-//! `replay-engine/guest/bench.c` is its source. Its image is in the binary, so that neither a
-//! toolchain nor a download is needed, and has its parameters at a fixed place:
+//! The source is `replay-engine/guest/bench.c`. The image is embedded in the binary, so the benchmark needs
+//! no toolchain or download. The parameters are at fixed offsets in the image:
 //!
 //! ```text
 //!  0  a jump
-//! 16  iterations   of the computation, whose checksum it prints
-//! 24  naps         of a second of the timer each, after that
-//! 32  pages        if not 0: it writes to so many over and over, and does nothing else
+//! 16  iterations   number of iterations to compute before printing the checksum
+//! 24  naps         number of one-second timer sleeps after the computation
+//! 32  pages        if not 0, the guest only writes to this many pages in a loop
 //! ```
 
 use anyhow::{Context, Result};
 use heddle_replay_engine::guest::BENCH_BIN;
 
-/// Where the image has its parameters.
+/// The offset of the parameters in the image.
 const PARAMETERS_AT: usize = 16;
 
-/// What the guest does.
+/// The parameters of the benchmark guest.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Parameters {
-    /// Iterations of the computation.
+    /// The number of iterations of the computation.
     pub iterations: u64,
-    /// Naps of a second each.
+    /// The number of one-second sleeps.
     pub naps: u64,
-    /// Pages to write to, every third one, if that is all it shall do.
+    /// If not zero, the guest only writes to this many pages in a loop, using every third page of RAM.
     pub pages: u64,
 }
 
 impl Parameters {
-    /// The guest with these parameters: a flat image for the start of RAM.
+    /// Returns a flat image with these parameters, to be loaded at the start of RAM.
     pub fn image(self) -> Vec<u8> {
         let words = [self.iterations, self.naps, self.pages].map(u64::to_le_bytes).concat();
         let mut image = BENCH_BIN.to_vec();
@@ -37,11 +37,11 @@ impl Parameters {
     }
 }
 
-/// The checksum that the guest has printed.
+/// Extracts the checksum from the guest's console output.
 pub fn checksum(console: &str) -> Result<u64> {
     let printed = console.lines().find_map(|line| line.trim().strip_prefix("checksum "));
-    let digits = printed.with_context(|| format!("no checksum is on the console: {console:?}"))?;
-    u64::from_str_radix(digits, 16).with_context(|| format!("read the checksum {digits:?}"))
+    let digits = printed.with_context(|| format!("the guest printed no checksum: {console:?}"))?;
+    u64::from_str_radix(digits, 16).with_context(|| format!("cannot parse the checksum {digits:?}"))
 }
 
 #[cfg(test)]

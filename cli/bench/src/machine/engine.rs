@@ -1,7 +1,7 @@
-//! Guests on the built-in machine, in this process: bare, recorded, replayed.
+//! Runs, records and replays guests on the built-in machine, inside this process.
 
 use super::compute::Parameters;
-use crate::cost::{Cost, Meter, cpu_of_parts, parts_at_rest};
+use crate::cost::{Cost, Meter, cluster_cpu_seconds, wait_until_cluster_idle};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use heddle_cli::cluster::Cluster;
@@ -24,63 +24,67 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// RAM of the bench's own guest, which needs less than a tenth of it.
+/// The RAM of the benchmark guest, which uses less than a tenth of it.
 const OWN_MEMORY_BYTES: u64 = 16 << 20;
-/// RAM of the machine whose snapshots are measured.
+/// The RAM of the machine whose snapshots are measured.
 const SNAPSHOT_MEMORY_BYTES: u64 = 256 << 20;
-/// RAM of Linux.
+/// The RAM of the Linux guest.
 const LINUX_MEMORY_BYTES: u64 = 256 << 20;
-/// Nanoseconds an instruction, as a power of two, as recordings have it unless told otherwise.
+/// The default of `record --shift`: each instruction takes 2^3 nanoseconds of guest time.
 const SHIFT: u32 = 3;
-/// As much as a recording's outbox has unless told otherwise.
+/// The default of `record --outbox-bytes`.
 const OUTBOX_BYTES: u64 = 256 << 20;
-/// Instructions of a bare guest between two looks at its console.
+/// The number of instructions that an unrecorded guest runs between two polls of its console.
 const SLICE: u64 = 10_000_000;
-/// The wall clock of a bare guest at its start: any would do, but always the same.
+/// The wall-clock time at which an unrecorded guest starts. The value is arbitrary, but fixed so that runs
+/// repeat.
 const EPOCH_NS: i64 = 1_700_000_000_000_000_000;
-/// The initramfs's own script, without the line that starts a shell and waits for it.
+/// A kernel command line that runs the initramfs's init script without the line that starts an interactive
+/// shell.
 const LINUX_APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/bin/busybox -- sh -c \
 \"/bin/busybox sed /cttyhack/d /init > /run.sh; exec /bin/busybox sh /run.sh\"";
 
 /// A guest and the machine it runs on.
 #[derive(Clone, Debug)]
 pub struct Guest {
-    /// Its name in the rows.
+    /// The guest's name in the results.
     pub name: &'static str,
-    /// Nanoseconds an instruction, as a power of two.
+    /// The guest time per instruction, which is 2^shift nanoseconds.
     pub shift: u32,
-    /// Its RAM.
+    /// The size of the guest's RAM.
     pub memory_bytes: u64,
-    /// What is entered first.
+    /// The firmware, which runs first.
     pub bios: NamedFile,
-    /// Kernel.
+    /// The kernel image.
     pub kernel: Option<NamedFile>,
-    /// Initial RAM disk.
+    /// The initial RAM disk.
     pub initrd: Option<NamedFile>,
-    /// Kernel command line.
+    /// The kernel command line.
     pub append: String,
-    /// What it prints before it ends, if all went well.
-    pub says: &'static str,
+    /// The text that the guest prints before it powers off after a successful run.
+    pub success_text: &'static str,
 }
 
 impl Guest {
-    /// So many iterations of integer work, about 213,000 instructions each.
+    /// Returns a guest that runs `iterations` iterations of integer arithmetic, at about 213,000 instructions
+    /// each.
     pub fn compute(iterations: u64) -> Guest {
-        Guest::own("compute guest", Parameters { iterations, ..Default::default() })
+        Guest::bundled("compute guest", Parameters { iterations, ..Default::default() })
     }
 
-    /// So many naps of a second.
+    /// Returns a guest that sleeps for `naps` seconds.
     pub fn idle(naps: u64) -> Guest {
-        Guest::own("idle guest", Parameters { naps, ..Default::default() })
+        Guest::bundled("idle guest", Parameters { naps, ..Default::default() })
     }
 
-    /// Writes to so many pages over and over; it has to be run piece by piece.
+    /// Returns a guest that writes to `pages` pages in an endless loop. The caller must limit its
+    /// instructions.
     pub fn writing(pages: u64) -> Guest {
-        let guest = Guest::own("writing guest", Parameters { pages, ..Default::default() });
+        let guest = Guest::bundled("writing guest", Parameters { pages, ..Default::default() });
         Guest { memory_bytes: SNAPSHOT_MEMORY_BYTES, ..guest }
     }
 
-    fn own(name: &'static str, parameters: Parameters) -> Guest {
+    fn bundled(name: &'static str, parameters: Parameters) -> Guest {
         Guest {
             name,
             shift: SHIFT,
@@ -89,18 +93,18 @@ impl Guest {
             kernel: None,
             initrd: None,
             append: String::new(),
-            says: "checksum ",
+            success_text: "checksum ",
         }
     }
 
-    /// Debian's Linux from power-on to poweroff, of the files in `dir`; none where they are not.
+    /// Returns a guest that boots Debian Linux and powers off, or `None` if its files are not in `dir`.
     pub fn linux(dir: &Path) -> Result<Option<Guest>> {
         if !dir.join("stamp").exists() {
             return Ok(None);
         }
         let file = |name: &str| -> Result<NamedFile> {
             let path = dir.join(name);
-            let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+            let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             Ok((name.to_string(), Bytes::from(bytes)))
         };
         Ok(Some(Guest {
@@ -111,11 +115,11 @@ impl Guest {
             kernel: Some(file("Image")?),
             initrd: Some(file("initrd")?),
             append: LINUX_APPEND.into(),
-            says: "heddle: ready",
+            success_text: "heddle: ready",
         }))
     }
 
-    /// The machine at power-on.
+    /// Builds the machine in its power-on state.
     pub fn machine(&self) -> Result<Machine> {
         let bytes = |file: &NamedFile| -> Bytes { file.1.clone() };
         let images = Images {
@@ -126,10 +130,11 @@ impl Guest {
             drives: vec![],
         };
         loader::build(MachineVersion::NEWEST, &self.spec(), &images)
-            .with_context(|| format!("build the {}'s machine", self.name))
+            .with_context(|| format!("cannot build the machine for the {}", self.name))
     }
 
-    /// What the loader needs; it looks at no image's name or hash.
+    /// Returns the machine settings for the loader. The names and hashes of the images are not set, because
+    /// the loader ignores them.
     fn spec(&self) -> MachineSpec {
         let mut spec = guest::spec();
         spec.memory_bytes = self.memory_bytes;
@@ -141,134 +146,145 @@ impl Guest {
         spec
     }
 
-    fn has_said_all(&self, console: &[u8]) -> bool {
-        console.windows(self.says.len()).any(|printed| printed == self.says.as_bytes())
+    fn has_printed_success(&self, console: &[u8]) -> bool {
+        console.windows(self.success_text.len()).any(|printed| printed == self.success_text.as_bytes())
     }
 
     fn check(&self, console: &str, exit_code: u16) -> Result<()> {
-        let is_well = console.contains(self.says) && exit_code == 0;
-        ensure!(is_well, "the {} ended with {exit_code} and has printed:\n{console}", self.name);
+        let has_succeeded = console.contains(self.success_text) && exit_code == 0;
+        ensure!(
+            has_succeeded,
+            "the {} failed with exit code {exit_code} and this output:\n{console}",
+            self.name
+        );
         Ok(())
     }
 }
 
-/// A guest that has run bare.
-pub struct Ran {
-    /// What it took from power-on until the machine was gone.
+/// The result of running a guest without recording it.
+pub struct BareRun {
+    /// The cost from power-on until the machine was dropped.
     pub cost: Cost,
-    /// Instructions.
+    /// The number of executed instructions.
     pub instructions: u64,
-    /// What it has printed.
+    /// The guest's console output.
     pub console: String,
 }
 
-/// A place that a run comes to.
+/// A point in a run at which a measured stage starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mark {
-    /// It begins to load what the guest needs, or to store it.
-    Begun,
-    /// The guest runs.
+pub enum Milestone {
+    /// The run starts to load or store the guest's files.
+    Setup,
+    /// The guest starts to execute.
     PowerOn,
-    /// The guest has printed what it has to, and is about to switch off.
-    Ends,
+    /// The guest has printed its success text and is about to power off.
+    Finished,
 }
 
-/// Runs a guest without a recording; idle time is jumped over.
-pub fn bare(guest: &Guest, mark: impl Fn(Mark)) -> Result<Ran> {
+/// Runs a guest without recording it, and skips its idle time.
+pub fn bare(guest: &Guest, milestone: impl Fn(Milestone)) -> Result<BareRun> {
     let machine = guest.machine()?;
     machine.preallocate();
     let mut bare = Bare::new(machine, EPOCH_NS);
     let mut console = vec![];
-    mark(Mark::Begun);
-    mark(Mark::PowerOn);
+    milestone(Milestone::Setup);
+    milestone(Milestone::PowerOn);
     let meter = Meter::start();
     loop {
         let pause = bare.run(bare.machine().icount().saturating_add(SLICE));
         let printed = bare.machine_mut().take_console();
         if !printed.is_empty() {
             console.extend(printed);
-            if guest.has_said_all(&console) {
-                mark(Mark::Ends);
+            if guest.has_printed_success(&console) {
+                milestone(Milestone::Finished);
             }
         }
         match pause {
             Pause::Budget => {}
             Pause::Off => break,
-            Pause::Stuck => bail!("the {} waits for ever", guest.name),
+            Pause::Stuck => bail!("the {} is stuck waiting for an interrupt", guest.name),
         }
     }
     let (instructions, exit_code) = (bare.machine().icount(), bare.machine().shutdown().unwrap_or(0));
-    // A recording ends without its machine, too.
+    // Include the cost of dropping the machine, because the cost of a recording includes it too.
     drop(bare);
     let cost = meter.cost();
     let console = String::from_utf8_lossy(&console).into_owned();
     guest.check(&console, exit_code)?;
-    Ok(Ran { cost, instructions, console })
+    Ok(BareRun { cost, instructions, console })
 }
 
-/// Records into the store and replays from there, both in this process. What it did leaves the
-/// store at rest, so that nothing of it is a cost of what comes next.
+/// Records guests to the store and replays them, inside this process. `record` and `delete` wait for the
+/// store to become idle, so that its background work does not affect the next measurement.
 pub struct Recorder {
     client: Cluster,
-    /// The guests' RAM is taken from the host before they run: what that takes varies by more than
-    /// recording costs. (A host may get back what a machine frees, and have to find it anew.)
+    /// Whether to fault in the guest's RAM before the guest runs. The cost of page faults varies by more than
+    /// the overhead of recording, because a hypervisor may reclaim freed memory and have to provide it again.
     preallocates: bool,
 }
 
-/// A guest that was recorded.
-pub struct Made {
+/// The result of recording a guest.
+pub struct Recorded {
     /// The recording's id.
     pub id: RecordingId,
-    /// Its last icount.
+    /// The final instruction count.
     pub icount: u64,
-    /// This process, from power-on until the recording was sealed, and its chunks made fewer, if they
-    /// were many.
+    /// The cost to this process from power-on until the recording was sealed and, if it had many chunks,
+    /// compacted.
     pub guest: Cost,
-    /// This process, with opening the recording and storing the guest's files.
+    /// The cost to this process including opening the recording and storing the guest's files.
     pub whole: Cost,
-    /// CPU seconds of the store's processes, for the whole, until they were at rest.
+    /// The CPU seconds that the store's processes used until they were idle again.
     pub store_cpu: f64,
 }
 
-/// A recording that was replayed and matched.
+/// The cost of a replay that matched its recording.
 pub struct Replayed {
-    /// The replay, from power-on.
+    /// The cost from power-on.
     pub engine: Cost,
-    /// With fetching log and files from the store, and making the machine.
+    /// The cost including fetching the log and the files from the store, and building the machine.
     pub whole: Cost,
 }
 
 impl Recorder {
-    /// Of this cluster.
+    /// Creates a recorder for a cluster.
     pub fn new(client: Cluster) -> Recorder {
         Recorder { client, preallocates: false }
     }
 
-    /// The same, for what is compared in hundredths.
+    /// Creates a recorder that preallocates guest RAM, for comparisons that must resolve a few percent.
     pub fn preallocating(client: Cluster) -> Recorder {
         Recorder { client, preallocates: true }
     }
 
-    /// Records a guest, checks and digests where every recording has them.
-    pub async fn record(&self, guest: &Guest, name: &str, sleep: Sleep, snapshot_every: u64) -> Result<Made> {
-        let store_before = cpu_of_parts();
-        let mut made = self.record_now(guest, name, sleep, snapshot_every, |_| {}).await?;
-        // What the replicas have left to do belongs to this recording.
-        parts_at_rest().await;
-        made.store_cpu = cpu_of_parts() - store_before;
-        Ok(made)
-    }
-
-    /// The same, while the store has still to do, and without what it takes.
-    pub async fn record_now(
+    /// Records a guest with the default intervals for checks and digests, and measures the store's CPU time
+    /// too.
+    pub async fn record(
         &self,
         guest: &Guest,
         name: &str,
         sleep: Sleep,
         snapshot_every: u64,
-        mark: impl Fn(Mark) + Copy + Send + Sync + 'static,
-    ) -> Result<Made> {
-        // Nobody types; the channels stay open, as a terminal's do.
+    ) -> Result<Recorded> {
+        let store_before = cluster_cpu_seconds();
+        let mut made = self.record_without_waiting(guest, name, sleep, snapshot_every, |_| {}).await?;
+        // Count the replicas' remaining background work towards this recording.
+        wait_until_cluster_idle().await;
+        made.store_cpu = cluster_cpu_seconds() - store_before;
+        Ok(made)
+    }
+
+    /// Like [`Recorder::record`], but neither waits for the store to become idle nor measures its CPU time.
+    pub async fn record_without_waiting(
+        &self,
+        guest: &Guest,
+        name: &str,
+        sleep: Sleep,
+        snapshot_every: u64,
+        milestone: impl Fn(Milestone) + Copy + Send + Sync + 'static,
+    ) -> Result<Recorded> {
+        // The guest gets no input, but the channels stay open as they would with a terminal.
         let (_typed, input) = mpsc::channel(1);
         let (_stops, stop) = mpsc::unbounded_channel();
         let printed = Arc::new(Mutex::new(vec![]));
@@ -276,30 +292,30 @@ impl Recorder {
         let output = Box::new(move |bytes: &[u8]| {
             let mut printed = prints.lock();
             printed.extend_from_slice(bytes);
-            if all.has_said_all(&printed) {
-                mark(Mark::Ends);
+            if all.has_printed_success(&printed) {
+                milestone(Milestone::Finished);
             }
         });
         let console = Console { input, output, stop };
         let coordinator = Some(self.client.file.coordinator.clone());
         let request = self.request(guest, name, sleep, snapshot_every);
         let mut power_on = None;
-        mark(Mark::Begun);
+        milestone(Milestone::Setup);
         let whole = Meter::start();
         let mut started = |_: RecordingId| {
-            mark(Mark::PowerOn);
+            milestone(Milestone::PowerOn);
             power_on = Some(Meter::start());
         };
         let store = &self.client.store;
         let recorded =
             record(store, coordinator, request, console, Watermarks::default(), &mut started).await;
-        let recorded = recorded.with_context(|| format!("record the {}", guest.name))?;
+        let recorded = recorded.with_context(|| format!("cannot record the {}", guest.name))?;
         let whole = whole.cost();
         let guest_cost = power_on.context("the guest was not started")?.cost();
         let printed = printed.lock();
         guest.check(&String::from_utf8_lossy(&printed), recorded.exit_code)?;
         let (id, icount) = (recorded.id, recorded.end.icount);
-        Ok(Made { id, icount, guest: guest_cost, whole, store_cpu: 0.0 })
+        Ok(Recorded { id, icount, guest: guest_cost, whole, store_cpu: 0.0 })
     }
 
     fn request(&self, guest: &Guest, name: &str, sleep: Sleep, snapshot_every: u64) -> RecordRequest {
@@ -329,9 +345,9 @@ impl Recorder {
         }
     }
 
-    /// Replays a recording whole, and makes sure that it matches.
-    pub async fn replay(&self, id: RecordingId, mark: impl Fn(Mark)) -> Result<Replayed> {
-        mark(Mark::Begun);
+    /// Replays a whole recording, and fails if the replay diverges.
+    pub async fn replay(&self, id: RecordingId, milestone: impl Fn(Milestone)) -> Result<Replayed> {
+        milestone(Milestone::Setup);
         let whole = Meter::start();
         let blocks = BlockCache::new(self.client.store.clone());
         let span = Span::fetch(&self.client.store, &blocks, id, v1::SpanBounds::default()).await?;
@@ -341,7 +357,7 @@ impl Recorder {
         if self.preallocates {
             emulator.machine().preallocate();
         }
-        mark(Mark::PowerOn);
+        milestone(Milestone::PowerOn);
         let engine = Meter::start();
         let replay = tokio::task::spawn_blocking(move || io::replay(emulator, &ReplayOptions::default()));
         let replayed = replay.await?.map_err(|error| anyhow!(error))?;
@@ -350,10 +366,10 @@ impl Recorder {
         Ok(Replayed { engine, whole })
     }
 
-    /// Deletes a recording, so that the next has as much room.
+    /// Deletes a recording, so that the next one starts with the same free space.
     pub async fn delete(&self, id: RecordingId) -> Result<()> {
-        self.client.store.delete(id).await.context("delete a recording")?;
-        parts_at_rest().await;
+        self.client.store.delete(id).await.context("cannot delete a recording")?;
+        wait_until_cluster_idle().await;
         Ok(())
     }
 }

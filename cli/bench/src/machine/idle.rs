@@ -1,21 +1,21 @@
-//! What idle time costs a replay.
+//! Measures how long it takes to replay a guest's idle time.
 
 use super::Bench;
 use super::engine::Guest;
-use crate::cost::middle;
+use crate::cost::median;
 use anyhow::Result;
 use heddle_proto::manifest::Sleep;
 
-/// Seconds that the guest sleeps where idle time is jumped over, when it is recorded.
-const JUMPED_SECONDS: u64 = 60;
-/// A replay takes at most so much of the time that its guest slept.
+/// The number of seconds that the guest sleeps when it is recorded with `--sleep off`, which skips idle time.
+const SKIPPED_SECONDS: u64 = 60;
+/// The maximum ratio of the replay time to the time that the guest slept.
 const TARGET: &str = "<= 0.05";
 const NO_TARGET: &str = "for information";
 
-/// Replays a guest that sleeps; recorded in no time, and in real time.
+/// Records a sleeping guest with `--sleep off` and with `--sleep on`, and times the replays.
 pub(super) async fn idle(bench: &mut Bench<'_>) -> Result<()> {
     let real = bench.command.idle_seconds;
-    for (sleep, seconds, how) in [(Sleep::Off, JUMPED_SECONDS, "off"), (Sleep::On, real, "on")] {
+    for (sleep, seconds, mode) in [(Sleep::Off, SKIPPED_SECONDS, "off"), (Sleep::On, real, "on")] {
         let guest = Guest::idle(seconds);
         let made = bench.recorder.record(&guest, "idle", sleep, 0).await?;
         let mut replays = vec![];
@@ -23,10 +23,10 @@ pub(super) async fn idle(bench: &mut Bench<'_>) -> Result<()> {
             replays.push(bench.recorder.replay(made.id, |_| {}).await?.engine.wall);
         }
         bench.recorder.delete(made.id).await?;
-        let (replayed, idle) = (middle(replays), seconds as f64);
-        let name = format!("idle guest, --sleep {how}");
-        let mut row = |what: &str, ours: f64, peer: &str, theirs: f64, unit: &str, target: &str| {
-            bench.rows.row(&format!("{name}, {what}"), ours, peer, theirs, unit, target);
+        let (replayed, idle) = (median(replays), seconds as f64);
+        let name = format!("idle guest, --sleep {mode}");
+        let mut row = |metric: &str, ours: f64, peer: &str, theirs: f64, unit: &str, target: &str| {
+            bench.rows.row(&format!("{name}, {metric}"), ours, peer, theirs, unit, target);
         };
         row("recorded", made.guest.wall, "idle time", idle, "s", NO_TARGET);
         row("replayed", replayed * 1e3, "idle time", idle * 1e3, "ms", TARGET);

@@ -1,8 +1,9 @@
-//! One guest, bare, recorded or replayed: what a process does that [`super::together`] starts.
+//! The child process that [`super::together`] starts. It runs, records or replays one guest and reports the
+//! cost.
 
-use super::engine::{Guest, Mark, Recorder, bare};
+use super::engine::{Guest, Milestone, Recorder, bare};
 use super::recording::SNAPSHOT_EVERY;
-use super::together::{Outcome, Said};
+use super::together::{ChildMessage, Outcome};
 use crate::cost::{Cost, Meter};
 use anyhow::{Context, Result, bail};
 use heddle_cli::args::BenchMachine;
@@ -16,76 +17,77 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-/// What is done with a guest.
+/// The way in which a child process runs its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
-    /// It runs, and nothing is recorded.
+pub enum Mode {
+    /// Run the guest without recording it.
     Bare,
-    /// It is recorded, without snapshots.
+    /// Record the guest without snapshots.
     Recorded,
-    /// It is recorded, with them.
+    /// Record the guest with snapshots.
     WithSnapshots,
-    /// This recording of it is replayed.
+    /// Replay this recording of the guest.
     Replayed(RecordingId),
 }
 
-impl fmt::Display for How {
+impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match self {
-            How::Bare => f.write_str("bare"),
-            How::Recorded => f.write_str("recorded"),
-            How::WithSnapshots => f.write_str("with-snapshots"),
-            How::Replayed(id) => write!(f, "{id}"),
+            Mode::Bare => f.write_str("bare"),
+            Mode::Recorded => f.write_str("recorded"),
+            Mode::WithSnapshots => f.write_str("with-snapshots"),
+            Mode::Replayed(id) => write!(f, "{id}"),
         }
     }
 }
 
-impl FromStr for How {
+impl FromStr for Mode {
     type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<How> {
+    fn from_str(text: &str) -> Result<Mode> {
         Ok(match text {
-            "bare" => How::Bare,
-            "recorded" => How::Recorded,
-            "with-snapshots" => How::WithSnapshots,
-            id => How::Replayed(id.parse().context("the recording's id")?),
+            "bare" => Mode::Bare,
+            "recorded" => Mode::Recorded,
+            "with-snapshots" => Mode::WithSnapshots,
+            id => Mode::Replayed(id.parse().context("expected a mode or a recording id")?),
         })
     }
 }
 
-fn say(said: &Said) {
-    if let Ok(line) = serde_json::to_string(said) {
+fn report(message: &ChildMessage) {
+    if let Ok(line) = serde_json::to_string(message) {
         println!("{line}");
     }
 }
 
-/// What was spent from mark to mark. Waiting there is left out, but for work that goes on.
+/// The costs accumulated between milestones. Time spent waiting at a milestone is excluded, except for the
+/// CPU time of background work.
 struct Stages {
-    last: Option<(Mark, Meter)>,
+    last: Option<(Milestone, Meter)>,
     guest: Cost,
     whole: Cost,
 }
 
-/// A process does one thing.
+/// The costs of this process, which runs only one guest.
 static STAGES: Mutex<Stages> = Mutex::new(Stages { last: None, guest: Cost::NONE, whole: Cost::NONE });
 
 impl Stages {
-    /// The stage that began at the last mark is over.
+    /// Ends the stage that started at the last milestone, and adds its cost.
     fn end(&mut self) {
-        let Some((mark, meter)) = self.last.take() else { return };
+        let Some((milestone, meter)) = self.last.take() else { return };
         let cost = meter.cost();
-        match mark {
-            Mark::Begun => self.whole += cost,
-            Mark::PowerOn => self.add_work(cost.cpu),
-            Mark::Ends => {
+        match milestone {
+            Milestone::Setup => self.whole += cost,
+            Milestone::PowerOn => self.add_work(cost.cpu),
+            Milestone::Finished => {
                 self.guest += cost;
                 self.whole += cost;
             }
         }
     }
 
-    /// CPU seconds while others ran, too: on a CPU of its own it would have taken as long, since a
-    /// guest of the bench always has something to do.
+    /// Adds CPU time that was used while other processes shared the CPU. It also counts as wall-clock time,
+    /// because a benchmark guest never idles and would have taken that long on a CPU of its own.
     fn add_work(&mut self, cpu: f64) {
         let cost = Cost { cpu, wall: cpu };
         self.guest += cost;
@@ -93,52 +95,52 @@ impl Stages {
     }
 }
 
-/// Says so, and waits until it is told to go on.
-fn come_to(mark: Mark) {
+/// Reports a milestone to the parent process, and waits for permission to continue.
+fn reach(milestone: Milestone) {
     let mut stages = STAGES.lock();
-    // A guest may print more when it has printed all that it has to.
-    if stages.last.as_ref().is_some_and(|(last, _)| *last == mark) {
+    // The last milestone is reported again whenever the guest prints more text after its final message.
+    if stages.last.as_ref().is_some_and(|(last, _)| *last == milestone) {
         return;
     }
     stages.end();
-    if mark != Mark::Begun {
+    if milestone != Milestone::Setup {
         let waits = Meter::start();
-        say(&Said::Mark(mark));
-        // At its end the one that tells is gone, and so is this process.
+        report(&ChildMessage::Milestone(milestone));
+        // Ignore errors: the input only closes when the parent exits, and then this process exits too.
         let _ = std::io::stdin().read_line(&mut String::new());
-        if mark == Mark::Ends {
-            // What a recorder has left to send it sends meanwhile.
+        if milestone == Milestone::Finished {
+            // A recorder uploads its remaining data during the wait, so count that CPU time.
             stages.add_work(waits.cost().cpu);
         }
     }
-    stages.last = Some((mark, Meter::start()));
+    stages.last = Some((milestone, Meter::start()));
 }
 
-/// Does `one`, a guest's name and a [`How`], and says what that took.
+/// Runs the workload `one`, given as `GUEST:MODE`, and reports its cost on standard output.
 pub async fn one(command: &BenchMachine, cluster: Option<&str>, one: &str) -> Result<()> {
     follow_parent(true)?;
-    let (name, how) = one.split_once(':').context("--one GUEST:HOW")?;
+    let (name, mode) = one.split_once(':').context("--one expects GUEST:MODE")?;
     let guests = [Some(Guest::compute(command.iterations)), Guest::linux(&command.guest)?];
     let guest = guests.into_iter().flatten().find(|guest| guest.name == name);
-    let guest = guest.with_context(|| format!("no guest is called {name}"))?;
+    let guest = guest.with_context(|| format!("unknown guest {name}"))?;
     let Some(cluster) = cluster else { bail!(coded(USAGE, "--one needs --cluster")) };
     let recorder = Recorder::preallocating(Cluster::in_dir(Path::new(cluster))?);
     let record = async |snapshot_every: u64| {
-        let made = recorder.record_now(&guest, name, Sleep::Off, snapshot_every, come_to).await?;
+        let made = recorder.record_without_waiting(&guest, name, Sleep::Off, snapshot_every, reach).await?;
         anyhow::Ok((made.icount, Some(made.id.to_string())))
     };
-    let (icount, recording) = match how.parse()? {
-        How::Bare => (bare(&guest, come_to)?.instructions, None),
-        How::Recorded => record(0).await?,
-        How::WithSnapshots => record(SNAPSHOT_EVERY).await?,
-        How::Replayed(id) => {
-            recorder.replay(id, come_to).await?;
+    let (icount, recording) = match mode.parse()? {
+        Mode::Bare => (bare(&guest, reach)?.instructions, None),
+        Mode::Recorded => record(0).await?,
+        Mode::WithSnapshots => record(SNAPSHOT_EVERY).await?,
+        Mode::Replayed(id) => {
+            recorder.replay(id, reach).await?;
             (0, None)
         }
     };
     let mut stages = STAGES.lock();
     stages.end();
     let Stages { guest, whole, .. } = *stages;
-    say(&Said::Done(Outcome { guest, whole, icount, recording }));
+    report(&ChildMessage::Done(Outcome { guest, whole, icount, recording }));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The peer: QEMU's riscv64 `virt` machine with the same guest.
+//! Runs the benchmark guests on the baseline, QEMU's riscv64 `virt` machine.
 
 use super::engine::Guest;
 use crate::cost::{Cost, timed};
@@ -7,11 +7,11 @@ use heddle_node::builtin::record::NamedFile;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The program.
+/// The name of the QEMU program.
 pub const PROGRAM: &str = "qemu-system-riscv64";
 
-/// Runs a guest on QEMU, with `-icount` if told so: what the process took, its start included,
-/// and what the guest has printed.
+/// Runs a guest on QEMU, with an optional `-icount` setting. Returns the cost of the process, including its
+/// startup, and the guest's console output.
 pub fn run(guest: &Guest, dir: &Path, icount: Option<&str>) -> Result<(Cost, String)> {
     let mut command = Command::new(PROGRAM);
     command.args(["-M", "virt", "-nographic", "-nic", "none", "-m"]);
@@ -27,13 +27,14 @@ pub fn run(guest: &Guest, dir: &Path, icount: Option<&str>) -> Result<(Cost, Str
     if let Some(initrd) = &guest.initrd {
         command.arg("-initrd").arg(write(dir, initrd)?);
     }
-    let (cost, out) = timed(&mut command).with_context(|| format!("run the {} on QEMU", guest.name))?;
+    let (cost, out) =
+        timed(&mut command).with_context(|| format!("cannot run the {} on QEMU", guest.name))?;
     Ok((cost, String::from_utf8_lossy(&out).into_owned()))
 }
 
-/// A file of the guest where QEMU reads it.
+/// Writes one of the guest's files to `dir` for QEMU to read, and returns its path.
 fn write(dir: &Path, (name, bytes): &NamedFile) -> Result<PathBuf> {
     let path = dir.join(name);
-    std::fs::write(&path, bytes).with_context(|| format!("write {}", path.display()))?;
+    std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(path)
 }

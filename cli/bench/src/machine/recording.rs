@@ -1,10 +1,10 @@
-//! What recording, snapshots, replaying and seeking cost, of the computing guest and of Linux.
+//! Measures the cost of recording, snapshots, replay and seeking, for the CPU-bound guest and for Linux.
 
 use super::engine::Guest;
-use super::one::How;
+use super::one::Mode;
 use super::together::{Outcome, together};
-use super::{Bench, NO_LINUX, NO_PEER, peer};
-use crate::cost::{middle, timed};
+use super::{Bench, NO_LINUX, NO_QEMU, peer};
+use crate::cost::{median, timed};
 use crate::peers::installed;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::manifest::Sleep;
@@ -13,20 +13,20 @@ use rand::{Rng, SeedableRng};
 use std::path::Path;
 use std::process::Command;
 
-/// Instructions between snapshots, where there are any.
+/// The number of instructions between snapshots, in the runs that take snapshots.
 pub(super) const SNAPSHOT_EVERY: u64 = 100_000_000;
-/// Seeks to random places.
+/// The number of seeks to random positions.
 const SEEKS: usize = 5;
-/// The peer of a recorded boot.
+/// The baseline for recording a Linux boot.
 const QEMU_RECORDS: &str = "QEMU -icount shift=0,sleep=on,rr=record";
 const RECORDED: &str = "Linux boot, recorded";
-const SOUGHT: &str = "Linux boot, state at a random icount";
+const SEEK_ROW: &str = "Linux boot, state at a random icount";
 
-/// A boot to poweroff, recorded by both, with as many nanoseconds an instruction and without
-/// snapshots, which QEMU has none of here.
+/// Records Linux from boot to power-off, on the built-in machine and on QEMU. Both use the same guest time
+/// per instruction and take no snapshots.
 pub(super) async fn boot(bench: &mut Bench<'_>) -> Result<()> {
     let Some(guest) = bench.linux.clone() else {
-        bench.rows.without(RECORDED, QEMU_RECORDS, "<= 3", NO_LINUX);
+        bench.rows.skipped(RECORDED, QEMU_RECORDS, "<= 3", NO_LINUX);
         return Ok(());
     };
     let guest = Guest { shift: 0, ..guest };
@@ -40,38 +40,38 @@ pub(super) async fn boot(bench: &mut Bench<'_>) -> Result<()> {
         wholes.push(made.whole.wall);
         if installed(peer::PROGRAM) {
             let (cost, console) = peer::run(&guest, &bench.dir, Some(&icount))?;
-            ensure!(console.contains("heddle: ready"), "Linux on QEMU did not come up:\n{console}");
+            ensure!(console.contains("heddle: ready"), "Linux did not boot on QEMU:\n{console}");
             theirs.push(cost.wall);
         }
     }
     if theirs.is_empty() {
-        bench.rows.without(RECORDED, QEMU_RECORDS, "<= 3", NO_PEER);
+        bench.rows.skipped(RECORDED, QEMU_RECORDS, "<= 3", NO_QEMU);
         return Ok(());
     }
-    let theirs = middle(theirs);
-    bench.rows.row(RECORDED, middle(ours), QEMU_RECORDS, theirs, "s", "<= 3");
+    let theirs = median(theirs);
+    bench.rows.row(RECORDED, median(ours), QEMU_RECORDS, theirs, "s", "<= 3");
     let name = format!("{RECORDED}, its files stored");
-    bench.rows.row(&name, middle(wholes), QEMU_RECORDS, theirs, "s", "for information");
+    bench.rows.row(&name, median(wholes), QEMU_RECORDS, theirs, "s", "for information");
     Ok(())
 }
 
-/// Both guests: without a recording, recorded, recorded with snapshots, and replayed.
+/// Measures both guests unrecorded, recorded, recorded with snapshots, and replayed.
 pub(super) async fn cost(bench: &mut Bench<'_>, cluster: &Path) -> Result<()> {
     let compute = Guest::compute(bench.command.iterations);
-    cost_of(bench, cluster, &compute).await?;
+    measure_guest(bench, cluster, &compute).await?;
     match bench.linux.clone() {
-        Some(linux) => cost_of(bench, cluster, &linux).await?,
-        None => bench.rows.without(RECORDED, "without recording", "<= 1.02", NO_LINUX),
+        Some(linux) => measure_guest(bench, cluster, &linux).await?,
+        None => bench.rows.skipped(RECORDED, "without recording", "<= 1.02", NO_LINUX),
     }
     Ok(())
 }
 
-/// What was measured of one guest: pairs that ran side by side, each with what it is compared with.
-struct Round {
+/// One repetition of all measurements of a guest. The two runs of each pair execute concurrently.
+struct Repetition {
     recorded: Pair,
     with_snapshots: Pair,
     replayed: Pair,
-    /// CPU seconds of the store, for a recording that nothing else ran beside.
+    /// The store's CPU seconds for a recording that ran on its own.
     store_cpu: f64,
 }
 
@@ -80,40 +80,41 @@ struct Pair {
     ours: Outcome,
 }
 
-async fn cost_of(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> Result<()> {
-    let mut rounds = vec![];
+async fn measure_guest(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> Result<()> {
+    let mut repetitions = vec![];
     for _ in 0..bench.command.runs {
         let alone = bench.recorder.record(guest, guest.name, Sleep::Off, 0).await?;
-        let recorded = pair(bench, cluster, guest, [How::Bare, How::Recorded]).await?;
-        let with_snapshots = pair(bench, cluster, guest, [How::Recorded, How::WithSnapshots]).await?;
-        let replayed = pair(bench, cluster, guest, [How::Recorded, How::Replayed(alone.id)]).await?;
+        let recorded = pair(bench, cluster, guest, [Mode::Bare, Mode::Recorded]).await?;
+        let with_snapshots = pair(bench, cluster, guest, [Mode::Recorded, Mode::WithSnapshots]).await?;
+        let replayed = pair(bench, cluster, guest, [Mode::Recorded, Mode::Replayed(alone.id)]).await?;
         bench.recorder.delete(alone.id).await?;
-        rounds.push(Round { recorded, with_snapshots, replayed, store_cpu: alone.store_cpu });
+        repetitions.push(Repetition { recorded, with_snapshots, replayed, store_cpu: alone.store_cpu });
     }
-    rows_of(bench, guest, &rounds);
+    add_rows(bench, guest, &repetitions);
     Ok(())
 }
 
-/// Two at a time: what a recorder does by the clock, whatever its guest does, it does for longer the
-/// more run beside it.
-async fn pair(bench: &Bench<'_>, cluster: &Path, guest: &Guest, hows: [How; 2]) -> Result<Pair> {
-    let ones = hows.map(|how| format!("{}:{how}", guest.name));
-    let outcomes = together(bench.command, cluster, &ones)?;
+/// Runs a baseline and a measured mode concurrently. Only two run at a time, because more processes would
+/// stretch the run and inflate the cost of the recorder's timer-driven work.
+async fn pair(bench: &Bench<'_>, cluster: &Path, guest: &Guest, modes: [Mode; 2]) -> Result<Pair> {
+    let workloads = modes.map(|mode| format!("{}:{mode}", guest.name));
+    let outcomes = together(bench.command, cluster, &workloads)?;
     let recordings = outcomes.iter().filter_map(|outcome| outcome.recording.as_deref());
     for id in recordings.map(str::parse) {
-        bench.recorder.delete(id.context("a recording's id")?).await?;
+        bench.recorder.delete(id.context("a child process reported an invalid recording id")?).await?;
     }
     let Ok([peer, ours]) = <[Outcome; 2]>::try_from(outcomes) else {
-        bail!("not every process has said what it took");
+        bail!("expected results from two child processes");
     };
     Ok(Pair { peer, ours })
 }
 
-fn rows_of(bench: &mut Bench<'_>, guest: &Guest, rounds: &[Round]) {
-    let mut row = |what: &str, peer: &str, unit: &str, target: &str, of: fn(&Round) -> (f64, f64)| {
-        let pairs: Vec<(f64, f64)> = rounds.iter().map(of).collect();
-        bench.rows.pairs(&format!("{}, {what}", guest.name), &pairs, peer, unit, target);
-    };
+fn add_rows(bench: &mut Bench<'_>, guest: &Guest, repetitions: &[Repetition]) {
+    let mut row =
+        |metric: &str, peer: &str, unit: &str, target: &str, select: fn(&Repetition) -> (f64, f64)| {
+            let pairs: Vec<(f64, f64)> = repetitions.iter().map(select).collect();
+            bench.rows.pairs(&format!("{}, {metric}", guest.name), &pairs, peer, unit, target);
+        };
     let (peer, info) = ("without recording", "for information");
     row("recorded, CPU", peer, "CPU s", "<= 1.02", |r| {
         (r.recorded.ours.guest.cpu, r.recorded.peer.guest.cpu)
@@ -137,7 +138,8 @@ fn rows_of(bench: &mut Bench<'_>, guest: &Guest, rounds: &[Round]) {
     row("a snapshot every 100 M, CPU and the wait at its end", peer, "s", info, |r| {
         (r.with_snapshots.ours.guest.wall, r.with_snapshots.peer.guest.wall)
     });
-    // Not the wait at the recording's end, which a replay has not.
+    // Compare CPU time, because the wall-clock time of a recording includes a final wait that a replay does
+    // not have.
     row("replayed, CPU", "recorded", "CPU s", "<= 1", |r| {
         (r.replayed.ours.guest.cpu, r.replayed.peer.guest.cpu)
     });
@@ -146,10 +148,11 @@ fn rows_of(bench: &mut Bench<'_>, guest: &Guest, rounds: &[Round]) {
     });
 }
 
-/// `heddle state` at random icounts of a boot with snapshots: a process each, as a user has it.
+/// Times `heddle state` at random positions in a Linux boot with snapshots. Each seek starts a new process,
+/// as it would for a user.
 pub(super) async fn seek(bench: &mut Bench<'_>, cluster: &Path) -> Result<()> {
     let Some(guest) = bench.linux.clone() else {
-        bench.rows.without(SOUGHT, "the whole replay", "for information", NO_LINUX);
+        bench.rows.skipped(SEEK_ROW, "the whole replay", "for information", NO_LINUX);
         return Ok(());
     };
     let made = bench.recorder.record(&guest, "sought", Sleep::Off, SNAPSHOT_EVERY).await?;
@@ -163,6 +166,6 @@ pub(super) async fn seek(bench: &mut Bench<'_>, cluster: &Path) -> Result<()> {
         times.push(timed(&mut command)?.0.wall);
     }
     let peer = "the whole replay";
-    bench.rows.row(SOUGHT, middle(times), peer, replayed.whole.wall, "s", "for information");
+    bench.rows.row(SEEK_ROW, median(times), peer, replayed.whole.wall, "s", "for information");
     Ok(())
 }

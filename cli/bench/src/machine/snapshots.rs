@@ -1,8 +1,9 @@
-//! What a snapshot costs by the pages that were written since the last: the engine alone.
+//! Measures the cost of a snapshot by the number of pages written since the previous one. No store is
+//! involved.
 
 use super::engine::Guest;
 use crate::Rows;
-use crate::cost::quickest;
+use crate::cost::lowest_quarter_mean;
 use anyhow::{Result, bail, ensure};
 use heddle_cli::commands::record::positions;
 use heddle_proto::manifest::Sleep;
@@ -10,16 +11,16 @@ use heddle_replay_engine::machine::{Exit, Machine, Nobody};
 use heddle_replay_engine::{AsyncQueue, Emulator};
 use std::time::Instant;
 
-/// Dirty pages; the first is what the others are compared with. It is more than lies in a core's
-/// own cache, from where 256 pages take less. Every third page of 256 MiB is more
-/// than the last.
+/// The numbers of dirty pages to measure. The first is the baseline; it exceeds a core's private cache, which
+/// makes 256 pages cheaper per page. The guest writes to every third page, so the largest number still fits
+/// in 256 MiB.
 const PAGES: [u64; 4] = [4096, 16, 256, 16_384];
-/// Pages of all snapshots of a kind, which bounds how many there are.
+/// The total number of pages to save for each entry of [`PAGES`]. It limits the number of snapshots.
 const PAGES_IN_ALL: u64 = 1 << 16;
-/// Behind the reset vector and what the guest does before its first round.
-const BEGINNING: u64 = 100;
+/// An instruction count at which the guest has finished its startup code and entered its loop.
+const LOOP_START: u64 = 100;
 
-/// Snapshots of a machine with 256 MiB, after so many pages were written.
+/// Measures snapshots of a machine with 256 MiB of RAM, for each number of dirty pages.
 pub fn snapshots(rows: &mut Rows) -> Result<()> {
     let fixed = seconds(0)?;
     let mut compared = 0.0;
@@ -40,28 +41,33 @@ pub fn snapshots(rows: &mut Rows) -> Result<()> {
     Ok(())
 }
 
-/// Seconds of a snapshot after `pages` were written, of several the quickest.
+/// Returns the seconds that a snapshot of `pages` dirty pages takes, averaged over the fastest quarter of the
+/// runs.
 fn seconds(pages: u64) -> Result<f64> {
     let machine = Guest::writing(pages).machine()?;
     let mut emulator = Emulator::record(machine, positions(0), Sleep::Off, AsyncQueue::default());
-    // The first has what the guest's beginning writes, too.
-    run_to(emulator.machine_mut(), BEGINNING)?;
+    // Discard the first snapshot, because it also contains the pages that the startup code wrote.
+    run_to(emulator.machine_mut(), LOOP_START)?;
     write_all(emulator.machine_mut(), pages)?;
     emulator.snapshot();
     let count = (PAGES_IN_ALL / pages.max(1)).clamp(12, 101);
     let mut times = vec![];
     for _ in 0..count {
         write_all(emulator.machine_mut(), pages)?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let snapshot = emulator.snapshot();
-        times.push(began.elapsed().as_secs_f64());
-        ensure!(snapshot.blocks.len() as u64 > pages, "{} blocks are too few", snapshot.blocks.len());
+        times.push(started_at.elapsed().as_secs_f64());
+        ensure!(
+            snapshot.blocks.len() as u64 > pages,
+            "the snapshot of {pages} pages has only {} blocks",
+            snapshot.blocks.len()
+        );
     }
-    Ok(quickest(times))
+    Ok(lowest_quarter_mean(times))
 }
 
-/// Has the guest write once to each of its pages, all in a round that it goes over and over:
-/// wherever a round begins, it is five instructions a page and three more.
+/// Runs one iteration of the guest's loop, which writes once to each page. An iteration takes five
+/// instructions per page plus three, wherever it starts.
 fn write_all(machine: &mut Machine, pages: u64) -> Result<()> {
     if pages == 0 {
         return Ok(());
@@ -75,7 +81,7 @@ fn run_to(machine: &mut Machine, until: u64) -> Result<()> {
         match machine.run(until, &mut Nobody) {
             Exit::Budget => return Ok(()),
             Exit::Work => {}
-            other => bail!("the writing guest has stopped: {other:?}"),
+            other => bail!("the writing guest stopped unexpectedly: {other:?}"),
         }
     }
 }
@@ -86,13 +92,13 @@ mod tests {
     use heddle_proto::manifest::Positions;
 
     #[test]
-    fn a_round_writes_to_each_page_once() {
+    fn one_iteration_dirties_each_page() {
         for pages in [1, 16, 4096] {
             let machine = Guest::writing(pages).machine().unwrap();
             let positions =
                 Positions { check_every: 1000, digest_every: 1000, snapshot_every: 0, snapshots_at: vec![] };
             let mut emulator = Emulator::record(machine, positions, Sleep::Off, AsyncQueue::default());
-            run_to(emulator.machine_mut(), BEGINNING).unwrap();
+            run_to(emulator.machine_mut(), LOOP_START).unwrap();
             write_all(emulator.machine_mut(), pages).unwrap();
             emulator.snapshot();
             for _ in 0..3 {

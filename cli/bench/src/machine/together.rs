@@ -1,11 +1,11 @@
-//! Guests side by side: a process each, all on one CPU, which they share by the millisecond.
+//! Runs guests concurrently, each in its own process, on one shared CPU.
 //!
-//! A host gives more or less from second to second, by far more than what recording costs. Those
-//! that run side by side have the same of it, so that the ratio of their CPU time says what they
-//! cost. Nobody is stopped for that: a process that goes on after a stop has all of its threads
-//! woken, and all its timers due at once, which takes a recorder as long as its recording does.
+//! A host's speed varies from second to second by far more than the overhead of recording. Processes that
+//! share a CPU see the same variation, so the ratio of their CPU times is accurate. The kernel does the time
+//! slicing. Stopping and resuming the processes would distort the result, because a resumed process wakes all
+//! of its threads and fires all of its timers, which costs as much as the recording itself.
 
-use super::engine::Mark;
+use super::engine::Milestone;
 use crate::cost::Cost;
 use anyhow::{Context, Result, bail};
 use heddle_cli::args::BenchMachine;
@@ -15,40 +15,40 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// What a process says, a line each.
+/// A message from a child process to the benchmark, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Said {
-    /// It has come to here, and waits until it is told to go on.
-    Mark(Mark),
-    /// It is done.
+pub enum ChildMessage {
+    /// The child has reached a milestone and waits for permission to continue.
+    Milestone(Milestone),
+    /// The child has finished.
     Done(Outcome),
 }
 
-/// What a guest's process took, and what came of it.
+/// The cost and the result of a child process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// From power-on.
+    /// The cost from power-on.
     pub guest: Cost,
-    /// With loading the guest, and storing or fetching its files.
+    /// The cost including loading the guest, and storing or fetching its files.
     pub whole: Cost,
-    /// The last icount.
+    /// The final instruction count.
     pub icount: u64,
-    /// What was recorded, if it was.
+    /// The id of the recording, if the child made one.
     pub recording: Option<String>,
 }
 
-/// A guest's process.
+/// A child process that runs one guest.
 struct Runner {
     process: Child,
-    says: BufReader<ChildStdout>,
-    told: ChildStdin,
-    /// None, while it has more to do.
+    stdout: BufReader<ChildStdout>,
+    stdin: ChildStdin,
+    /// The child's result, or `None` until it has finished.
     outcome: Option<Outcome>,
 }
 
 impl Runner {
     fn start(command: &BenchMachine, cluster: &Path, one: &str) -> Result<Runner> {
-        let program = std::env::current_exe().context("find this program")?;
+        let program = std::env::current_exe().context("cannot find the path of this program")?;
         let mut process = Command::new(program)
             .arg("--cluster")
             .arg(cluster)
@@ -58,69 +58,69 @@ impl Runner {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .with_context(|| format!("start a process for {one}"))?;
-        let (told, says) = (process.stdin.take(), process.stdout.take());
-        let (told, says) = told.zip(says).context("a process's input and output")?;
-        Ok(Runner { process, says: BufReader::new(says), told, outcome: None })
+            .with_context(|| format!("cannot start a process for {one}"))?;
+        let (stdin, stdout) = (process.stdin.take(), process.stdout.take());
+        let (stdin, stdout) = stdin.zip(stdout).context("the child process has no pipes")?;
+        Ok(Runner { process, stdout: BufReader::new(stdout), stdin, outcome: None })
     }
 
-    /// Waits until it has come to its next mark, or is done.
-    fn arrive(&mut self) -> Result<()> {
+    /// Waits until the child reaches its next milestone or finishes.
+    fn wait_for_milestone(&mut self) -> Result<()> {
         let mut line = String::new();
         while self.outcome.is_none() {
             line.clear();
-            if self.says.read_line(&mut line).context("hear a guest's process")? == 0 {
-                bail!("a guest's process has ended early");
+            if self.stdout.read_line(&mut line).context("cannot read from the child process")? == 0 {
+                bail!("the child process exited without a result");
             }
             match serde_json::from_str(&line) {
-                Ok(Said::Mark(_)) => return Ok(()),
-                Ok(Said::Done(outcome)) => self.outcome = Some(outcome),
+                Ok(ChildMessage::Milestone(_)) => return Ok(()),
+                Ok(ChildMessage::Done(outcome)) => self.outcome = Some(outcome),
                 Err(_) => {}
             }
         }
-        self.process.wait().context("wait for a guest's process")?;
+        self.process.wait().context("cannot wait for the child process")?;
         Ok(())
     }
 
-    /// Lets it go on to its next mark.
-    fn go(&mut self) -> Result<()> {
+    /// Lets the child continue to its next milestone.
+    fn resume(&mut self) -> Result<()> {
         match self.outcome {
             Some(_) => Ok(()),
-            None => self.told.write_all(b"\n").context("tell a guest's process to go on"),
+            None => self.stdin.write_all(b"\n").context("cannot write to the child process"),
         }
     }
 }
 
 impl Drop for Runner {
     fn drop(&mut self) {
-        // One that has ended is no error.
+        // Ignore errors, because the child may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Keeps this thread, and what it starts, on some of its CPUs, until it is dropped.
+/// A guard that restricts this thread, and the processes that it starts, to a subset of its CPUs.
 pub struct Pinned(CpuSet);
 
 impl Pinned {
-    /// On one, for guests: CPUs are not as fast as each other.
+    /// Pins to the last CPU. All guests run there, because the CPUs of a host can differ in speed.
     fn to_one() -> Result<Pinned> {
         Pinned::to(|cpu, last| cpu == last)
     }
 
-    /// On the others, for the store, so that what it does takes nothing from a guest's time.
+    /// Pins to all CPUs except the last, so that the store does not compete with the guests.
     pub fn to_others() -> Result<Pinned> {
         Pinned::to(|cpu, last| cpu != last)
     }
 
     fn to(is_wanted: fn(usize, usize) -> bool) -> Result<Pinned> {
-        let all = sched_getaffinity(None).context("ask for the CPUs")?;
+        let all = sched_getaffinity(None).context("cannot read the CPU affinity")?;
         let ours: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).collect();
-        let last = *ours.last().context("no CPU is ours")?;
+        let last = *ours.last().context("the CPU affinity mask is empty")?;
         let mut some = CpuSet::new();
-        // Where there is one, all share it.
+        // On a host with one CPU, the guests and the store have to share it.
         ours.iter().filter(|cpu| ours.len() == 1 || is_wanted(**cpu, last)).for_each(|cpu| some.set(*cpu));
-        sched_setaffinity(None, &some).context("keep to some CPUs")?;
+        sched_setaffinity(None, &some).context("cannot set the CPU affinity")?;
         Ok(Pinned(all))
     }
 }
@@ -131,24 +131,27 @@ impl Drop for Pinned {
     }
 }
 
-/// Runs one process for each of `ones`; what each took. They load their guests one after the other,
-/// run them side by side, and come to their ends one after the other, the last one first: what one
-/// then waits for, it would otherwise have while the others run.
-pub fn together(command: &BenchMachine, cluster: &Path, ones: &[String]) -> Result<Vec<Outcome>> {
+/// Runs one process for each workload, and returns their costs. The processes load their guests one at a time
+/// and then run them concurrently. They finish one at a time, in reverse order, so that the final wait of one
+/// process is not hidden by the run time of another.
+pub fn together(command: &BenchMachine, cluster: &Path, workloads: &[String]) -> Result<Vec<Outcome>> {
     let _pinned = Pinned::to_one()?;
     let mut runners = vec![];
-    for one in ones {
+    for one in workloads {
         let mut runner = Runner::start(command, cluster, one)?;
-        runner.arrive().with_context(|| format!("load {one}"))?;
+        runner.wait_for_milestone().with_context(|| format!("cannot load {one}"))?;
         runners.push(runner);
     }
-    runners.iter_mut().try_for_each(Runner::go)?;
-    for (runner, one) in runners.iter_mut().zip(ones) {
-        runner.arrive().with_context(|| format!("run {one}"))?;
+    runners.iter_mut().try_for_each(Runner::resume)?;
+    for (runner, one) in runners.iter_mut().zip(workloads) {
+        runner.wait_for_milestone().with_context(|| format!("cannot run {one}"))?;
     }
-    for (runner, one) in runners.iter_mut().zip(ones).rev() {
-        runner.go()?;
-        runner.arrive().with_context(|| format!("end {one}"))?;
+    for (runner, one) in runners.iter_mut().zip(workloads).rev() {
+        runner.resume()?;
+        runner.wait_for_milestone().with_context(|| format!("cannot finish {one}"))?;
     }
-    runners.iter_mut().map(|runner| runner.outcome.take().context("a process said too much")).collect()
+    runners
+        .iter_mut()
+        .map(|runner| runner.outcome.take().context("a child process reported an extra milestone"))
+        .collect()
 }

@@ -1,7 +1,7 @@
-//! etcd: puts to its leader, over one HTTP/2 connection.
+//! The etcd baseline: sends puts to the leader over one HTTP/2 connection.
 //!
-//! Only the messages and fields that a put and the search for the leader need, by hand: the
-//! client crate brings a compiler of its own.
+//! The few protobuf messages that it needs are declared here, because the etcd client crate would add a
+//! protobuf compiler to the build.
 
 use super::members::{MEMBERS, Members, free_addresses, until_ready};
 use super::{Load, MESSAGE_BYTES_MAX, Measured, STALL, Timing};
@@ -20,14 +20,16 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-/// What the figures were taken with, for the report.
-pub const ETCD_SETTINGS: &str = "3 members; an answer means synced (fsync) by a majority, as is its default; \
-    --quota-backend-bytes 8 GiB, --max-request-bytes 8 MiB, else defaults; \
-    puts to the leader over one HTTP/2 connection, 4,096 keys in turn";
+/// The etcd settings that are printed with the results.
+pub const ETCD_SETTINGS: &str = "3 members; a put is acknowledged after fsync on a majority (the default); \
+    --quota-backend-bytes 8 GiB, --max-request-bytes 8 MiB, otherwise defaults; \
+    puts to the leader over one HTTP/2 connection, cycling through 4,096 keys";
 
-/// Keys in turn: a small index. Their old values stay, compaction being off by default.
+/// The number of keys that the puts cycle through, which keeps the index small. Old values are retained,
+/// because compaction is off by default.
 const KEYS: usize = 4096;
-/// Bytes of values, old ones included, at which it refuses puts: the most that etcd advises.
+/// The database size, including old values, at which etcd refuses puts. This is the largest size that etcd
+/// recommends.
 const QUOTA_BYTES: u64 = 8 << 30;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -51,37 +53,36 @@ struct StatusRequest {}
 struct StatusResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
-    /// 0: it knows of none.
+    /// The member id of the leader, or 0 if no leader is known.
     #[prost(uint64, tag = "4")]
     leader: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct ResponseHeader {
-    /// Of the member that answers.
+    /// The id of the member that sent the response.
     #[prost(uint64, tag = "2")]
     member_id: u64,
 }
 
-/// Three members that run.
+/// A running etcd cluster with three members.
 ///
-/// - Each keeps the last 100,000 entries in memory besides its database, so all three hold
-///   what was put: a minute at 80 MB/s is some 15 GB. Start anew for a new load.
-/// - Past the quota a run ends in an error.
+/// Each member keeps the last 100,000 entries in memory, so one minute at 80 MB/s uses about 15 GB in total.
+/// Start a new cluster for each load. A run fails if it exceeds the quota.
 pub struct Etcd {
     members: Members,
     channels: Vec<Channel>,
 }
 
 impl Etcd {
-    /// Starts them with their data in `dir` and waits for a leader.
+    /// Starts the members with their data in `dir`, and waits until they have a leader.
     pub async fn start(dir: &Path) -> Result<Etcd> {
         let mut members = Members::in_dir(dir)?;
         let addresses = free_addresses(2 * MEMBERS)?;
         let (clients, peers) = addresses.split_at(MEMBERS);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(i, peer)| format!("etcd-{}=http://{peer}", i + 1)).collect();
-        // So that members of two clusters that got each other's ports would not mix.
+        // A unique token keeps two clusters apart if one of them reuses the other's ports.
         let token = format!("heddle-bench-{}-{}", std::process::id(), peers[0].port());
         for (i, (client, peer)) in clients.iter().zip(peers).enumerate() {
             let name = format!("etcd-{}", i + 1);
@@ -90,14 +91,14 @@ impl Etcd {
             members.start(&name, "etcd", &arguments)?;
         }
         let channels = clients.iter().map(channel).collect::<Result<Vec<_>>>()?;
-        members.wait(async || leader(&channels).await).await.context("start etcd")?;
+        members.wait(async || leader(&channels).await).await.context("cannot start etcd")?;
         Ok(Etcd { members, channels })
     }
 
-    /// Puts, a window at a time, to the one that leads now.
+    /// Sends the load to the current leader and measures it.
     pub async fn run(&self, load: &Load) -> Result<Measured> {
         let leader =
-            until_ready(async || leader(&self.channels).await).await.context("find etcd's leader")?;
+            until_ready(async || leader(&self.channels).await).await.context("cannot find etcd's leader")?;
         let payloads: Arc<[Bytes]> = load.payloads()?.into();
         let next = Arc::new(AtomicUsize::new(0));
         let timing = load.start()?;
@@ -107,17 +108,18 @@ impl Etcd {
         }
         let mut latencies_ms = vec![];
         while let Some(putter) = putters.join_next().await {
-            latencies_ms.extend(putter.context("join a putter")?.context("put to etcd")?);
+            latencies_ms
+                .extend(putter.context("an etcd client task panicked")?.context("cannot put to etcd")?);
         }
         Measured::new(load, latencies_ms)
     }
 
-    /// The process ids of the members.
+    /// Returns the process ids of the members.
     pub fn pids(&self) -> Vec<u32> {
         self.members.pids()
     }
 
-    /// Ends the members, after which their directory can go.
+    /// Kills the members and waits for them to exit, so that their directory can be removed.
     pub async fn stop(self) {
         self.members.stop().await;
     }
@@ -152,7 +154,7 @@ fn arguments(
 }
 
 fn channel(address: &SocketAddr) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).context("address etcd")?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).context("invalid etcd address")?;
     let endpoint = endpoint
         .connect_timeout(Duration::from_secs(2))
         .timeout(STALL)
@@ -173,13 +175,13 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    client.ready().await.context("reach etcd")?;
+    client.ready().await.context("cannot connect to etcd")?;
     let codec = ProstCodec::<Q, A>::default();
     let answer = client.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?;
     Ok(answer.into_inner())
 }
 
-/// The channel to the leader, if all members answer.
+/// Returns the channel to the leader. Fails unless all members respond.
 async fn leader(channels: &[Channel]) -> Result<Channel> {
     let mut leader = None;
     for channel in channels {
@@ -189,10 +191,10 @@ async fn leader(channels: &[Channel]) -> Result<Channel> {
             leader = Some(channel.clone());
         }
     }
-    leader.context("no member leads")
+    leader.context("etcd has no leader")
 }
 
-/// One operation of the window after the other; the latencies of those that count.
+/// Sends one put at a time until the measured interval ends, and returns the recorded latencies.
 async fn put_until_over(
     mut client: Grpc<Channel>,
     payloads: Arc<[Bytes]>,

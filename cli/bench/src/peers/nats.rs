@@ -1,4 +1,4 @@
-//! NATS JetStream: publishing to a stream of three replicas, over one connection to its leader.
+//! The NATS JetStream baseline: publishes to a stream with three replicas, over one connection to its leader.
 
 mod connection;
 
@@ -6,7 +6,7 @@ use super::members::{MEMBERS, Members, free_addresses, until_ready};
 use super::{Load, MESSAGE_BYTES_MAX, Measured, STALL, Timing};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use connection::{Connection, Incoming, Outgoing, Said};
+use connection::{Connection, Incoming, Outgoing, ServerMessage};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::convert::Infallible;
@@ -17,31 +17,32 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// What the figures were taken with, for the report.
+/// The JetStream settings that are printed with the results.
 pub const NATS_SETTINGS: &str = "3 servers, one stream of 3 replicas in files; NOT DURABLE: 2.9 has no setting \
-    to sync (fsync) before it acknowledges, an answer means written by a majority to the page cache; \
-    max_payload 8 MiB, stream of at most 4 GiB that drops its oldest, else defaults; \
+    to fsync before it acknowledges, so a message has only reached the page cache of a majority; \
+    max_payload 8 MiB, stream of at most 4 GiB that drops its oldest messages, otherwise defaults; \
     published to the stream's leader over one TCP connection";
 
-/// At most of the stream, dropping the oldest: a minute at 70 MB/s, and disk for three of it.
+/// The maximum size of the stream, beyond which it drops the oldest messages. This holds a minute at 70 MB/s,
+/// and the disk needs space for three copies.
 const STREAM_BYTES: u64 = 4 << 30;
-/// What a server may use, so that the stream fits with its replication log.
+/// The storage limit of each server, which has space for the stream and its replication log.
 const STORE_BYTES: u64 = 20 << 30;
 
 const SUBJECT: &str = "bench.data";
 const CREATE: &str = "$JS.API.STREAM.CREATE.BENCH";
 const INFO: &str = "$JS.API.STREAM.INFO.BENCH";
-/// JetStream's `err_code` for a stream that isn't there.
+/// JetStream's `err_code` for a stream that does not exist.
 const STREAM_NOT_FOUND: u64 = 10_059;
 
-/// Three servers that run, with a stream.
+/// A running cluster of three NATS servers with one stream.
 pub struct Nats {
     members: Members,
     clients: Vec<SocketAddr>,
 }
 
 impl Nats {
-    /// Starts them with their data in `dir`, creates the stream and waits until it is replicated.
+    /// Starts the servers with their data in `dir`, creates the stream and waits until it is replicated.
     pub async fn start(dir: &Path) -> Result<Nats> {
         let mut members = Members::in_dir(dir)?;
         let addresses = free_addresses(2 * MEMBERS)?;
@@ -50,35 +51,35 @@ impl Nats {
             let name = name(i);
             let file = members.path(&format!("{name}.conf"));
             let config = config(&name, &members.path(&name), client, route, routes);
-            std::fs::write(&file, config).with_context(|| format!("write {}", file.display()))?;
+            std::fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
             members.start(&name, "nats-server", &["--config".into(), file.display().to_string()])?;
         }
         let clients = clients.to_vec();
-        members.wait(async || stream_leader(&clients).await).await.context("start NATS")?;
+        members.wait(async || stream_leader(&clients).await).await.context("cannot start NATS")?;
         Ok(Nats { members, clients })
     }
 
-    /// Publishes, a window at a time, to the server that leads the stream now.
+    /// Sends the load to the stream's current leader and measures it.
     pub async fn run(&self, load: &Load) -> Result<Measured> {
         let leader = until_ready(async || stream_leader(&self.clients).await).await;
-        let leader = leader.context("find the stream's leader")?;
+        let leader = leader.context("cannot find the stream's leader")?;
         let Connection { mut incoming, mut outgoing, inbox } = Connection::open(leader).await?;
         let payloads = load.payloads()?;
-        let flight = Flight {
+        let publisher = Publisher {
             free: Semaphore::new(load.window),
-            window: u32::try_from(load.window).context("a window")?,
+            window: u32::try_from(load.window).context("the window is too large")?,
             is_pong_due: AtomicBool::new(false),
             timing: load.start()?,
         };
         let mut latencies_ms = vec![];
         tokio::select! {
-            published = flight.publish(&mut outgoing, &inbox, &payloads) => published?,
-            failed = flight.acknowledge(&mut incoming, &mut latencies_ms) => match failed? {},
+            published = publisher.publish(&mut outgoing, &inbox, &payloads) => published?,
+            failed = publisher.acknowledge(&mut incoming, &mut latencies_ms) => match failed? {},
         }
         Measured::new(load, latencies_ms)
     }
 
-    /// Ends the servers, after which their directory can go.
+    /// Kills the servers and waits for them to exit, so that their directory can be removed.
     pub async fn stop(self) {
         self.members.stop().await;
     }
@@ -88,7 +89,7 @@ fn name(member: usize) -> String {
     format!("nats-{}", member + 1)
 }
 
-/// NATS reads JSON as its own format.
+/// Returns a server's configuration file. NATS accepts JSON as configuration syntax.
 fn config(
     name: &str,
     store: &Path,
@@ -111,7 +112,8 @@ fn config(
     format!("{value:#}")
 }
 
-/// The address of the stream's leader, if both other replicas follow it; creates the stream.
+/// Returns the address of the stream's leader, and creates the stream if necessary. Fails unless both
+/// followers are up to date.
 async fn stream_leader(clients: &[SocketAddr]) -> Result<SocketAddr> {
     let any = clients.first().context("no servers")?;
     let mut connection = Connection::open(*any).await?;
@@ -125,16 +127,17 @@ async fn stream_leader(clients: &[SocketAddr]) -> Result<SocketAddr> {
         stream = connection.request(CREATE, config.to_string().as_bytes()).await?;
     }
     let (error, cluster) = (&stream["error"], &stream["cluster"]);
-    ensure!(error.is_null(), "JetStream refuses: {error}");
+    ensure!(error.is_null(), "JetStream returned an error: {error}");
     let others = cluster["replicas"].as_array().into_iter().flatten();
     let following = others.filter(|replica| replica["current"] == true).count();
-    ensure!(following + 1 == MEMBERS, "not all replicas follow: {cluster}");
+    ensure!(following + 1 == MEMBERS, "some replicas of the stream are not up to date: {cluster}");
     let leader = cluster["leader"].as_str().context("the stream has no leader")?;
     let at = (0..clients.len()).find(|at| name(*at) == leader);
-    Ok(clients[at.with_context(|| format!("{leader} leads, which is none of ours"))?])
+    Ok(clients
+        [at.with_context(|| format!("the stream's leader {leader} is not a server of this benchmark"))?])
 }
 
-/// JetStream's answer to a record.
+/// JetStream's acknowledgement of a published message.
 #[derive(Deserialize)]
 struct PubAck {
     error: Option<Value>,
@@ -142,24 +145,24 @@ struct PubAck {
     seq: u64,
 }
 
-/// What publishing and acknowledging share.
-struct Flight {
+/// The state that the sending and the receiving half of a run share.
+struct Publisher {
     /// A permit for each operation that may be sent.
     free: Semaphore,
     window: u32,
-    /// The side that hears the ping isn't the one that writes.
+    /// Set by the receiving half when a PING arrives, so that the sending half answers it.
     is_pong_due: AtomicBool,
     timing: Timing,
 }
 
-impl Flight {
-    /// Sends whenever the window has room, until the time is over and all are acknowledged.
+impl Publisher {
+    /// Keeps the window full until the measured interval ends, then waits for the remaining acknowledgements.
     async fn publish(&self, outgoing: &mut Outgoing, inbox: &str, payloads: &[Bytes]) -> Result<()> {
         for payload in payloads.iter().cycle() {
             let permit = match self.free.try_acquire() {
                 Ok(permit) => permit,
                 Err(_) => {
-                    // Nothing more to send for now, so what is in the buffer must not wait.
+                    // The window is full, so flush the buffer before waiting for an acknowledgement.
                     outgoing.flush().await?;
                     self.free.acquire().await?
                 }
@@ -172,37 +175,37 @@ impl Flight {
             if self.is_pong_due.swap(false, Ordering::Relaxed) {
                 outgoing.pong().await?;
             }
-            // The answer brings back when it was sent: the reply's subject is ours to choose.
-            let reply = format!("{inbox}{}", sent.duration_since(self.timing.began()).as_nanos());
+            // Encode the send time in the reply subject, so that the acknowledgement carries it back.
+            let reply = format!("{inbox}{}", sent.duration_since(self.timing.started_at()).as_nanos());
             outgoing.publish(SUBJECT, &reply, payload).await?;
         }
         outgoing.flush().await?;
         let all = timeout(STALL, self.free.acquire_many(self.window)).await;
-        let _all = all.context("records that were never acknowledged")??;
+        let _all = all.context("JetStream did not acknowledge all messages")??;
         Ok(())
     }
 
-    /// Takes acknowledgements for as long as it is polled; ends in an error only.
+    /// Processes acknowledgements until the future is dropped. Returns only on an error.
     async fn acknowledge(&self, incoming: &mut Incoming, latencies_ms: &mut Vec<f64>) -> Result<Infallible> {
         loop {
-            let said = timeout(STALL, incoming.next()).await.context("NATS has gone silent")??;
-            let (subject, body) = match said {
-                Said::Message { subject, body } => (subject, body),
-                Said::Ping => {
+            let message = timeout(STALL, incoming.next()).await.context("NATS stopped responding")??;
+            let (subject, body) = match message {
+                ServerMessage::Message { subject, body } => (subject, body),
+                ServerMessage::Ping => {
                     self.is_pong_due.store(true, Ordering::Relaxed);
                     continue;
                 }
-                Said::Pong => continue,
+                ServerMessage::Pong => continue,
             };
             let now = Instant::now();
-            let ack: PubAck = serde_json::from_slice(&body).context("read an acknowledgement")?;
+            let ack: PubAck = serde_json::from_slice(&body).context("cannot parse an acknowledgement")?;
             if let Some(error) = ack.error {
-                bail!("JetStream refused a record: {error}");
+                bail!("JetStream refused a message: {error}");
             }
-            ensure!(ack.seq > 0, "an acknowledgement without a place in the stream");
+            ensure!(ack.seq > 0, "an acknowledgement has no sequence number");
             let sent = subject.rsplit('.').next().and_then(|nanos| nanos.parse::<u64>().ok());
-            let sent = Duration::from_nanos(sent.context("an acknowledgement of nothing we sent")?);
-            self.timing.take(self.timing.began() + sent, now, latencies_ms);
+            let sent = Duration::from_nanos(sent.context("an acknowledgement has an unknown subject")?);
+            self.timing.take(self.timing.started_at() + sent, now, latencies_ms);
             self.free.add_permits(1);
         }
     }

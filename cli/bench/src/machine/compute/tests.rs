@@ -1,4 +1,4 @@
-//! What `bench.c` computes, in Rust, and that both come to the same.
+//! Checks the benchmark guest against a Rust model of `bench.c`.
 
 use super::super::engine::{Guest, bare};
 use super::checksum;
@@ -10,7 +10,7 @@ const NODES: u64 = 256;
 const EDITS: usize = 16;
 const ALPHABET: &[u8; 32] = b"0123456789 loom heddle. weft. +\n";
 
-/// The states of the scan, as `seen` counts them.
+/// The states of the text scanner, which are also the indexes into `Model::seen`.
 #[derive(Clone, Copy)]
 enum State {
     Gap,
@@ -27,7 +27,7 @@ struct Model {
     left: [[u32; SIDE]; SIDE],
     right: [[u32; SIDE]; SIDE],
     product: [[u32; SIDE]; SIDE],
-    /// Each node's key, and its place in memory.
+    /// The key of each list node, and the node's index in the guest's memory.
     list: Vec<(u64, u64)>,
     number: u64,
     total: u64,
@@ -54,18 +54,18 @@ impl Model {
         }
         for i in 0..SIDE {
             for j in 0..SIDE {
-                model.left[i][j] = model.draw() as u32;
-                model.right[i][j] = model.draw() as u32;
+                model.left[i][j] = model.next_random() as u32;
+                model.right[i][j] = model.next_random() as u32;
             }
         }
         for i in 0..NODES {
-            let key = model.draw();
+            let key = model.next_random();
             model.list.insert(0, (key, i * 167 % NODES));
         }
         model
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_random(&mut self) -> u64 {
         self.seed ^= self.seed << 13;
         self.seed ^= self.seed >> 7;
         self.seed ^= self.seed << 17;
@@ -73,7 +73,7 @@ impl Model {
     }
 
     fn letter(&mut self) -> u8 {
-        ALPHABET[(self.draw() & 31) as usize]
+        ALPHABET[(self.next_random() & 31) as usize]
     }
 
     fn crc(&self, from: u32) -> u32 {
@@ -105,7 +105,7 @@ impl Model {
         }
         self.list.sort_by_key(|(key, _)| *key);
         let step =
-            |sum: u64, (key, place): &(u64, u64)| sum.wrapping_mul(31).wrapping_add((key >> 7) ^ place);
+            |sum: u64, (key, index): &(u64, u64)| sum.wrapping_mul(31).wrapping_add((key >> 7) ^ index);
         self.list.iter().fold(0, step)
     }
 
@@ -158,7 +158,7 @@ impl Model {
             sum = mix(sum, self.walk());
             sum = mix(sum, self.scan());
             for _ in 0..EDITS {
-                let at = (self.draw() % TEXT as u64) as usize;
+                let at = (self.next_random() % TEXT as u64) as usize;
                 self.text[at] = self.letter();
             }
         }
@@ -176,8 +176,9 @@ fn mix(sum: u64, value: u64) -> u64 {
 }
 
 #[test]
-fn the_guest_computes_what_the_same_does_in_rust() {
-    // From the same C on the host and, of 2 iterations, on QEMU: model and machine can't be wrong together.
+fn guest_checksum_matches_rust_model() {
+    // The expected checksums come from compiling `bench.c` for the host, and QEMU confirmed the one for 2
+    // iterations. A bug that the model and the machine share therefore cannot pass.
     let cases =
         [(0, 0), (1, 0xb9b5_e957_f25b_b023), (2, 0xcd49_9527_115d_9510), (100, 0xf6be_2e14_1fbf_a823)];
     for (iterations, expected) in cases {
@@ -188,7 +189,7 @@ fn the_guest_computes_what_the_same_does_in_rust() {
 }
 
 #[test]
-fn a_nap_is_a_second_and_few_instructions() {
+fn each_sleep_takes_one_second_and_few_instructions() {
     let mut sleeper = Bare::new(Guest::idle(60).machine().unwrap(), 0);
     assert_eq!(sleeper.run(200_000), Pause::Off);
     let slept = sleeper.machine().virtual_now();
@@ -196,7 +197,7 @@ fn a_nap_is_a_second_and_few_instructions() {
 }
 
 #[test]
-fn a_console_without_a_checksum_is_an_error() {
+fn rejects_console_without_checksum() {
     assert_eq!(checksum("x\r\nchecksum 00000000000000ff\r\n").unwrap(), 255);
     assert!(checksum("check").unwrap_err().to_string().contains("no checksum"));
     assert!(checksum("checksum x").is_err());
