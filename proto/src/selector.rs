@@ -151,7 +151,7 @@ fn parse_number(key: &str, text: &str) -> Result<u64, UnitError> {
 /// Returns the number in the value of a label or field. Only digits with at most one unit letter qualify, so that
 /// a label such as `commit=1234b` is not mistaken for a size.
 fn numeric_value(key: &str, value: &str) -> Option<u64> {
-    let digits = value.strip_suffix(|last| "kmgtKMGT".contains(last)).unwrap_or(value);
+    let digits = value.strip_suffix(|last: char| "kmgtKMGT".contains(last)).unwrap_or(value);
     parse_number(key, value).ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 

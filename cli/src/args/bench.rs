@@ -27,10 +27,10 @@ pub struct BenchMachine {
     /// Run only this part of the benchmark (repeatable). By default, all parts run.
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("speed").help("Instructions per second"),
-        PossibleValue::new("snapshots").help("Time to save and restore a snapshot"),
-        PossibleValue::new("boot").help("Time to boot Linux"),
+        PossibleValue::new("snapshots").help("Time to take a snapshot"),
+        PossibleValue::new("boot").help("Time to record a Linux boot"),
         PossibleValue::new("recording").help("CPU overhead of recording and replay"),
-        PossibleValue::new("idle").help("Cost of recording an idle guest"),
+        PossibleValue::new("idle").help("Time to replay an idle guest"),
         PossibleValue::new("seek").help("Time to reach a position in a recording"),
     ])]
     pub part: Vec<String>,
@@ -58,7 +58,7 @@ pub struct BenchQemu {
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("recording").help("Overhead of recording and replay, compared with plain QEMU"),
         PossibleValue::new("spans").help("Speedup from replaying spans in parallel"),
-        PossibleValue::new("many").help("Many guests that are recorded at the same time"),
+        PossibleValue::new("many").help("Speedup from replaying several recordings at the same time"),
         PossibleValue::new("stored").help("Stored size of a long log"),
     ])]
     pub part: Vec<String>,
@@ -88,9 +88,9 @@ pub struct BenchStore {
     /// Run only this part of the benchmark (repeatable). By default, all parts run.
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("peers").help("Append throughput, compared with etcd and NATS JetStream"),
-        PossibleValue::new("steady").help("Appends under sustained load"),
+        PossibleValue::new("steady").help("Bytes written to disk while old recordings are deleted"),
         PossibleValue::new("many").help("Many recordings that are written at the same time"),
-        PossibleValue::new("open").help("Time to open a large store"),
+        PossibleValue::new("open").help("Time to restart a replica of a large store, and to seek in it"),
         PossibleValue::new("grown").help("A large store, compared with a small one"),
         PossibleValue::new("night").help("Cost of storing memory pages over a night of Linux boots"),
     ])]
@@ -115,7 +115,7 @@ pub struct BenchStore {
     #[arg(long = "stored-gib", alias = "gib", default_value_t = 4, value_name = "GIB")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub gib: u64,
-    /// Number of Linux boots that the part `night` simulates. Their memory pages are shortened to save disk space.
+    /// Number of Linux boots that the part `night` simulates. Their memory pages are mostly zeros, to save disk space.
     #[arg(long, default_value_t = 500, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(20..))]
     pub boots: u64,
 }

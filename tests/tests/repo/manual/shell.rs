@@ -21,7 +21,7 @@ pub fn heddle_commands(line: &str) -> Vec<SimpleCommand> {
     lexer.read_list();
     let heddle_command = |command: SimpleCommand| {
         let arguments = &command.words[first_argument(&command.words)?..];
-        Some(SimpleCommand { words: [&["heddle".into()], arguments].concat(), error: command.error })
+        Some(SimpleCommand { words: [&["heddle".to_string()][..], arguments].concat(), error: command.error })
     };
     lexer.commands.into_iter().filter_map(heddle_command).collect()
 }
