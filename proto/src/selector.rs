@@ -62,11 +62,18 @@ enum Test {
 
 /// The error for a selector with an invalid term.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error(
-    "{term:?} is not a valid selector: expected KEY=VALUE, KEY!=VALUE, KEY in (A,B), KEY notin (A,B), KEY, !KEY, KEY>N or KEY<N"
-)]
+#[error("{term:?} is not a valid selector: {reason}")]
 pub struct BadSelector {
     term: String,
+    reason: Reason,
+}
+
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+enum Reason {
+    #[error("expected KEY=VALUE, KEY!=VALUE, KEY in (A,B), KEY notin (A,B), KEY, !KEY, KEY>N or KEY<N")]
+    Syntax,
+    #[error(transparent)]
+    Bound(UnitError),
 }
 
 impl FromStr for Selector {
@@ -104,7 +111,7 @@ fn split_terms(text: &str) -> Vec<&str> {
 
 fn parse_term(text: &str) -> Result<Term, BadSelector> {
     let term = text.trim();
-    let invalid = || BadSelector { term: term.into() };
+    let invalid = || BadSelector { term: term.into(), reason: Reason::Syntax };
     let with_key = |key: &str, test| {
         let key = key.trim();
         let is_key = !key.is_empty() && !key.contains(|c: char| c.is_whitespace() || "!=<>()".contains(c));
@@ -125,7 +132,8 @@ fn parse_term(text: &str) -> Result<Term, BadSelector> {
             None => with_key(key, Test::In(values(rest.strip_prefix("==").unwrap_or(&rest[1..])))),
         },
         Some((key, rest)) => {
-            let bound = parse_bound(key.trim(), rest[1..].trim()).map_err(|_| invalid())?;
+            let bound = parse_bound(key.trim(), rest[1..].trim())
+                .map_err(|error| BadSelector { reason: Reason::Bound(error), ..invalid() })?;
             with_key(key, if rest.starts_with('>') { Test::Above(bound) } else { Test::Below(bound) })
         }
         None => match term.strip_prefix('!') {
@@ -289,6 +297,12 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Selector>().unwrap().to_string(), expected);
         }
+    }
+
+    #[test]
+    fn error_names_the_expected_unit() {
+        let error = "age<5K".parse::<Selector>().unwrap_err().to_string();
+        assert!(error.contains("\"5K\" is not a duration"), "{error}");
     }
 
     #[test]
