@@ -6,7 +6,6 @@
 //! the world decides, [`replay`] when the log does.
 #![forbid(unsafe_code)]
 
-pub mod bare;
 pub mod builds;
 pub mod checks;
 pub mod debugger;
@@ -25,6 +24,7 @@ pub mod replay;
 pub mod replayer;
 pub mod role;
 pub mod schedule;
+pub mod standalone;
 pub mod state;
 pub mod stored;
 pub mod timer;
@@ -36,3 +36,6 @@ pub use page_tree::BlockSource;
 pub use queue::AsyncQueue;
 pub use replayer::{EventSource, LogEnd, Replayer};
 pub use state::{Snapshot, snapshot_blocks};
+
+// TEMPORARY: the old module path, until all callers use the new one.
+pub use standalone as bare;

@@ -11,7 +11,7 @@ mod disks;
 mod machine;
 mod network;
 
-use super::allowed::refusals;
+use super::allowlist::refusals;
 use super::log::Dialect;
 use super::options::{
     DRIVE_LETTERS, FILES, FLAGS, GONE_IN_10, LEFT_OUT, LIVE, PLAIN, REFUSED, is_own_firmware,
@@ -540,5 +540,4 @@ const MIPS_TIMER: &str =
 const TCG: &str = "only TCG counts instructions: the guest runs on that, and slower";
 
 #[cfg(test)]
-#[path = "command/tests.rs"]
 mod tests;

@@ -456,5 +456,4 @@ pub fn encode(out: &mut Vec<u8>, icount: &mut u64, events: &[Event]) -> Result<(
 }
 
 #[cfg(test)]
-#[path = "log/tests.rs"]
 mod tests;

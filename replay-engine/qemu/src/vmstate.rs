@@ -18,17 +18,17 @@
 
 mod assemble;
 mod description;
-mod dispatches;
-mod live;
+mod dispatch_count;
 mod loading;
+mod undescribed;
 
 pub use assemble::{WithoutRam, assemble};
 use description::{Description, description, page_size};
 use heddle_proto::Hash;
-use live::Table;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use undescribed::Table;
 
 /// A page of guest RAM.
 pub const PAGE: usize = 4096;
@@ -548,5 +548,4 @@ pub fn digest<'b>(
 }
 
 #[cfg(test)]
-#[path = "vmstate/tests.rs"]
 mod tests;

@@ -10,9 +10,9 @@
 //! events of that icount have happened and an interrupt has been taken: pc is then the
 //! instruction that runs next, which is what somebody who steps wants to see.
 
-mod memory;
 pub mod registers;
 mod session;
+mod snapshot_cache;
 
 pub use crate::machine::lookout::{AccessKind, Found, Watchpoint};
 pub use session::{Session, Stop};

@@ -1,6 +1,6 @@
 //! The session: one live replay, and the ways to move it.
 
-use super::memory::Memory;
+use super::snapshot_cache::Memory;
 use super::{Found, Origin, Points};
 use crate::emulator::{Emulator, Step};
 use crate::machine::Machine;

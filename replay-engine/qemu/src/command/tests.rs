@@ -1,7 +1,7 @@
 //! What becomes of command lines.
 
 use super::*;
-use crate::allowed::check;
+use crate::allowlist::check;
 use crate::recorded::{arguments, isolated};
 use heddle_proto::QemuSpec;
 

@@ -334,5 +334,4 @@ fn is_mark(value: &str, mark: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "allowed/tests.rs"]
 mod tests;
