@@ -1,6 +1,7 @@
-# The bench's guest begins here. Its parameters are where they can be patched: iterations, naps
-# of a second, pages. With pages it does nothing else than to write to so many, every third one,
-# over and over: 5 instructions a page and 3 more each time. There has to be memory for them.
+# The entry point of the benchmark guest. The host patches three parameters at a fixed offset: the
+# number of iterations, the number of one-second sleeps, and a page count N. If N is not zero, the
+# guest does nothing but write to N pages, spaced three pages apart, in an endless loop. Each pass
+# takes 5 * N + 3 instructions. The guest's RAM must be large enough for these pages.
     .section .start
     .globl _start, parameters
 _start:

@@ -1,8 +1,8 @@
-/* The guest of `heddle bench machine`: integer work as programs do it, or naps.
+/* The guest of `heddle bench machine`. It runs a typical integer workload, or sleeps.
  *
- * An iteration hashes a text with a table, multiplies matrices, gives a linked list new keys,
- * sorts and walks it, and scans the text with a state machine. Every result goes into one
- * checksum, which is printed. cli/src/bench/machine/compute.rs has the same in Rust. */
+ * Each iteration computes a table-driven CRC of a text, multiplies matrices, rekeys, sorts and
+ * walks a linked list, and scans the text with a state machine. All results go into one checksum,
+ * which the guest prints. cli/bench/src/machine/compute.rs implements the same workload in Rust. */
 
 typedef unsigned long u64;
 typedef unsigned int u32;
@@ -12,15 +12,15 @@ typedef unsigned char u8;
 #define TEST (*(volatile u32 *)0x100000UL)
 #define MTIMECMP (*(volatile u64 *)0x2004000UL)
 #define MTIME (*(volatile u64 *)0x200bff8UL)
-#define TICKS 10000000UL /* of the timer, a second */
-#define MTIE 128UL       /* in mie */
+#define TICKS 10000000UL /* timer ticks per second */
+#define MTIE 128UL       /* the timer interrupt's bit in mie */
 
 #define TEXT 4096
 #define SIDE 16
 #define NODES 256
 #define EDITS 16
 
-/* bench-start.S has them at a fixed offset, where they are patched. */
+/* bench-start.S defines the parameters at a fixed offset, where the host patches them. */
 extern volatile u64 parameters[3];
 
 static u64 seed;
@@ -37,7 +37,7 @@ static u64 mix(u64 sum, u64 value) {
     return sum ^ sum >> 29;
 }
 
-/* ---- a table: CRC-32 of the text ---- */
+/* ---- table-driven CRC-32 of the text ---- */
 static const u8 alphabet[32] = "0123456789 loom heddle. weft. +\n";
 static u8 text[TEXT];
 static u32 table[256];
@@ -110,7 +110,7 @@ static u64 walk(void) {
     return sum;
 }
 
-/* ---- a state machine: words, numbers and fractions of the text ---- */
+/* ---- a state machine that scans the text for words, numbers and fractions ---- */
 enum state { GAP, WORD, NUMBER, FRACTION, BAD, STATES };
 enum kind { DIGIT, LETTER, DOT, SPACE, OTHER };
 static u64 number, total, seen[STATES];
@@ -187,7 +187,7 @@ static void prepare(void) {
             right[i][j] = draw();
         }
     for (u32 i = 0; i < NODES; i++) {
-        /* Odd, so that each comes once, far from the one before. */
+        /* The odd stride visits every node once, and keeps consecutive nodes far apart. */
         struct node *node = &nodes[i * 167 % NODES];
         node->key = draw();
         node->next = list;
@@ -214,7 +214,7 @@ static u64 compute(u64 iterations) {
 static void nap(void) {
     u64 until = MTIME + TICKS;
     MTIMECMP = until;
-    /* Interrupts stay off: the timer only ends the wait. */
+    /* Interrupts stay globally disabled, so the timer ends WFI without a trap. */
     asm volatile("csrs mie, %0" ::"r"(MTIE));
     while (MTIME < until) asm volatile("wfi");
 }

@@ -1,5 +1,6 @@
-/* A flat image from the start of RAM. No page has both code and what is written to, as in
- * programs of an operating system: else stores would outdate the code beside them. What follows the stack is written to for the snapshots. */
+/* A flat image that is loaded at the start of RAM. As in ordinary programs, code and writable data
+ * are in separate pages, because a store would otherwise invalidate the decoded code in its page.
+ * The snapshot benchmark writes to the memory after the stack. */
 ENTRY(_start)
 SECTIONS {
     . = 0x80000000;

@@ -1,9 +1,8 @@
-/* The bundled guest: does what makes replay hard, and prints what came of it.
+/* The default guest. It exercises the features that make replay difficult, and prints the results.
  *
- * Timer interrupts, WFI (so that the clock warps), RTC reads, disk reads and
- * writes whose completions race timers, console input, translations that the
- * TLB has and the page table has no more, and how often another thread had to
- * kick this hart out of its run. Every line printed depends on all of it. */
+ * It uses timer interrupts, WFI (so that the clock warps), RTC reads, disk requests whose
+ * completions race with timers, console input, stale TLB entries, and the number of times that
+ * another thread kicked this hart. Every line of output depends on all of these. */
 
 typedef unsigned long u64;
 typedef unsigned int u32;
@@ -33,7 +32,7 @@ typedef unsigned char u8;
 #define TAG_INPUT 3
 
 static volatile u64 timer_fired, timer_late, disk_done, disk_at, input_seen;
-static volatile u64 order; /* which came first, round after round */
+static volatile u64 order; /* the order in which the interrupts arrived */
 static u64 sum = 0x6865646c65UL;
 static u64 words[WORDS];
 static volatile char line[64];
@@ -141,7 +140,7 @@ static void timer_in(u64 ticks) {
     REG64(MTIMECMP) = REG64(MTIME) + ticks;
 }
 
-/* ---- a translation that outlives its page-table entry ---- */
+/* ---- stale TLB entries ---- */
 static u64 root[512] __attribute__((aligned(4096)));
 static u64 middle[512] __attribute__((aligned(4096)));
 static u64 leaf[512] __attribute__((aligned(4096)));
@@ -149,7 +148,7 @@ static u64 pages[3][512] __attribute__((aligned(4096)));
 
 static void paging_init(void) {
     u64 va = 0x40000000UL;
-    csr_write(pmpaddr0, ~0UL); /* S-mode may access all */
+    csr_write(pmpaddr0, ~0UL); /* allow S-mode to access all memory */
     csr_write(pmpcfg0, 0x1f);
     root[va >> 30 & 511] = (u64)middle >> 12 << 10 | 1;
     middle[va >> 21 & 511] = (u64)leaf >> 12 << 10 | 1;
@@ -182,7 +181,7 @@ static void stale_round(u64 round) {
         pages[1][slot] = ~sum + round;
         map(slot, (slot + round) & 1);
         u64 a = read_translated(va + slot * 4096 + slot * 8);
-        map(slot, (slot + round + 1) & 1); /* no sfence: the old translation may stay */
+        map(slot, (slot + round + 1) & 1); /* without sfence, the TLB may keep the old mapping */
         u64 b = read_translated(va + slot * 4096 + slot * 8);
         mix(a * 3 + b);
     }
@@ -203,7 +202,7 @@ static void compute(u64 passes) {
     }
 }
 
-/* Sum and bit tricks over bytes, as text and checksum code has them. */
+/* Computes a CRC-32 bit by bit, to exercise byte loads and bit operations. */
 static void bytes(u64 len) {
     u32 crc = ~0U;
     for (u64 i = 0; i < len; i++) {
@@ -218,14 +217,14 @@ static u64 rtc_read(void) {
     return low | (u64)REG32(RTC + 4) << 32;
 }
 
-/* `size`, the fourth register at entry, is zero after a boot. Tests that want a
- * short run put rounds << 8 | passes there. */
+/* `size`, the fourth register at entry, is zero after a normal boot. Tests set it to
+ * rounds << 8 | passes to shorten the run. */
 int main(u64 hart, u64 tree, u64 info, u64 size) {
     (void)hart, (void)tree, (void)info;
     u64 rounds = size ? size >> 8 : ROUNDS, passes = size ? size & 255 : PASSES;
     puts_("loom: a guest that is hard to replay\n");
-    *(volatile u8 *)(UART + 2) = 1; /* FIFO on */
-    *(volatile u8 *)(UART + 1) = 1; /* receive interrupt */
+    *(volatile u8 *)(UART + 2) = 1; /* enable the FIFO */
+    *(volatile u8 *)(UART + 1) = 1; /* enable the receive interrupt */
     REG32(PLIC + 4 * 1) = 1;
     REG32(PLIC + 4 * 10) = 1;
     REG32(PLIC + 0x2000) = 1 << 1 | 1 << 10;
@@ -240,7 +239,7 @@ int main(u64 hart, u64 tree, u64 info, u64 size) {
     for (u64 round = 0; round < rounds; round++) {
         compute(passes);
 
-        /* A completion races a timer while the hart spins. */
+        /* Race a disk completion against a timer while the hart spins. */
         timer_in(40 + (sum & 255));
         disk_start(0, sum >> 9 & 1023, 1 + (sum & 7));
         u64 spins = 0;
@@ -249,7 +248,7 @@ int main(u64 hart, u64 tree, u64 info, u64 size) {
         mix(spins);
         bytes(size ? 64 : sizeof sector_bytes);
 
-        /* And once more while it sleeps. */
+        /* Repeat the race while the hart sleeps in WFI. */
         timer_in(3000 + (sum & 4095));
         disk_start(1, 1024 + round * 8, 8);
         u64 wakes = 0;

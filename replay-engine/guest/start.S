@@ -1,4 +1,4 @@
-/* Entry, trap vector, and one hart's stack. Machine mode throughout. */
+/* The entry point, trap vector and stack for a single hart. All code runs in machine mode. */
     .section .text.start
     .globl _start
 _start:

@@ -1,4 +1,4 @@
-@ The self-test guest for QEMU's arm virt machine: what tick.S is for x86.
+@ The self-test guest for QEMU's arm virt machine. It is a port of tick.S.
     .set UART, 0x09000000
     .set RTC, 0x09010000
     .set GICD, 0x08000000
@@ -13,7 +13,7 @@
     .text
     .globl _start
 _start:
-    @ The virtual timer's interrupt reaches the CPU, and wakes it without being taken.
+    @ Route the virtual timer's interrupt to the CPU. It stays masked, so it only ends WFI.
     ldr  r0, =GICD
     mov  r1, #1
     str  r1, [r0]
@@ -27,9 +27,9 @@ _start:
     adr  r0, up
     bl   print
     mov  r10, #ROUNDS
-    mov  r11, #0                @ the sum
+    mov  r11, #0                @ the checksum
 round:
-    @ The timer, 5 ms from now, and sleep until it comes.
+    @ Set the timer to fire in 5 ms, and sleep until it does.
     ldr  r0, =PERIOD
     mcr  p15, 0, r0, c14, c3, 0
     mov  r0, #1
@@ -37,11 +37,11 @@ round:
     wfi
     mov  r0, #0
     mcr  p15, 0, r0, c14, c3, 1
-    @ A read of the host's clock.
+    @ Read the RTC, which reads the host's clock.
     ldr  r0, =RTC
     ldr  r1, [r0]
     add  r11, r11, r1, lsr #30
-    @ Computing: a pass over 256 KiB.
+    @ Do some computation: one pass over 256 KiB of memory.
     ldr  r0, =work
     ldr  r1, =65536
     ldr  r2, =1664525
@@ -52,7 +52,7 @@ round:
     str  r11, [r0], #4
     subs r1, r1, #1
     bne  1b
-    @ Whatever was typed goes into the sum, too.
+    @ Add any console input to the checksum.
     ldr  r0, [r9, #0x18]
     tst  r0, #0x10
     bne  2f

@@ -1,4 +1,4 @@
-# The self-test guest for QEMU's aarch64 virt machine: what tick.S is for x86.
+# The self-test guest for QEMU's aarch64 virt machine. It is a port of tick.S.
     .set UART, 0x09000000
     .set RTC, 0x09010000
     .set GICD, 0x08000000
@@ -10,7 +10,7 @@
     .text
     .globl _start
 _start:
-    // The virtual timer's interrupt reaches the CPU, and wakes it without being taken.
+    // Route the virtual timer's interrupt to the CPU. It stays masked, so it only ends WFI.
     ldr  x0, =GICD
     mov  w1, #1
     str  w1, [x0]
@@ -24,20 +24,20 @@ _start:
     adr  x0, up
     bl   print
     mov  w20, #ROUNDS
-    mov  w21, #0                // the sum
+    mov  w21, #0                // the checksum
 round:
-    // The timer, 5 ms from now, and sleep until it comes.
+    // Set the timer to fire in 5 ms, and sleep until it does.
     ldr  x0, =PERIOD
     msr  cntv_tval_el0, x0
     mov  x0, #1
     msr  cntv_ctl_el0, x0
     wfi
     msr  cntv_ctl_el0, xzr
-    // A read of the host's clock.
+    // Read the RTC, which reads the host's clock.
     ldr  x0, =RTC
     ldr  w1, [x0]
     add  w21, w21, w1, lsr #30
-    // Computing: a pass over 256 KiB.
+    // Do some computation: one pass over 256 KiB of memory.
     ldr  x0, =work
     ldr  w1, =65536
     ldr  w2, =1664525
@@ -48,7 +48,7 @@ round:
     str  w21, [x0], #4
     subs w1, w1, #1
     b.ne 1b
-    // Whatever was typed goes into the sum, too.
+    // Add any console input to the checksum.
     ldr  w0, [x19, #0x18]
     tbnz w0, #4, 2f
     ldr  w0, [x19]

@@ -1,4 +1,4 @@
-# The self-test guest for QEMU's riscv64 virt machine: what tick.S is for x86.
+# The self-test guest for QEMU's riscv64 virt machine. It is a port of tick.S.
     .set UART, 0x10000000
     .set RTC, 0x101000
     .set FINISHER, 0x100000
@@ -16,9 +16,9 @@ _start:
     la   a0, up
     call print
     li   s0, ROUNDS
-    li   s1, 0                  # the sum
+    li   s1, 0                  # the checksum
 round:
-    # The timer, 5 ms from now, and sleep until it comes.
+    # Set the timer to fire in 5 ms, and sleep until it does.
     li   t0, MTIME
     ld   t1, 0(t0)
     li   t2, PERIOD
@@ -30,12 +30,12 @@ round:
     csrsi mstatus, 8
     wfi
     csrci mstatus, 8
-    # A read of the host's clock.
+    # Read the RTC, which reads the host's clock.
     li   t0, RTC
     lw   t1, 0(t0)
     srli t1, t1, 30
     add  s1, s1, t1
-    # Computing: a pass over 256 KiB.
+    # Do some computation: one pass over 256 KiB of memory.
     la   t0, work
     li   t1, 65536
     li   t2, 1664525
@@ -48,7 +48,7 @@ round:
     addi t0, t0, 4
     addi t1, t1, -1
     bnez t1, 1b
-    # Whatever was typed goes into the sum, too.
+    # Add any console input to the checksum.
     li   t0, UART
     lbu  t1, 5(t0)
     andi t1, t1, 1
@@ -98,7 +98,7 @@ put:
 
     .balign 4
 timer:
-    # Once: the next round sets it again.
+    # Disable the timer interrupt until the next round enables it again.
     csrw mie, zero
     mret
 

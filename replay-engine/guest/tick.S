@@ -1,6 +1,6 @@
-# The self-test guest for QEMU on x86: a multiboot program that does, in a second, what
-# replays stumble over: timer interrupts out of HLT (warp), reads of the host's clock,
-# serial output and input, computing over memory, and a switch-off by ACPI.
+# The self-test guest for QEMU on x86. This multiboot program runs for about a second and exercises
+# the features that often break replays: timer interrupts that end HLT (clock warp), reads of the
+# host's clock, serial input and output, computation over memory, and an ACPI power-off.
     .code32
     .section .multiboot, "a"
     .long 0x1BADB002, 0x00000003, -(0x1BADB002 + 0x00000003)
@@ -19,7 +19,7 @@ _start:
     movw %ax, %ds
     movw %ax, %es
     movw %ax, %ss
-    # Every vector ends at once but the timer's, 32.
+    # Point every vector at a handler that returns immediately, except the timer's vector, 32.
     movl $idt, %edi
     movl $256, %ecx
 2:  movl $ignore, %eax
@@ -29,7 +29,7 @@ _start:
     movl $timer, %eax
     call gate
     lidt idt_pointer
-    # Both PICs: vectors 32 and 40, everything masked but the timer.
+    # Map the two PICs to vectors 32 and 40, and mask every interrupt except the timer.
     movl $pic, %esi
 3:  movzbl (%esi), %edx
     testl %edx, %edx
@@ -38,14 +38,14 @@ _start:
     outb %al, %dx
     addl $2, %esi
     jmp 3b
-    # The PIT at 200 Hz.
+    # Program the PIT to tick at 200 Hz.
 4:  movb $0x34, %al
     outb %al, $0x43
     movb $(5966 & 255), %al
     outb %al, $0x40
     movb $(5966 >> 8), %al
     outb %al, $0x40
-    # The UART's FIFO on.
+    # Enable the UART's FIFO.
     movw $COM1 + 2, %dx
     movb $1, %al
     outb %al, %dx
@@ -56,13 +56,13 @@ round:
     sti
     hlt
     cli
-    # A read of the host's clock.
+    # Read the RTC, which reads the host's clock.
     xorb %al, %al
     outb %al, $0x70
     inb $0x71, %al
     movzbl %al, %eax
     addl %eax, sum
-    # Computing: a pass over 256 KiB.
+    # Do some computation: one pass over 256 KiB of memory.
     movl $work, %edi
     movl $65536, %ecx
     movl sum, %eax
@@ -73,7 +73,7 @@ round:
     addl $4, %edi
     loop 5b
     movl %eax, sum
-    # Whatever was typed goes into the sum, too.
+    # Add any console input to the checksum.
     movw $COM1 + 5, %dx
     inb %dx, %al
     testb $1, %al
@@ -99,7 +99,7 @@ round:
     loop 7b
     movl $done, %esi
     call print
-    # ACPI: PIIX4's PM1a control block, S5.
+    # Power off by writing ACPI sleep state S5 to the PIIX4's PM1a control block.
     movw $0x604, %dx
     movw $0x2000, %ax
     outw %ax, %dx

@@ -1,37 +1,39 @@
-//! Builds of the built-in machine: each of its versions, and ones with a planted fault, for tests
-//! and the demo of the hunt.
+//! Emulator builds of the built-in machine.
+//!
+//! A build is a machine version, optionally with an injected fault. Tests and the `hunt` demo use faults to
+//! provoke a divergence.
 
 use crate::machine::MachineVersion;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// One bit of one register flips after so many instructions.
+/// An injected fault that flips one bit of one register at a given icount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     /// The first icount at which the state differs.
     pub icount: u64,
-    /// x1 to x31.
+    /// The number of the integer register, from 1 to 31.
     pub register: u8,
-    /// 0 to 63.
+    /// The bit to flip, from 0 to 63.
     pub bit: u8,
 }
 
-/// A build a node can run.
+/// A variant of the built-in emulator that a node can run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Build {
-    /// Which of the machines.
+    /// The machine version.
     pub machine: MachineVersion,
-    /// What makes it differ from the real one.
+    /// The injected fault, if any.
     pub fault: Option<Fault>,
 }
 
-/// The name is not one of a build this binary has.
+/// The error for a build name that this binary does not provide.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("no build {0:?} here; this binary has {known}, each also as BUILD+flip:ICOUNT:xN:BIT", known = known())]
+#[error("unknown emulator build {0:?}; available builds: {known} (append +flip:ICOUNT:xN:BIT to inject a fault)", known = available_builds())]
 pub struct UnknownBuild(String);
 
-fn known() -> String {
+fn available_builds() -> String {
     MachineVersion::all().map(MachineVersion::build).collect::<Vec<_>>().join(", ")
 }
 

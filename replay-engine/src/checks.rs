@@ -1,26 +1,29 @@
-//! The running check and the history digest.
+//! The running checksum and the history digest.
+//!
+//! Both depend on the whole execution so far, so they reveal a divergence even if the machine states become
+//! equal again later.
 
 use crate::machine::hart::Hart;
 use heddle_proto::{Body, Event, Hash, QemuEvent};
 use serde::{Deserialize, Serialize};
 
-/// What chains an execution's past to its present.
+/// Checksums that accumulate over an execution.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checks {
-    /// pc and registers, folded at every event and fixed position.
+    /// A checksum of the pc and registers, updated at every event and every check position.
     pub running: u64,
     /// The history digest at the last digest position.
     pub history: Hash,
-    /// The events since then, chained.
-    pub since: Hash,
+    /// A hash chain of the events since the last digest position.
+    pub recent_events: Hash,
 }
 
 impl Checks {
-    /// An event happens while the hart is in this state.
+    /// Adds `event` and the current registers of `hart` to the checksums.
     pub fn event(&mut self, event: &Event, hart: &Hart) {
         self.fold(hart);
         let mut bytes = Vec::with_capacity(64);
-        bytes.extend_from_slice(&self.since.0);
+        bytes.extend_from_slice(&self.recent_events.0);
         bytes.extend_from_slice(&event.icount.to_le_bytes());
         bytes.extend_from_slice(&[event.body.code(), event.role as u8]);
         match &event.body {
@@ -37,21 +40,22 @@ impl Checks {
                 | QemuEvent::CharRead { data, .. }
                 | QemuEvent::Random { data, .. },
             ) => bytes.extend_from_slice(data),
-            // QEMU's other events never happen on this hart.
+            // The built-in machine never produces QEMU's other events.
             Body::Qemu(_) | Body::Checkpoint(_) | Body::Check { .. } | Body::Digest { .. } | Body::End => {}
         }
-        self.since = Hash::of(&bytes);
+        self.recent_events = Hash::of(&bytes);
     }
 
-    /// Folds pc and registers in.
+    /// Mixes the pc and registers of `hart` into the running checksum.
     pub fn fold(&mut self, hart: &Hart) {
         self.running = (self.running.rotate_left(9) ^ hart.fold()).wrapping_mul(0x2545_f491_4f6c_dd1d);
     }
 
-    /// A digest position: chains `root` in and returns the history digest.
+    /// Extends the history digest with the state digest `root` and the events since the previous call, and
+    /// returns the new value.
     pub fn digest(&mut self, root: Hash) -> Hash {
-        self.history = Hash::of(&[self.history.0, self.since.0, root.0].concat());
-        self.since = Hash::ZERO;
+        self.history = Hash::of(&[self.history.0, self.recent_events.0, root.0].concat());
+        self.recent_events = Hash::ZERO;
         self.history
     }
 }

@@ -1,8 +1,9 @@
-//! The emulator: a machine, its log, and the sites where the two roles meet.
+//! The emulator: a machine, its event log, and the checkpoints that recording and replay share.
 //!
-//! Both roles step the same emulator, one at a time: two threads under a lock,
-//! or a seeded schedule in one thread. What they do is the same in record and in
-//! replay; only who decides differs: the world, or the log.
+//! The vCPU role and the iothread role step the same emulator, one at a time. They run either on two threads
+//! that share a lock, or on one thread under a seeded schedule. Both roles do the same work in a recording
+//! and in a replay. The difference is that a recording takes its input from the host, and a replay takes it
+//! from the log.
 
 use crate::builds::{Build, Fault};
 use crate::checks::Checks;
@@ -23,33 +24,33 @@ use heddle_proto::{
 };
 use serde_json::Value;
 
-/// The real world, as a recording sees it.
+/// The host's sources of non-determinism during a recording.
 pub trait World {
-    /// A clock, in nanoseconds. Each call may give a later value, never an earlier one.
+    /// Reads `clock`, in nanoseconds. Successive values must not decrease.
     fn now(&mut self, clock: ClockKind) -> i64;
-    /// Fills `out` with bytes that nobody can guess.
+    /// Fills `out` with unpredictable random bytes.
     fn entropy(&mut self, out: &mut [u8]);
-    /// Whether the vCPU should leave its run soon, for the other role.
+    /// Returns whether the vCPU should stop executing soon, so that the iothread can run.
     fn must_exit(&mut self) -> bool;
 }
 
-/// What a step came to.
+/// The result of one step of the vCPU or the iothread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Something was done; step again.
+    /// The step made progress, and the caller should step again.
     Continue,
-    /// Nothing to do until the other role or the world has done something.
+    /// This role has nothing to do until the other role runs or new input arrives.
     Wait,
     /// The execution has ended.
     Ended,
 }
 
-/// The log, on either side.
+/// The event log, which is either being written or being read.
 #[expect(clippy::large_enum_variant, reason = "one per emulator, never moved around")]
 pub enum Log {
-    /// Events are written as they happen.
+    /// Writes events as they happen.
     Recorder(Recorder),
-    /// Events are taken as they were written.
+    /// Reads events in their recorded order.
     Replayer(Replayer),
 }
 
@@ -57,26 +58,26 @@ pub enum Log {
 pub struct Emulator {
     pub(crate) machine: Machine,
     pub(crate) log: Log,
-    pub(crate) rest: Rest,
+    pub(crate) control: Rest,
     pub(crate) checks: Checks,
     pub(crate) positions: Positions,
     tree: StateTree,
-    /// Captured at these icounts too, without a mark in the log.
+    /// Additional icounts at which to take a snapshot. These snapshots add no events to the log.
     capture_at: Vec<u64>,
-    /// The replay ends at the next capture.
-    hands_back: bool,
+    /// Whether the replay ends at its next snapshot, so that another node can continue from there.
+    ends_at_snapshot: bool,
     snapshots: Vec<Snapshot>,
     pub(crate) fault: Option<Fault>,
     sleep: Sleep,
     pub(crate) has_ended: bool,
-    /// Where the bounded slice of guest code began.
+    /// The icount at which the vCPU's current time slice started.
     pub(crate) slice_start: u64,
     from: Position,
     final_digest: Option<Hash>,
 }
 
 impl Emulator {
-    /// A guest about to be recorded from power-on.
+    /// Creates an emulator that records `machine` from power-on.
     pub fn record(mut machine: Machine, positions: Positions, sleep: Sleep, queue: AsyncQueue) -> Emulator {
         if positions.snapshot_every == 0 && positions.snapshots_at.is_empty() {
             machine.ram.forget_files();
@@ -85,7 +86,7 @@ impl Emulator {
         Emulator::new(machine, log, positions, sleep, Build::default())
     }
 
-    /// A guest about to be replayed from power-on.
+    /// Creates an emulator that replays `machine` from power-on.
     pub fn replay(
         machine: Machine,
         replayer: Replayer,
@@ -101,12 +102,12 @@ impl Emulator {
         Emulator {
             machine,
             log,
-            rest: Rest { warp: Warp::default(), is_started: false },
+            control: Rest { warp: Warp::default(), is_started: false },
             checks: Checks::default(),
             positions,
             tree,
             capture_at: vec![],
-            hands_back: false,
+            ends_at_snapshot: false,
             snapshots: vec![],
             fault: build.fault,
             sleep,
@@ -117,67 +118,72 @@ impl Emulator {
         }
     }
 
-    /// Puts a snapshot's state in, before the first step.
+    /// Restores the snapshot with the hash `root` and returns its position. Must be called before the first
+    /// step.
     pub fn restore(&mut self, root: Hash, source: &mut dyn BlockSource) -> Result<Position, String> {
         let restored = self.tree.restore(&mut self.machine, root, source)?;
-        self.rest = restored.rest;
+        self.control = restored.rest;
         self.checks = restored.checks;
         self.from = restored.position;
-        // A fault at or before the snapshot is not in the recorded state.
+        // A fault at or before the snapshot's icount is never injected, because the snapshot holds the
+        // recorded state.
         self.fault = self.fault.filter(|fault| fault.icount > restored.position.icount);
         Ok(restored.position)
     }
 
-    /// Captures snapshots at these icounts, ascending, without marks in the log.
+    /// Requests a snapshot at each of `icounts`, which must be in ascending order. These snapshots add no
+    /// events to the log.
     pub fn capture_at(&mut self, icounts: Vec<u64>) {
         self.capture_at = icounts;
     }
 
-    /// Ends the replay soon, at the next place where a snapshot can stand, and captures one there.
-    pub fn hand_back(&mut self) {
+    /// Makes the replay take a snapshot at the next check position and end there, so that another node can
+    /// continue it.
+    pub fn request_handoff(&mut self) {
         let every = self.positions.check_every.max(1);
         self.capture_at = vec![(self.machine.icount / every + 1).saturating_mul(every)];
-        self.hands_back = true;
+        self.ends_at_snapshot = true;
     }
 
-    /// The machine.
+    /// Returns the machine.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// The machine, for lockstep runs and console output.
+    /// Returns the machine mutably, for lockstep comparison and for taking console output.
     pub fn machine_mut(&mut self) -> &mut Machine {
         &mut self.machine
     }
 
-    /// The page trees and the emulator's own state.
-    pub fn parts(&self) -> (&StateTree, &Rest) {
-        (&self.tree, &self.rest)
+    /// Returns the state tree and the emulator state that is not part of the machine.
+    pub fn state_tree(&self) -> (&StateTree, &Rest) {
+        (&self.tree, &self.control)
     }
 
-    /// The digest of the state now.
+    /// Returns the digest of the current state.
     pub fn digest(&mut self) -> Hash {
-        self.tree.digest(&mut self.machine, &self.rest)
+        self.tree.digest(&mut self.machine, &self.control)
     }
 
-    /// The parts that the digest is made of, by name, each with its hash.
+    /// Returns the name and hash of each component of the state digest.
     pub fn leaves(&mut self) -> Vec<(String, Hash)> {
         self.digest();
-        self.tree.leaf_hashes(&self.machine, &self.rest)
+        self.tree.leaf_hashes(&self.machine, &self.control)
     }
 
-    /// The values of those that are no memory: harts, devices, timers.
+    /// Returns the name and value of each state component except RAM and disks: harts, devices and timers.
     pub fn leaf_values(&self) -> Vec<(String, Value)> {
-        leaf_values(&self.machine, &self.rest)
+        leaf_values(&self.machine, &self.control)
     }
 
-    /// A snapshot of the state now, without a mark in the log: the new blocks since the last.
+    /// Takes a snapshot without adding an event to the log. The snapshot contains only the blocks that
+    /// changed since the previous one.
     pub fn snapshot(&mut self) -> Snapshot {
         let event = self.position().event;
-        self.tree.snapshot(&mut self.machine, &self.rest, self.checks, event)
+        self.tree.snapshot(&mut self.machine, &self.control, self.checks, event)
     }
 
-    /// Where the execution stands.
+    /// Returns the current icount and the index of the next event.
     pub fn position(&self) -> Position {
         let event = match &self.log {
             Log::Recorder(recorder) => recorder.index(),
@@ -186,12 +192,12 @@ impl Emulator {
         Position { icount: self.machine.icount(), event }
     }
 
-    /// Whether the execution has ended.
+    /// Returns whether the execution has ended.
     pub fn has_ended(&self) -> bool {
         self.has_ended
     }
 
-    /// Recorded events since the last call.
+    /// Removes and returns the events recorded since the last call.
     pub fn take_events(&mut self) -> Vec<Event> {
         match &mut self.log {
             Log::Recorder(recorder) => recorder.take_events(),
@@ -199,22 +205,22 @@ impl Emulator {
         }
     }
 
-    /// Snapshots since the last call.
+    /// Removes and returns the snapshots taken since the last call.
     pub fn take_snapshots(&mut self) -> Vec<Snapshot> {
         std::mem::take(&mut self.snapshots)
     }
 
-    /// When the iothread has something to do, by clock.
+    /// Returns the time on `clock` at which its next timer expires.
     pub fn deadline(&self, clock: TimerClock) -> Option<i64> {
         self.machine.timers.deadline(clock)
     }
 
-    /// Whether the vCPU has nothing to execute.
+    /// Returns whether the vCPU has nothing to execute.
     pub fn is_idle(&self) -> bool {
         self.machine.is_idle()
     }
 
-    /// The replayer, in a replay.
+    /// Returns the replayer, or `None` during a recording.
     pub fn replayer(&mut self) -> Option<&mut Replayer> {
         match &mut self.log {
             Log::Recorder(_) => None,
@@ -222,7 +228,7 @@ impl Emulator {
         }
     }
 
-    /// Ends the replay as stalled: a watchdog saw no progress.
+    /// Ends the replay with a stall divergence. A watchdog calls this when it sees no progress.
     pub fn stall(&mut self, waiting_for: &str) {
         let (pc, icount) = (self.machine.hart().pc, self.machine.icount());
         let found = Side { what: waiting_for.into(), role: None, icount };
@@ -232,15 +238,16 @@ impl Emulator {
         self.has_ended = true;
     }
 
-    /// Ends the replay without a verdict.
-    pub fn give_up(&mut self, why: &str) {
+    /// Ends the replay with the error `reason` instead of a verdict.
+    pub fn abort(&mut self, reason: &str) {
         if let Log::Replayer(replayer) = &mut self.log {
-            replayer.finish(ReplayEnd::Failed(why.into()));
+            replayer.finish(ReplayEnd::Failed(reason.into()));
         }
         self.has_ended = true;
     }
 
-    /// Ends the replay where it stands, as a match: it was asked to come this far.
+    /// Ends the replay at its current position with a match. Used when the replay has reached the position
+    /// that was requested.
     pub fn conclude(&mut self) {
         if let Log::Replayer(replayer) = &mut self.log {
             replayer.finish(ReplayEnd::Match);
@@ -248,7 +255,7 @@ impl Emulator {
         self.has_ended = true;
     }
 
-    /// The verdict of an ended replay; an error means: could not tell.
+    /// Returns the verdict of a replay that has ended, or an error if the replay could not reach a verdict.
     pub fn verdict(&mut self) -> Result<Verdict, String> {
         let (to, from) = (self.position(), self.from);
         let digest = self.final_digest.unwrap_or_else(|| self.digest());
@@ -258,7 +265,7 @@ impl Emulator {
         let outcome = match replayer.outcome() {
             Some(ReplayEnd::Match) => Outcome::Match,
             Some(ReplayEnd::Diverged(divergence)) => {
-                // It ended there, so it is still that hart's turn.
+                // The replay stopped at the divergence, so the current hart is the one that diverged.
                 let hart = self.machine.named_hart();
                 Outcome::Diverged(Box::new(Divergence { hart, ..(**divergence).clone() }))
             }
@@ -276,7 +283,7 @@ impl Emulator {
             checkpoints: replayer.checkpoints(),
             digest: Some(digest),
             coverage: COVERAGE.into(),
-            proof: if from == Position::default() && replayer.goes_to_the_end() {
+            proof: if from == Position::default() && replayer.covers_end_of_log() {
                 Proof::Whole
             } else {
                 Proof::Spans
@@ -288,19 +295,19 @@ impl Emulator {
         self.machine.hart.pc
     }
 
-    /// Notes an event that just happened in the checks.
-    fn note(&mut self, event: &Event) {
+    /// Adds an event that has just happened to the checksums.
+    fn add_to_checks(&mut self, event: &Event) {
         self.checks.event(event, &self.machine.hart);
     }
 
-    /// A checkpoint: its event, then the async queue, flushed here on this role.
+    /// Records or consumes a checkpoint event, and then runs the pending async events on the current role.
     pub(crate) fn pass_checkpoint(&mut self, kind: CheckpointKind, world: &mut dyn World) {
         let icount = self.machine.icount;
         let event = match &mut self.log {
             Log::Recorder(recorder) => recorder.event(icount, Body::Checkpoint(kind)),
             Log::Replayer(replayer) => replayer.take_checkpoint(),
         };
-        self.note(&event);
+        self.add_to_checks(&event);
         self.flush_async_events(world);
     }
 
@@ -312,20 +319,20 @@ impl Emulator {
                 _ => false,
             };
             if has_run {
-                self.note(&event);
+                self.add_to_checks(&event);
                 self.feed_entropy(world);
             } else {
                 let pc = self.pc();
                 match &mut self.log {
-                    // A completion for a request that a device reset has dropped.
+                    // The event completes a request that a device reset has discarded.
                     Log::Recorder(_) => {}
-                    Log::Replayer(replayer) => return replayer.no_such_async(&event, pc),
+                    Log::Replayer(replayer) => return replayer.diverge_on_unmatched_async(&event, pc),
                 }
             }
         }
     }
 
-    /// What a bottom half has asked of the world's entropy is answered at once, on its role.
+    /// Supplies the random bytes that a bottom half has requested, immediately and on the same role.
     fn feed_entropy(&mut self, world: &mut dyn World) {
         while let Some(bytes) = self.machine.entropy_wanted() {
             let (icount, pc) = (self.machine.icount, self.pc());
@@ -343,7 +350,7 @@ impl Emulator {
             if let Body::Qemu(QemuEvent::Random { data, .. }) = &event.body {
                 self.machine.give_entropy(data);
             }
-            self.note(&event);
+            self.add_to_checks(&event);
         }
     }
 
@@ -368,20 +375,22 @@ impl Emulator {
         }
     }
 
-    /// A recorded clock, read at the vCPU's icount by whichever role runs.
+    /// Reads `clock` and records the value, or replays the recorded value. The event has the vCPU's icount,
+    /// whichever role reads the clock.
     fn read_clock(&mut self, clock: ClockKind, world: &mut dyn World) -> i64 {
         let icount = self.machine.icount;
-        let mut tape = Tape { log: &mut self.log, checks: &mut self.checks, world };
-        tape.read_clock(clock, self.machine.virtual_now(), icount, &self.machine.hart)
+        let mut clocks = LoggedClocks { log: &mut self.log, checks: &mut self.checks, world };
+        clocks.read_clock(clock, self.machine.virtual_now(), icount, &self.machine.hart)
     }
 
-    /// iothread: the machine's first checkpoint.
+    /// Runs the `Init` checkpoint, which is the first event of every log. Called on the iothread.
     pub(crate) fn start(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::Init, world);
-        self.rest.is_started = true;
+        self.control.is_started = true;
     }
 
-    /// iothread, when every vCPU is idle: notes VirtualRt and arms the warp timer.
+    /// Starts a clock warp by reading VirtualRt and arming the warp timer. Called on the iothread when all
+    /// vCPUs are idle.
     pub(crate) fn start_warp_timer(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockWarpStart, world);
         if !self.machine.is_idle() {
@@ -391,7 +400,7 @@ impl Emulator {
         match self.sleep {
             Sleep::On => {
                 let now = self.read_clock(ClockKind::VirtualRt, world);
-                let start = *self.rest.warp.start.get_or_insert(now);
+                let start = *self.control.warp.start.get_or_insert(now);
                 if let Some(deadline) = deadline {
                     let due =
                         start.saturating_add(deadline.saturating_sub(self.machine.virtual_now()).max(0));
@@ -400,50 +409,52 @@ impl Emulator {
             }
             Sleep::Off if self.machine.has_outstanding() => {}
             Sleep::Off => {
-                self.rest.warp.start = Some(self.machine.virtual_now());
-                self.rest.warp.jump = deadline;
-                self.rest.warp.wake = deadline.is_some();
+                self.control.warp.start = Some(self.machine.virtual_now());
+                self.control.warp.jump = deadline;
+                self.control.warp.wake = deadline.is_some();
             }
         }
     }
 
-    /// vCPU, before guest code runs again: adds the idle time to the bias.
+    /// Ends a clock warp by adding the idle time to the virtual clock's bias. Called on the vCPU thread
+    /// before guest code runs again.
     pub(crate) fn account_warp_timer(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockWarpAccount, world);
-        if let Some(start) = self.rest.warp.start {
+        if let Some(start) = self.control.warp.start {
             let idle = match self.sleep {
                 Sleep::On => self.read_clock(ClockKind::VirtualRt, world).saturating_sub(start),
                 Sleep::Off => {
-                    self.rest.warp.jump.map_or(0, |to| to.saturating_sub(self.machine.virtual_now()))
+                    self.control.warp.jump.map_or(0, |to| to.saturating_sub(self.machine.virtual_now()))
                 }
             };
             // The virtual clock never goes backwards.
             self.machine.clock.bias = self.machine.clock.bias.saturating_add(idle.max(0));
         }
         self.machine.timers.disarm(TimerClock::VirtualRt, TimerId::Warp);
-        self.rest.warp = Warp::default();
+        self.control.warp = Warp::default();
         self.machine.take_kick();
         self.slice_start = self.machine.icount;
     }
 
-    /// vCPU: the virtual clock's timers are due.
+    /// Runs the expired timers of the virtual clock. Called on the vCPU thread.
     pub(crate) fn run_virtual_timers(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockVirtual, world);
         self.machine.run_virtual_timers();
-        // A guest with a timer that ticks comes by here often enough.
+        // This checkpoint starts a new time slice, so a guest with a periodic timer needs no extra
+        // checkpoints.
         self.slice_start = self.machine.icount;
     }
 
-    /// iothread: VirtualRt's timers are due.
+    /// Runs the expired timers of the VirtualRt clock. Called on the iothread.
     pub(crate) fn run_virtual_rt_timers(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockVirtualRt, world);
         let now = self.read_clock(ClockKind::VirtualRt, world);
         while let Some(TimerId::Warp) = self.machine.timers.take_expired(TimerClock::VirtualRt, now) {
-            self.rest.warp.wake = true;
+            self.control.warp.wake = true;
         }
     }
 
-    /// iothread: the host clock's timers are due.
+    /// Runs the expired timers of the host clock. Called on the iothread.
     pub(crate) fn run_host_timers(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockHost, world);
         let now = self.read_clock(ClockKind::Host, world);
@@ -452,20 +463,21 @@ impl Emulator {
         }
     }
 
-    /// iothread: the machine is switched off from outside.
-    pub(crate) fn switch_off(&mut self, code: u16, world: &mut dyn World) {
+    /// Powers the machine off at the host's request. Called on the iothread.
+    pub(crate) fn power_off(&mut self, code: u16, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::Shutdown, world);
         self.end(code);
     }
 
-    /// Whether idle time may be warped over now.
+    /// Returns whether a clock warp may start now.
     pub(crate) fn may_warp(&self) -> bool {
         self.sleep == Sleep::On || !self.machine.has_outstanding()
     }
 
-    /// Whether the vCPU must account before guest code may run.
+    /// Returns whether the vCPU must run the `ClockWarpAccount` checkpoint before it executes more guest
+    /// code.
     pub(crate) fn must_account(&self) -> bool {
-        self.rest.warp.start.is_some() || self.rest.warp.wake || self.machine.hart.kick_pending
+        self.control.warp.start.is_some() || self.control.warp.wake || self.machine.hart.kick_pending
     }
 
     pub(crate) fn virtual_timer_is_due(&self) -> bool {
@@ -473,13 +485,14 @@ impl Emulator {
         deadline.is_some_and(|deadline| deadline <= self.machine.virtual_now())
     }
 
-    /// Runs the guest to `until`, or to the next fixed position, fault or deadline.
+    /// Runs the guest to icount `until`. Stops earlier at the next check or snapshot position, injected fault
+    /// or timer deadline.
     pub(crate) fn run_guest(&mut self, until: u64, world: &mut dyn World) {
-        self.run_guest_about(until, until, world);
+        self.run_guest_with_soft_limit(until, until, world);
     }
 
-    /// The same, but `enough` are enough, and some more do no harm.
-    pub(crate) fn run_guest_about(&mut self, enough: u64, until: u64, world: &mut dyn World) {
+    /// Like [`Emulator::run_guest`], but may also stop at any convenient icount from `soft_limit` onwards.
+    pub(crate) fn run_guest_with_soft_limit(&mut self, soft_limit: u64, until: u64, world: &mut dyn World) {
         let before = self.machine.icount;
         let mut until = until.min(self.positions.next_after(before));
         if let Some(at) = self.capture_at.iter().copied().find(|at| *at > before) {
@@ -491,22 +504,22 @@ impl Emulator {
         if let Some(deadline) = self.machine.timers.deadline(TimerClock::Virtual) {
             until = until.min(self.machine.clock.icount_at(deadline));
         }
-        let mut tape = Tape { log: &mut self.log, checks: &mut self.checks, world };
-        self.machine.run_about(enough, until, &mut tape);
+        let mut clocks = LoggedClocks { log: &mut self.log, checks: &mut self.checks, world };
+        self.machine.run_about(soft_limit, until, &mut clocks);
         if self.machine.icount > before {
             if let Log::Replayer(replayer) = &mut self.log {
                 replayer.progress();
             }
-            self.arrive();
+            self.handle_reached_icount();
         }
         if let Some(code) = self.machine.shutdown {
             self.end(code);
         }
     }
 
-    /// The vCPU has just reached an icount by executing: a planted fault, a fixed
-    /// position, a capture, in this order.
-    fn arrive(&mut self) {
+    /// Handles the icount that the vCPU has just reached. In this order, it injects the fault, emits check
+    /// and digest events, and takes a snapshot, if each is due.
+    fn handle_reached_icount(&mut self) {
         let icount = self.machine.icount;
         if let Some(fault) = self.fault.filter(|fault| fault.icount == icount) {
             self.machine.hart.x[fault.register as usize & 31] ^= 1 << fault.bit;
@@ -514,32 +527,32 @@ impl Emulator {
         let is_fixed = icount % self.positions.check_every == 0 || self.positions.is_digest(icount);
         if is_fixed {
             self.checks.fold(&self.machine.hart);
-            self.mark(Body::Check { value: self.checks.running, output: self.machine.output() });
+            self.record_or_verify(Body::Check { value: self.checks.running, output: self.machine.output() });
             if self.positions.is_digest(icount) {
-                self.mark_digest();
+                self.record_or_verify_digest();
             }
         }
         let is_snapshot = self.positions.is_snapshot(icount) && matches!(self.log, Log::Recorder(_));
         if is_snapshot || self.capture_at.binary_search(&icount).is_ok() {
             let event = self.position().event;
-            let snapshot = self.tree.snapshot(&mut self.machine, &self.rest, self.checks, event);
+            let snapshot = self.tree.snapshot(&mut self.machine, &self.control, self.checks, event);
             self.snapshots.push(snapshot);
-            let has_left = matches!(&self.log, Log::Replayer(replayer) if replayer.outcome().is_some());
-            if self.hands_back && !has_left {
+            let has_outcome = matches!(&self.log, Log::Replayer(replayer) if replayer.outcome().is_some());
+            if self.ends_at_snapshot && !has_outcome {
                 self.conclude();
             }
         }
     }
 
-    fn mark_digest(&mut self) -> Hash {
+    fn record_or_verify_digest(&mut self) -> Hash {
         let root = self.digest();
         let history = self.checks.digest(root);
-        self.mark(Body::Digest { root, history });
+        self.record_or_verify(Body::Digest { root, history });
         root
     }
 
-    /// Writes a mark, or compares it with the log's.
-    fn mark(&mut self, body: Body) -> Option<Event> {
+    /// Appends `body` to the log in a recording, or compares it with the log's next event in a replay.
+    fn record_or_verify(&mut self, body: Body) -> Option<Event> {
         let (icount, pc) = (self.machine.icount, self.pc());
         match &mut self.log {
             Log::Recorder(recorder) => Some(recorder.event(icount, body)),
@@ -547,32 +560,33 @@ impl Emulator {
         }
     }
 
-    /// The guest is off: final marks, and the end of the log.
+    /// Ends the execution after power-off, by recording or verifying the final shutdown, digest and end
+    /// events.
     pub(crate) fn end(&mut self, code: u16) {
         let pc = self.pc();
         self.machine.shutdown = Some(code);
-        if let Some(event) = self.mark(Body::Shutdown { code }) {
-            self.note(&event);
-            self.final_digest = Some(self.mark_digest());
-            self.mark(Body::End);
+        if let Some(event) = self.record_or_verify(Body::Shutdown { code }) {
+            self.add_to_checks(&event);
+            self.final_digest = Some(self.record_or_verify_digest());
+            self.record_or_verify(Body::End);
         }
         if let Log::Replayer(replayer) = &mut self.log
             && replayer.outcome().is_none()
         {
-            replayer.expect_nothing(pc);
+            replayer.expect_end_of_log(pc);
         }
         self.has_ended = true;
     }
 }
 
-/// The log as a running machine sees it.
-struct Tape<'a> {
+/// Records or replays the clock reads that the machine makes while it executes guest code.
+struct LoggedClocks<'a> {
     log: &'a mut Log,
     checks: &'a mut Checks,
     world: &'a mut dyn World,
 }
 
-impl Outside for Tape<'_> {
+impl Outside for LoggedClocks<'_> {
     fn read_clock(&mut self, clock: ClockKind, _: i64, icount: u64, hart: &Hart) -> i64 {
         let (event, value) = match self.log {
             Log::Recorder(recorder) => {

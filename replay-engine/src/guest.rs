@@ -1,38 +1,40 @@
-//! The bundled guest: an embedded default that does what makes replay hard.
+//! The guest programs that are embedded in the binary.
+//!
+//! The default guest, `loom`, exercises the features that make deterministic replay difficult.
 
 use crate::machine::loader::Images;
 use bytes::Bytes;
 use heddle_proto::Hash;
 use heddle_proto::manifest::{Image, MachineSpec, Sleep};
 
-/// The guest's ELF; `guest/build` rebuilds it.
+/// The ELF file of the default guest. `guest/build` rebuilds it.
 pub const LOOM_ELF: &[u8] = include_bytes!("../guest/loom.elf");
-/// The self-test guest for QEMU on x86, a multiboot program; `guest/build-tick` rebuilds it.
+/// The self-test guest for QEMU on x86, a multiboot program. `guest/build-tick` rebuilds it.
 pub const TICK_ELF: &[u8] = include_bytes!("../guest/tick.elf");
-/// The same for QEMU's riscv64 virt machine.
+/// The self-test guest for QEMU's riscv64 virt machine.
 pub const TICK_RISCV_ELF: &[u8] = include_bytes!("../guest/tick-riscv.elf");
-/// The same for QEMU's aarch64 virt machine.
+/// The self-test guest for QEMU's aarch64 virt machine.
 pub const TICK_ARM64_ELF: &[u8] = include_bytes!("../guest/tick-arm64.elf");
-/// The same for QEMU's arm virt machine.
+/// The self-test guest for QEMU's arm virt machine.
 pub const TICK_ARM_ELF: &[u8] = include_bytes!("../guest/tick-arm.elf");
-/// The guest of `heddle bench machine`, a flat image for the start of RAM, with its parameters
-/// where `guest/bench-start.S` says; `guest/build-bench` rebuilds it.
+/// The guest of `heddle bench machine`, a flat image to load at the start of RAM. `guest/bench-start.S`
+/// defines the location of its parameters, and `guest/build-bench` rebuilds it.
 pub const BENCH_BIN: &[u8] = include_bytes!("../guest/bench.bin");
-/// Bytes of the bundled guest's disk, which it reads and writes.
+/// The size of the disk that the default guest reads and writes.
 const DISK_BYTES: usize = 1 << 20;
 
-/// The guest's disk: the same bytes every time.
+/// Returns the default guest's disk image, which is pseudo-random with a fixed seed.
 pub fn disk() -> Vec<u8> {
     let mut rng = crate::schedule::Seeded::new(7);
     (0..DISK_BYTES / 8).flat_map(|_| rng.draw().to_le_bytes()).collect()
 }
 
-/// The guest's files.
+/// Returns the default guest's kernel and disk images.
 pub fn images() -> Images {
     Images { kernel: Some(Bytes::from(LOOM_ELF)), drives: vec![Bytes::from(disk())], ..Images::default() }
 }
 
-/// The machine it runs on; images are named, with hashes, but without block indexes.
+/// Returns the default guest's machine configuration. Its images have names and hashes, but no block indexes.
 pub fn spec() -> MachineSpec {
     let image = |name: &str, bytes: &[u8]| Image {
         hash: Hash::of(bytes),
@@ -56,8 +58,8 @@ pub fn spec() -> MachineSpec {
     }
 }
 
-/// The machine at power-on with the guest cut short, for tests: so many rounds, each
-/// of so many compute passes (each about 150,000 instructions).
+/// Builds a machine that runs a shortened default guest, for tests. The guest runs `rounds` rounds of
+/// `passes` compute passes, and a pass takes about 150,000 instructions.
 pub fn short(rounds: u64, passes: u64) -> Result<crate::machine::Machine, crate::machine::loader::LoadError> {
     let mut machine =
         crate::machine::loader::build(crate::machine::MachineVersion::NEWEST, &spec(), &images())?;

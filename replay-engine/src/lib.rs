@@ -1,9 +1,8 @@
-//! The seed of Heddle: clocks, checkpoints, recorder, replayer, judge and the
-//! built-in machine.
+//! Heddle's record/replay engine: clocks, checkpoints, the recorder, the replayer and the built-in machine.
 //!
-//! Everything but [`io`] is sans-I/O: it opens nothing, waits for nothing and
-//! asks no clock. Start at [`emulator`], which both roles step: [`record`] when
-//! the world decides, [`replay`] when the log does.
+//! Only [`io`] opens files, blocks or reads a host clock. Start reading at [`emulator`], which the vCPU
+//! thread and the iothread both step. [`record`] has their steps for a recording, where input comes from the
+//! host, and [`replay`] has their steps for a replay, where input comes from the log.
 #![forbid(unsafe_code)]
 
 pub mod builds;

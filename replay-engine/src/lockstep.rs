@@ -1,5 +1,5 @@
-//! Two replays of one log side by side, compared as they go: finds the first
-//! icount at which their states differ, and names what differs.
+//! Runs two replays of one log in lockstep, to find the first icount at which their states differ and to
+//! report the differences.
 
 use crate::emulator::Emulator;
 use crate::machine::disasm::{float_register_name, register_name};
@@ -8,20 +8,21 @@ use crate::replayer::ReplayEnd;
 use crate::schedule::advance;
 use heddle_proto::verdict::{Finding, Masked};
 
-/// Instructions between two comparisons, coarse to fine; each pass begins anew
-/// at the start and goes straight to the last place where all was equal.
+/// The number of instructions between two comparisons, for each pass from coarse to fine. Each pass restarts
+/// both replays and runs straight to the last icount at which they were equal.
 const STRIDES: [u64; 3] = [1 << 20, 1 << 12, 1];
-/// Strides when registers are folded before every instruction.
+/// The strides used when the registers are checksummed before every instruction.
 const TRACED_STRIDES: [u64; 2] = [1 << 16, 1];
-/// Once registers are equal again, whole states are compared at every instruction
-/// for so long, then at every so many: `to` is then the first look, not the first icount.
-const CLOSE_LOOK: u64 = 1024;
+/// After a difference, the two states are compared at every instruction for this many instructions, and then
+/// only at multiples of this value. So the reported end of a masked difference may be later than its true
+/// end.
+const MASK_COMPARE_INTERVAL: u64 = 1024;
 
-/// Both sides at the start: A is the recorded build, B the other.
+/// Two replays of the same log on different emulator builds.
 pub struct Pair {
-    /// The recorded build.
+    /// The replay on the build that made the recording.
     pub a: Emulator,
-    /// The other.
+    /// The replay on the candidate build.
     pub b: Emulator,
 }
 
@@ -30,14 +31,14 @@ impl Pair {
         self.a.machine().icount()
     }
 
-    /// Runs both to `until`; whether both could.
+    /// Runs both replays to icount `until`. Returns false if either one has ended.
     fn advance(&mut self, until: u64) -> bool {
         let a = advance(&mut self.a, until);
         let b = advance(&mut self.b, until);
         a && b
     }
 
-    /// Folds registers before every instruction from here on.
+    /// Makes both machines checksum their registers before every instruction from now on.
     fn trace(&mut self) {
         self.a.machine_mut().trace = Some(0);
         self.b.machine_mut().trace = Some(0);
@@ -49,11 +50,11 @@ impl Pair {
 
     fn registers_equal(&self) -> bool {
         let (a, b) = (self.a.machine(), self.b.machine());
-        let (traces_equal, same_turn) = (a.trace == b.trace, a.current_hart() == b.current_hart());
+        let (traces_equal, same_hart) = (a.trace == b.trace, a.current_hart() == b.current_hart());
         let (a, b) = (a.hart(), b.hart());
         let floats_equal = a.f == b.f && a.fcsr == b.fcsr;
         traces_equal
-            && same_turn
+            && same_hart
             && floats_equal
             && a.x[..32] == b.x[..32]
             && a.pc == b.pc
@@ -66,23 +67,23 @@ impl Pair {
             && self.a.digest() == self.b.digest()
     }
 
-    /// What differs now: registers with both values, then pages and leaves.
+    /// Lists the current differences: first registers with both values, then pages and state leaves.
     fn differences(&mut self) -> Vec<String> {
-        let turns = [self.a.machine().current_hart(), self.b.machine().current_hart()];
-        let mut out = match turns {
+        let harts = [self.a.machine().current_hart(), self.b.machine().current_hart()];
+        let mut out = match harts {
             [a, b] if a != b => vec![format!("whose turn it is (hart {a} / hart {b})")],
             _ => register_differences(self.a.machine().hart(), self.b.machine().hart()),
         };
         self.a.digest();
         self.b.digest();
-        let ((tree_a, rest_a), (tree_b, rest_b)) = (self.a.parts(), self.b.parts());
+        let ((tree_a, control_a), (tree_b, control_b)) = (self.a.state_tree(), self.b.state_tree());
         let machines = [self.a.machine(), self.b.machine()];
-        out.extend(tree_a.differences(tree_b, machines, [rest_a, rest_b]));
+        out.extend(tree_a.differences(tree_b, machines, [control_a, control_b]));
         out
     }
 }
 
-/// Registers that differ, each with both values.
+/// Lists the registers that differ, each with both values.
 fn register_differences(a: &Hart, b: &Hart) -> Vec<String> {
     let mut out: Vec<String> = (1..32)
         .filter(|n| a.x[*n] != b.x[*n])
@@ -96,10 +97,12 @@ fn register_differences(a: &Hart, b: &Hart) -> Vec<String> {
     out
 }
 
-/// Finds the first difference up to icount `to`. With `every_instruction` the
-/// registers are compared after each one, which also shows a difference that is
-/// gone again at the end; so are they where the states are equal, and only the log told of one
-/// between two looks. Returns what was found and the instructions replayed.
+/// Finds the first difference between icounts `from` and `to`. Returns the difference, if any, and the number
+/// of instructions replayed.
+///
+/// With `every_instruction`, the registers are compared after each instruction, which also finds a difference
+/// that disappears again before `to`. The search switches to that mode by itself if a replay diverged from
+/// the log although the states were equal at every comparison.
 pub fn first_difference(
     mut make: impl FnMut() -> Result<Pair, String>,
     from: u64,
@@ -143,8 +146,8 @@ pub fn first_difference(
     Ok((None, replayed))
 }
 
-/// Compares every `stride` instructions; `equal_at` follows. `Some` at the first
-/// difference, with the pc and text of the instruction before it.
+/// Compares the replays every `stride` instructions, and advances `equal_at` while they are equal. At the
+/// first difference, returns the pc and disassembly of the preceding instruction.
 fn scan(
     pair: &mut Pair,
     to: u64,
@@ -161,10 +164,11 @@ fn scan(
         let pcs: Vec<u64> = pair.a.machine().all_harts().map(|hart| hart.pc).collect();
         let next = (*equal_at + stride).min(to);
         let both_ran = pair.advance(next);
-        let registers_do = (stride == 1 || pair.is_traced()) && both_ran;
-        let is_equal = if registers_do { pair.registers_equal() } else { pair.is_equal() };
+        let registers_suffice = (stride == 1 || pair.is_traced()) && both_ran;
+        let is_equal = if registers_suffice { pair.registers_equal() } else { pair.is_equal() };
         if !is_equal {
-            // Whose turn it still is has executed it: the turn may have passed to it before.
+            // The hart that is current now executed the instruction. The scheduler may have switched to that
+            // hart just before it.
             let pc = pcs[pair.a.machine().current_hart()];
             let instruction =
                 if stride == 1 { pair.a.machine_mut().instruction_at(pc) } else { String::new() };
@@ -175,7 +179,7 @@ fn scan(
             break;
         }
     }
-    // Registers alone can't show a difference that only memory has.
+    // Comparing only registers misses a difference in memory, so compare the whole state at the end.
     Ok((stride == 1 && !pair.is_equal()).then(|| (pair.a.machine().hart().pc, String::new())))
 }
 
@@ -199,7 +203,8 @@ fn describe(pair: &mut Pair, pc: u64, instruction: String) -> Finding {
     }
 }
 
-/// Follows both sides on until their states are equal again.
+/// Continues both replays until their states are equal again, and returns the icount range in which they
+/// differed.
 fn follow_mask(
     pair: &mut Pair,
     to: u64,
@@ -212,8 +217,9 @@ fn follow_mask(
             return Err("cancelled".into());
         }
         let both_ran = pair.advance(next);
-        let look = next - from < CLOSE_LOOK || next % CLOSE_LOOK == 0 || next == to;
-        if look && pair.is_equal() {
+        let should_compare =
+            next - from < MASK_COMPARE_INTERVAL || next % MASK_COMPARE_INTERVAL == 0 || next == to;
+        if should_compare && pair.is_equal() {
             return Ok(Some(Masked { from, to: pair.icount() }));
         }
         if !both_ran {

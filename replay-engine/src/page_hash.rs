@@ -1,25 +1,25 @@
-//! BLAKE3 of pages, many at a time.
+//! Computes the BLAKE3 hashes of many pages at once.
 //!
-//! Most of what a digest or a snapshot costs is hashing. BLAKE3 cuts its input into chunks of
-//! 1 KiB, so that a wide vector unit hashes up to sixteen of them at once; a page alone has
-//! four. Here the first chunks of sixteen pages go together, then their second ones, and so on:
-//! a page's hash is what [`Hash::of`] gives, in less than half the time where there is AVX-512.
+//! Hashing dominates the cost of digests and snapshots. BLAKE3 splits its input into 1 KiB chunks, and a wide
+//! SIMD unit can hash up to sixteen chunks in parallel, but one page has only four. This module hashes the
+//! first chunks of sixteen pages together, then their second chunks, and so on. The result equals
+//! [`Hash::of`], and takes less than half the time with AVX-512.
 //!
-//! The tree is the BLAKE3 paper's (sections 2.1, 2.4 and 2.5): chunks with their number as
-//! counter, parents of two chaining values, and `ROOT` for the topmost.
+//! The hash tree follows sections 2.1, 2.4 and 2.5 of the BLAKE3 paper: a chunk uses its index as the
+//! counter, a parent hashes two chaining values, and the top node has the `ROOT` flag.
 
 use crate::machine::ram::PAGE;
 use blake3::platform::Platform;
 use blake3::{CHUNK_LEN, IncrementCounter, OUT_LEN};
 use heddle_proto::Hash;
 
-/// Pages hashed together: as many chunks as the widest vectors have lanes.
+/// The number of pages hashed together, which is the lane count of the widest SIMD implementation.
 const LANES: usize = 16;
 const CHUNKS: usize = PAGE / CHUNK_LEN;
-/// What a parent hashes: the chaining values of its two children.
+/// The input length of a parent node, which hashes the chaining values of its two children.
 const PARENT_LEN: usize = 2 * OUT_LEN;
 
-/// The initial chaining value, SHA-256's.
+/// The initial chaining value, which is the same as in SHA-256.
 const IV: [u32; 8] =
     [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
 const CHUNK_START: u8 = 1;
@@ -29,39 +29,42 @@ const ROOT: u8 = 8;
 
 type ChainingValue = [u8; OUT_LEN];
 
-/// The hash of a page's bytes: [`Hash::ZERO`], if they are all zero.
+/// Returns the hash of a page, or [`Hash::ZERO`] if all its bytes are zero.
 pub fn page_hash(bytes: &[u8]) -> Hash {
-    if repeated(bytes) == Some(0) { Hash::ZERO } else { Hash::of(bytes) }
+    if repeated_word(bytes) == Some(0) { Hash::ZERO } else { Hash::of(bytes) }
 }
 
-/// The same of many, each with what the caller calls it by; in any order.
+/// Computes [`page_hash`] for many pages. Returns each hash with the caller's key for the page, in
+/// unspecified order.
 pub fn page_hashes<'a, K>(pages: impl IntoIterator<Item = (K, &'a [u8])>) -> Vec<(K, Hash)> {
-    all(pages.into_iter().map(|(name, bytes)| (name, bytes, false)))
+    hash_all(pages.into_iter().map(|(name, bytes)| (name, bytes, false)))
 }
 
-/// The same of pages of one memory, by their numbers there.
+/// Computes [`page_hash`] for the given page numbers of `memory`. The order of the results is unspecified.
 pub fn hashes_in(memory: &[[u8; PAGE]], pages: impl IntoIterator<Item = u32>) -> Vec<(u32, Hash)> {
     let page = |page: u32| (page, &memory[page as usize][..], page as usize + 1 < memory.len());
-    all(pages.into_iter().map(page))
+    hash_all(pages.into_iter().map(page))
 }
 
 /// A page to be hashed with others.
 #[derive(Clone, Copy)]
 struct Page<'a> {
     bytes: &'a [u8; PAGE],
-    /// More of the same memory lies behind it.
+    /// Whether another page of the same allocation follows, which makes it safe to read slightly past the
+    /// end.
     is_followed: bool,
 }
 
-fn all<'a, K>(pages: impl Iterator<Item = (K, &'a [u8], bool)>) -> Vec<(K, Hash)> {
+fn hash_all<'a, K>(pages: impl Iterator<Item = (K, &'a [u8], bool)>) -> Vec<(K, Hash)> {
     let platform = Platform::detect();
     let mut hashes = Vec::with_capacity(pages.size_hint().0);
     let mut names = Vec::with_capacity(LANES);
     let mut group: Vec<Page> = Vec::with_capacity(LANES);
-    // A kernel fills what it frees with one byte: hundreds of pages are the same.
+    // Kernels fill freed memory with one byte value, so hundreds of pages can be equal. Cache the hash of the
+    // last fill pattern.
     let mut filled = (0, Hash::ZERO);
     for (name, bytes, is_followed) in pages {
-        match (repeated(bytes), bytes.try_into()) {
+        match (repeated_word(bytes), bytes.try_into()) {
             (None, Ok(page)) => {
                 names.push(name);
                 group.push(Page { bytes: page, is_followed });
@@ -75,23 +78,23 @@ fn all<'a, K>(pages: impl Iterator<Item = (K, &'a [u8], bool)>) -> Vec<(K, Hash)
             (_, Err(_)) => hashes.push((name, page_hash(bytes))),
         }
         if group.len() == LANES {
-            hashes.extend(names.drain(..).zip(together(platform, &group)));
+            hashes.extend(names.drain(..).zip(hash_batch(platform, &group)));
             group.clear();
         }
     }
-    hashes.extend(names.into_iter().zip(together(platform, &group)));
+    hashes.extend(names.into_iter().zip(hash_batch(platform, &group)));
     hashes
 }
 
-/// The hashes of at most [`LANES`] pages; of those behind the last there is nothing to say.
-fn together(platform: Platform, pages: &[Page]) -> [Hash; LANES] {
+/// Hashes at most [`LANES`] pages in parallel. Entries past `pages.len()` in the result are meaningless.
+fn hash_batch(platform: Platform, pages: &[Page]) -> [Hash; LANES] {
     let count = pages.len();
-    // By chunk, then by page.
+    // Chaining values, indexed by chunk and then by page.
     let mut chunks = [[[0; OUT_LEN]; LANES]; CHUNKS];
-    // BLAKE3's vector code expects inputs that lie one behind the other, and loads up to 16 bytes
-    // from behind some of them. Where there may be nothing, the last chunk is copied.
-    let alone = pages.iter().filter(|page| !page.is_followed);
-    let ends: Vec<[u8; CHUNK_LEN]> = alone.map(|page| page.bytes.as_chunks().0[CHUNKS - 1]).collect();
+    // BLAKE3's SIMD code assumes contiguous inputs, and reads up to 16 bytes past the end of some of them. So
+    // copy the last chunk of any page that may be followed by unmapped memory.
+    let unfollowed = pages.iter().filter(|page| !page.is_followed);
+    let ends: Vec<[u8; CHUNK_LEN]> = unfollowed.map(|page| page.bytes.as_chunks().0[CHUNKS - 1]).collect();
     for (number, values) in chunks.iter_mut().enumerate() {
         let (mut inputs, mut ends) = ([&[0; CHUNK_LEN]; LANES], ends.iter());
         for (input, page) in inputs.iter_mut().zip(pages) {
@@ -110,7 +113,7 @@ fn together(platform: Platform, pages: &[Page]) -> [Hash; LANES] {
     parents(platform, [&left, &right], count, PARENT | ROOT).map(Hash)
 }
 
-/// The parents of as many left and right children.
+/// Computes the parent chaining values of the first `count` pairs of left and right children.
 fn parents(
     platform: Platform,
     children: [&[ChainingValue; LANES]; 2],
@@ -129,11 +132,11 @@ fn parents(
     values
 }
 
-/// The eight bytes that these repeat, if they are nothing but that.
+/// Returns the 8-byte word that `bytes` consists of, if `bytes` repeats a single word.
 ///
-/// Looks at some cache lines at a time: where it may stop behind every byte, it looks at one
-/// after the other, and takes longer than the hash.
-fn repeated(bytes: &[u8]) -> Option<u64> {
+/// The comparison covers several cache lines at a time, so that it can be vectorized. A loop that can exit
+/// after every byte would be slower than hashing the page.
+fn repeated_word(bytes: &[u8]) -> Option<u64> {
     let (words, rest) = bytes.as_chunks();
     let first = words.first().map_or(0, |word| u64::from_le_bytes(*word));
     let is_first = |words: &[[u8; 8]]| {
@@ -149,16 +152,16 @@ mod tests {
     use super::*;
     use crate::schedule::Seeded;
 
-    /// Any number of pages, some of zeros, some short, has the hashes that BLAKE3 itself gives.
+    /// Batched hashes equal plain BLAKE3 for any number of pages, including zero-filled and short pages.
     #[test]
-    fn hashes_are_those_of_blake3() {
+    fn batched_hashes_match_blake3() {
         let mut random = Seeded::new(1);
         for count in 0..3 * LANES + 2 {
             let pages: Vec<Vec<u8>> = (0..count)
                 .map(|_| match random.below(7) {
                     0 => vec![0; PAGE],
                     6 => vec![random.below(3) as u8; PAGE],
-                    // One byte anywhere.
+                    // A page of zeros with one byte set at a random offset.
                     5 => {
                         let mut page = vec![0; PAGE];
                         page[random.below(PAGE as u64) as usize] = 1;
@@ -179,9 +182,9 @@ mod tests {
         }
     }
 
-    /// Pages of one memory, its last among them, behind which there is nothing.
+    /// Every range includes the last page, which has no memory after it.
     #[test]
-    fn hashes_in_a_memory_are_those_of_its_pages() {
+    fn hashes_by_page_number_match_single_page_hashes() {
         let mut random = Seeded::new(3);
         let memory: Vec<[u8; PAGE]> = (0..3 * LANES)
             .map(|page| std::array::from_fn(|_| if page % 5 == 0 { 0 } else { random.draw() as u8 }))
@@ -194,7 +197,7 @@ mod tests {
         }
     }
 
-    /// What can hash here: of the widest vectors `detect` itself is the one to know.
+    /// Returns the BLAKE3 implementations that this CPU supports. AVX-512 is only reachable through `detect`.
     fn platforms() -> Vec<Platform> {
         let platforms = [
             Some(Platform::Portable),
@@ -209,7 +212,7 @@ mod tests {
         platforms.into_iter().flatten().collect()
     }
 
-    /// Each kind of vectors, also where it has fewer lanes than there are pages, or more.
+    /// Covers each SIMD implementation with both fewer and more pages than it has lanes.
     #[test]
     fn every_platform_gives_the_same_hashes() {
         let mut random = Seeded::new(2);
@@ -220,17 +223,17 @@ mod tests {
             for count in 1..=LANES {
                 let group: Vec<Page> =
                     pages[..count].iter().map(|bytes| Page { bytes, is_followed: false }).collect();
-                let hashes = together(platform, &group);
+                let hashes = hash_batch(platform, &group);
                 assert_eq!(hashes[..count], expected[..count], "{count} pages, {platform:?}");
             }
         }
     }
 
-    /// A guest's RAM is such a mapping, and the page is its last.
+    /// Guest RAM is an anonymous mapping, so its last page can be followed by unmapped memory.
     #[test]
-    fn nothing_is_read_behind_a_mapping() {
-        let map = |pages: usize| memmap2::MmapMut::map_anon(pages * PAGE).expect("there is room");
-        // What was mapped right behind is let go, so that nothing is there.
+    fn does_not_read_past_end_of_mapping() {
+        let map = |pages: usize| memmap2::MmapMut::map_anon(pages * PAGE).expect("cannot map memory");
+        // Find two adjacent mappings and unmap the upper one, which leaves a hole after the lower one.
         let mut others = vec![map(1)];
         let mut last = loop {
             let next = map(1);
@@ -239,7 +242,7 @@ mod tests {
                 break next;
             }
             others.push(next);
-            assert!(others.len() < 1000, "no two mappings lie side by side");
+            assert!(others.len() < 1000, "cannot find two adjacent mappings");
         };
         last.fill(7);
         let other = [8; PAGE];

@@ -1,48 +1,51 @@
-//! Pages told by how they differ from what was loaded there.
+//! Encodes a page as a patch against the file contents that were loaded into it.
 //!
-//! A kernel changes a few words in most of its pages as it starts: addresses, instructions that
-//! this machine has a better one for. What is left to be stored of such a page is a tenth, and
-//! those of a group of pages are stored together, one behind the other:
+//! While it boots, a kernel changes a few words in most of its pages, to relocate addresses and to select
+//! instructions for the CPU. The patch of such a page is about a tenth of the page's size. The patches of a
+//! group of pages are concatenated into one block, each in this format:
 //!
 //! ```text
-//! page                 its number in the group, a byte
-//! which words differ   64 bytes: a bit for each of 512, the lowest one first
-//! those words          8 bytes each, in their order
+//! page index in the group   1 byte
+//! bitmap of changed words   64 bytes: one bit for each of the 512 words, lowest bit first
+//! the changed words         8 bytes each, in address order
 //! ```
 
 use crate::machine::ram::{PAGE, Ram};
 
-/// Pages of a group. All of its patches are stored again when one of them changes.
+/// The number of pages in a group. When one page changes, all patches of its group are stored again.
 pub const GROUP: u32 = 32;
 
 const WORD: usize = 8;
-/// Words that one mask stands for.
-const OF_A_MASK: usize = 64;
-/// Words that lie in one cache line.
-const OF_A_LINE: usize = 8;
-const MASKS: usize = PAGE / WORD / OF_A_MASK;
-const HEAD: usize = 1 + MASKS * WORD;
-/// Beyond so many the page itself is stored: half of it would be, and another page may have the
-/// same bytes.
+/// The number of words covered by one 64-bit mask of the bitmap.
+const WORDS_PER_MASK: usize = 64;
+/// The number of words in a cache line.
+const WORDS_PER_LINE: usize = 8;
+const MASKS: usize = PAGE / WORD / WORDS_PER_MASK;
+const HEADER_BYTES: usize = 1 + MASKS * WORD;
+/// A page with more changed words than this is stored whole. Its patch would save less than half, and a whole
+/// page can be deduplicated.
 const WORDS_MAX: u32 = (PAGE / WORD / 2) as u32;
 
-/// Adds the patch of a page that a file was loaded to; false, if most of it is not as it was.
+/// Appends the patch for `page` to `patches`. Returns false and appends nothing if no file was loaded into
+/// the page, or if more than half of the page has changed.
 pub fn add(ram: &Ram, page: u32, patches: &mut Vec<u8>) -> bool {
     let Some(loaded) = ram.loaded_page(page) else { return false };
-    let (loaded, now) = (loaded.as_chunks::<WORD>().0, ram.page(page).as_chunks::<WORD>().0);
+    let (loaded, current) = (loaded.as_chunks::<WORD>().0, ram.page(page).as_chunks::<WORD>().0);
     let mut masks = [0_u64; MASKS];
     let mut words = 0;
-    for (mask, (loaded, now)) in
-        masks.iter_mut().zip(loaded.as_chunks::<OF_A_MASK>().0.iter().zip(now.as_chunks::<OF_A_MASK>().0))
+    for (mask, (loaded, current)) in masks
+        .iter_mut()
+        .zip(loaded.as_chunks::<WORDS_PER_MASK>().0.iter().zip(current.as_chunks::<WORDS_PER_MASK>().0))
     {
-        let lines = loaded.as_chunks::<OF_A_LINE>().0.iter().zip(now.as_chunks::<OF_A_LINE>().0);
-        for (line, (loaded, now)) in lines.enumerate() {
+        let lines =
+            loaded.as_chunks::<WORDS_PER_LINE>().0.iter().zip(current.as_chunks::<WORDS_PER_LINE>().0);
+        for (line, (loaded, current)) in lines.enumerate() {
             let pairs =
-                || loaded.iter().zip(now).map(|(a, b)| u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b));
-            // Most lines are as they were, and a whole one is compared as fast as a word.
+                || loaded.iter().zip(current).map(|(a, b)| u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b));
+            // Most cache lines are unchanged, and comparing a whole line is as fast as comparing one word.
             if pairs().fold(0, |any, differs| any | differs) != 0 {
                 let differ = pairs().rev().fold(0, |bits, differs| bits << 1 | u64::from(differs != 0));
-                *mask |= differ << (line * OF_A_LINE);
+                *mask |= differ << (line * WORDS_PER_LINE);
             }
         }
         words += mask.count_ones();
@@ -50,52 +53,57 @@ pub fn add(ram: &Ram, page: u32, patches: &mut Vec<u8>) -> bool {
             return false;
         }
     }
-    let now = now.as_chunks::<OF_A_MASK>().0;
-    patches.reserve(HEAD + words as usize * WORD);
+    let current = current.as_chunks::<WORDS_PER_MASK>().0;
+    patches.reserve(HEADER_BYTES + words as usize * WORD);
     patches.push((page % GROUP) as u8);
     masks.iter().for_each(|mask| patches.extend_from_slice(&mask.to_le_bytes()));
-    for (mask, now) in masks.iter().zip(now) {
-        bits(*mask).for_each(|bit| patches.extend_from_slice(&now[bit]));
+    for (mask, current) in masks.iter().zip(current) {
+        bits(*mask).for_each(|bit| patches.extend_from_slice(&current[bit]));
     }
     true
 }
 
-/// Adds those of a group's patches that are of pages before this one; those of pages behind it.
-pub fn add_before<'a>(kept: &'a [u8], page: u32, patches: &mut Vec<u8>) -> &'a [u8] {
-    let mut rest = kept;
-    let behind = loop {
+/// Copies the patches in `old` for pages before `page` to `patches`, and returns the patches in `old` for
+/// pages after `page`.
+pub fn copy_before<'a>(old: &'a [u8], page: u32, patches: &mut Vec<u8>) -> &'a [u8] {
+    let mut rest = old;
+    let after = loop {
         match split_first(rest) {
             Some((patch, next)) if u32::from(patch[0]) < page % GROUP => rest = next,
             Some((patch, next)) if u32::from(patch[0]) == page % GROUP => break next,
             _ => break rest,
         }
     };
-    patches.extend_from_slice(&kept[..kept.len() - rest.len()]);
-    behind
+    patches.extend_from_slice(&old[..old.len() - rest.len()]);
+    after
 }
 
-/// The bytes of the first of these patches, and what is behind them; none, if it is not whole.
+/// Splits `patches` into the first patch and the remainder. Returns `None` if the first patch is truncated.
 fn split_first(patches: &[u8]) -> Option<(&[u8], &[u8])> {
-    let words: u32 = patches.get(1..HEAD)?.iter().map(|byte| byte.count_ones()).sum();
-    patches.split_at_checked(HEAD + words as usize * WORD)
+    let words: u32 = patches.get(1..HEADER_BYTES)?.iter().map(|byte| byte.count_ones()).sum();
+    patches.split_at_checked(HEADER_BYTES + words as usize * WORD)
 }
 
-/// Puts a group's patches into RAM where the files are loaded; the pages that were changed.
+/// Applies the patches of `group` to the loaded file contents in `ram`, and returns the numbers of the
+/// patched pages.
 pub fn apply(ram: &mut Ram, group: u32, mut patches: &[u8]) -> Result<Vec<u32>, String> {
     let mut pages = vec![];
     while !patches.is_empty() {
         let first = (group * GROUP, pages.last());
-        let (page, now, rest) = next(ram, first, patches).ok_or("a group of patches is not what it says")?;
-        ram.write(u64::from(page) * PAGE as u64, &now).ok_or("a patched page lies beyond RAM")?;
+        let (page, current, rest) =
+            decode_first(ram, first, patches).ok_or("the snapshot has a malformed group of page patches")?;
+        ram.write(u64::from(page) * PAGE as u64, &current)
+            .ok_or("the snapshot patches a page outside RAM")?;
         pages.push(page);
         patches = rest;
     }
     Ok(pages)
 }
 
-/// The first of these patches: its page, what that is now, and the patches behind it. None, if
-/// there is no whole one or its page is not behind the one before.
-fn next<'a>(
+/// Decodes the first patch, and returns its page number, the patched contents and the remaining patches.
+/// Returns `None` if the patch is truncated, is out of order, or does not refer to a loaded page of this
+/// group.
+fn decode_first<'a>(
     ram: &Ram,
     (first, before): (u32, Option<&u32>),
     patches: &'a [u8],
@@ -104,18 +112,20 @@ fn next<'a>(
     let number = u32::from(patch[0]);
     let page = first + number;
     let is_next = number < GROUP && before.is_none_or(|before| page > *before);
-    let mut now = is_next.then(|| ram.loaded_page(page))??.into_owned();
+    let mut current = is_next.then(|| ram.loaded_page(page))??.into_owned();
     let (masks, words) = patch[1..].split_at(MASKS * WORD);
     let mut words = words.as_chunks::<WORD>().0.iter();
-    for (mask, now) in masks.as_chunks::<WORD>().0.iter().zip(now.as_chunks_mut().0.chunks_mut(OF_A_MASK)) {
+    for (mask, current) in
+        masks.as_chunks::<WORD>().0.iter().zip(current.as_chunks_mut().0.chunks_mut(WORDS_PER_MASK))
+    {
         for (bit, word) in bits(u64::from_le_bytes(*mask)).zip(&mut words) {
-            now[bit] = *word;
+            current[bit] = *word;
         }
     }
-    Some((page, now, rest))
+    Some((page, current, rest))
 }
 
-/// The numbers of the bits that are set.
+/// Returns the indexes of the set bits in `mask`, in ascending order.
 fn bits(mut mask: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let bit = mask.trailing_zeros();
@@ -131,24 +141,24 @@ mod tests {
 
     const WORDS: usize = PAGE / WORD;
 
-    /// A group's RAM with a file in it, whose words count up; what follows is never written.
+    /// Returns RAM whose first group holds a loaded file of ascending words, followed by one untouched page.
     fn loaded() -> Ram {
         let mut ram = Ram::new((GROUP as usize + 1) * PAGE);
         let file: Vec<u8> =
             (0..GROUP as usize * WORDS).flat_map(|word| (word as u64).to_le_bytes()).collect();
-        ram.write(0, &file).expect("it fits");
+        ram.write(0, &file).expect("the file fits in RAM");
         ram.remember(0, Bytes::from(file));
         ram
     }
 
     fn change(ram: &mut Ram, page: usize, words: impl IntoIterator<Item = usize>) {
-        words
-            .into_iter()
-            .for_each(|word| ram.write((page * PAGE + word * WORD) as u64, &[0xff; WORD]).expect("it fits"));
+        words.into_iter().for_each(|word| {
+            ram.write((page * PAGE + word * WORD) as u64, &[0xff; WORD]).expect("the word is inside RAM")
+        });
     }
 
     #[test]
-    fn what_differs_is_put_over_what_was_loaded() {
+    fn patches_restore_changed_words() {
         let mut ram = loaded();
         change(&mut ram, 0, [0, WORDS - 1]);
         change(&mut ram, 3, [63, 64, 65]);
@@ -159,36 +169,42 @@ mod tests {
             let is_patched = add(&ram, page, &mut patches);
             assert_eq!(is_patched, page != 5 && page != GROUP, "page {page}");
         }
-        assert_eq!(patches.len(), 31 * HEAD + (2 + 3 + WORDS / 2) * WORD);
-        // Of those that are kept, some are other ones now.
-        for (page, before, behind) in [(0, 0, 30), (1, 1, 29), (5, 5, 26), (6, 5, 25), (31, 30, 0)] {
+        assert_eq!(patches.len(), 31 * HEADER_BYTES + (2 + 3 + WORDS / 2) * WORD);
+        // Replacing one page's patch must preserve the patches before and after it.
+        for (page, before, after) in [(0, 0, 30), (1, 1, 29), (5, 5, 26), (6, 5, 25), (31, 30, 0)] {
             let mut kept = vec![7];
-            let rest = add_before(&patches, page, &mut kept);
+            let rest = copy_before(&patches, page, &mut kept);
             let count = |mut patches: &[u8]| {
                 std::iter::from_fn(|| split_first(patches).map(|(_, rest)| patches = rest)).count()
             };
-            assert_eq!((count(&kept[1..]), count(rest)), (before, behind), "page {page}");
+            assert_eq!((count(&kept[1..]), count(rest)), (before, after), "page {page}");
             assert!(patches.starts_with(&kept[1..]) && patches.ends_with(rest));
         }
         let mut other = loaded();
-        let pages = apply(&mut other, 0, &patches).expect("they fit");
+        let pages = apply(&mut other, 0, &patches).expect("the patches are valid");
         assert_eq!(pages, Vec::from_iter((0..GROUP).filter(|page| *page != 5)));
         assert!(pages.iter().all(|page| other.page(*page) == ram.page(*page)));
         assert!(other.page(5) == loaded().page(5));
     }
 
     #[test]
-    fn patches_that_are_none_are_refused() {
+    fn rejects_invalid_patches() {
         let mut ram = loaded();
         change(&mut ram, 1, [7, 8]);
         let mut good = vec![];
         assert!(add(&ram, 1, &mut good) && apply(&mut loaded(), 0, &good).is_ok());
-        let cut = |bytes: usize| good[..good.len() - bytes].to_vec();
-        let of_page = |page: u8| [&[page], &good[1..]].concat();
-        // Cut, twice the same page, one of another group, and one where no file lies.
-        for bad in
-            [cut(1), cut(WORD), cut(good.len() - 1), good.repeat(2), of_page(GROUP as u8), of_page(200)]
-        {
+        let truncated = |bytes: usize| good[..good.len() - bytes].to_vec();
+        let for_page = |page: u8| [&[page], &good[1..]].concat();
+        // Truncated patches, a duplicate page and pages outside the group. The last assertion patches a page
+        // without a loaded file.
+        for bad in [
+            truncated(1),
+            truncated(WORD),
+            truncated(good.len() - 1),
+            good.repeat(2),
+            for_page(GROUP as u8),
+            for_page(200),
+        ] {
             assert!(apply(&mut loaded(), 0, &bad).is_err());
         }
         assert!(apply(&mut loaded(), 1, &good).is_err());

@@ -1,47 +1,51 @@
-//! A Merkle tree over pages: only dirty parts are rehashed, and its nodes are
-//! the blocks of a snapshot.
+//! A Merkle tree over pages. An update rehashes only the nodes above changed pages, and the nodes are stored
+//! as blocks of a snapshot.
 //!
-//! A page of zeros, and a node over such pages only, has the hash [`Hash::ZERO`]
-//! and no block. (In a tree over what differs from something else, it is a page that does not
-//! differ, and a page of zeros has the hash of its bytes.) A node's block is the hashes of its (at most 128) children.
+//! A node's block is the concatenated hashes of its children, of which there are at most 128. A page of zeros
+//! has the hash [`Hash::ZERO`] and no block, and so does a node with only such pages below it. In a tree of
+//! differences from a base image, [`Hash::ZERO`] means an unchanged page instead, and a page of zeros has its
+//! ordinary hash.
 
 use crate::page_hash::page_hashes;
 use bytes::Bytes;
 use heddle_proto::{Block, Hash};
 use std::collections::{BTreeSet, HashMap};
 
-/// Children of a node: 128 hashes are one 4 KiB block.
+/// The maximum number of children of a node. 128 hashes fill one 4 KiB block.
 pub const FANOUT: usize = 128;
 
-/// Nodes that are copied to be hashed.
-const HASHED_TOGETHER: usize = 256;
+/// The maximum number of nodes that are copied into buffers and hashed in one batch.
+const HASH_BATCH: usize = 256;
 
-/// Hashes of pages, and of nodes over them, bottom-up.
+/// A Merkle tree, stored level by level from the page hashes up to the root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageTree {
     levels: Vec<Vec<Hash>>,
-    /// Pages changed since the last [`PageTree::take_changed`], a bit each.
+    /// A bitmap of the pages that changed since the last call to [`PageTree::take_changed`].
     changed: Vec<u64>,
 }
 
-/// Asked for blocks by hash; every answer is checked against it.
+/// Provides snapshot blocks by hash. An implementation must verify each block against its hash.
 pub trait BlockSource {
-    /// The blocks, in the order asked. An error says which could not be had.
+    /// Returns the blocks in the order of `hashes`, or an error that names an unavailable block.
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String>;
 }
 
-/// Blocks held in memory, as [`Snapshot`](crate::Snapshot) has them.
+/// Blocks held in memory, in the form that a [`Snapshot`](crate::Snapshot) provides.
 pub type Blocks = HashMap<Hash, Block>;
 
 impl BlockSource for Blocks {
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
         let plain = |hash| self.get(hash).and_then(Block::plain).map(Vec::from);
-        hashes.iter().map(|hash| plain(hash).ok_or_else(|| format!("no block {hash}"))).collect()
+        hashes
+            .iter()
+            .map(|hash| plain(hash).ok_or_else(|| format!("snapshot block {hash} is missing")))
+            .collect()
     }
 }
 
 impl PageTree {
-    /// A tree over `pages` pages of zeros.
+    /// Creates a tree over `pages` pages of zeros.
     pub fn new(pages: usize) -> PageTree {
         let mut levels = vec![vec![Hash::ZERO; pages.max(1)]];
         while levels[levels.len() - 1].len() > 1 {
@@ -51,17 +55,17 @@ impl PageTree {
         PageTree { levels, changed: vec![0; pages.div_ceil(64)] }
     }
 
-    /// The root hash.
+    /// Returns the root hash.
     pub fn root(&self) -> Hash {
         self.levels[self.levels.len() - 1][0]
     }
 
-    /// The hash of a page.
+    /// Returns the hash of page number `page`.
     pub fn page(&self, page: u32) -> Hash {
         self.levels[0][page as usize]
     }
 
-    /// Takes new hashes for some pages and rehashes the nodes above them.
+    /// Sets the hashes of the given pages, and rehashes their ancestors.
     pub fn update(&mut self, pages: impl IntoIterator<Item = (u32, Hash)>) {
         let mut dirty = vec![];
         for (page, hash) in pages {
@@ -73,11 +77,11 @@ impl PageTree {
             }
         }
         for level in 1..self.levels.len() {
-            dirty = above(dirty);
-            for part in dirty.chunks(HASHED_TOGETHER) {
+            dirty = parents(dirty);
+            for batch in dirty.chunks(HASH_BATCH) {
                 let nodes: Vec<Vec<u8>> =
-                    part.iter().map(|node| concat(self.children(level, *node))).collect();
-                for (node, hash) in page_hashes(part.iter().zip(nodes.iter().map(Vec::as_slice))) {
+                    batch.iter().map(|node| concat(self.children(level, *node))).collect();
+                for (node, hash) in page_hashes(batch.iter().zip(nodes.iter().map(Vec::as_slice))) {
                     self.levels[level][*node] = hash;
                 }
             }
@@ -89,7 +93,7 @@ impl PageTree {
         &below[node * FANOUT..below.len().min((node + 1) * FANOUT)]
     }
 
-    /// Pages changed since the last call.
+    /// Returns the pages that changed since the last call, and clears the set of changed pages.
     pub fn take_changed_pages(&mut self) -> Vec<u32> {
         let mut pages = vec![];
         for (at, word) in self.changed.iter_mut().enumerate() {
@@ -102,13 +106,13 @@ impl PageTree {
         pages
     }
 
-    /// The same, and the blocks of all nodes above them.
+    /// Like [`PageTree::take_changed_pages`], but also returns the blocks of the changed pages' ancestors.
     pub fn take_changed(&mut self) -> (Vec<u32>, Vec<(Hash, Bytes)>) {
         let pages = self.take_changed_pages();
         let mut nodes: Vec<usize> = pages.iter().map(|page| *page as usize).collect();
         let mut blocks = vec![];
         for level in 1..self.levels.len() {
-            nodes = above(nodes);
+            nodes = parents(nodes);
             for node in &nodes {
                 let hash = self.levels[level][*node];
                 if hash != Hash::ZERO {
@@ -119,27 +123,28 @@ impl PageTree {
         (pages, blocks)
     }
 
-    /// What has changed so far is not for [`PageTree::take_changed`] to tell.
-    pub fn forget_changed(&mut self) {
+    /// Clears the set of changed pages, so that [`PageTree::take_changed`] does not report them.
+    pub fn clear_changed(&mut self) {
         self.changed.fill(0);
     }
 
-    /// The hashes of all pages under this root.
+    /// Returns the hashes of all pages in the tree with the given root.
     pub fn leaves(pages: usize, root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>, String> {
         PageTree::nodes(pages, root, source).map(|mut tree| std::mem::take(&mut tree.levels[0]))
     }
 
-    /// The hashes of all blocks under this root: nodes and pages. What this takes is bounded by
-    /// the blocks that are there, not by the number of pages that somebody claims.
+    /// Returns the hashes of all node and page blocks in the tree with the given root.
+    ///
+    /// `pages` may be untrusted, because time and memory are bounded by the blocks that actually exist.
     pub fn blocks(pages: usize, root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>, String> {
-        // Pages that a node of this level can have below it. Over one page there is no node:
-        // the root is the page.
+        // The maximum number of pages below one node of the current level. A tree over a single page has no
+        // nodes, and its root is the page's hash.
         let mut span = 1;
         while span < pages {
             span *= FANOUT;
         }
         let mut all = vec![];
-        // Each node of a level, by its hash and the pages below it, once.
+        // The distinct nodes of the current level, each as its hash and the number of pages below it.
         let mut level = BTreeSet::from([(root, pages.max(1))]);
         while span > 1 {
             let below = span / FANOUT;
@@ -150,7 +155,7 @@ impl PageTree {
                 let hashes: Vec<Hash> = batch.iter().map(|(hash, _)| *hash).collect();
                 for ((_, pages), bytes) in batch.iter().zip(source.blocks(&hashes)?) {
                     let mut left = *pages;
-                    for child in children_in(&bytes, pages.div_ceil(below))? {
+                    for child in parse_node(&bytes, pages.div_ceil(below))? {
                         level.insert((child, left.min(below)));
                         left -= left.min(below);
                     }
@@ -163,7 +168,8 @@ impl PageTree {
         Ok(all)
     }
 
-    /// Rebuilds the tree with this root, and gives every page that has a block.
+    /// Rebuilds the tree with the given root, and calls `page` with the number and contents of every page
+    /// that has a block.
     pub fn restore(
         pages: usize,
         root: Hash,
@@ -181,7 +187,7 @@ impl PageTree {
         Ok(tree)
     }
 
-    /// The tree with this root, without its pages.
+    /// Rebuilds the tree with the given root without fetching the contents of its pages.
     fn nodes(pages: usize, root: Hash, source: &mut dyn BlockSource) -> Result<PageTree, String> {
         let mut tree = PageTree::new(pages);
         let top = tree.levels.len() - 1;
@@ -195,7 +201,7 @@ impl PageTree {
                 for (node, bytes) in batch.iter().zip(source.blocks(&hashes)?) {
                     let from = node * FANOUT;
                     let len = tree.children(level, *node).len();
-                    tree.levels[level - 1][from..from + len].copy_from_slice(&children_in(&bytes, len)?);
+                    tree.levels[level - 1][from..from + len].copy_from_slice(&parse_node(&bytes, len)?);
                 }
             }
         }
@@ -203,10 +209,10 @@ impl PageTree {
     }
 }
 
-/// The hashes of a node's block, which must have `count`.
-fn children_in(block: &[u8], count: usize) -> Result<Vec<Hash>, String> {
+/// Parses a node's block, which must contain exactly `count` hashes.
+fn parse_node(block: &[u8], count: usize) -> Result<Vec<Hash>, String> {
     if block.len() != count * 32 {
-        return Err(format!("a tree node has {} bytes, not {}", block.len(), count * 32));
+        return Err(format!("a page tree node has {} bytes, expected {}", block.len(), count * 32));
     }
     Ok(block.chunks_exact(32).map(|hash| Hash(hash.try_into().expect("chunks of 32 bytes"))).collect())
 }
@@ -217,8 +223,8 @@ fn concat(hashes: &[Hash]) -> Vec<u8> {
     bytes
 }
 
-/// The nodes over these, each once, ascending.
-fn above(mut nodes: Vec<usize>) -> Vec<usize> {
+/// Returns the distinct parents of `nodes`, in ascending order.
+fn parents(mut nodes: Vec<usize>) -> Vec<usize> {
     nodes.iter_mut().for_each(|node| *node /= FANOUT);
     nodes.sort_unstable();
     nodes.dedup();

@@ -1,7 +1,7 @@
-//! The async event queue: what the outside world has to tell a running guest.
+//! The queue of async events from the host to a running guest.
 //!
-//! Filled from any thread, drained at checkpoints while recording. In replay it
-//! stays empty: the log says what happens.
+//! Any thread can add events, and a recording drains them at checkpoints. The queue stays empty during a
+//! replay, which takes these events from the log.
 
 use crate::machine::FRAME_BYTES_MAX;
 use heddle_proto::{AsyncEvent, Body, QemuEvent};
@@ -9,31 +9,32 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Typed bytes that one event carries at most; the guest gets more once it has read most of them.
+/// The maximum number of console input bytes in one event. The guest receives more once it has read most of
+/// them.
 pub const TYPED_BYTES_MAX: usize = 1024;
-/// Frames that wait for the guest's buffers, as many as its queue has; more are dropped, as
-/// a network card does.
+/// The maximum number of frames that wait for receive buffers, equal to the size of the guest's virtqueue.
+/// Further frames are dropped, as on a real network card.
 const FRAMES_MAX: usize = 256;
-/// The virtio console's number in a `CharRead`.
+/// The device number of the virtio console in a `CharRead` event.
 pub(crate) const CONSOLE_NUMBER: u8 = 1;
 
-/// Where what is typed goes.
+/// The device that receives console input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Uart,
     Virtio,
 }
 
-/// What a guest has room for now.
+/// The kinds of input that the guest can accept now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Room {
-    /// Typed bytes, and where they go.
+    /// The device that can accept console input, if any.
     pub(crate) typed: Option<Port>,
-    /// A frame.
+    /// Whether the guest can accept a network frame.
     pub(crate) frames: bool,
 }
 
-/// A handle to the queue; clones share it.
+/// A handle to the queue. All clones refer to the same queue.
 #[derive(Clone, Debug, Default)]
 pub struct AsyncQueue {
     shared: Arc<Mutex<Shared>>,
@@ -42,20 +43,21 @@ pub struct AsyncQueue {
 #[derive(Debug, Default)]
 struct Shared {
     events: VecDeque<AsyncEvent>,
-    /// What was typed and not yet taken by the guest.
+    /// Console input that has not been delivered to the guest yet.
     typed: VecDeque<u8>,
-    /// Frames that came in, oldest first.
+    /// Received network frames, oldest first.
     frames: VecDeque<Vec<u8>>,
     shutdown: Option<u16>,
 }
 
 impl AsyncQueue {
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        // A panic elsewhere leaves the queue whole: every change is one call.
+        // The lock needs no poisoning, because every update is a single call that leaves the queue
+        // consistent.
         self.shared.lock()
     }
 
-    /// Adds an event. Typed bytes wait until the console has room for them.
+    /// Queues an event. Console input stays queued until the guest's console can accept it.
     pub fn push(&self, event: AsyncEvent) {
         let mut shared = self.lock();
         match event {
@@ -64,7 +66,7 @@ impl AsyncQueue {
         }
     }
 
-    /// A frame came in from the network. One too many, or too long, is dropped.
+    /// Queues a frame received from the network. Drops the frame if it is too long or the queue is full.
     pub fn push_frame(&self, frame: Vec<u8>) {
         let mut shared = self.lock();
         if shared.frames.len() < FRAMES_MAX && frame.len() <= FRAME_BYTES_MAX {
@@ -72,35 +74,35 @@ impl AsyncQueue {
         }
     }
 
-    /// Asks the machine to be switched off, from outside, with this code.
+    /// Requests that the machine be powered off with the exit code `code`. Only the first request counts.
     pub fn request_shutdown(&self, code: u16) {
         self.lock().shutdown.get_or_insert(code);
     }
 
-    /// Whether nothing waits that the guest could get now.
-    pub(crate) fn is_empty(&self, room: Room) -> bool {
+    /// Returns whether the queue has no event that the guest can accept now.
+    pub(crate) fn is_empty(&self, capacity: Room) -> bool {
         let shared = self.lock();
         shared.events.is_empty()
-            && (room.typed.is_none() || shared.typed.is_empty())
-            && (!room.frames || shared.frames.is_empty())
+            && (capacity.typed.is_none() || shared.typed.is_empty())
+            && (!capacity.frames || shared.frames.is_empty())
     }
 
-    /// Bytes typed and not yet taken by the guest.
+    /// Returns the number of console input bytes that have not been delivered to the guest yet.
     pub fn typed_bytes(&self) -> usize {
         self.lock().typed.len()
     }
 
-    pub(crate) fn pop(&self, room: Room) -> Option<Body> {
+    pub(crate) fn pop(&self, capacity: Room) -> Option<Body> {
         let mut shared = self.lock();
         if let Some(event) = shared.events.pop_front() {
             return Some(Body::Async(event));
         }
-        if room.frames
+        if capacity.frames
             && let Some(data) = shared.frames.pop_front()
         {
             return Some(Body::Qemu(QemuEvent::Net { filter: 0, flags: 0, data }));
         }
-        let port = room.typed.filter(|_| !shared.typed.is_empty())?;
+        let port = capacity.typed.filter(|_| !shared.typed.is_empty())?;
         let count = shared.typed.len().min(TYPED_BYTES_MAX);
         let data = shared.typed.drain(..count).collect();
         Some(match port {
@@ -109,7 +111,7 @@ impl AsyncQueue {
         })
     }
 
-    /// A switch-off that was asked for, if one was.
+    /// Returns the exit code of the requested shutdown, if one was requested.
     pub fn shutdown_requested(&self) -> Option<u16> {
         self.lock().shutdown
     }

@@ -1,58 +1,59 @@
-//! Recording: what each role does when the world decides.
+//! The steps of the vCPU thread and the iothread during a recording.
 
 use crate::emulator::{Emulator, Log, Step, World};
 use crate::timer::TimerClock;
 use heddle_proto::ClockKind;
 
-/// A spinning guest meets a checkpoint at least every so many nanoseconds of virtual time, and
-/// sooner where somebody has something for it and kicks it.
+/// The longest virtual time, in nanoseconds, that a busy guest runs between two checkpoints. The guest
+/// reaches a checkpoint sooner if it is kicked because input has arrived.
 const SLICE_NS: u64 = 10_000_000;
 
 impl Emulator {
-    /// One turn of the vCPU thread's loop, which ends behind the first block that comes to
-    /// `instructions`, if nothing ends it before.
+    /// Runs one iteration of the vCPU thread's loop. Guest code stops at the latest at the end of the first
+    /// basic block that reaches a total of `instructions` instructions.
     pub fn record_vcpu(&mut self, world: &mut dyn World, instructions: u64) -> Step {
         if self.has_ended {
             return Step::Ended;
         }
-        if !self.rest.is_started {
+        if !self.control.is_started {
             return Step::Wait;
         }
         let slice = (SLICE_NS >> self.machine.clock.shift).max(1);
         let is_runnable = !self.machine.is_idle();
         let slice_ended = self.machine.icount >= self.slice_start + slice;
-        let runs_again = is_runnable && (self.rest.warp.start.is_some() || slice_ended);
-        let has_news = self.has_async() || self.rest.warp.wake || self.machine.hart.kick_pending;
-        if runs_again || has_news {
+        let runs_again = is_runnable && (self.control.warp.start.is_some() || slice_ended);
+        let has_pending_work = self.has_async() || self.control.warp.wake || self.machine.hart.kick_pending;
+        if runs_again || has_pending_work {
             self.account_warp_timer(world);
         }
         if self.virtual_timer_is_due() && !self.must_account() {
             self.run_virtual_timers(world);
         }
         if self.machine.is_idle() {
-            return if has_news { Step::Continue } else { Step::Wait };
+            return if has_pending_work { Step::Continue } else { Step::Wait };
         }
-        let enough = (self.slice_start + slice).min(self.machine.icount.saturating_add(instructions.max(1)));
-        self.run_guest_about(enough, u64::MAX, world);
+        let soft_limit =
+            (self.slice_start + slice).min(self.machine.icount.saturating_add(instructions.max(1)));
+        self.run_guest_with_soft_limit(soft_limit, u64::MAX, world);
         if self.has_ended { Step::Ended } else { Step::Continue }
     }
 
-    /// One turn of the iothread's loop.
+    /// Runs one iteration of the iothread's loop.
     pub fn record_iothread(&mut self, world: &mut dyn World) -> Step {
         if self.has_ended {
             return Step::Ended;
         }
-        if !self.rest.is_started {
+        if !self.control.is_started {
             self.start(world);
             return Step::Continue;
         }
         if let Some(code) = self.queue_shutdown() {
-            self.switch_off(code, world);
+            self.power_off(code, world);
             return Step::Ended;
         }
         let mut step = Step::Wait;
-        if self.machine.is_idle() && !self.rest.warp.wake {
-            let may_start = self.rest.warp.start.is_none() && self.may_warp();
+        if self.machine.is_idle() && !self.control.warp.wake {
+            let may_start = self.control.warp.start.is_none() && self.may_warp();
             if may_start || self.has_async() {
                 self.start_warp_timer(world);
                 step = Step::Continue;

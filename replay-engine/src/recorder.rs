@@ -1,4 +1,4 @@
-//! The recorder: writes events as they happen. Its methods mirror the replayer's.
+//! The recorder, which appends events to the log as they happen. Its methods mirror the replayer's.
 
 use crate::queue::AsyncQueue;
 use crate::role;
@@ -9,7 +9,7 @@ use heddle_proto::{Body, Event};
 pub struct Recorder {
     events: Vec<Event>,
     count: u64,
-    /// What the outside world has to tell.
+    /// The async events that are waiting to be delivered to the guest.
     pub queue: AsyncQueue,
 }
 
@@ -19,7 +19,7 @@ impl Recorder {
         Recorder { events: vec![], count: 0, queue }
     }
 
-    /// Writes an event, with the role of the thread that really runs it.
+    /// Appends an event with the calling thread's current role, and returns a copy.
     pub fn event(&mut self, icount: u64, body: Body) -> Event {
         let event = Event { icount, role: role::current(), body };
         self.events.push(event.clone());
@@ -27,15 +27,15 @@ impl Recorder {
         event
     }
 
-    /// Index of the next event.
+    /// Returns the index of the next event.
     pub fn index(&self) -> u64 {
         self.count
     }
 
-    /// Events since the last call.
+    /// Removes and returns the events recorded since the last call.
     pub fn take_events(&mut self) -> Vec<Event> {
-        // As many will come as before: room that grows is taken and copied several times.
-        let room = Vec::with_capacity(self.events.len());
-        std::mem::replace(&mut self.events, room)
+        // The next batch is probably about as large as this one, so reserve the space to avoid reallocations.
+        let next_batch = Vec::with_capacity(self.events.len());
+        std::mem::replace(&mut self.events, next_batch)
     }
 }

@@ -1,11 +1,11 @@
-//! Replaying: what each role does when the log decides.
+//! The steps of the vCPU thread and the iothread during a replay.
 
 use crate::emulator::{Emulator, Log, Step, World};
 use crate::timer::TimerClock;
 use heddle_proto::verdict::Side;
 use heddle_proto::{Body, CheckpointKind, ClockKind, DivergenceKind, Event, Role};
 
-/// A replay asks the world for nothing.
+/// A stub [`World`] for replays, which take all their input from the log.
 pub struct NoWorld;
 
 impl World for NoWorld {
@@ -28,49 +28,51 @@ impl Emulator {
         next
     }
 
-    /// One turn of the vCPU thread's loop, of at most `instructions`.
+    /// Runs one iteration of the vCPU thread's loop, executing at most `instructions` instructions.
     pub fn replay_vcpu(&mut self, instructions: u64) -> Step {
         let Some(next) = self.next_event() else { return Step::Ended };
         if self.has_ended {
             return Step::Ended;
         }
         let icount = self.machine.icount;
-        if !self.rest.is_started {
+        if !self.control.is_started {
             return self.offer(&[]);
         }
         if icount < next.icount {
             return self.run_towards(next.icount.min(icount + instructions.max(1)));
         }
         match next.body {
-            // The instruction at this icount is to read the clock, or to switch off.
+            // The instruction at this icount is expected to read the clock or to power off.
             Body::Clock { clock: ClockKind::Host, .. } if next.role == Role::Vcpu => self.run_one(&next),
             Body::Shutdown { .. } if next.role == Role::Vcpu => self.run_one(&next),
-            Body::Checkpoint(_) => self.offer(&self.sites(Role::Vcpu)),
+            Body::Checkpoint(_) => self.offer(&self.runnable_checkpoints(Role::Vcpu)),
             _ => self.run_one(&next),
         }
     }
 
-    /// One turn of the iothread's loop.
+    /// Runs one iteration of the iothread's loop.
     pub fn replay_iothread(&mut self) -> Step {
         let Some(next) = self.next_event() else { return Step::Ended };
         if self.has_ended {
             return Step::Ended;
         }
-        // Before the first checkpoint the vCPU goes nowhere, so both have to be asked.
-        if self.rest.is_started && self.machine.icount < next.icount {
+        // The vCPU cannot advance before the first checkpoint. Until then both roles must offer their
+        // checkpoints, so that a wrong first event is detected.
+        if self.control.is_started && self.machine.icount < next.icount {
             return Step::Wait;
         }
-        self.offer(&self.sites(Role::Iothread))
+        self.offer(&self.runnable_checkpoints(Role::Iothread))
     }
 
-    /// The checkpoints that `role` could run now; unpinned, those of either role.
-    fn sites(&self, role: Role) -> Vec<CheckpointKind> {
+    /// Returns the checkpoints that `role` can run now. If roles are not pinned, this includes the other
+    /// role's checkpoints.
+    fn runnable_checkpoints(&self, role: Role) -> Vec<CheckpointKind> {
         let is_pinned = match &self.log {
             Log::Replayer(replayer) => replayer.is_pinned(),
             Log::Recorder(_) => true,
         };
         let timers = &self.machine.timers;
-        let is_started = self.rest.is_started;
+        let is_started = self.control.is_started;
         let is_idle = self.machine.is_idle();
         let has_virtual_rt = timers.deadline(TimerClock::VirtualRt).is_some();
         let has_host = timers.deadline(TimerClock::Host).is_some();
@@ -89,22 +91,22 @@ impl Emulator {
         .collect()
     }
 
-    /// Offers sites to the log, and runs the one whose turn it is.
+    /// Runs the log's next event if it is one of the `offered` checkpoints.
     fn offer(&mut self, offered: &[CheckpointKind]) -> Step {
         let (icount, pc) = (self.machine.icount, self.pc());
         let Log::Replayer(replayer) = &mut self.log else { return Step::Ended };
         match replayer.checkpoint(offered, icount, pc) {
-            Some(kind) => self.run_site(kind),
+            Some(kind) => self.run_checkpoint(kind),
             _ if replayer.outcome().is_some() => {
                 self.has_ended = true;
                 return Step::Ended;
             }
             _ => return Step::Wait,
         }
-        self.after()
+        self.step_result()
     }
 
-    fn run_site(&mut self, kind: CheckpointKind) {
+    fn run_checkpoint(&mut self, kind: CheckpointKind) {
         let world = &mut NoWorld;
         match kind {
             CheckpointKind::Init => self.start(world),
@@ -113,11 +115,11 @@ impl Emulator {
             CheckpointKind::ClockVirtual => self.run_virtual_timers(world),
             CheckpointKind::ClockVirtualRt => self.run_virtual_rt_timers(world),
             CheckpointKind::ClockHost => self.run_host_timers(world),
-            // QEMU's alone: this machine offers no such site.
+            // These checkpoints exist only in QEMU, and the built-in machine never offers them.
             CheckpointKind::ResetRequested | CheckpointKind::SuspendRequested | CheckpointKind::Reset => {}
             CheckpointKind::Shutdown => {
                 self.pass_checkpoint(kind, world);
-                // The code is the log's: the switch-off came from outside.
+                // The host requested this shutdown, so the exit code comes from the log.
                 let Log::Replayer(replayer) = &mut self.log else { return };
                 let code = match replayer.peek().map(|event| &event.body) {
                     Some(Body::Shutdown { code }) => *code,
@@ -128,27 +130,28 @@ impl Emulator {
         }
     }
 
-    fn after(&mut self) -> Step {
+    fn step_result(&mut self) -> Step {
         let Log::Replayer(replayer) = &self.log else { return Step::Ended };
         self.has_ended |= replayer.outcome().is_some();
         if self.has_ended { Step::Ended } else { Step::Continue }
     }
 
-    /// Runs the guest to `until`. If it can't, nobody can: the log's next event is elsewhere.
+    /// Runs the guest to icount `until`. If the guest cannot run, it can never reach the log's next event, so
+    /// the replay has diverged.
     fn run_towards(&mut self, until: u64) -> Step {
         let icount = self.machine.icount;
-        if let Some(found) = self.cannot_run() {
+        if let Some(found) = self.blocked_reason() {
             return self.diverge(DivergenceKind::WrongIcount, found);
         }
         self.run_guest(until, &mut NoWorld);
         if self.machine.icount == icount && !self.has_ended && self.machine.is_idle() {
             return self.diverge(DivergenceKind::WrongIcount, "the vCPU idle");
         }
-        self.after()
+        self.step_result()
     }
 
-    /// What keeps guest code from running here, if anything does.
-    fn cannot_run(&self) -> Option<&'static str> {
+    /// Returns the reason why guest code cannot run now, if there is one.
+    fn blocked_reason(&self) -> Option<&'static str> {
         if self.must_account() {
             Some("checkpoint ClockWarpAccount due")
         } else if self.virtual_timer_is_due() {
@@ -160,19 +163,20 @@ impl Emulator {
         }
     }
 
-    /// Runs the one instruction that the log's next event should come from.
+    /// Executes the single instruction that should produce the log's next event.
     fn run_one(&mut self, expected: &Event) -> Step {
         let before = self.position();
-        if let Some(found) = self.cannot_run() {
+        if let Some(found) = self.blocked_reason() {
             return self.diverge(DivergenceKind::WrongKind, found);
         }
-        // A pending wake-up may take several looks before the instruction runs.
+        // A pending wake-up can take several attempts before the instruction executes.
         for _ in 0..4 {
             self.run_guest(before.icount + 1, &mut NoWorld);
             if self.position() != before || self.has_ended {
                 break;
             }
-            // A debugger looks at it first; it comes when the debugger goes on.
+            // The debugger has stopped the vCPU before the instruction, which executes when the debugger
+            // resumes.
             if self.machine.is_held() {
                 return Step::Continue;
             }
@@ -185,7 +189,7 @@ impl Emulator {
             };
             return self.diverge(kind, "an instruction without an event");
         }
-        self.after()
+        self.step_result()
     }
 
     fn diverge(&mut self, kind: DivergenceKind, what: &str) -> Step {

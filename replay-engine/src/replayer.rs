@@ -1,5 +1,7 @@
-//! The replayer: the log drives. A checkpoint runs when it is the next event, on
-//! its recorded role, with the vCPU at its icount; anything else is judged.
+//! The replayer, which makes the emulator follow the log.
+//!
+//! A checkpoint runs only when it is the log's next event, on its recorded role, and with the vCPU at its
+//! recorded icount. Any mismatch between the emulator and the log is reported as a divergence.
 
 use crate::role;
 use heddle_proto::verdict::Side;
@@ -8,9 +10,10 @@ use heddle_proto::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// Where a replay's events come from, in order.
+/// Provides the events of a log in order.
 pub trait EventSource: Send {
-    /// The next events; `None` at the log's end. An error means: could not tell.
+    /// Returns the next batch of events, or `None` at the end of the log. An error ends the replay without a
+    /// verdict.
     fn next_events(&mut self) -> Result<Option<Vec<Event>>, String>;
 }
 
@@ -21,25 +24,25 @@ impl EventSource for std::vec::IntoIter<Event> {
     }
 }
 
-/// How a log is meant to end.
+/// The expected end of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogEnd {
-    /// With an `End` event.
+    /// The log ends with an `End` event.
     Complete,
-    /// At its last committed event: the recorder was lost.
+    /// The log is truncated at its last committed event, because the recording node was lost.
     Cut,
-    /// Before this event index: the span's end.
+    /// The replay covers one span, which ends before the event with this index.
     Before(u64),
 }
 
 /// How a replay ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplayEnd {
-    /// The log's end was reached and all was equal.
+    /// The replay reached the end of the log without any difference.
     Match,
-    /// Something differed.
+    /// The replay differed from the recording.
     Diverged(Box<Divergence>),
-    /// Could not tell.
+    /// An error prevented a verdict.
     Failed(String),
 }
 
@@ -49,22 +52,23 @@ pub struct Replayer {
     buffer: VecDeque<Event>,
     index: u64,
     end: LogEnd,
-    /// Checkpoints run only on their recorded role. Off only to show why.
+    /// Whether checkpoints run only on their recorded role. This is turned off only to demonstrate why
+    /// pinning is needed.
     is_pinned: bool,
-    /// What each role could run, since anything last happened.
+    /// For each role, the checkpoints that it has offered to run since the replay last made progress.
     offers: [Option<Vec<CheckpointKind>>; 2],
     outcome: Option<ReplayEnd>,
     last_good: Position,
-    /// Events whose role was compared with the thread that ran them.
+    /// The number of events whose recorded role was compared with the thread that ran them.
     pub role_checked: u64,
-    /// Of these, how many ran on the wrong role.
+    /// The number of compared events that ran on the wrong role.
     pub role_mismatches: u64,
-    /// Checkpoints run, by kind and role.
+    /// The number of checkpoints run, indexed by kind and role.
     checkpoints: [[u64; 2]; CheckpointKind::ALL.len()],
 }
 
 impl Replayer {
-    /// A replayer whose first event, from `source`, has index `from.event`.
+    /// Creates a replayer. The first event from `source` must be the one with index `from.event`.
     pub fn new(source: Box<dyn EventSource>, from: Position, end: LogEnd) -> Replayer {
         Replayer {
             source,
@@ -81,32 +85,33 @@ impl Replayer {
         }
     }
 
-    /// Lets either role run any checkpoint, to show what the pinning is for.
+    /// Allows either role to run any checkpoint, to demonstrate why role pinning is needed.
     pub fn unpin(&mut self) {
         self.is_pinned = false;
     }
 
-    /// How the replay ended, once it has.
+    /// Returns how the replay ended, or `None` while it is still running.
     pub fn outcome(&self) -> Option<&ReplayEnd> {
         self.outcome.as_ref()
     }
 
-    /// Index of the next event.
+    /// Returns the index of the next event.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The last position where check or digest agreed.
+    /// Returns the last position at which a check or digest event matched.
     pub fn last_good(&self) -> Position {
         self.last_good
     }
 
-    /// Ends the replay; the first end counts.
+    /// Ends the replay with the outcome `end`, unless it has already ended.
     pub fn finish(&mut self, end: ReplayEnd) {
         self.outcome.get_or_insert(end);
     }
 
-    /// The next event; `None` once the replay has ended, the log's end included.
+    /// Returns the next event without consuming it, or `None` if the replay has ended. Reaching the end of
+    /// the log ends the replay.
     pub fn peek(&mut self) -> Option<&Event> {
         if self.outcome.is_some() {
             return None;
@@ -133,12 +138,12 @@ impl Replayer {
         self.buffer.front()
     }
 
-    /// Whether the log is replayed to its end, not to a span's.
-    pub fn goes_to_the_end(&self) -> bool {
+    /// Returns whether the replay runs to the end of the log, and not only to the end of a span.
+    pub fn covers_end_of_log(&self) -> bool {
         !matches!(self.end, LogEnd::Before(_))
     }
 
-    /// Whether checkpoints run only on their recorded role.
+    /// Returns whether checkpoints run only on their recorded role.
     pub fn is_pinned(&self) -> bool {
         self.is_pinned
     }
@@ -155,10 +160,10 @@ impl Replayer {
     fn take(&mut self) -> Event {
         self.index += 1;
         self.progress();
-        self.buffer.pop_front().expect("peek() has shown an event")
+        self.buffer.pop_front().expect("peek() has returned an event")
     }
 
-    /// Something happened: what was offered before counts no more.
+    /// Records that the replay has made progress, which invalidates the checkpoints offered so far.
     pub fn progress(&mut self) {
         self.offers = [None, None];
     }
@@ -177,7 +182,7 @@ impl Replayer {
         })));
     }
 
-    /// Ends the replay: `found` came where the log has its next event.
+    /// Ends the replay with a divergence in which `found` happened instead of the log's next event.
     pub fn diverge_from_next(&mut self, kind: DivergenceKind, found: Side, pc: u64) {
         let Some(next) = self.peek() else { return };
         let (expected, icount) = (side_of(next), next.icount);
@@ -186,7 +191,9 @@ impl Replayer {
         self.diverge(kind, icount, expected, found, pc);
     }
 
-    /// Asks for a turn: `offered` is all that this role could run now; the one whose turn it is.
+    /// Returns the log's next checkpoint if the current role may run it now. `offered` lists all checkpoints
+    /// that the role is able to run. If neither role can run the next event, the replay ends with a
+    /// divergence.
     pub fn checkpoint(&mut self, offered: &[CheckpointKind], icount: u64, pc: u64) -> Option<CheckpointKind> {
         let is_pinned = self.is_pinned;
         let role = role::current();
@@ -199,12 +206,12 @@ impl Replayer {
             return Some(kind);
         }
         self.offers[role as usize] = Some(offered.to_vec());
-        self.decide(icount, pc);
+        self.diverge_if_blocked(icount, pc);
         None
     }
 
-    /// When neither role can go on, the replay has diverged, and this says how.
-    fn decide(&mut self, icount: u64, pc: u64) {
+    /// Ends the replay with a divergence if both roles have made offers and neither can run the next event.
+    fn diverge_if_blocked(&mut self, icount: u64, pc: u64) {
         let [Some(_), Some(_)] = &self.offers else { return };
         let Some(next) = self.peek() else { return };
         let (expected_role, body) = (next.role, next.body.clone());
@@ -220,7 +227,8 @@ impl Replayer {
         {
             return self.diverge_from_next(DivergenceKind::WrongRole, side(kind, other), pc);
         }
-        // The role that should have acted comes first; a switch-off is always on offer.
+        // Prefer to report an offer from the expected role. Skip `Shutdown`, because the iothread always
+        // offers it.
         let found = [expected_role, other].into_iter().find_map(|role| {
             let own = offers[role as usize].iter().find(|k| **k != CheckpointKind::Shutdown);
             own.map(|kind| side(*kind, role))
@@ -229,7 +237,7 @@ impl Replayer {
         self.diverge_from_next(DivergenceKind::WrongKind, found.unwrap_or(nothing), pc);
     }
 
-    /// Takes the checkpoint that [`Replayer::checkpoint`] gave the turn for.
+    /// Consumes the checkpoint event that [`Replayer::checkpoint`] has just returned.
     pub fn take_checkpoint(&mut self) -> Event {
         self.count_role();
         let event = self.take();
@@ -239,7 +247,7 @@ impl Replayer {
         event
     }
 
-    /// Checkpoints run, by kind and by the role they ran on.
+    /// Returns the number of checkpoints run, keyed by kind and then by the role that ran them.
     pub fn checkpoints(&self) -> BTreeMap<String, BTreeMap<String, u64>> {
         let mut out: BTreeMap<String, BTreeMap<String, u64>> = BTreeMap::new();
         for kind in CheckpointKind::ALL {
@@ -260,7 +268,8 @@ impl Replayer {
         }
     }
 
-    /// Reads a clock at `icount`: the value that the log has.
+    /// Consumes a read of `clock` at `icount`, and returns the event and the recorded value. Reports a
+    /// divergence if the next event is not such a read.
     pub fn read_clock(&mut self, clock: ClockKind, icount: u64, pc: u64) -> Option<(Event, i64)> {
         let (role, is_pinned) = (role::current(), self.is_pinned);
         let next = self.peek()?;
@@ -282,7 +291,8 @@ impl Replayer {
         None
     }
 
-    /// Reads so many bytes of entropy at `icount`: the event that has them.
+    /// Consumes and returns an event with `bytes` random bytes at `icount`. Reports a divergence if the next
+    /// event does not match.
     pub fn read_entropy(&mut self, bytes: usize, icount: u64, pc: u64) -> Option<Event> {
         let (role, is_pinned) = (role::current(), self.is_pinned);
         let next = self.peek()?;
@@ -305,7 +315,7 @@ impl Replayer {
         None
     }
 
-    /// The next event, if it is an async one of the checkpoint being flushed.
+    /// Consumes and returns the next event if it is an async event of the current checkpoint.
     pub fn next_async(&mut self, icount: u64, pc: u64) -> Option<Event> {
         let (role, is_pinned) = (role::current(), self.is_pinned);
         let next = self.peek()?;
@@ -325,8 +335,9 @@ impl Replayer {
         None
     }
 
-    /// An async event of the log that this guest has no counterpart for.
-    pub fn no_such_async(&mut self, event: &Event, pc: u64) {
+    /// Reports a divergence for a recorded async event that matches no pending bottom half or request of the
+    /// guest.
+    pub fn diverge_on_unmatched_async(&mut self, event: &Event, pc: u64) {
         let found = Side {
             what: "no such bottom half or request outstanding".into(),
             role: Some(role::current()),
@@ -338,7 +349,8 @@ impl Replayer {
         self.index = index;
     }
 
-    /// Compares a mark or the end of the run with the log's next event.
+    /// Compares a check, digest, shutdown or end event with the log's next event. Consumes and returns the
+    /// log's event if they match, and reports a divergence otherwise.
     pub fn expect(&mut self, icount: u64, body: &Body, pc: u64) -> Option<Event> {
         let role = role::current();
         let next = self.peek()?;
@@ -373,8 +385,9 @@ impl Replayer {
         None
     }
 
-    /// The end event was reached: nothing may follow.
-    pub fn expect_nothing(&mut self, pc: u64) {
+    /// Ends the replay after the `End` event: with a match if the log has no more events, and with a
+    /// divergence otherwise.
+    pub fn expect_end_of_log(&mut self, pc: u64) {
         let left_over = match self.buffer.front() {
             Some(event) => Some(event.clone()),
             None => match self.source.next_events() {

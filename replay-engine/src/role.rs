@@ -1,5 +1,7 @@
-//! Which role the code that runs now has. Given to a thread, or to a stretch of
-//! one in a single-threaded schedule; never derived from the kind of an event.
+//! Tracks whether the running code acts as the vCPU thread or as the iothread.
+//!
+//! A thread is assigned its role explicitly, either for its lifetime or for one step of a single-threaded
+//! schedule. The role is never inferred from the kind of an event.
 
 use heddle_proto::Role;
 use std::cell::Cell;
@@ -8,19 +10,19 @@ thread_local! {
     static CURRENT: Cell<Role> = const { Cell::new(Role::Vcpu) };
 }
 
-/// The role of the code that runs now.
+/// Returns the calling thread's current role.
 pub fn current() -> Role {
     CURRENT.get()
 }
 
-/// Runs `f` in `role`.
+/// Runs `f` as `role`, and then restores the previous role.
 pub fn enter<T>(role: Role, f: impl FnOnce() -> T) -> T {
-    struct Back(Role);
-    impl Drop for Back {
+    struct RestoreRole(Role);
+    impl Drop for RestoreRole {
         fn drop(&mut self) {
             CURRENT.set(self.0);
         }
     }
-    let _back = Back(CURRENT.replace(role));
+    let _restore = RestoreRole(CURRENT.replace(role));
     f()
 }

@@ -1,4 +1,5 @@
-//! Both roles in one thread, interleaved by a seed: the shipped logic, any order.
+//! Runs the vCPU and iothread steps on one thread in an order chosen by a seed, so that tests can exercise
+//! the production logic under any interleaving.
 
 use crate::emulator::{Emulator, Step, World};
 use crate::queue::AsyncQueue;
@@ -6,17 +7,17 @@ use crate::role;
 use crate::timer::TimerClock;
 use heddle_proto::{AsyncEvent, ClockKind, Event, Role};
 
-/// A small deterministic generator (SplitMix64), so that schedules need no crate.
+/// A small deterministic random number generator (SplitMix64), which avoids a dependency.
 #[derive(Clone, Debug)]
 pub struct Seeded(u64);
 
 impl Seeded {
-    /// A generator that always gives the same for the same seed.
+    /// Creates a generator whose output depends only on `seed`.
     pub fn new(seed: u64) -> Seeded {
         Seeded(seed)
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -25,13 +26,13 @@ impl Seeded {
         z ^ z >> 31
     }
 
-    /// A number below `bound`.
+    /// Returns a random number less than `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.draw() % bound.max(1)
     }
 }
 
-/// A world whose clocks move when the schedule says so.
+/// A simulated host whose clocks and entropy are determined by a seed.
 pub struct ScheduledWorld {
     host: i64,
     virtual_rt: i64,
@@ -63,14 +64,14 @@ impl ScheduledWorld {
     }
 }
 
-/// Records `emulator` under the interleaving of `seed`; `input` is typed piece by
-/// piece. At most `turns` turns; the events.
+/// Records `emulator` for at most `max_steps` steps, in the interleaving chosen by `seed`, and returns the
+/// events. Each element of `input` is sent to the console at a random time.
 pub fn record(
     emulator: &mut Emulator,
     queue: &AsyncQueue,
     seed: u64,
     mut input: Vec<Vec<u8>>,
-    turns: u64,
+    max_steps: u64,
 ) -> Vec<Event> {
     let mut rng = Seeded::new(seed);
     let mut world =
@@ -78,7 +79,7 @@ pub fn record(
     let mut submitted: Vec<u64> = vec![];
     let mut events = vec![];
     input.reverse();
-    for _ in 0..turns {
+    for _ in 0..max_steps {
         if emulator.has_ended() {
             break;
         }
@@ -101,7 +102,7 @@ pub fn record(
         let pass = 8 + rng.below(10);
         world.advance_below(1 << pass);
         if step == Step::Wait && role == Role::Iothread && emulator.is_idle() {
-            // Nothing but time can help: go to the deadline, or well past it.
+            // Only a timer can wake the guest, so advance to its deadline or a random time past it.
             if let Some(deadline) = emulator.deadline(TimerClock::VirtualRt) {
                 world.virtual_rt = world.virtual_rt.max(deadline);
                 let late = rng.below(22);
@@ -112,7 +113,7 @@ pub fn record(
     events
 }
 
-/// Replays `emulator` to its end under the interleaving of `seed`.
+/// Replays `emulator` to its end, in the interleaving chosen by `seed`.
 pub fn replay(emulator: &mut Emulator, seed: u64) {
     let mut rng = Seeded::new(seed);
     let mut waits = 0;
@@ -124,7 +125,7 @@ pub fn replay(emulator: &mut Emulator, seed: u64) {
         } else {
             role::enter(Role::Iothread, || emulator.replay_iothread())
         };
-        // Under a fair schedule both roles have had many turns by then.
+        // The schedule is fair, so both roles have run many times after 1000 consecutive waits.
         waits = if step == Step::Wait { waits + 1 } else { 0 };
         if waits > 1000 {
             emulator.stall("neither role makes progress");
@@ -132,8 +133,8 @@ pub fn replay(emulator: &mut Emulator, seed: u64) {
     }
 }
 
-/// Replays up to icount `until` in one thread, roles taking turns; `false` once the
-/// replay has ended. Gives the same state as any schedule.
+/// Replays to icount `until` on the calling thread, alternating between the two roles. Returns false once the
+/// replay has ended. The resulting state is the same as under any other schedule.
 pub fn advance(emulator: &mut Emulator, until: u64) -> bool {
     while !emulator.has_ended() && emulator.machine().icount() < until {
         let run = until - emulator.machine().icount();

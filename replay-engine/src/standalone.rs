@@ -1,8 +1,7 @@
-//! A guest with nobody to record it: one thread, no log, and no time but its own.
+//! Runs a guest on one thread without recording it or reading a host clock.
 //!
-//! Idle time is jumped over, and the wall clock moves with the virtual one from where it
-//! was set, so that the same program does the same every time. A guest has neither disks
-//! nor other devices here but those that every machine has.
+//! Idle time is skipped, and the wall clock advances with the virtual clock from a given start time, so every
+//! run of a program is identical. Disks and optional devices are not supported.
 
 use crate::machine::hart::Hart;
 use crate::machine::{Machine, Outside};
@@ -10,42 +9,42 @@ use crate::queue::TYPED_BYTES_MAX;
 use crate::timer::TimerClock;
 use heddle_proto::{AsyncEvent, ClockKind};
 
-/// Why a guest does not go on.
+/// The reason why a guest stopped running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pause {
-    /// It has executed as much as was asked for.
+    /// The guest has reached the requested icount.
     Budget,
-    /// It waits in WFI, and no timer will wake it.
+    /// The guest is waiting in WFI, and no timer is armed to wake it.
     Stuck,
-    /// It has switched itself off.
+    /// The guest has powered off.
     Off,
 }
 
-/// The guest.
+/// A guest that runs without a recorder or replayer.
 pub struct Bare {
     machine: Machine,
-    /// The wall clock when the virtual clock shows zero, in nanoseconds.
+    /// The wall-clock time at which the virtual clock reads zero, in nanoseconds.
     epoch_ns: i64,
 }
 
 impl Bare {
-    /// A guest about to run. The wall clock shows `epoch_ns` at its start.
+    /// Creates a guest whose wall clock starts at `epoch_ns`.
     pub fn new(mut machine: Machine, epoch_ns: i64) -> Bare {
         machine.ram.forget_files();
         Bare { machine, epoch_ns }
     }
 
-    /// The machine.
+    /// Returns the machine.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// The machine, for its console.
+    /// Returns the machine mutably, for example to take its console output.
     pub fn machine_mut(&mut self) -> &mut Machine {
         &mut self.machine
     }
 
-    /// Runs until `until` instructions have been executed in all, or a reason to pause.
+    /// Runs the guest until icount reaches `until`, or until the guest gets stuck or powers off.
     pub fn run(&mut self, until: u64) -> Pause {
         loop {
             if let Some(pause) = self.advance(until) {
@@ -54,7 +53,8 @@ impl Bare {
         }
     }
 
-    /// The same up to the next deadline, or over one idle time; none, if there is more to do.
+    /// Runs the guest up to its next timer deadline, or skips one idle period. Returns `None` if the guest
+    /// can continue towards icount `until`.
     pub fn advance(&mut self, until: u64) -> Option<Pause> {
         self.run_timers();
         if self.machine.shutdown().is_some() {
@@ -72,21 +72,21 @@ impl Bare {
             return None;
         }
         let due = deadline.map_or(until, |deadline| self.machine.clock.icount_at(deadline));
-        self.machine.run(due.min(until), &mut Watch { epoch_ns: self.epoch_ns });
+        self.machine.run(due.min(until), &mut VirtualClocks { epoch_ns: self.epoch_ns });
         None
     }
 
-    /// Whether the console has room for what is typed.
+    /// Returns whether the UART can buffer more console input.
     pub fn takes_input(&self) -> bool {
         self.machine.uart.backlog() < TYPED_BYTES_MAX
     }
 
-    /// Bytes typed at the console.
+    /// Sends `data` to the guest as console input.
     pub fn type_in(&mut self, data: Vec<u8>) {
         self.machine.run_async(&AsyncEvent::Char { data });
     }
 
-    /// When the next timer is due, on the virtual clock.
+    /// Returns the virtual time at which the next timer expires.
     fn deadline(&self) -> Option<i64> {
         let timers = &self.machine.timers;
         let alarm = timers.deadline(TimerClock::Host).map(|at| at.saturating_sub(self.epoch_ns));
@@ -102,12 +102,12 @@ impl Bare {
     }
 }
 
-/// The clocks as the guest's own time has them.
-struct Watch {
+/// Answers the guest's clock reads with values derived from the virtual clock.
+struct VirtualClocks {
     epoch_ns: i64,
 }
 
-impl Outside for Watch {
+impl Outside for VirtualClocks {
     fn read_clock(&mut self, clock: ClockKind, now: i64, _: u64, _: &Hart) -> i64 {
         match clock {
             ClockKind::Host => now.saturating_add(self.epoch_ns),

@@ -1,6 +1,8 @@
-//! The whole state as a tree: RAM, overlays, and a named leaf for each device.
-//! Its root is the digest. A snapshot's blocks are the same, but of RAM only what is not as it
-//! was loaded.
+//! Digests and snapshots of the emulator's state.
+//!
+//! The state is hashed as a tree of RAM, the disk overlays and one named leaf per device, and the root of
+//! that tree is the digest. A snapshot stores the same data, except that it omits the RAM contents that are
+//! unchanged since the guest's files were loaded.
 
 mod leaves;
 
@@ -21,62 +23,66 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-/// Which state a digest covers: all that this machine has.
+/// Describes the state that a digest covers, which is all of the built-in machine's state. This text is
+/// stored in verdicts.
 pub const COVERAGE: &str = "ram, disk overlays, harts (registers, floating point, csrs, tlb, reservation) and \
      their turn, clint, plic, uart, rtc, virtio queues and requests in flight, timers, bottom halves, clock, warp";
-/// Version of [`SnapshotRoot`], whose leaves are as the machine's version has them; another one is
-/// refused by its number, but for the two before.
+/// The current format version of [`SnapshotRoot`]. The two preceding versions can also be read, and all
+/// others are rejected. The format of the leaves depends on the machine version instead.
 const SNAPSHOT_VERSION: u32 = 7;
-/// Has no [`SnapshotRoot::patches`]: all pages are whole.
-const WITHOUT_PATCHES: u32 = 6;
-/// Has no [`SnapshotRoot::loaded`] either: all of RAM is in it.
-const WITH_ALL_OF_RAM: u32 = 5;
+/// The snapshot version that lacks [`SnapshotRoot::patches`] and stores every changed page whole.
+const VERSION_WITHOUT_PATCHES: u32 = 6;
+/// The snapshot version that also lacks [`SnapshotRoot::loaded`] and stores all of RAM.
+const VERSION_WITH_FULL_RAM: u32 = 5;
 
-/// Page trees kept up to date from digest to digest.
+/// The page trees of RAM and disks, which are updated incrementally for each digest and snapshot.
 #[derive(Debug)]
 pub struct StateTree {
     ram: PageTree,
-    /// RAM as it was loaded.
+    /// The tree of RAM just after the guest's files were loaded.
     loaded: Arc<PageTree>,
-    /// The trees that snapshots store, as of the last one: see [`SnapshotRoot::ram`] and
-    /// [`SnapshotRoot::patches`].
+    /// The trees for [`SnapshotRoot::ram`] and [`SnapshotRoot::patches`], as of the last snapshot.
     stored: PageTree,
     patches: PageTree,
-    /// The blocks of that one, by group: most pages of a group do not change with the others.
-    kept: BTreeMap<u32, Bytes>,
+    /// The current patch block of each group. Usually only a few pages of a group change, and the other
+    /// pages' patches are reused.
+    patch_blocks: BTreeMap<u32, Bytes>,
     disks: Vec<PageTree>,
-    /// Where the pages of snapshots go.
+    /// The allocator for the compressed pages of snapshots.
     memory: Slabs,
 }
 
-/// Bounds what a root may make its reader do: 4 GiB, the most RAM or disk that there can be.
+/// The maximum number of pages in RAM or a disk (4 GiB). This bounds the work that an untrusted snapshot root
+/// can cause.
 const PAGES_MAX: u64 = 1 << 20;
-/// Most disks, as in a manifest.
+/// The maximum number of disks, the same as in a manifest.
 const DISKS_MAX: usize = 8;
 
-/// A snapshot: its root block's hash, and the blocks that are new since the last one.
+/// An incremental snapshot, which contains only the blocks that changed since the previous snapshot.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// Where it stands.
+    /// The position in the log at which the snapshot was taken.
     pub position: Position,
-    /// Digest of the state.
+    /// The digest of the saved state.
     pub digest: Hash,
-    /// Hash of the root block.
+    /// The hash of the root block.
     pub root: Hash,
-    /// New blocks, the root block last.
+    /// The new blocks. The root block comes last.
     pub blocks: Vec<(Hash, Block)>,
 }
 
 impl Snapshot {
-    /// The same in a log that counts its events in another way.
+    /// Returns this snapshot with its event index changed to `event`, for use with a log that numbers its
+    /// events differently.
     pub fn at_event(mut self, event: u64) -> Snapshot {
         if self.position.event == event {
             return self;
         }
         self.position.event = event;
         let (_, root) = self.blocks.pop().expect("the root block is the last");
-        let root = root.plain().expect("it is not compressed");
-        let mut root: SnapshotRoot = decode("snapshot root", &root).expect("it was encoded here");
+        let root = root.plain().expect("the root block is not compressed");
+        let mut root: SnapshotRoot =
+            decode("snapshot root", &root).expect("this module encoded the root block");
         root.position.event = event;
         let bytes = encode(&root);
         self.root = Hash::of(&bytes);
@@ -85,7 +91,8 @@ impl Snapshot {
     }
 }
 
-/// The root block: where, the page trees' roots, and the leaves themselves.
+/// The root block of a snapshot, which holds its position, the roots of its page trees and the encoded device
+/// state.
 #[derive(Serialize, Deserialize)]
 struct SnapshotRoot {
     version: u32,
@@ -93,89 +100,100 @@ struct SnapshotRoot {
     checks: Checks,
     digest: Hash,
     ram_pages: u64,
-    /// A tree over those pages that are neither as they were loaded nor patched; in place of the
-    /// others it has [`Hash::ZERO`]. A page that was loaded and is zeros now has the hash of its
-    /// bytes, and a block. As with a disk, the recording's files are what all this lies over.
+    /// The root of a tree over the pages that are stored whole. Unchanged and patched pages have
+    /// [`Hash::ZERO`], and are restored from the recording's files, like the base image of a disk. A loaded
+    /// page that the guest has zeroed therefore has an ordinary hash and a block.
     ram: Hash,
     disks: Vec<(u64, Hash)>,
     leaves: Vec<(String, Vec<u8>)>,
-    /// What was loaded: a tree over all of its pages, which is not stored.
+    /// The root hash of RAM just after loading. The blocks of this tree are not stored.
     loaded: Hash,
-    /// A tree over groups of pages that lie over files and are mostly as they were loaded: a
-    /// block has those of one group, each by how it differs (see [`page_patch`]).
+    /// The root of a tree over groups of slightly changed pages. Each block holds the patches of one group
+    /// against the loaded files (see [`page_patch`]).
     patches: Hash,
 }
 
-/// How many groups of patched pages there may be.
+/// Returns the number of patch groups needed for `pages` pages.
 fn groups(pages: usize) -> usize {
     pages.div_ceil(GROUP as usize)
 }
 
 fn read_root(root: Hash, source: &mut dyn BlockSource) -> Result<SnapshotRoot, String> {
-    let mut bytes = source.blocks(&[root])?.pop().ok_or("the block source gave nothing")?;
+    let mut bytes = source.blocks(&[root])?.pop().ok_or("the snapshot's root block is missing")?;
     let version: u32 = postcard::take_from_bytes(&bytes).map_err(|e| e.to_string())?.0;
-    // The fields that older ones lack are the last, and hashes of nothing.
-    let lacks = match version {
+    // Older versions lack only trailing hash fields, which default to `Hash::ZERO`.
+    let missing_fields = match version {
         SNAPSHOT_VERSION => 0,
-        WITHOUT_PATCHES => 1,
-        WITH_ALL_OF_RAM => 2,
+        VERSION_WITHOUT_PATCHES => 1,
+        VERSION_WITH_FULL_RAM => 2,
         _ => {
-            let known = format!("{WITH_ALL_OF_RAM} to {SNAPSHOT_VERSION}");
-            return Err(format!("snapshot has version {version}; this build reads {known}"));
+            let known = format!("{VERSION_WITH_FULL_RAM} to {SNAPSHOT_VERSION}");
+            return Err(format!("snapshot has version {version}; this build reads versions {known}"));
         }
     };
-    bytes.extend([Hash::ZERO.0; 2][..lacks].as_flattened());
+    bytes.extend([Hash::ZERO.0; 2][..missing_fields].as_flattened());
     decode("snapshot root", &bytes)
 }
 
-/// The hashes of all blocks of a snapshot, its root among them.
+/// Returns the hashes of all blocks of a snapshot, including its root block.
 pub fn snapshot_blocks(root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>, String> {
     let snapshot = read_root(root, source)?;
     if snapshot.disks.len() > DISKS_MAX {
-        return Err(format!("the snapshot claims {} disks", snapshot.disks.len()));
+        return Err(format!(
+            "the snapshot claims {} disks, but the limit is {DISKS_MAX}",
+            snapshot.disks.len()
+        ));
     }
     let mut blocks = vec![root];
     let patches = (groups(snapshot.ram_pages.min(PAGES_MAX) as usize) as u64, snapshot.patches);
     let trees = [(snapshot.ram_pages, snapshot.ram), patches].into_iter().chain(snapshot.disks);
     for (pages, tree) in trees {
         if pages > PAGES_MAX {
-            return Err(format!("the snapshot claims {pages} pages"));
+            return Err(format!("the snapshot claims {pages} pages, but the limit is {PAGES_MAX}"));
         }
         blocks.extend(PageTree::blocks(pages as usize, tree, source)?);
     }
     Ok(blocks)
 }
 
-/// What an emulator has beside its machine.
+/// The part of the emulator's state that does not belong to the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Rest {
-    /// The warp's state.
+    /// The state of the current clock warp.
     pub warp: Warp,
-    /// The machine has passed its first checkpoint.
+    /// Whether the `Init` checkpoint has run.
     pub is_started: bool,
 }
 
 stored!(Rest { warp, is_started });
 
 impl StateTree {
-    /// The tree of `machine` as it was loaded: snapshots have only what is not so any more. All
-    /// its pages that were ever written are looked at, and none of them is dirty then.
+    /// Builds the trees for a freshly loaded `machine`. Snapshots store only the differences from this state.
+    /// Hashes every page that has been written, and clears the machine's dirty pages.
     pub fn new(machine: &mut Machine) -> StateTree {
         let pages = machine.ram.len() / PAGE;
         let mut ram = PageTree::new(pages);
         ram.update(hashes_in(machine.ram.pages(), machine.ram.used()));
         machine.take_dirty();
-        ram.forget_changed();
+        ram.clear_changed();
         let disks = machine.drives.iter().map(|d| PageTree::new(d.disk.blocks())).collect();
         let (stored, patches) = (PageTree::new(pages), PageTree::new(groups(pages)));
         let loaded = Arc::new(ram.clone());
-        StateTree { ram, loaded, stored, patches, kept: BTreeMap::new(), disks, memory: Slabs::default() }
+        StateTree {
+            ram,
+            loaded,
+            stored,
+            patches,
+            patch_blocks: BTreeMap::new(),
+            disks,
+            memory: Slabs::default(),
+        }
     }
 
-    /// The digest of the state now. Only what was written since the last call is rehashed.
-    pub fn digest(&mut self, machine: &mut Machine, rest: &Rest) -> Hash {
+    /// Returns the digest of the current state. Rehashes only the pages written since the last update.
+    pub fn digest(&mut self, machine: &mut Machine, control: &Rest) -> Hash {
         self.update(machine);
-        self.root(&leaves::encoded(machine, rest))
+        self.root(&leaves::encoded(machine, control))
     }
 
     fn update(&mut self, machine: &mut Machine) {
@@ -202,29 +220,36 @@ impl StateTree {
         Hash(*hasher.finalize().as_bytes())
     }
 
-    /// What the root is made of, by name: RAM, the disks' overlays, the leaves. As of the last
-    /// update.
-    pub fn leaf_hashes(&self, machine: &Machine, rest: &Rest) -> Vec<(String, Hash)> {
+    /// Returns the name and hash of each component of the digest: RAM, the disk overlays and the leaves. The
+    /// RAM and disk hashes are those of the last digest or snapshot.
+    pub fn leaf_hashes(&self, machine: &Machine, control: &Rest) -> Vec<(String, Hash)> {
         let disks = self.disks.iter().enumerate().map(|(i, disk)| (format!("disk-{i}"), disk.root()));
-        let named = leaves::encoded(machine, rest).into_iter().map(|(name, bytes)| (name, Hash::of(&bytes)));
+        let named =
+            leaves::encoded(machine, control).into_iter().map(|(name, bytes)| (name, Hash::of(&bytes)));
         std::iter::once(("ram".to_string(), self.ram.root())).chain(disks).chain(named).collect()
     }
 
-    /// A snapshot of the state now. Changes nothing that the guest can see.
-    pub fn snapshot(&mut self, machine: &mut Machine, rest: &Rest, checks: Checks, event: u64) -> Snapshot {
+    /// Takes a snapshot of the current state. The guest cannot observe this.
+    pub fn snapshot(
+        &mut self,
+        machine: &mut Machine,
+        control: &Rest,
+        checks: Checks,
+        event: u64,
+    ) -> Snapshot {
         self.update(machine);
-        let leaves = leaves::encoded(machine, rest);
+        let leaves = leaves::encoded(machine, control);
         let digest = self.root(&leaves);
         let position = Position { icount: machine.icount, event };
         let patches = self.update_stored(&machine.ram);
         let (pages, nodes) = self.stored.take_changed();
-        // A kernel fills what it frees with one byte: hundreds of pages are one block.
+        // Kernels fill freed memory with one byte value, so hundreds of pages can share one block.
         let mut known = HashSet::with_capacity(pages.len());
         let new = pages.into_iter().map(|page| (self.stored.page(page), page));
         let new: Vec<(Hash, u32)> =
             new.filter(|(hash, _)| *hash != Hash::ZERO && known.insert(*hash)).collect();
-        // Compressed where they lie: copied first, they would be read again when no cache has them,
-        // and take three times the memory.
+        // Compress the pages directly from guest RAM. Copying them first would triple the memory use, and the
+        // copies would be read after they have left the CPU cache.
         let pages = new.iter().map(|(_, page)| machine.ram.page(*page).as_slice());
         let pages = Block::compressed(pages, &mut self.memory);
         let mut blocks: Vec<(Hash, Block)> = new.iter().map(|(hash, _)| *hash).zip(pages).collect();
@@ -234,8 +259,9 @@ impl StateTree {
         blocks.extend(self.patches.take_changed().1.into_iter().map(plain));
         for (tree, drive) in self.disks.iter_mut().zip(&machine.drives) {
             let (pages, nodes) = tree.take_changed();
-            let bytes =
-                pages.iter().map(|page| drive.disk.overlay_block(*page).expect("a changed block is there"));
+            let bytes = pages.iter().map(|page| {
+                drive.disk.overlay_block(*page).expect("the overlay contains every changed block")
+            });
             let packed = Block::compressed(bytes, &mut self.memory);
             blocks.extend(pages.iter().map(|page| tree.page(*page)).zip(packed));
             blocks.extend(nodes.into_iter().map(plain));
@@ -263,33 +289,33 @@ impl StateTree {
         Snapshot { position, digest, root, blocks }
     }
 
-    /// Brings the trees that snapshots store up to date. The blocks of patches that are new.
+    /// Updates the trees of whole pages and of patches, and returns the patch blocks that changed.
     fn update_stored(&mut self, ram: &Ram) -> Vec<(Hash, Bytes)> {
         let zeros = Hash::of(&[0; PAGE]);
         let (mut stored, mut groups, mut blocks) = (vec![], vec![], vec![]);
         for changed in self.ram.take_changed_pages().chunk_by(|a, b| a / GROUP == b / GROUP) {
             let group = changed[0] / GROUP;
-            let kept = self.kept.remove(&group).unwrap_or_default();
-            let (mut patches, mut kept) = (Vec::with_capacity(kept.len()), &kept[..]);
+            let old = self.patch_blocks.remove(&group).unwrap_or_default();
+            let (mut patches, mut old) = (Vec::with_capacity(old.len()), &old[..]);
             for page in changed {
-                kept = page_patch::add_before(kept, *page, &mut patches);
+                old = page_patch::copy_before(old, *page, &mut patches);
                 let hash = match (self.ram.page(*page), self.loaded.page(*page)) {
-                    (now, loaded) if now == loaded => Hash::ZERO,
-                    // One block for all of them.
+                    (current, loaded) if current == loaded => Hash::ZERO,
+                    // All zeroed pages share one block.
                     (Hash::ZERO, _) => zeros,
-                    // Where nothing was loaded is nothing to patch.
-                    (now, Hash::ZERO) => now,
+                    // No file was loaded into this page, so there is no base for a patch.
+                    (current, Hash::ZERO) => current,
                     _ if page_patch::add(ram, *page, &mut patches) => Hash::ZERO,
-                    (now, _) => now,
+                    (current, _) => current,
                 };
                 stored.push((*page, hash));
             }
-            patches.extend_from_slice(kept);
+            patches.extend_from_slice(old);
             let hash = if patches.is_empty() { Hash::ZERO } else { Hash::of(&patches) };
             groups.push((group, hash));
             if hash != Hash::ZERO {
                 let patches = Bytes::from(patches);
-                self.kept.insert(group, patches.clone());
+                self.patch_blocks.insert(group, patches.clone());
                 if hash != self.patches.page(group) {
                     blocks.push((hash, patches));
                 }
@@ -300,8 +326,9 @@ impl StateTree {
         blocks
     }
 
-    /// Puts a snapshot's state into `machine`, whose tree this is, and which must be of the same
-    /// manifest and as it was loaded. After an error neither is of any use.
+    /// Restores a snapshot into `machine`, which must be freshly loaded from the snapshot's manifest and be
+    /// the machine that this tree was built for. After an error, the caller must discard both the machine and
+    /// the tree.
     pub fn restore(
         &mut self,
         machine: &mut Machine,
@@ -312,33 +339,36 @@ impl StateTree {
         let disks_agree = snapshot.disks.len() == machine.drives.len()
             && snapshot.disks.iter().zip(&machine.drives).all(|((n, _), d)| *n == d.disk.blocks() as u64);
         if snapshot.ram_pages != (machine.ram.len() / PAGE) as u64 || !disks_agree {
-            return Err("snapshot is of a machine with other RAM or disks than the manifest's".into());
+            return Err("the snapshot's RAM size or disks do not match the manifest".into());
         }
         let (bytes, pages) = (machine.ram.len(), machine.ram.len() / PAGE);
         if snapshot.loaded == Hash::ZERO {
-            // Not both at a time: it may be all that the host has.
+            // Free the old RAM first, because the host may not have enough memory for both.
             machine.ram = Ram::new(0);
             machine.ram = Ram::allocate(bytes)
-                .ok_or_else(|| format!("no {bytes} bytes of memory for the guest's RAM"))?;
+                .ok_or_else(|| format!("cannot allocate {bytes} bytes of memory for the guest's RAM"))?;
             self.ram = PageTree::new(pages);
             self.loaded = Arc::new(self.ram.clone());
         } else if snapshot.loaded != self.loaded.root() {
-            let why = "other files or another device tree, or by a build that lays them out otherwise";
-            return Err(format!("the snapshot lies over what was not loaded here: {why}"));
+            let cause = "the guest's files, its device tree or their layout in RAM differ";
+            return Err(format!("the snapshot is based on different initial RAM contents: {cause}"));
         } else if !machine.ram.dirty().is_empty() || self.ram.root() != snapshot.loaded {
-            return Err("the machine has run since it was loaded: a snapshot goes into a new one".into());
+            return Err("cannot restore a snapshot into a machine that has already run".into());
         }
         self.stored = PageTree::restore(pages, snapshot.ram, source, |page, bytes| {
             let at = u64::from(page) * PAGE as u64;
             let whole = bytes.len() == PAGE;
-            whole.then(|| machine.ram.write(at, bytes)).flatten().ok_or("a page has another size".into())
+            whole
+                .then(|| machine.ram.write(at, bytes))
+                .flatten()
+                .ok_or("a RAM page in the snapshot has the wrong size".into())
         })?;
         let mut patched = vec![];
-        let kept = &mut self.kept;
-        kept.clear();
+        let patch_blocks = &mut self.patch_blocks;
+        patch_blocks.clear();
         self.patches = PageTree::restore(groups(pages), snapshot.patches, source, |group, bytes| {
             patched.extend(page_patch::apply(&mut machine.ram, group, bytes)?);
-            kept.insert(group, Bytes::copy_from_slice(bytes));
+            patch_blocks.insert(group, Bytes::copy_from_slice(bytes));
             Ok(())
         })?;
         let patched = hashes_in(machine.ram.pages(), patched);
@@ -348,14 +378,16 @@ impl StateTree {
             hash => Some((page, if hash == zeros { Hash::ZERO } else { hash })),
         });
         self.ram.update(whole.chain(patched));
-        self.ram.forget_changed();
+        self.ram.clear_changed();
         machine.take_dirty();
-        // What was written from outside is no guest's store.
+        // The restore's writes are not stores by the guest, so discard the code invalidations that they
+        // caused.
         machine.ram.take_stale_code();
         let mut disks = vec![];
         for ((blocks, root), drive) in snapshot.disks.iter().zip(&mut machine.drives) {
             disks.push(PageTree::restore(*blocks as usize, *root, source, |block, bytes| {
-                let bytes = bytes.try_into().map_err(|_| "an overlay block has another size")?;
+                let bytes =
+                    bytes.try_into().map_err(|_| "a disk block in the snapshot has the wrong size")?;
                 drive.disk.restore_block(block, bytes);
                 Ok(())
             })?);
@@ -364,11 +396,11 @@ impl StateTree {
         let is_hart = |name: &str| name == "hart" || name.starts_with("hart-");
         let harts = snapshot.leaves.iter().filter(|(name, _)| is_hart(name)).count();
         if harts != count {
-            return Err(format!("harts of the snapshot: {harts}; of the manifest's machine: {count}"));
+            return Err(format!("the snapshot's hart count is {harts}, but the manifest's is {count}"));
         }
-        let rest = leaves::put(machine, &snapshot.leaves)?;
+        let control = leaves::restore(machine, &snapshot.leaves)?;
         let halves_agree = machine.bottom_halves.iter().all(|half| machine.has_queue(half));
-        // A kick is of the hart whose turn it is: no other would ever take it.
+        // Only the current hart may have a pending kick, because no other hart would ever consume one.
         let parked_kicks = machine.all_harts().filter(|hart| hart.kick_pending).count();
         let fits = machine.clock.shift == shift
             && machine.icount == snapshot.position.icount
@@ -377,18 +409,28 @@ impl StateTree {
             && parked_kicks == usize::from(machine.hart.kick_pending)
             && halves_agree;
         if !fits {
-            return Err("the snapshot's leaves do not fit the manifest's machine".into());
+            return Err("the snapshot's device state does not fit the manifest's machine".into());
         }
         machine.refresh();
         self.disks = disks;
-        if self.root(&leaves::encoded(machine, &rest)) != snapshot.digest {
-            return Err("the restored state does not have the snapshot's digest".into());
+        if self.root(&leaves::encoded(machine, &control)) != snapshot.digest {
+            return Err("the restored state does not match the snapshot's digest".into());
         }
-        Ok(Restored { rest, checks: snapshot.checks, position: snapshot.position, digest: snapshot.digest })
+        Ok(Restored {
+            rest: control,
+            checks: snapshot.checks,
+            position: snapshot.position,
+            digest: snapshot.digest,
+        })
     }
 
-    /// Names the parts that differ between two states: pages and leaves.
-    pub fn differences(&self, other: &StateTree, machines: [&Machine; 2], rests: [&Rest; 2]) -> Vec<String> {
+    /// Lists the RAM pages, disk blocks and leaves that differ between two states.
+    pub fn differences(
+        &self,
+        other: &StateTree,
+        machines: [&Machine; 2],
+        controls: [&Rest; 2],
+    ) -> Vec<String> {
         let mut out = vec![];
         let pages = |a: &PageTree, b: &PageTree, count: usize| -> Vec<u32> {
             (0..count as u32).filter(|page| a.page(*page) != b.page(*page)).collect()
@@ -401,14 +443,15 @@ impl StateTree {
                 out.push(format!("disk {i} block {block}"));
             }
         }
-        let (a, b) = (leaves::encoded(machines[0], rests[0]), leaves::encoded(machines[1], rests[1]));
+        let (a, b) = (leaves::encoded(machines[0], controls[0]), leaves::encoded(machines[1], controls[1]));
         let [hart, other] = machines.map(|machine| &machine.hart);
         let registers_equal = hart.x == other.x && hart.pc == other.pc && hart.f == other.f;
-        let is_same_turn = machines[0].current_hart() == machines[1].current_hart();
-        let current = leaves::of_hart(machines[0].hart_count(), machines[0].current_hart());
+        let is_same_hart = machines[0].current_hart() == machines[1].current_hart();
+        let current = leaves::hart_leaf_name(machines[0].hart_count(), machines[0].current_hart());
         for ((name, _), _) in a.iter().zip(&b).filter(|(a, b)| a.1 != b.1) {
-            if is_same_turn && *name == current {
-                // Registers are named one by one, by who has both values; of a hart this is the rest.
+            if is_same_hart && *name == current {
+                // The caller lists the current hart's differing registers with their values. Report the hart
+                // here only if the difference is in its other state.
                 if registers_equal {
                     out.push(format!("{name} (csrs, tlb or reservation)"));
                 }
@@ -424,22 +467,22 @@ impl StateTree {
     }
 }
 
-/// What [`StateTree::restore`] gives beside the machine.
+/// The state that [`StateTree::restore`] returns in addition to updating the machine.
 pub struct Restored {
-    /// The emulator's own state.
+    /// The emulator state that does not belong to the machine.
     pub rest: Rest,
-    /// The chain of checks.
+    /// The checksums of the execution up to the snapshot.
     pub checks: Checks,
-    /// Where.
+    /// The snapshot's position in the log.
     pub position: Position,
     /// The state's digest.
     pub digest: Hash,
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data encodes to memory")
+    postcard::to_stdvec(value).expect("encoding to a Vec cannot fail")
 }
 
-fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, String> {
-    postcard::from_bytes(bytes).map_err(|error| format!("{what} does not decode: {error}"))
+fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, String> {
+    postcard::from_bytes(bytes).map_err(|error| format!("cannot decode {name}: {error}"))
 }

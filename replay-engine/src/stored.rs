@@ -1,55 +1,60 @@
-//! The bytes of the state, in digests and in snapshots: postcard's, field by field, as the machine's
-//! version has them.
+//! The versioned encoding of machine state, as used in digests and snapshots.
 //!
-//! `stored!` lists a struct's fields in their order on disk. A field that a later
-//! machine brings says so, and is in no earlier one's bytes:
+//! Fields are encoded one by one with postcard, and the machine version determines which fields are present.
+//! `stored!` lists a struct's fields in their stored order. A field marked `since N` is omitted for machine
+//! versions before N:
 //!
 //! ```text
 //! stored!(Uart { ier, lcr, fifo, trigger since 2 = 1 });
 //! ```
-//! There `trigger` is 1 where machine 1's state is put in. What stands behind `;` is no state, and
-//! begins anew. Live structs may change otherwise as they like.
+//! Here `trigger` is set to 1 when a state of machine 1 is decoded. Fields listed after a `;` are not stored,
+//! and get their default value. Only this list defines the format, so the struct's declaration can change
+//! freely.
 
 use crate::machine::MachineVersion;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 
-/// What can be put into bytes and taken out of them.
+/// A value that can be encoded and decoded in the format of a given machine version.
 pub trait Stored: Sized {
-    /// Adds its bytes, as `machine` has them.
+    /// Appends the encoding of `self` for version `machine` to `out`.
     fn put(&self, machine: MachineVersion, out: &mut Vec<u8>);
 
-    /// Takes it from the beginning of `bytes`.
+    /// Decodes a value from the start of `bytes`, and advances `bytes` past it.
     fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error>;
 }
 
-/// The bytes of `value`.
+/// Encodes `value` in the format of version `machine`.
 pub(crate) fn encode<T: Stored>(value: &T, machine: MachineVersion) -> Vec<u8> {
     let mut out = vec![];
     value.put(machine, &mut out);
     out
 }
 
-/// The value of all of `bytes`.
-pub(crate) fn decode<T: Stored>(what: &str, machine: MachineVersion, mut bytes: &[u8]) -> Result<T, String> {
-    let value = T::take(machine, &mut bytes).map_err(|error| format!("{what} does not decode: {error}"))?;
-    if bytes.is_empty() { Ok(value) } else { Err(format!("{what} has {} bytes too many", bytes.len())) }
+/// Decodes a value that must occupy all of `bytes`. `name` identifies the value in error messages.
+pub(crate) fn decode<T: Stored>(name: &str, machine: MachineVersion, mut bytes: &[u8]) -> Result<T, String> {
+    let value = T::take(machine, &mut bytes).map_err(|error| format!("cannot decode {name}: {error}"))?;
+    if bytes.is_empty() {
+        Ok(value)
+    } else {
+        Err(format!("{name} has trailing data of length {}", bytes.len()))
+    }
 }
 
-/// By postcard as a whole: for what is the same in every machine.
+/// Appends the plain postcard encoding of `value`, for types that are the same in every machine version.
 pub(crate) fn put_whole<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("plain data encodes to memory");
+    *out = postcard::to_extend(value, std::mem::take(out)).expect("encoding to a Vec cannot fail");
 }
 
-/// The same, out of the bytes again.
+/// Decodes a value written by [`put_whole`], and advances `bytes` past it.
 pub(crate) fn take_whole<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, postcard::Error> {
     let (value, rest) = postcard::take_from_bytes(bytes)?;
     *bytes = rest;
     Ok(value)
 }
 
-/// Types that are the same in every machine.
+/// Implements [`Stored`] with plain postcard, for types that are the same in every machine version.
 macro_rules! stored_whole {
     ($($kind:ty),+ $(,)?) => {$(
         impl $crate::stored::Stored for $kind {
@@ -64,14 +69,14 @@ macro_rules! stored_whole {
     )+};
 }
 
-/// Structs, by their fields.
+/// Implements [`Stored`] for a struct from a list of its fields. See the module documentation for the syntax.
 macro_rules! stored {
     ($kind:ident { $($field:ident $(since $since:literal = $before:expr)?),+ $(,)? $(; $($other:ident),+)? }) => {
         impl $crate::stored::Stored for $kind {
             fn put(&self, machine: $crate::machine::MachineVersion, out: &mut Vec<u8>) {
                 $(
-                    let _is_there = true $(&& machine.is_at_least($since))?;
-                    if _is_there {
+                    let _is_stored = true $(&& machine.is_at_least($since))?;
+                    if _is_stored {
                         $crate::stored::Stored::put(&self.$field, machine, out);
                     }
                 )+
@@ -120,7 +125,7 @@ impl<T: Stored> Stored for Vec<T> {
     }
 
     fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
-        // Not allocated at once: a length from outside may be any.
+        // The length is untrusted, so do not allocate space for all elements up front.
         (0..usize::take(machine, bytes)?).map(|_| T::take(machine, bytes)).collect()
     }
 }
@@ -162,7 +167,7 @@ impl<A: Stored, B: Stored> Stored for (A, B) {
 mod tests {
     use super::*;
 
-    /// As 0.4.0 encoded it: derived.
+    /// A device with the derived encoding that release 0.4.0 used.
     #[derive(Serialize)]
     struct Before {
         a: u32,
@@ -171,7 +176,7 @@ mod tests {
         d: [u16; 2],
     }
 
-    /// As it has become since.
+    /// The same device after its fields were reordered and new ones were added.
     #[derive(Debug, PartialEq, Default)]
     struct Device {
         d: [u16; 2],
@@ -185,20 +190,20 @@ mod tests {
     stored!(Device { a, b, c, new since 2 = 7, d; cache });
 
     #[test]
-    fn an_older_machine_has_its_bytes_whatever_a_later_one_brings() {
+    fn new_fields_do_not_change_older_encodings() {
         assert!(!MachineVersion::new(1).unwrap().is_at_least(2) && MachineVersion::NEXT.is_at_least(2));
         let (old, new) = (MachineVersion::new(1).unwrap(), MachineVersion::NEXT);
         let device =
             Device { d: [1, 300], new: 9, a: 70_000, b: Some((1 << 60, -5)), c: [1, 2].into(), cache: 3 };
         let before = Before { a: 70_000, b: Some((1 << 60, -5)), c: vec![1, 2], d: [1, 300] };
         assert_eq!(encode(&device, old), postcard::to_stdvec(&before).unwrap());
-        let taken: Device = decode("it", old, &encode(&device, old)).unwrap();
-        assert_eq!(taken, Device { new: 7, cache: 0, ..device });
-        let taken: Device = decode("it", new, &encode(&taken, new)).unwrap();
-        assert_eq!((taken.new, taken.a), (7, 70_000));
-        let mut bytes = encode(&taken, new);
+        let decoded: Device = decode("it", old, &encode(&device, old)).unwrap();
+        assert_eq!(decoded, Device { new: 7, cache: 0, ..device });
+        let decoded: Device = decode("it", new, &encode(&decoded, new)).unwrap();
+        assert_eq!((decoded.new, decoded.a), (7, 70_000));
+        let mut bytes = encode(&decoded, new);
         bytes.push(0);
-        assert!(decode::<Device>("it", new, &bytes).unwrap_err().contains("1 bytes too many"));
+        assert!(decode::<Device>("it", new, &bytes).unwrap_err().contains("trailing data of length 1"));
         assert!(decode::<Device>("it", new, &bytes[..5]).is_err());
     }
 }

@@ -3,35 +3,35 @@
 use crate::stored::{stored, stored_whole};
 use serde::{Deserialize, Serialize, Serializer};
 
-/// The clocks that timers can stand on.
+/// A clock on which timers can be armed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerClock {
-    /// From icount, plus the warp bias.
+    /// The guest's clock, computed from icount plus the warp bias.
     Virtual,
-    /// Wall clock.
+    /// The host's wall clock.
     Host,
-    /// Real time for the warp alone.
+    /// Elapsed real time, which is used only for clock warps.
     VirtualRt,
 }
 
-/// Who is called when a timer expires.
+/// Identifies a timer by its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TimerId {
-    /// The CLINT's compare register of the hart of this number.
+    /// The CLINT's `mtimecmp` register for the given hart.
     Clint(usize),
-    /// The hart's own, `stimecmp`.
+    /// The `stimecmp` register of the given hart.
     Supervisor(usize),
     /// The goldfish RTC's alarm.
     RtcAlarm,
-    /// The warp timer: wakes the vCPU when idle time is over.
+    /// The warp timer, which wakes the vCPU at the end of an idle period.
     Warp,
-    /// Half a request of HTIF's has waited for the other half.
+    /// The timeout for the second half of a partly written HTIF request.
     Htif,
 }
 
 stored_whole!(TimerId);
 
-/// Armed timers. Few, so each list is a sorted vector.
+/// The armed timers. There are only a few, so each clock's list is a sorted vector.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Timers {
     #[serde(serialize_with = "by_clock")]
@@ -41,7 +41,7 @@ pub struct Timers {
 stored!(Timers { lists });
 
 impl Timers {
-    /// Arms `id` on `clock` for `deadline` nanoseconds, moving it if it is armed.
+    /// Arms timer `id` to expire when `clock` reaches `deadline` nanoseconds, replacing any earlier setting.
     pub fn arm(&mut self, clock: TimerClock, id: TimerId, deadline: i64) {
         self.disarm(clock, id);
         let list = &mut self.lists[clock as usize];
@@ -54,17 +54,17 @@ impl Timers {
         self.lists[clock as usize].retain(|(_, armed)| *armed != id);
     }
 
-    /// Whether `id` is armed on `clock`.
+    /// Returns whether timer `id` is armed on `clock`.
     pub fn is_armed(&self, clock: TimerClock, id: TimerId) -> bool {
         self.lists[clock as usize].iter().any(|(_, armed)| *armed == id)
     }
 
-    /// The nearest deadline on `clock`.
+    /// Returns the earliest deadline on `clock`.
     pub fn deadline(&self, clock: TimerClock) -> Option<i64> {
         self.lists[clock as usize].first().map(|(deadline, _)| *deadline)
     }
 
-    /// Takes one timer whose deadline is not after `now`.
+    /// Removes and returns the earliest timer on `clock` if its deadline is at or before `now`.
     pub fn take_expired(&mut self, clock: TimerClock, now: i64) -> Option<TimerId> {
         let list = &mut self.lists[clock as usize];
         let (deadline, id) = *list.first()?;
@@ -75,7 +75,7 @@ impl Timers {
     }
 }
 
-/// The lists by the names of their clocks: pairs of a deadline, and whose it is.
+/// Serializes the timers as a map from clock name to a list of (deadline, timer) pairs.
 fn by_clock<S: Serializer>(lists: &[Vec<(i64, TimerId)>; 3], serializer: S) -> Result<S::Ok, S::Error> {
     let clocks = [TimerClock::Virtual, TimerClock::Host, TimerClock::VirtualRt];
     serializer.collect_map(clocks.into_iter().zip(lists))

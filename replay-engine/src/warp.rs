@@ -1,24 +1,26 @@
-//! The warp: how the virtual clock grows while every vCPU is idle, in two halves.
+//! Clock warp, which advances the virtual clock while all vCPUs are idle.
 //!
 //! ```text
-//! iothread  start_warp_timer    checkpoint ClockWarpStart;  note VirtualRt, arm the warp timer
-//! iothread  warp timer fires    checkpoint ClockVirtualRt;  wake the vCPU, nothing else
-//! vcpu      account_warp_timer  checkpoint ClockWarpAccount; bias += VirtualRt since the start
+//! iothread  start_warp_timer    checkpoint ClockWarpStart;   read VirtualRt, arm the warp timer
+//! iothread  warp timer fires    checkpoint ClockVirtualRt;   only wake the vCPU
+//! vcpu      account_warp_timer  checkpoint ClockWarpAccount; bias += VirtualRt time since the start
 //! ```
-//! The account is the only place that adds to the bias, and what it adds is the
-//! real time that passed: a late wake-up shows to the guest as a late timer.
+//! Only `account_warp_timer` increases the bias. It adds the real time that has passed, so if the host wakes
+//! the vCPU late, the guest sees a late timer.
 
 use crate::stored::stored;
 use serde::Serialize;
 
-/// The warp's state.
+/// The state of the current clock warp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Warp {
-    /// VirtualRt when the idle time began (`sleep=off`: the virtual clock then).
+    /// The VirtualRt time at which the idle period started. With `sleep=off`, this is the virtual time
+    /// instead.
     pub start: Option<i64>,
-    /// `sleep=off`: the virtual deadline to jump to.
+    /// With `sleep=off`, the timer deadline that the virtual clock will jump to.
     pub jump: Option<i64>,
-    /// The warp timer has fired, or the jump is decided: the vCPU must account.
+    /// Whether the vCPU must wake up and account for the warp, because the warp timer has fired or a jump is
+    /// pending.
     pub wake: bool,
 }
 

@@ -1,14 +1,15 @@
-//! What a recorded command line may say: the forms that [`plan`](super::command::plan) writes, and
-//! no other. A recording comes from anywhere, and a replay of it must touch nothing of the host's.
+//! Validates a recorded command line against the forms that [`plan`](super::command::plan) can produce.
 //!
-//! Each option has its keys, and each key its kind of value. Files are marks alone (`{file:N}`,
-//! `{disk:N}`), which stand for what the recording brings: no other value may hold a `/`, but for
-//! text that goes to the guest as it is.
+//! Recordings are untrusted, so replaying one must not give QEMU access to the host. Each option has a list
+//! of allowed keys, and each key has a validator for its value. A file can only be named by a placeholder
+//! (`{file:N}` or `{disk:N}`) for a file that is stored with the recording. Other values must not contain
+//! `/`, except for network prefixes and text that is passed to the guest unchanged.
 
-use super::command::{Refused, has_mark, is_one, memory, pairs, refuse};
-use super::options::{FILES, FLAGS, MACHINE_FILES, is_own_firmware, refused_device};
+use super::command::{Refused, has_placeholder, is_single_cpu, memory, pairs, refuse};
+use super::options::{FILES, FLAGS, MACHINE_FILES, is_builtin_firmware, refused_device};
 
-/// Keys and what their values are. An empty key stands for a value without one.
+/// The allowed keys of an option, each with the validator for its value. The empty key stands for a leading
+/// value without a key.
 type Keys = &'static [(&'static str, fn(&str) -> bool)];
 
 const BOOT: Keys = &[
@@ -22,20 +23,20 @@ const BOOT: Keys = &[
 ];
 const MEMORY: Keys = &[("", is_word), ("size", is_word), ("slots", is_word), ("maxmem", is_word)];
 const CLOCK: Keys = &[("base", is_word), ("clock", is_word), ("driftfix", is_word)];
-/// Without `shutdown`, which is the recording's.
+/// The keys of `-action`. `shutdown` is excluded, because Heddle sets it itself.
 const ACTION: Keys = &[("reboot", is_word), ("panic", is_word), ("watchdog", is_word)];
 const NAME: Keys = &[("", is_text), ("guest", is_text), ("process", is_text), ("debug-threads", is_word)];
-/// `timer-period`, `in.*` and `out.*`: a device without a host side has nothing else.
+/// The keys of `-audiodev none`. A key that ends in a dot matches any key with that prefix.
 const AUDIO: Keys = &[("id", is_word), ("timer-period", is_word), ("in.", is_word), ("out.", is_word)];
-/// What says how the guest's own network looks. Without what reaches out of it: ports, files and
-/// programs of the host.
+/// The keys of `-netdev user` that configure the guest's network. Keys that give access to the host's ports,
+/// files or programs are excluded.
 const NETWORK: Keys = &[
     ("id", is_word),
     ("ipv4", is_word),
     ("ipv6", is_word),
     ("net", is_address),
     ("host", is_address),
-    ("restrict", is_word_or_none),
+    ("restrict", is_word_or_empty),
     ("ip", is_address),
     ("hostname", is_word),
     ("dhcpstart", is_address),
@@ -49,7 +50,7 @@ const NETWORK: Keys = &[
     ("ipv6-host", is_address),
     ("ipv6-dns", is_address),
 ];
-/// A board's own network card.
+/// The keys of `-net nic`, which configures a board's built-in network card.
 const CARD: Keys = &[("netdev", is_word), ("model", is_word), ("macaddr", is_word)];
 const RNG: Keys = &[("id", is_word)];
 const RAM: Keys = &[
@@ -68,10 +69,10 @@ const RAM: Keys = &[
 const FIRMWARE_CONFIGURATION: Keys =
     &[("", is_text), ("name", is_text), ("string", is_text), ("file", is_file), ("gen_id", is_word)];
 
-/// Text of devices that the guest reads and QEMU does not.
-const TEXTS: [&str; 6] = ["serial", "product", "vendor", "model", "ver", "label"];
-/// Properties that name something of the host's, or a device's way to it.
-const REACHING: [&str; 27] = [
+/// Device properties whose text is passed to the guest and not interpreted by QEMU.
+const TEXT_PROPERTIES: [&str; 6] = ["serial", "product", "vendor", "model", "ver", "label"];
+/// Device properties that are forbidden because they can give access to host resources.
+const HOST_PROPERTIES: [&str; 27] = [
     "driver",
     "path",
     "fd",
@@ -101,41 +102,43 @@ const REACHING: [&str; 27] = [
     "dtb",
 ];
 
-/// Whether every option of a recorded command line is one that
-/// [`plan`](super::command::plan) can have written: what reaches a node over the wire is
-/// held to the same rules as what a user types.
-pub fn check(written: &[String]) -> Result<(), Refused> {
-    refusals(written).into_iter().next().map_or(Ok(()), Err)
+/// Checks that a recorded command line has only options that [`plan`](super::command::plan) can produce, and
+/// returns the first violation. A command line that a node receives over the network must follow the same
+/// rules as one that a user types.
+pub fn check(recorded: &[String]) -> Result<(), Refused> {
+    refusals(recorded).into_iter().next().map_or(Ok(()), Err)
 }
 
-/// All that [`check`] refuses.
-pub(crate) fn refusals(written: &[String]) -> Vec<Refused> {
+/// Returns all violations in a recorded command line.
+pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
     let (mut networks, mut filtered, mut refused) = (vec![], vec![], vec![]);
-    let mut refuse = |what: String, why: &str| refused.push(Refused { what, why: why.into() });
-    let mut arguments = written.iter();
+    let mut refuse =
+        |option: String, reason: &str| refused.push(Refused { what: option, why: reason.into() });
+    let mut arguments = recorded.iter();
     while let Some(argument) = arguments.next() {
         let Some(name) = argument.strip_prefix('-') else {
-            refuse(argument.clone(), "it is no option");
+            refuse(argument.clone(), "expected an option that starts with '-'");
             continue;
         };
         if FLAGS.contains(&name) {
             continue;
         }
         let Some(value) = arguments.next() else {
-            refuse(argument.clone(), "its value is missing");
+            refuse(argument.clone(), "the option requires a value");
             break;
         };
         if !is_allowed(name, value) {
             refuse(
                 format!("{argument} {value}"),
-                "it is none that a recording can have: its files are all that it reaches, so leave out what is the host's",
+                "the option is not allowed in a recording, which may access only its own files; remove any reference to host resources",
             );
         }
-        let given = pairs(value);
-        let of = |key: &str| given.iter().find(|(found, _)| found == key).map(|(_, value)| value.clone());
+        let properties = pairs(value);
+        let value_of =
+            |key: &str| properties.iter().find(|(found, _)| found == key).map(|(_, value)| value.clone());
         match name {
-            "netdev" => networks.extend(of("id")),
-            "object" if given[0].0 == "filter-replay" => filtered.extend(of("netdev")),
+            "netdev" => networks.extend(value_of("id")),
+            "object" if properties[0].0 == "filter-replay" => filtered.extend(value_of("netdev")),
             _ => {}
         }
     }
@@ -144,13 +147,13 @@ pub(crate) fn refusals(written: &[String]) -> Vec<Refused> {
     if networks != filtered || networks.windows(2).any(|pair| pair[0] == pair[1]) {
         refuse(
             "-netdev".into(),
-            "each network has one filter-replay, without which it would reach the host's",
+            "each network needs exactly one filter-replay, which isolates it from the host's network",
         );
     }
     refused
 }
 
-/// Whether `-icount`'s options are such as [`plan`](super::command::plan) writes.
+/// Checks that the options of `-icount` are ones that [`plan`](super::command::plan) can produce.
 pub fn check_icount(icount: &str) -> Result<(), Refused> {
     let is_known = |key: &str, value: &str| match key {
         "shift" => value == "auto" || value.parse::<u32>().is_ok_and(|shift| shift <= 10),
@@ -160,32 +163,37 @@ pub fn check_icount(icount: &str) -> Result<(), Refused> {
     };
     match pairs(icount).iter().find(|(key, value)| !is_known(key, value)) {
         None => Ok(()),
-        Some((key, value)) => refuse(format!("-icount {key}={value}"), "no recording can have it"),
+        Some((key, value)) => refuse(
+            format!("-icount {key}={value}"),
+            "a recording allows only shift=auto, shift=0 to 10, sleep=on and align=off",
+        ),
     }
 }
 
 fn is_allowed(name: &str, value: &str) -> bool {
     if FILES.contains(&name) {
-        return is_own_firmware(name, value) || is_file(value);
+        return is_builtin_firmware(name, value) || is_file(value);
     }
-    // QEMU takes some values in JSON, too.
+    // QEMU also accepts JSON for some options, which would bypass the checks below.
     let is_json = value.starts_with('{');
-    let given = pairs(value);
-    let (kind, rest) = (given[0].0.as_str(), &given[1..]);
-    let is_kind = |wanted: &str| kind == wanted && given[0].1.is_empty();
+    let properties = pairs(value);
+    let (kind, rest) = (properties[0].0.as_str(), &properties[1..]);
+    let is_kind = |wanted: &str| kind == wanted && properties[0].1.is_empty();
     match name {
-        "append" => !has_mark(value),
+        "append" => !has_placeholder(value),
         _ if is_json => false,
         "uuid" | "vga" | "seed" | "watchdog" | "g" | "k" => is_word(value),
-        "cpu" => !kind.starts_with("host") && given.iter().all(|(key, value)| is_text(key) && is_text(value)),
-        "boot" => has(&given, BOOT),
-        "m" => has(&given, MEMORY) && memory(value).is_some(),
-        "rtc" => has(&given, CLOCK) && !value.contains("localtime"),
-        "action" => has(&given, ACTION) && !value.contains("shutdown"),
-        "name" => has(&given, NAME),
-        "smp" => given.iter().all(|(key, value)| is_one(key, value)),
-        "global" => is_global(&given),
-        "audiodev" | "audio" => is_kind("none") && has(rest, AUDIO),
+        "cpu" => {
+            !kind.starts_with("host") && properties.iter().all(|(key, value)| is_text(key) && is_text(value))
+        }
+        "boot" => has_only_keys(&properties, BOOT),
+        "m" => has_only_keys(&properties, MEMORY) && memory(value).is_some(),
+        "rtc" => has_only_keys(&properties, CLOCK) && !value.contains("localtime"),
+        "action" => has_only_keys(&properties, ACTION) && !value.contains("shutdown"),
+        "name" => has_only_keys(&properties, NAME),
+        "smp" => properties.iter().all(|(key, value)| is_single_cpu(key, value)),
+        "global" => is_global(&properties),
+        "audiodev" | "audio" => is_kind("none") && has_only_keys(rest, AUDIO),
         "monitor" | "parallel" => ["none", "null"].contains(&value),
         "display" | "nic" => value == "none",
         "serial" => {
@@ -193,32 +201,38 @@ fn is_allowed(name: &str, value: &str) -> bool {
             ["none", "null", "stdio", "vc"].contains(&value) || own.is_some_and(is_number)
         }
         "chardev" => is_kind("null") && matches!(rest, [(key, id)] if key == "id" && is_word(id)),
-        "netdev" => is_kind("user") && has(rest, NETWORK) && rest.iter().any(|(key, _)| key == "id"),
-        "net" => is_kind("nic") && has(rest, CARD) && rest.first().is_some_and(|(key, _)| key == "netdev"),
-        "object" if is_kind("rng-builtin") => has(rest, RNG),
-        "object" if is_kind("memory-backend-ram") => has(rest, RAM),
+        "netdev" => {
+            is_kind("user") && has_only_keys(rest, NETWORK) && rest.iter().any(|(key, _)| key == "id")
+        }
+        "net" => {
+            is_kind("nic")
+                && has_only_keys(rest, CARD)
+                && rest.first().is_some_and(|(key, _)| key == "netdev")
+        }
+        "object" if is_kind("rng-builtin") => has_only_keys(rest, RNG),
+        "object" if is_kind("memory-backend-ram") => has_only_keys(rest, RAM),
         "object" if is_kind("filter-replay") => {
-            matches!(rest, [(id, _), (netdev, of)] if id == "id" && netdev == "netdev" && is_word(of))
+            matches!(rest, [(id, _), (netdev, network)] if id == "id" && netdev == "netdev" && is_word(network))
                 && is_word(&rest[0].1)
         }
-        "fw_cfg" => has(&given, FIRMWARE_CONFIGURATION) && has_one_file(&given),
-        "drive" => is_drive(&given),
-        "device" => given[0].1.is_empty() && is_device(kind, rest),
-        "machine" => given.iter().all(|(key, value)| {
-            // The kernel's command line goes to the guest.
-            let is_valid = if key == "append" { is_text(value) } else { is_word_or_none(value) };
-            // The type stands alone, and the accelerator is none of a recording's.
-            let is_other =
+        "fw_cfg" => has_only_keys(&properties, FIRMWARE_CONFIGURATION) && has_one_file(&properties),
+        "drive" => is_drive(&properties),
+        "device" => properties[0].1.is_empty() && is_device(kind, rest),
+        "machine" => properties.iter().all(|(key, value)| {
+            // The kernel command line is passed to the guest, so it may contain any text.
+            let is_valid = if key == "append" { is_text(value) } else { is_word_or_empty(value) };
+            // The machine type must be given without a key, and a recording cannot choose the accelerator.
+            let is_allowed_key =
                 !["type", "accel"].contains(&key.as_str()) && !MACHINE_FILES.contains(&key.as_str());
-            is_name(key) && is_valid && is_other
+            is_name(key) && is_valid && is_allowed_key
         }),
         _ => false,
     }
 }
 
-fn has(given: &[(String, String)], keys: Keys) -> bool {
-    given.iter().enumerate().all(|(at, (key, value))| {
-        // Only what comes first may go without its key.
+fn has_only_keys(properties: &[(String, String)], keys: Keys) -> bool {
+    properties.iter().enumerate().all(|(at, (key, value))| {
+        // Only the first value may omit its key.
         let (key, value) = if at == 0 && value.is_empty() { ("", key) } else { (key.as_str(), value) };
         let is_known = |known: &str| key == known || (known.ends_with('.') && key.starts_with(known));
         (at == 0 || !key.is_empty())
@@ -226,21 +240,22 @@ fn has(given: &[(String, String)], keys: Keys) -> bool {
     })
 }
 
-/// The three that a disk or a flash image is made of.
-fn is_drive(given: &[(String, String)]) -> bool {
-    let given: Vec<(&str, &str)> = given.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-    match given[..] {
+/// Returns whether a `-drive` is a disk overlay, a `blkreplay` layer, or a writable or read-only flash image.
+fn is_drive(properties: &[(String, String)]) -> bool {
+    let properties: Vec<(&str, &str)> =
+        properties.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+    match properties[..] {
         [("file", disk), ("if", "none"), ("format", "qcow2"), ("cache", "unsafe"), ("id", id)] => {
-            is_mark(disk, "{disk:") && id.strip_suffix("-image").is_some_and(is_word)
+            is_placeholder(disk, "{disk:") && id.strip_suffix("-image").is_some_and(is_word)
         }
         [("file", disk), ("if", "pflash"), ("format", "qcow2"), ("cache", "unsafe"), ref unit @ ..] => {
-            is_mark(disk, "{disk:")
+            is_placeholder(disk, "{disk:")
                 && matches!(unit, [] | [("unit", _)])
                 && unit.iter().all(|(_, unit)| is_number(unit))
         }
-        [("driver", "blkreplay"), ("if", interface), ("image", image), ("id", id), ref place @ ..] => {
-            let place = place.strip_suffix(&[("readonly", "on")]).unwrap_or(place);
-            let is_place = |(key, value): &(&str, &str)| match *key {
+        [("driver", "blkreplay"), ("if", interface), ("image", image), ("id", id), ref location @ ..] => {
+            let location = location.strip_suffix(&[("readonly", "on")]).unwrap_or(location);
+            let is_location = |(key, value): &(&str, &str)| match *key {
                 "index" | "bus" | "unit" => is_number(value),
                 "media" => *value == "cdrom",
                 _ => false,
@@ -248,8 +263,8 @@ fn is_drive(given: &[(String, String)]) -> bool {
             is_word(interface)
                 && image.strip_suffix("-image") == Some(id)
                 && is_word(id)
-                && (interface != "none" || place.is_empty())
-                && place.iter().all(is_place)
+                && (interface != "none" || location.is_empty())
+                && location.iter().all(is_location)
         }
         [("file", file), ("if", "pflash"), ("format", "raw"), ("readonly", "on"), ref unit @ ..] => {
             is_file(file)
@@ -265,32 +280,33 @@ fn is_device(kind: &str, properties: &[(String, String)]) -> bool {
     is_known && has_one_file(properties) && properties.iter().all(|(key, value)| is_property(key, value))
 }
 
-/// A file that is named twice is one that nobody has stored.
-fn has_one_file(given: &[(String, String)]) -> bool {
-    let count = |name: &str| given.iter().filter(|(key, _)| key == name).count();
+/// Returns whether `file` and `romfile` each appear at most once. Only the first value is stored with the
+/// recording, so a second one could name a host file.
+fn has_one_file(properties: &[(String, String)]) -> bool {
+    let count = |name: &str| properties.iter().filter(|(key, _)| key == name).count();
     count("file") <= 1 && count("romfile") <= 1
 }
 
 fn is_property(key: &str, value: &str) -> bool {
     let is_valid = match key {
-        // An empty one means none.
+        // An empty value means "no file".
         "file" | "romfile" => value.is_empty() || is_file(value),
-        _ if TEXTS.contains(&key) => is_text(value) && !value.starts_with('/'),
-        _ => is_word_or_none(value),
+        _ if TEXT_PROPERTIES.contains(&key) => is_text(value) && !value.starts_with('/'),
+        _ => is_word_or_empty(value),
     };
-    is_name(key) && !REACHING.contains(&key) && is_valid
+    is_name(key) && !HOST_PROPERTIES.contains(&key) && is_valid
 }
 
-/// `DRIVER.PROPERTY=VALUE`, or the three as keys.
-fn is_global(given: &[(String, String)]) -> bool {
+/// Validates a `-global` option, given as `DRIVER.PROPERTY=VALUE` or as `driver=D,property=P,value=V`.
+fn is_global(properties: &[(String, String)]) -> bool {
     let is_valid = |kind: &str, key: &str, value: &str| {
         !value.contains(['/', '{']) && is_device(kind, &[(key.to_string(), value.to_string())])
     };
-    match given {
+    match properties {
         [(key, value)] => key.split_once('.').is_some_and(|(kind, property)| is_valid(kind, property, value)),
-        [(driver, kind), (property, key), (value, it)] => {
+        [(driver, kind), (property, key), (value, setting)] => {
             (driver.as_str(), property.as_str(), value.as_str()) == ("driver", "property", "value")
-                && is_valid(kind, key, it)
+                && is_valid(kind, key, setting)
         }
         _ => false,
     }
@@ -301,20 +317,20 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_known)
 }
 
-/// No path, and no two values that QEMU might take for one.
+/// Returns whether `text` is a plain value that QEMU cannot interpret as a path or split into several values.
 fn is_word(text: &str) -> bool {
     !text.is_empty() && text != ".." && !text.contains(['/', ',', '{', '}']) && is_text(text)
 }
 
-fn is_word_or_none(text: &str) -> bool {
+fn is_word_or_empty(text: &str) -> bool {
     text.is_empty() || is_word(text)
 }
 
 fn is_text(text: &str) -> bool {
-    !text.contains(char::is_control) && !has_mark(text)
+    !text.contains(char::is_control) && !has_placeholder(text)
 }
 
-/// An address, with the bits of its network maybe.
+/// Returns whether `text` looks like a network address with an optional prefix length.
 fn is_address(text: &str) -> bool {
     let (address, bits) = text.split_once('/').unwrap_or((text, "0"));
     is_word(address) && is_word(bits)
@@ -325,12 +341,12 @@ fn is_number(text: &str) -> bool {
 }
 
 fn is_file(value: &str) -> bool {
-    is_mark(value, "{file:")
+    is_placeholder(value, "{file:")
 }
 
-/// Whether a value is one mark and nothing else.
-fn is_mark(value: &str, mark: &str) -> bool {
-    value.strip_prefix(mark).and_then(|rest| rest.strip_suffix('}')).is_some_and(is_number)
+/// Returns whether `value` is exactly one placeholder that starts with `prefix`.
+fn is_placeholder(value: &str, prefix: &str) -> bool {
+    value.strip_prefix(prefix).and_then(|rest| rest.strip_suffix('}')).is_some_and(is_number)
 }
 
 #[cfg(test)]

@@ -1,80 +1,84 @@
-//! The guest's clock, worked out from QEMU's log.
+//! Reconstructs the guest's virtual clock from QEMU's log.
 //!
-//! With `shift=auto` QEMU keeps it beside VirtualRt, which the log has. With a fixed shift it is the time of the
-//! instructions, and of the warps:
+//! With `shift=auto`, QEMU keeps the virtual clock close to VirtualRt, whose values are in the log. With a
+//! fixed shift, the virtual clock is the time taken by instructions plus the duration of all clock warps. A
+//! warp appears in the log in one of two ways:
 //!
 //! ```text
-//! WarpStart, VirtualRt (its beginning) ... WarpAccount, VirtualRt (its end)         something woke the guest
-//! WarpStart, VirtualRt ... ClockVirtualRt, VirtualRt twice (its end) ... WarpAccount    a timer was due
+//! ended by a wake-up:  WarpStart, VirtualRt (start) ... WarpAccount, VirtualRt (end)
+//! ended by its timer:  WarpStart, VirtualRt (start) ... ClockVirtualRt, VirtualRt twice (end) ... WarpAccount
 //! ```
 
 use crate::command::pairs;
 use heddle_proto::{Body, CheckpointKind, ClockKind, Event, Role};
 
-/// Follows a log from its first event on.
+/// Tracks the guest's virtual clock while reading a log from its first event.
 #[derive(Debug)]
 pub struct GuestClock {
     shift: Option<u32>,
-    /// Of the last event.
+    /// The icount of the last event.
     icount: u64,
-    /// Nanoseconds of all warps that have ended.
+    /// The total duration of all completed warps, in nanoseconds.
     idle: i64,
-    /// VirtualRt at the beginning of the warp that is under way, and when its timer was last looked at.
+    /// The VirtualRt times at which the current warp started and at which its timer was last checked.
     warp: Option<(i64, Option<i64>)>,
-    /// The last checkpoint, and how often VirtualRt was read since.
-    site: Option<(CheckpointKind, u32)>,
+    /// The last checkpoint, and the number of VirtualRt reads since then.
+    last_checkpoint: Option<(CheckpointKind, u32)>,
 }
 
 impl GuestClock {
-    /// That of a guest with these options of `-icount`.
+    /// Creates the clock of a guest that was recorded with the `-icount` options in `icount`.
     pub fn new(icount: &str) -> GuestClock {
         let shift = pairs(icount).into_iter().find(|(key, _)| key == "shift");
         let shift = shift.and_then(|(_, shift)| shift.parse().ok()).filter(|shift| *shift < u64::BITS);
-        // With a fixed shift QEMU begins in a warp.
-        GuestClock { shift, icount: 0, idle: 0, warp: Some((0, None)), site: None }
+        // With a fixed shift, QEMU starts in the middle of a warp.
+        GuestClock { shift, icount: 0, idle: 0, warp: Some((0, None)), last_checkpoint: None }
     }
 
-    /// Whether it needs the log from power-on.
+    /// Returns whether the clock is computed from icount, which requires the whole log from power-on.
     pub fn is_counted(&self) -> bool {
         self.shift.is_some()
     }
 
-    /// Takes the next event. If the clock has come to `wanted` nanoseconds by then: at which icount.
-    pub fn reaches(&mut self, event: &Event, wanted: i64) -> Option<u64> {
+    /// Processes the next event. If the clock has reached `target_ns` by then, returns the icount at which it
+    /// did.
+    pub fn reaches(&mut self, event: &Event, target_ns: i64) -> Option<u64> {
         let read = match event.body {
             Body::Clock { clock: ClockKind::VirtualRt, value } => Some(value),
             _ => None,
         };
-        let Some(shift) = self.shift else { return (read? >= wanted).then_some(event.icount) };
-        self.follow(event, read);
-        // A warp that has ended now lay at the event before.
+        let Some(shift) = self.shift else { return (read? >= target_ns).then_some(event.icount) };
+        self.track_warp(event, read);
+        // A warp that has just ended took place at the previous event's icount.
         let before = std::mem::replace(&mut self.icount, event.icount);
-        let left = u64::try_from(wanted.saturating_sub(self.idle)).unwrap_or(0);
+        let left = u64::try_from(target_ns.saturating_sub(self.idle)).unwrap_or(0);
         Some(left.div_ceil(1 << shift).max(before)).filter(|icount| *icount <= event.icount)
     }
 
-    fn follow(&mut self, event: &Event, read: Option<i64>) {
+    fn track_warp(&mut self, event: &Event, read: Option<i64>) {
         use CheckpointKind::{ClockVirtualRt, ClockWarpAccount, ClockWarpStart};
-        match (self.site, read) {
+        match (self.last_checkpoint, read) {
             (Some((ClockWarpAccount, 0)), Some(now)) if event.role == Role::Vcpu => self.end_warp(Some(now)),
-            // The vCPU has found no warp under way: its timer has ended it, if there was one.
+            // The vCPU did not read the clock, so any warp has already been ended by its timer.
             (Some((ClockWarpAccount, 0)), _) => self.end_warp(None),
             (Some((ClockWarpStart, 0)), Some(now)) => drop(self.warp.get_or_insert((now, None))),
             (Some((ClockVirtualRt, 0 | 1)), Some(now)) => {
-                self.warp = self.warp.map(|(began, _)| (began, Some(now)))
+                self.warp = self.warp.map(|(start, _)| (start, Some(now)))
             }
             _ => {}
         }
-        self.site = match event.body {
+        self.last_checkpoint = match event.body {
             Body::Checkpoint(kind) => Some((kind, 0)),
-            _ => self.site.map(|(kind, reads)| (kind, reads.saturating_add(u32::from(read.is_some())))),
+            _ => self
+                .last_checkpoint
+                .map(|(kind, reads)| (kind, reads.saturating_add(u32::from(read.is_some())))),
         };
     }
 
     fn end_warp(&mut self, now: Option<i64>) {
-        if let Some((began, timed)) = self.warp.take() {
+        if let Some((start, last_timer_check)) = self.warp.take() {
             self.idle =
-                self.idle.saturating_add(now.or(timed).map_or(0, |ended| ended.saturating_sub(began)));
+                self.idle.saturating_add(now.or(last_timer_check).map_or(0, |end| end.saturating_sub(start)));
         }
     }
 }

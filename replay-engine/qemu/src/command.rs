@@ -1,9 +1,9 @@
-//! The user's QEMU command line: what a recording makes of it, and what it refuses.
+//! Converts the user's QEMU command line into one that can be recorded and replayed.
 //!
-//! Only options that are known here are accepted: a replay runs what was recorded on
-//! other machines, so nothing unknown may reach them. Files become `{file:N}`, disks
-//! `{disk:N}` behind `blkreplay`, network devices get a `filter-replay`. What is the host's alone, as a
-//! monitor or a forwarded port, is there while the guest is recorded, and in no recording.
+//! Unknown options are rejected, because a replay runs the recorded command line on other hosts. Files are
+//! replaced by `{file:N}` placeholders, disks become `{disk:N}` placeholders under a `blkreplay` layer, and
+//! each network gets a `filter-replay`. Host-only options, such as a monitor or a forwarded port, apply while
+//! the guest is being recorded but are not stored in the recording.
 
 mod console;
 mod devices;
@@ -14,23 +14,23 @@ mod network;
 use super::allowlist::refusals;
 use super::log::Dialect;
 use super::options::{
-    DRIVE_LETTERS, FILES, FLAGS, GONE_IN_10, LEFT_OUT, LIVE, PLAIN, REFUSED, is_own_firmware,
+    DRIVE_LETTERS, DROPPED, FILES, FLAGS, HOST_ONLY, PLAIN, REFUSED, REMOVED_IN_10, is_builtin_firmware,
 };
-pub(crate) use machine::{is_one, memory};
+pub(crate) use machine::{is_single_cpu, memory};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// Why a command line can't be recorded, and what to use instead.
+/// An option that cannot be recorded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{what} can't be recorded: {why}")]
+#[error("{what} cannot be recorded: {why}")]
 pub struct Refused {
-    /// The option as given.
+    /// The option as the user gave it.
     pub what: String,
-    /// Why, and what to use.
+    /// The reason for rejecting the option, and an alternative if there is one.
     pub why: String,
 }
 
-/// All that can't be recorded of a command line.
+/// All options of a command line that cannot be recorded.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refusals(pub Vec<Refused>);
 
@@ -49,96 +49,99 @@ impl From<Refused> for Refusals {
     }
 }
 
-pub(super) fn refuse<T>(what: impl Into<String>, why: impl Into<String>) -> Result<T, Refused> {
-    Err(Refused { what: what.into(), why: why.into() })
+pub(super) fn refuse<T>(option: impl Into<String>, reason: impl Into<String>) -> Result<T, Refused> {
+    Err(Refused { what: option.into(), why: reason.into() })
 }
 
-/// A disk that the command line names.
+/// A disk image named on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
-    /// Its file.
+    /// The path of the image file.
     pub path: PathBuf,
-    /// Its format; `None`: as its first bytes say.
+    /// The image format, or `None` to detect it from the file's first bytes.
     pub format: Option<String>,
 }
 
-/// The saved state in which a guest begins.
+/// The source of the saved state from which a guest starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begin {
-    /// A snapshot of this name, in the disks.
+    /// The name of an internal snapshot in the disk images (`-loadvm`).
     Snapshot(String),
-    /// A file that `migrate` has written.
+    /// A file written by QEMU's `migrate` command (`-incoming file:`).
     File(PathBuf),
-    /// What this command of the shell prints.
+    /// A shell command that prints the state (`-incoming exec:`).
     Output(String),
 }
 
-/// A command line, taken apart.
+/// A command line that has been parsed and prepared for recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// What goes into the manifest.
+    /// The arguments to store in the manifest.
     pub arguments: Vec<String>,
-    /// Files read as they are.
+    /// The read-only input files, in the order of their `{file:N}` placeholders.
     pub files: Vec<PathBuf>,
-    /// Disks.
+    /// The disk images, in the order of their `{disk:N}` placeholders.
     pub disks: Vec<Disk>,
-    /// Where the guest begins, if not at power-on.
+    /// The saved state to start from, or `None` to start at power-on.
     pub begin: Option<Begin>,
-    /// `-icount`'s options but for rr.
+    /// The options of `-icount`, without `rr`, `rrfile` and `rrsnapshot`.
     pub icount: String,
-    /// The machine type as given; empty: QEMU's default.
+    /// The machine type as given, or an empty string for QEMU's default.
     pub machine: String,
-    /// Guest RAM.
+    /// The size of guest RAM in bytes.
     pub memory_bytes: u64,
-    /// What was added or changed, for people.
+    /// Messages that tell the user which options were added or changed.
     pub notes: Vec<String>,
-    /// What the QEMU that records has of the host's.
-    pub live: Vec<Live>,
+    /// The host-only arguments, which apply only to the QEMU process that records.
+    pub live: Vec<HostArgument>,
 }
 
-/// Something of the host's that no recording has.
+/// An argument that applies while recording but is not stored in the recording.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Live {
-    /// In place of the recorded argument of this number.
-    Instead(usize, String),
-    /// Another option, and its value.
-    Beside(String, String),
+pub enum HostArgument {
+    /// A value that replaces the recorded argument at the given index.
+    Replace(usize, String),
+    /// An additional option and its value.
+    Append(String, String),
 }
 
 impl Plan {
-    /// The arguments of the QEMU that records.
+    /// Returns the arguments for the QEMU process that records, including the host-only ones.
     pub fn live_arguments(&self) -> Vec<String> {
         let mut arguments = self.arguments.clone();
         for live in &self.live {
             match live {
-                Live::Instead(at, value) => arguments[*at].clone_from(value),
-                Live::Beside(option, value) => arguments.extend([format!("-{option}"), value.clone()]),
+                HostArgument::Replace(at, value) => arguments[*at].clone_from(value),
+                HostArgument::Append(option, value) => {
+                    arguments.extend([format!("-{option}"), value.clone()])
+                }
             }
         }
         arguments
     }
 }
 
-/// Which QEMU it is for.
+/// The QEMU for which a command line is planned.
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a> {
-    /// `x86_64`, `riscv64`, ...
+    /// The guest architecture, such as `x86_64` or `riscv64`.
     pub arch: &'a str,
-    /// Its log's dialect.
+    /// The log format of this QEMU version.
     pub dialect: Dialect,
-    /// How it is taken.
+    /// The handling of options that cannot be recorded as given.
     pub manner: Manner,
 }
 
-/// How a command line is taken.
+/// Specifies how to handle options that cannot be recorded as given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Manner {
-    /// What can't be recorded as it was typed is replaced, and said.
+    /// Replace or drop such options, and add a note for the user.
     #[default]
     Adapted,
-    /// That is refused.
+    /// Reject such options.
     Strict,
-    /// It has made a log already: its machine is that one, with nothing added.
+    /// The command line has already produced a log, so the machine must stay exactly as it is. Only options
+    /// that the guest cannot observe are dropped.
     Recorded,
 }
 
@@ -148,14 +151,14 @@ impl Target<'_> {
     }
 }
 
-/// What stands for files in a recorded command line.
-const MARKS: [&str; 3] = ["{file:", "{disk:", "{scratch}"];
+/// The placeholders that stand for paths in a recorded command line.
+const PLACEHOLDERS: [&str; 3] = ["{file:", "{disk:", "{scratch}"];
 
-pub(super) fn has_mark(argument: &str) -> bool {
-    MARKS.iter().any(|mark| argument.contains(mark))
+pub(super) fn has_placeholder(argument: &str) -> bool {
+    PLACEHOLDERS.iter().any(|placeholder| argument.contains(placeholder))
 }
 
-/// `key=value` pairs of an option, commas doubled as QEMU has them.
+/// Splits an option's value into `key=value` pairs. As in QEMU, a doubled comma stands for a literal comma.
 pub(super) fn pairs(value: &str) -> Vec<(String, String)> {
     let mut parts = vec![String::new()];
     let mut chars = value.chars().peekable();
@@ -183,9 +186,9 @@ fn take(pairs: &mut Vec<(String, String)>, key: &str) -> Option<String> {
     Some(pairs.remove(at).1)
 }
 
-/// Those options that were given, behind others.
-fn options(given: &[(&str, Option<String>)]) -> String {
-    given.iter().filter_map(|(key, value)| Some(format!(",{key}={}", value.as_ref()?))).collect()
+/// Formats the properties that have a value as `,key=value`, for appending to an option.
+fn options(properties: &[(&str, Option<String>)]) -> String {
+    properties.iter().filter_map(|(key, value)| Some(format!(",{key}={}", value.as_ref()?))).collect()
 }
 
 pub(super) fn join(pairs: &[(String, String)]) -> String {
@@ -196,13 +199,17 @@ pub(super) fn join(pairs: &[(String, String)]) -> String {
     pairs.iter().map(one).collect::<Vec<_>>().join(",")
 }
 
-/// Takes the user's arguments, without the program, apart. All that is refused is said at once.
+/// Parses the user's QEMU arguments, which exclude the program name. On failure, returns all rejected options
+/// at once.
 pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
-    let begins = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
-    let is_saved = arguments.iter().any(|argument| begins.contains(&argument.as_str()));
-    let mut planner = Planner::new(target, machine_of(arguments), is_saved);
-    if let Some(argument) = arguments.iter().find(|argument| has_mark(argument)) {
-        return Ok(refuse(argument, "it contains a mark that heddle uses for files")?);
+    let state_options = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
+    let has_saved_state = arguments.iter().any(|argument| state_options.contains(&argument.as_str()));
+    let mut planner = Planner::new(target, machine_type(arguments), has_saved_state);
+    if let Some(argument) = arguments.iter().find(|argument| has_placeholder(argument)) {
+        return Ok(refuse(
+            argument,
+            "it contains {file:, {disk: or {scratch}, which heddle reserves as placeholders",
+        )?);
     }
     let mut refused = vec![];
     let mut arguments = arguments.iter().peekable();
@@ -212,10 +219,14 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             continue;
         };
         if target.dialect.is_10_or_later()
-            && let Some((_, instead)) = GONE_IN_10.iter().find(|(gone, _)| *gone == name)
+            && let Some((_, replacement)) = REMOVED_IN_10.iter().find(|(removed, _)| *removed == name)
         {
             refused.extend(
-                refuse::<()>(format!("-{name}"), format!("QEMU 10 has it no more; use {instead}")).err(),
+                refuse::<()>(
+                    format!("-{name}"),
+                    format!("the option was removed in QEMU 10; use {replacement}"),
+                )
+                .err(),
             );
             continue;
         }
@@ -223,30 +234,30 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             planner.plan.arguments.push(format!("-{name}"));
             continue;
         }
-        if let Some((_, why)) = LEFT_OUT.iter().find(|(left_out, _)| *left_out == name) {
-            refused.extend(planner.leave_out(format!("-{name}"), *why).err());
+        if let Some((_, reason)) = DROPPED.iter().find(|(dropped, _)| *dropped == name) {
+            refused.extend(planner.report_dropped(format!("-{name}"), *reason).err());
             continue;
         }
-        let of_table = REFUSED.iter().find(|(refused, ..)| *refused == name);
+        let rejection = REFUSED.iter().find(|(refused, ..)| *refused == name);
         let next = arguments.peek();
-        // What is not known may be a flag: the next option is none of its.
-        let takes_value = match of_table {
+        // An unknown option may be a flag, so do not consume the next option as its value.
+        let takes_value = match rejection {
             Some((_, takes_value, _)) => *takes_value,
             None => next.is_some_and(|next| is_known(name) || !next.starts_with('-')),
         };
         let value = if takes_value { arguments.next() } else { None };
-        let done = match (of_table, value) {
-            (Some((.., why)), _) => refuse(format!("-{name}"), *why),
+        let result = match (rejection, value) {
+            (Some((.., reason)), _) => refuse(format!("-{name}"), *reason),
             (None, Some(value)) => planner.option(name, value),
-            (None, None) if is_known(name) => refuse(format!("-{name}"), "its value is missing"),
+            (None, None) if is_known(name) => refuse(format!("-{name}"), "the option requires a value"),
             (None, None) => refuse(format!("-{name}"), UNKNOWN),
         };
-        refused.extend(done.err());
+        refused.extend(result.err());
     }
-    refused.extend(planner.join_old_networks().err());
+    refused.extend(planner.join_legacy_networks().err());
     match planner.finish() {
         Ok(plan) => {
-            // What a node would refuse is refused here, before anything is stored.
+            // Apply the node's allowlist now, so that a rejection comes before anything is stored.
             refused.extend(refusals(&plan.arguments));
             if refused.is_empty() {
                 return Ok(plan);
@@ -257,9 +268,9 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     Err(Refusals(refused))
 }
 
-const UNKNOWN: &str = "heddle does not know this option, so it can't say whether it replays";
+const UNKNOWN: &str = "heddle does not know this option and cannot tell whether it replays correctly";
 
-/// The options that [`Planner::option`] knows beside the tables.
+/// The options that [`Planner::option`] handles in addition to those in the tables of [`crate::options`].
 const KNOWN: [&str; 27] = [
     "M", "machine", "accel", "m", "smp", "icount", "rtc", "display", "serial", "parallel", "monitor",
     "chardev", "drive", "cdrom", "device", "netdev", "nic", "net", "object", "fw_cfg", "pflash", "fda",
@@ -267,25 +278,26 @@ const KNOWN: [&str; 27] = [
 ];
 
 fn is_known(name: &str) -> bool {
-    let tables = [&KNOWN[..], &PLAIN, &FILES, &DRIVE_LETTERS, &LIVE];
+    let tables = [&KNOWN[..], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY];
     tables.iter().any(|table| table.contains(&name))
 }
 
-/// The machine's type, which says what a drive goes to that comes before it.
-fn machine_of(arguments: &[String]) -> String {
+/// Finds the machine type ahead of the main pass, because it determines the default bus of drives that
+/// precede `-machine`.
+fn machine_type(arguments: &[String]) -> String {
     let mut machine = String::new();
     for pair in arguments.windows(2) {
         if ["-M", "-machine", "--machine"].contains(&pair[0].as_str()) {
-            let given = pairs(&pair[1]);
-            let named = given.iter().find(|(key, _)| key == "type").map(|(_, name)| name);
-            let first = given.first().filter(|(_, value)| value.is_empty()).map(|(name, _)| name);
+            let properties = pairs(&pair[1]);
+            let named = properties.iter().find(|(key, _)| key == "type").map(|(_, name)| name);
+            let first = properties.first().filter(|(_, value)| value.is_empty()).map(|(name, _)| name);
             machine = named.or(first).cloned().unwrap_or(machine);
         }
     }
     machine
 }
 
-/// A path of the host's, from wherever QEMU runs.
+/// Makes a host path absolute, so that it does not depend on QEMU's working directory.
 fn absolute(path: &str) -> String {
     std::path::absolute(Path::new(path)).map_or_else(|_| path.into(), |path| path.display().to_string())
 }
@@ -296,40 +308,41 @@ struct Planner<'a> {
     serials: u32,
     netdevs: Vec<String>,
     has_net: bool,
-    /// Of the old `-net nic` and `-net user`, which find each other.
-    old_nics: Vec<Vec<(String, String)>>,
-    old_users: Vec<Vec<(String, String)>>,
+    /// The legacy `-net nic` and `-net user` options, which are paired after all options have been read.
+    legacy_nics: Vec<Vec<(String, String)>>,
+    legacy_users: Vec<Vec<(String, String)>>,
     icount: Vec<(String, String)>,
-    /// The machine is that of a saved state, with nothing added.
-    is_saved: bool,
-    /// Indexes of its IDE drives.
+    /// Whether the guest starts from a saved state, in which case the machine must match that state.
+    has_saved_state: bool,
+    /// The IDE drive indexes that are in use.
     ide_taken: Vec<u32>,
-    /// Devices that QEMU makes before those of `-device`, and behind them: their order decides where they are.
+    /// The arguments for network cards and virtio disks. QEMU creates the former before the `-device` options
+    /// and the latter after them, and the order determines their bus addresses.
     cards: Vec<String>,
     virtio_disks: Vec<String>,
 }
 
 impl<'a> Planner<'a> {
-    fn new(target: Target<'a>, machine: String, is_saved: bool) -> Planner<'a> {
+    fn new(target: Target<'a>, machine: String, has_saved_state: bool) -> Planner<'a> {
         Planner {
             target,
             plan: Plan { memory_bytes: 128 << 20, machine, ..Plan::default() },
             serials: 0,
             netdevs: vec![],
             has_net: false,
-            old_nics: vec![],
-            old_users: vec![],
+            legacy_nics: vec![],
+            legacy_users: vec![],
             icount: vec![],
-            is_saved,
+            has_saved_state,
             ide_taken: vec![],
             cards: vec![],
             virtio_disks: vec![],
         }
     }
 
-    /// Whether the machine has to be just that of a log or of a saved state.
-    fn is_given(&self) -> bool {
-        self.is_saved || self.target.manner == Manner::Recorded
+    /// Returns whether the machine must exactly match an existing log or saved state.
+    fn is_machine_fixed(&self) -> bool {
+        self.has_saved_state || self.target.manner == Manner::Recorded
     }
 
     fn push(&mut self, name: &str, value: impl Into<String>) {
@@ -337,27 +350,37 @@ impl<'a> Planner<'a> {
         self.plan.arguments.push(value.into());
     }
 
-    /// The same, with another value while the guest is recorded.
+    /// Adds an option that is stored with `value`, but uses the value `live` while recording.
     fn push_live(&mut self, name: &str, value: impl Into<String>, live: impl Into<String>) {
         self.push(name, value);
-        self.plan.live.push(Live::Instead(self.plan.arguments.len() - 1, live.into()));
+        self.plan.live.push(HostArgument::Replace(self.plan.arguments.len() - 1, live.into()));
     }
 
-    /// `what` is recorded otherwise than it was typed: said once, or refused.
-    fn change(&mut self, what: impl Into<String>, why: impl Into<String>) -> Result<(), Refused> {
+    /// Reports that `option` is changed in a way that the guest can observe. Adds a note in adaptive mode,
+    /// and rejects the option in the other modes.
+    fn report_changed(
+        &mut self,
+        option: impl Into<String>,
+        reason: impl Into<String>,
+    ) -> Result<(), Refused> {
         if self.target.manner == Manner::Recorded {
-            return refuse(what, why);
+            return refuse(option, reason);
         }
-        self.leave_out(what, why)
+        self.report_dropped(option, reason)
     }
 
-    /// `what` is not done, and changes nothing of the guest.
-    fn leave_out(&mut self, what: impl Into<String>, why: impl Into<String>) -> Result<(), Refused> {
-        let (what, why) = (what.into(), why.into());
+    /// Reports that `option` is dropped, which the guest cannot observe. Adds a note, or rejects the option
+    /// in strict mode.
+    fn report_dropped(
+        &mut self,
+        option: impl Into<String>,
+        reason: impl Into<String>,
+    ) -> Result<(), Refused> {
+        let (option, reason) = (option.into(), reason.into());
         if self.target.manner == Manner::Strict {
-            return refuse(what, why);
+            return refuse(option, reason);
         }
-        let note = format!("{what}: {why}");
+        let note = format!("{option}: {reason}");
         if !self.plan.notes.contains(&note) {
             self.plan.notes.push(note);
         }
@@ -370,31 +393,35 @@ impl<'a> Planner<'a> {
     }
 
     fn option(&mut self, name: &str, value: &str) -> Result<(), Refused> {
-        let shown = || format!("-{name} {value}");
-        if FILES.contains(&name) && !is_own_firmware(name, value) {
-            let mark = self.file(value);
-            self.push(name, mark);
+        let option_text = || format!("-{name} {value}");
+        if FILES.contains(&name) && !is_builtin_firmware(name, value) {
+            let placeholder = self.file(value);
+            self.push(name, placeholder);
             return Ok(());
         }
-        if LIVE.contains(&name) {
+        if HOST_ONLY.contains(&name) {
             let is_path = ["D", "pidfile"].contains(&name);
             let value = if is_path { absolute(value) } else { console::with_absolute_paths(value) };
-            self.plan.live.push(Live::Beside(name.into(), value));
+            self.plan.live.push(HostArgument::Append(name.into(), value));
             return Ok(());
         }
         match name {
             "cpu" if value == "host" || value.starts_with("host,") => {
-                self.change(shown(), "the host's CPU differs from host to host: max is recorded, QEMU's own with all it can do")?;
+                self.report_changed(option_text(), "the host CPU model is not portable; recordings use -cpu max, which enables all features that QEMU emulates")?;
                 self.push(name, value.replacen("host", "max", 1));
                 Ok(())
             }
-            "action" if value.contains("shutdown") => refuse(shown(), "shutdown is handled by the recording"),
-            "global" if value.contains('/') => refuse(shown(), "a host path in a property is not stored"),
+            "action" if value.contains("shutdown") => {
+                refuse(option_text(), "heddle sets the shutdown action itself")
+            }
+            "global" if value.contains('/') => {
+                refuse(option_text(), "a host file named in a property cannot be stored with the recording")
+            }
             "audiodev" if !value.starts_with("none") => {
-                refuse(shown(), "only -audiodev none is known to replay")
+                refuse(option_text(), "only -audiodev none is known to replay")
             }
             "audio" if value != "none" && !value.starts_with("none,") => {
-                refuse(shown(), "only -audio none is known to replay")
+                refuse(option_text(), "only -audio none is known to replay")
             }
             _ if PLAIN.contains(&name) || FILES.contains(&name) => {
                 self.push(name, value);
@@ -402,23 +429,23 @@ impl<'a> Planner<'a> {
             }
             "M" | "machine" => self.machine(value),
             "accel" if value == "tcg" || value == "tcg,thread=single" => Ok(()),
-            "accel" => self.change(shown(), TCG),
+            "accel" => self.report_changed(option_text(), TCG),
             "m" => {
-                let value = machine::plain_size(value).unwrap_or_else(|| value.into());
+                let value = machine::normalize_size(value).unwrap_or_else(|| value.into());
                 let Some(bytes) = memory(&value) else {
-                    return refuse(shown(), "it is no size like 128M or 0.5G");
+                    return refuse(option_text(), "invalid size; use a value such as 128M or 0.5G");
                 };
                 self.plan.memory_bytes = bytes;
                 self.push(name, value);
                 Ok(())
             }
-            "smp" if pairs(value).iter().all(|(key, value)| is_one(key, value)) => {
+            "smp" if pairs(value).iter().all(|(key, value)| is_single_cpu(key, value)) => {
                 self.push(name, value);
                 Ok(())
             }
-            "smp" => self.change(
-                shown(),
-                "QEMU records one CPU, so the guest has one: races between CPUs are not recorded",
+            "smp" => self.report_changed(
+                option_text(),
+                "QEMU can record only one CPU, so the guest gets one and races between CPUs are not recorded",
             ),
             "icount" => self.icount(value),
             "loadvm" => {
@@ -434,16 +461,16 @@ impl<'a> Planner<'a> {
                     self.plan.begin = Some(Begin::Output(command.into()));
                     Ok(())
                 }
-                _ => refuse(shown(), INCOMING),
+                _ => refuse(option_text(), INCOMING),
             },
             "rtc" => self.rtc(value),
             "display" if value == "none" => {
                 self.push(name, value);
                 Ok(())
             }
-            "display" => self.leave_out(
-                shown(),
-                "no window is shown; -vnc :0 shows the guest's display while it is recorded",
+            "display" => self.report_dropped(
+                option_text(),
+                "heddle opens no window; use -vnc :0 to see the guest's display while recording",
             ),
             "serial" => self.serial(value),
             "parallel" | "monitor" if ["none", "null"].contains(&value) => {
@@ -451,36 +478,36 @@ impl<'a> Planner<'a> {
                 Ok(())
             }
             "monitor" => self.monitor(value),
-            "parallel" => refuse(shown(), "only none and null are recorded"),
+            "parallel" => refuse(option_text(), "only -parallel none and -parallel null are supported"),
             "chardev" => self.chardev(value),
             "drive" => self.drive(value),
             "cdrom" => self.drive(&format!("file={},index=2,media=cdrom", value.replace(',', ",,"))),
             "hda" | "hdb" | "hdc" | "hdd" => {
-                self.letter(value, "", DRIVE_LETTERS.iter().position(|letter| *letter == name))
+                self.shorthand_drive(value, "", DRIVE_LETTERS.iter().position(|letter| *letter == name))
             }
-            "fda" => self.letter(value, "floppy", Some(0)),
-            "fdb" => self.letter(value, "floppy", Some(1)),
-            "sd" => self.letter(value, "sd", None),
-            "mtdblock" => self.letter(value, "mtd", None),
-            "pflash" => self.letter(value, "pflash", None),
+            "fda" => self.shorthand_drive(value, "floppy", Some(0)),
+            "fdb" => self.shorthand_drive(value, "floppy", Some(1)),
+            "sd" => self.shorthand_drive(value, "sd", None),
+            "mtdblock" => self.shorthand_drive(value, "mtd", None),
+            "pflash" => self.shorthand_drive(value, "pflash", None),
             "device" => self.device(value),
             "netdev" => self.netdev(value),
             "nic" | "net" => self.nic(name, value),
             "object" => self.object(value),
             "fw_cfg" => {
-                let mut given = pairs(value);
-                if let Some(path) = take(&mut given, "file") {
-                    let mark = self.file(&path);
-                    given.push(("file".into(), mark));
+                let mut properties = pairs(value);
+                if let Some(path) = take(&mut properties, "file") {
+                    let placeholder = self.file(&path);
+                    properties.push(("file".into(), placeholder));
                 }
-                self.push(name, join(&given));
+                self.push(name, join(&properties));
                 Ok(())
             }
-            _ => refuse(shown(), UNKNOWN),
+            _ => refuse(option_text(), UNKNOWN),
         }
     }
 
-    fn letter(&mut self, path: &str, interface: &str, index: Option<usize>) -> Result<(), Refused> {
+    fn shorthand_drive(&mut self, path: &str, interface: &str, index: Option<usize>) -> Result<(), Refused> {
         let index = index.map_or_else(String::new, |index| format!(",index={index}"));
         let interface = if interface.is_empty() { String::new() } else { format!(",if={interface}") };
         self.drive(&format!("file={}{interface}{index}", path.replace(',', ",,")))
@@ -492,9 +519,11 @@ impl<'a> Planner<'a> {
         }
         if self.target.is_x86() && self.target.manner != Manner::Recorded {
             self.push("global", "apic-common.vapic=off");
-            self.plan.notes.push("vapic=off: with it, QEMU's replay from a snapshot can deadlock".into());
+            self.plan
+                .notes
+                .push("added vapic=off, because the vAPIC can deadlock QEMU's replay from a snapshot".into());
             let machine = self.plan.arguments.iter().position(|a| a == "-machine");
-            if self.target.dialect.is_10_or_later() && self.has_hpet() && !self.is_saved {
+            if self.target.dialect.is_10_or_later() && self.has_hpet() && !self.has_saved_state {
                 match machine {
                     Some(at) if !self.plan.arguments[at + 1].contains("hpet=") => {
                         self.plan.arguments[at + 1].push_str(",hpet=off");
@@ -502,16 +531,16 @@ impl<'a> Planner<'a> {
                     Some(_) => {}
                     None => self.push("machine", "hpet=off"),
                 }
-                self.plan.notes.push("hpet=off: QEMU 10's snapshots with a used HPET don't replay".into());
+                self.plan.notes.push("added hpet=off, because QEMU 10 cannot replay from a snapshot once the guest has used the HPET".into());
             }
         }
-        self.leave_default_usb_out();
+        self.disable_default_usb();
         self.keep_writable();
         let has = |plan: &Plan, option: &str| plan.arguments.iter().any(|argument| argument == option);
         if !self.has_net && !has(&self.plan, "-nodefaults") {
             self.default_network()?;
         }
-        // Without either QEMU opens a window, or a port for VNC.
+        // Without one of these options, QEMU would open a window or a VNC port.
         if !has(&self.plan, "-nographic") && !has(&self.plan, "-display") {
             self.push("display", "none");
         }
@@ -523,7 +552,7 @@ impl<'a> Planner<'a> {
         }
         self.plan.icount = join(&self.icount);
         for live in &mut self.plan.live {
-            if let Live::Instead(at, _) = live {
+            if let HostArgument::Replace(at, _) = live {
                 *at += self.cards.len();
             }
         }
@@ -534,10 +563,10 @@ impl<'a> Planner<'a> {
 }
 
 const INCOMING: &str =
-    "save the state to a file, with migrate \"exec:cat >FILE\", and begin with -incoming \"exec:cat FILE\"";
+    "save the state to a file with migrate \"exec:cat >FILE\", and start with -incoming \"exec:cat FILE\"";
 const MIPS_TIMER: &str =
-    "this QEMU can hang for ever in a MIPS' timer when it counts instructions; QEMU 10 does not";
-const TCG: &str = "only TCG counts instructions: the guest runs on that, and slower";
+    "this QEMU version can hang in the MIPS timer when icount is enabled; use QEMU 10 to avoid this";
+const TCG: &str = "only TCG supports icount, so the guest runs under TCG, which is slower";
 
 #[cfg(test)]
 mod tests;

@@ -1,101 +1,117 @@
-//! What QEMU is fed in a replay: derived from the lossless log by one function.
+//! Builds the feed, which is the log file that QEMU reads during a replay.
 //!
-//! The header is supplied, the log is cut at a record, and END appended: alone, it
-//! parks QEMU at the last icount with the machine alive. A SHUTDOWN is moved behind
-//! the INSTRUCTION that it overtook: QEMU writes it without the instructions before
-//! it, and a replay would act on it at once. What the vCPU thread slips in between a
-//! request for a reset and the reset goes before the request: a replay's main loop
-//! would not wait for it. Everything keeps its place in the original, so that a position in what is fed is a position in the recording.
+//! The feed differs from the recorded log in these ways:
+//!
+//! - It has a generated header, covers only a range of events, and ends with END. An END without a preceding
+//!   SHUTDOWN parks QEMU at the last icount and keeps the machine alive.
+//! - A SHUTDOWN is moved after the next INSTRUCTION record. QEMU writes a SHUTDOWN without first logging the
+//!   instructions executed before it, so a replay would shut down too early.
+//! - Events that the vCPU thread logged between a reset request and the reset are moved before the request,
+//!   because the main loop would not wait for them in a replay.
+//!
+//! Each event keeps its original index, so that an offset in the feed can be mapped to a position in the
+//! recording.
 
 use super::log::{Dialect, EncodeError, HEADER_BYTES, encode_body, encode_instructions};
 use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
 
-/// An event's place in the fed file.
+/// The byte range of an event in the feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// Its index in the recording.
+pub struct EventRange {
+    /// The event's index in the recording.
     pub event: u64,
-    /// Offset of its kind byte: who reads there has executed all instructions before it.
+    /// The offset of the event's kind byte. When QEMU reads it, all preceding instructions have been
+    /// executed.
     pub start: u64,
-    /// Offset behind its last byte: who reads there has handled it.
+    /// The offset just past the event's last byte. When QEMU reads there, the event has been handled.
     pub end: u64,
 }
 
-/// A part of the log, ready to be fed.
+/// A range of the log, encoded for QEMU to replay.
 #[derive(Clone, Debug, Default)]
 pub struct Feed {
-    /// Offset in the file where `bytes` belong.
+    /// The offset in the log file at which `bytes` must be written.
     pub offset: u64,
-    /// The records, and END.
+    /// The encoded records, followed by END.
     pub bytes: Vec<u8>,
-    /// The events' places, in the order fed.
-    pub places: Vec<Place>,
-    /// Behind the events: bytes of clock reads for whoever saves the state at the end.
+    /// The byte range of each event, in feed order.
+    pub places: Vec<EventRange>,
+    /// The size of the clock reads after the last event, which QEMU consumes when it saves the final state.
     pub reads_bytes: u64,
-    /// Where the main loop is not needed.
+    /// The ranges in which QEMU's main loop has no work.
     pub vcpu_only: Vec<VcpuOnly>,
 }
 
-/// A range of offsets that has work for the vCPU thread alone.
+/// A range of feed offsets whose events are all handled by the vCPU thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VcpuOnly {
-    /// A reader past this
+    /// The start of the range, exclusive.
     pub from: u64,
-    /// and not past this is in it.
+    /// The end of the range, inclusive.
     pub to: u64,
-    /// A main loop that is awake here would act on a shutdown sooner than it was recorded to. The log does not have
-    /// each: with `-no-reboot` a reset is one, too. So the vCPU's last events are such a range in any case.
+    /// Whether the range may contain a shutdown, which an active main loop would act on too early. This is
+    /// always true for the vCPU's last events, because not every shutdown is in the log: with `-no-reboot`, a
+    /// reset also shuts down.
     pub has_shutdown: bool,
 }
 
-/// From where to where a log is fed.
+/// The start and end of a feed.
 #[derive(Clone, Copy, Debug)]
 pub struct FeedBounds {
-    /// Offset in the log where it begins: a snapshot's, or behind the header.
+    /// The offset in the log file at which the feed starts: either a snapshot's offset or the end of the
+    /// header.
     pub offset: u64,
-    /// icount there.
+    /// The icount at the start of the feed.
     pub icount: u64,
-    /// Index of the first event.
+    /// The index of the first event in the recording.
     pub first_event: u64,
-    /// icount at which QEMU is to be parked.
+    /// The icount at which QEMU must be parked.
     pub to_icount: u64,
 }
 
-/// A log's first events, for a QEMU that loads a snapshot. It resets the machine once more, and a pseries of QEMU 7
-/// asks the log for random bytes again then. Other boards leave them unread.
+/// Returns the first events of a log, with the random-number events after the initial reset duplicated.
+///
+/// QEMU resets the machine a second time when it loads a snapshot, and QEMU 7's pseries machine then reads
+/// random bytes from the log again. Other boards leave the duplicates unread.
 pub fn with_second_reset(first: &[Event]) -> Vec<Event> {
     let reset = first.iter().position(|event| event.body == Body::Checkpoint(CheckpointKind::Reset));
-    let behind = reset.map_or(first.len(), |at| at + 1);
+    let after_reset = reset.map_or(first.len(), |at| at + 1);
     let is_random =
         |event: &&Event| event.icount == 0 && matches!(event.body, Body::Qemu(QemuEvent::Random { .. }));
-    let count = first[behind..].iter().take_while(is_random).count();
-    [&first[..behind + count], &first[behind..]].concat()
+    let count = first[after_reset..].iter().take_while(is_random).count();
+    [&first[..after_reset + count], &first[after_reset..]].concat()
 }
 
-/// How many events at index `at` of a log are reads of the clock by the saving of a state
-/// at `icount`: devices that keep the host's time bring it up to date first. Whoever loads
-/// that state reads as often. A replay that passes by does not, and must not be fed them.
+/// Counts the clock reads at index `at` of `events` that were caused by saving a snapshot at `icount`.
+///
+/// Devices that track the host's time read the clock when they are saved, and equally often when they are
+/// loaded. A replay that runs past the snapshot does neither, so its feed must omit these reads.
 pub fn saving_reads(events: &[Event], at: usize, icount: u64) -> usize {
     let rest = events.get(at..).unwrap_or_default();
     rest.iter().take_while(|event| event.icount == icount && matches!(event.body, Body::Clock { .. })).count()
 }
 
-/// While the host's clock has a timer, the main loop's reads of it have a checkpoint within so many events.
-const TURN_EVENTS: usize = 64;
+/// While a timer is armed on the host clock, each read of that clock by the main loop is within this many
+/// events of a `ClockHost` checkpoint.
+const HOST_TIMER_WINDOW: usize = 64;
 
-/// The places of clock reads by savings that left no snapshot: it failed, or the recorder was killed. The main loop reads
-/// the host's clock only for timers, async events and resets, so a replay would wait for ever at any other read.
-/// The events begin at `from_icount`, and their roles must be the true ones.
+/// Returns the indexes of clock reads left by snapshot attempts that did not complete, because saving failed
+/// or the recorder was killed.
+///
+/// The main loop reads the host clock only for timers, async events and resets, so a replay would wait
+/// forever at any other read. `events` must start at `from_icount` and have observed roles, not inferred
+/// ones.
 pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
     use CheckpointKind::{ClockHost, ClockVirtualRt, ClockWarpStart, ResetRequested};
     let mut stray = vec![];
-    // The icounts of the last event that may have made the main loop read, and of the last reset.
+    // The icounts of the last event that could make the main loop read the clock, and of the last reset
+    // request.
     let (mut cause, mut reset) = (Some(from_icount), None);
     for (at, event) in events.iter().enumerate() {
         match (&event.body, event.role) {
             (Body::Clock { clock: ClockKind::Host, .. }, Role::Iothread) => {
-                let before = events[..at].iter().rev().take(TURN_EVENTS);
-                let mut near = before.chain(events[at..].iter().take(TURN_EVENTS));
+                let before = events[..at].iter().rev().take(HOST_TIMER_WINDOW);
+                let mut near = before.chain(events[at..].iter().take(HOST_TIMER_WINDOW));
                 if ![cause, reset].contains(&Some(event.icount))
                     && near.all(|near| near.body != Body::Checkpoint(ClockHost))
                 {
@@ -111,10 +127,10 @@ pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
     stray
 }
 
-/// Shorter runs of the vCPU thread's events are not worth a sleep of the other.
+/// The shortest run of vCPU events for which it is worth putting the main loop to sleep.
 const RUN_EVENTS_MIN: usize = 12;
 
-/// The header of a log that is fed.
+/// Returns the log header for a feed in `dialect`.
 pub fn header(dialect: Dialect) -> [u8; HEADER_BYTES as usize] {
     let mut header = [0; HEADER_BYTES as usize];
     header[..4].copy_from_slice(&dialect.version().to_be_bytes());
@@ -123,8 +139,8 @@ pub fn header(dialect: Dialect) -> [u8; HEADER_BYTES as usize] {
 
 /// Encodes `events` so that QEMU handles them all and parks at `bounds.to_icount`.
 ///
-/// `skipped` are indexes of events that a passing replay does not have (see
-/// [`saving_reads`]); `reads` are those at its end, kept for who saves the state there.
+/// Omits the events for whose index `skipped` returns true (see [`saving_reads`]). Appends `reads`, the clock
+/// reads that QEMU needs to save its state at the end of the feed.
 pub fn feed(
     events: &[Event],
     bounds: FeedBounds,
@@ -133,30 +149,30 @@ pub fn feed(
 ) -> Result<Feed, EncodeError> {
     let mut feed = Feed { offset: bounds.offset, ..Feed::default() };
     let mut icount = bounds.icount;
-    let mut overtaking: Vec<(u64, &Body)> = vec![];
+    let mut deferred_shutdowns: Vec<(u64, &Body)> = vec![];
     let put = |feed: &mut Feed, event: u64, body: &Body| {
         let start = bounds.offset + feed.bytes.len() as u64;
         encode_body(&mut feed.bytes, body)?;
-        feed.places.push(Place { event, start, end: bounds.offset + feed.bytes.len() as u64 });
+        feed.places.push(EventRange { event, start, end: bounds.offset + feed.bytes.len() as u64 });
         Ok(())
     };
-    for (at, event) in in_order(events) {
+    for (at, event) in feed_order(events) {
         let index = bounds.first_event + at as u64;
         if skipped(index) {
             continue;
         }
         if matches!(event.body, Body::Qemu(QemuEvent::Shutdown { .. })) {
-            overtaking.push((index, &event.body));
+            deferred_shutdowns.push((index, &event.body));
             continue;
         }
         encode_instructions(&mut feed.bytes, &mut icount, event.icount)?;
-        for (index, body) in overtaking.drain(..) {
+        for (index, body) in deferred_shutdowns.drain(..) {
             put(&mut feed, index, body)?;
         }
         put(&mut feed, index, &event.body)?;
     }
     encode_instructions(&mut feed.bytes, &mut icount, bounds.to_icount)?;
-    for (index, body) in overtaking {
+    for (index, body) in deferred_shutdowns {
         put(&mut feed, index, body)?;
     }
     let before = feed.bytes.len();
@@ -169,23 +185,25 @@ pub fn feed(
     Ok(feed)
 }
 
-/// The events with their places, in the order in which they are fed. When a reset is
-/// requested, QEMU's main loop stops the vCPU, and lets go of the log meanwhile. What the
-/// vCPU thread logs there comes before the machine's new random numbers, for which a
-/// replay's main loop asks at once; it waits while the request itself is not next.
-fn in_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
+/// Returns the events with their indexes, in feed order.
+///
+/// After a reset request, QEMU's main loop releases the log's lock while it stops the vCPU. The vCPU thread
+/// can log events in that window, ahead of the random numbers for the reset. In a replay the main loop would
+/// read those random numbers immediately and find the vCPU's events instead. Moving these events before the
+/// request makes the main loop wait for them.
+fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
     let mut order: Vec<usize> = (0..events.len()).collect();
     let requests = events
         .iter()
         .enumerate()
         .filter(|(_, event)| matches!(event.body, Body::Checkpoint(CheckpointKind::ResetRequested)));
     for (at, request) in requests {
-        let slipped_in = events[at + 1..].iter().take_while(|event| {
+        let interleaved = events[at + 1..].iter().take_while(|event| {
             event.role == Role::Vcpu
                 && event.icount == request.icount
                 && matches!(event.body, Body::Checkpoint(_) | Body::Clock { .. })
         });
-        let count = slipped_in.count();
+        let count = interleaved.count();
         let next = events.get(at + 1 + count);
         if next.is_some_and(|next| matches!(next.body, Body::Qemu(QemuEvent::Random { .. }))) {
             order[at..=at + count].rotate_left(1);
@@ -194,9 +212,9 @@ fn in_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
     order.into_iter().map(|at| (at, &events[at]))
 }
 
-/// Whether the vCPU thread can handle this without the main loop, which might even take its
-/// clock reads. Completions and input need it: it brings them in.
-fn is_vcpus_alone(event: &Event) -> bool {
+/// Returns whether the vCPU thread can handle `event` while the main loop sleeps. An active main loop might
+/// even consume the vCPU's clock reads. I/O completions and input do need the main loop, which delivers them.
+fn is_vcpu_only_event(event: &Event) -> bool {
     use heddle_proto::CheckpointKind::{ClockVirtual, ClockWarpAccount};
     event.role == Role::Vcpu
         && matches!(
@@ -214,33 +232,39 @@ fn is_vcpus_alone(event: &Event) -> bool {
 }
 
 fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
-    let of = |place: &Place| &events[(place.event - first) as usize];
+    let event_at = |entry: &EventRange| &events[(entry.event - first) as usize];
     let mut ranges = vec![];
     let mut from = None;
-    for (at, place) in feed.places.iter().enumerate() {
-        let is_alone = is_vcpus_alone(of(place));
-        match (is_alone, from) {
+    for (at, entry) in feed.places.iter().enumerate() {
+        let is_vcpu_only = is_vcpu_only_event(event_at(entry));
+        match (is_vcpu_only, from) {
             (true, None) => from = Some(at),
-            (false, Some(begun)) => {
-                ranges.extend(range(feed, begun, at, of));
+            (false, Some(start)) => {
+                ranges.extend(range(feed, start, at, event_at));
                 from = None;
             }
             _ => {}
         }
     }
-    if let Some(begun) = from {
-        ranges.extend(range(feed, begun, feed.places.len(), of));
+    if let Some(start) = from {
+        ranges.extend(range(feed, start, feed.places.len(), event_at));
     }
     ranges
 }
 
-/// From behind the event before `from` to where `to` begins: the instructions before it
-/// are the vCPU thread's, too.
-fn range<'e>(feed: &Feed, from: usize, to: usize, of: impl Fn(&Place) -> &'e Event) -> Option<VcpuOnly> {
+/// Returns the offset range for the feed's events `from..to`, or `None` if the run is too short and has no
+/// shutdown. The range extends to the neighbouring events, because the vCPU thread also executes the
+/// instructions in between.
+fn range<'e>(
+    feed: &Feed,
+    from: usize,
+    to: usize,
+    event_at: impl Fn(&EventRange) -> &'e Event,
+) -> Option<VcpuOnly> {
     let has_shutdown = feed.places[from..to]
         .iter()
-        .any(|place| matches!(of(place).body, Body::Qemu(QemuEvent::Shutdown { .. })));
-    let is_last = feed.places[to..].iter().all(|place| of(place).role == Role::Iothread);
+        .any(|entry| matches!(event_at(entry).body, Body::Qemu(QemuEvent::Shutdown { .. })));
+    let is_last = feed.places[to..].iter().all(|entry| event_at(entry).role == Role::Iothread);
     let has_shutdown = has_shutdown || is_last;
     let start = from.checked_sub(1).map_or(feed.offset, |before| feed.places[before].end);
     let end = feed.places.get(to).map_or(feed.end_offset(), |next| next.start);
@@ -249,14 +273,15 @@ fn range<'e>(feed: &Feed, from: usize, to: usize, of: impl Fn(&Place) -> &'e Eve
 }
 
 impl Feed {
-    /// Offset behind the last event: once anything there was read, all before is done.
+    /// Returns the offset after the last event and its trailing instructions. Once QEMU reads there, it has
+    /// replayed the whole feed.
     pub fn end_offset(&self) -> u64 {
         self.offset + self.bytes.len() as u64 - 1 - self.reads_bytes
     }
 
-    /// How many events were handled when the reader stands at `offset`.
+    /// Returns the number of events that QEMU has handled when its read position is `offset`.
     pub fn handled(&self, offset: u64) -> usize {
-        self.places.partition_point(|place| place.end < offset)
+        self.places.partition_point(|entry| entry.end < offset)
     }
 }
 
@@ -269,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shutdown_is_fed_behind_the_instructions_it_overtook() {
+    fn moves_shutdown_after_pending_instructions() {
         let events = [
             Event { role: Role::Iothread, ..event(5, Body::Checkpoint(CheckpointKind::Init)) },
             event(5, Body::Qemu(QemuEvent::Shutdown { cause: 6 })),
@@ -279,19 +304,19 @@ mod tests {
         let fed = feed(&events, bounds, &|_| false, &[]).unwrap();
         let bytes = [0, 0, 0, 0, 5, 0x25, 0, 0, 0, 0, 4, 0x10, 0x23, 0, 0, 0, 0, 2, 0x27];
         assert_eq!(fed.bytes, bytes);
-        let places: Vec<_> = fed.places.iter().map(|place| (place.event, place.end)).collect();
+        let places: Vec<_> = fed.places.iter().map(|entry| (entry.event, entry.end)).collect();
         assert_eq!(places, [(7, 106), (8, 112), (9, 113)]);
         assert_eq!(fed.end_offset(), 118);
         assert_eq!([fed.handled(106), fed.handled(107), fed.handled(119)], [0, 1, 3]);
-        // The main loop sleeps from the last event before it to the next that needs it.
+        // The main loop sleeps from its last event before the shutdown until its next event.
         assert_eq!(fed.vcpu_only, [VcpuOnly { from: 106, to: 112, has_shutdown: true }]);
-        // With nothing behind it, it still comes after all instructions.
+        // A shutdown that is the last event also comes after all instructions.
         let fed = feed(&events[..2], FeedBounds { to_icount: 8, ..bounds }, &|_| false, &[]).unwrap();
         assert_eq!(fed.bytes, [0, 0, 0, 0, 5, 0x25, 0, 0, 0, 0, 3, 0x10, 0x27]);
     }
 
     #[test]
-    fn a_read_of_the_hosts_clock_is_stray_where_nothing_causes_it() {
+    fn detects_host_clock_reads_without_cause() {
         use CheckpointKind::*;
         let main = |body| Event { role: Role::Iothread, ..event(5, body) };
         let (read, vcpu) =
@@ -312,11 +337,14 @@ mod tests {
                 "{before:?}"
             );
         }
-        assert!(stray_reads(&[main(read)], 5).is_empty(), "loading the snapshot reads it");
+        assert!(
+            stray_reads(&[main(read)], 5).is_empty(),
+            "a clock read caused by loading the snapshot is not stray"
+        );
     }
 
     #[test]
-    fn only_the_random_bytes_of_the_reset_come_twice() {
+    fn duplicates_only_random_events_of_reset() {
         let random =
             |icount, byte| event(icount, Body::Qemu(QemuEvent::Random { result: 0, data: vec![byte] }));
         let log =
@@ -326,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_slips_in_before_a_reset_is_fed_before_its_request() {
+    fn moves_vcpu_events_before_reset_request() {
         use heddle_proto::CheckpointKind::{ClockWarpAccount, ResetRequested};
         let event = |role, body| Event { icount: 5, role, body };
         let random = QemuEvent::Random { result: 0, data: vec![1] };
@@ -338,9 +366,9 @@ mod tests {
         ];
         let bounds = FeedBounds { offset: 12, icount: 5, first_event: 100, to_icount: 5 };
         let places = |events: &[Event]| -> Vec<u64> {
-            feed(events, bounds, &|_| false, &[]).unwrap().places.iter().map(|place| place.event).collect()
+            feed(events, bounds, &|_| false, &[]).unwrap().places.iter().map(|entry| entry.event).collect()
         };
         assert_eq!(places(&events), [101, 102, 100, 103]);
-        assert_eq!(places(&events[..3]), [100, 101, 102], "no reset follows");
+        assert_eq!(places(&events[..3]), [100, 101, 102], "the order must not change when no reset follows");
     }
 }

@@ -1,5 +1,6 @@
-//! Real QEMU, as far as it is pure: its log's format, what is fed to it, its
-//! snapshots' format, its command line. Processes and files are the node's.
+//! QEMU's replay log format, VM state format and command line.
+//!
+//! This crate does no I/O. The node crate manages QEMU's processes and files.
 
 pub mod allowlist;
 pub mod clock;

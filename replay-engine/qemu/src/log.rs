@@ -1,38 +1,37 @@
-//! QEMU's record/replay log: an incremental decoder and an encoder, lossless.
+//! An incremental decoder and a lossless encoder for QEMU's record/replay log.
 //!
 //! ```text
-//! u32 version | u64 0                  written at a clean end; zeros until then
-//! u8 kind, then by kind:               all integers big-endian
-//!   00 INSTRUCTION   u32 count         executed since the last one, before the next event
+//! u32 version | u64 0                  written when QEMU exits cleanly; zeros until then
+//! u8 kind, then by kind:               all integers are big-endian
+//!   00 INSTRUCTION   u32 count         instructions executed before the next event
 //!   03 04 08 1C 1D   u64               bottom half, block, clock
-//!   05 INPUT         u32 kind ...      17, 13, 9, 16 or 36 bytes by its kinds; a key of 11.1 takes 9
+//!   05 INPUT         u32 kind ...      17, 13, 9, 16 or 36 bytes by input kind; 9 for a key in QEMU 11.1
 //!   07 CHAR_READ     u8, array         an array is a u32 length and its bytes
 //!   09 NET           u8, u32, array
 //!   16 CHAR_WRITE    u32, u32
 //!   17 CHAR_READ_ALL array | 18 u32 | 19 u64 | 1B RANDOM u32, array
-//!   1A AUDIO_IN      u64 recorded, u64 position, samples; from 11.0 on without the position
-//!   01 02 06 0A-15 1E-27               nothing
+//!   1A AUDIO_IN      u64 recorded, u64 position, samples; no position since QEMU 11.0
+//!   01 02 06 0A-15 1E-27               no payload
 //! ```
-//! An INSTRUCTION record in front of an event is that event's icount. One that stands
-//! alone is an event of its own, so that encoding gives the same bytes again. What is
-//! unknown is kept raw to the end and never guessed: without lengths, nothing behind
-//! it can be trusted. So are audio captures with samples, whose number the log does
-//! not tell for a full ring.
+//! An INSTRUCTION record before an event determines that event's icount. An INSTRUCTION record that no event
+//! follows becomes an event itself, so that encoding reproduces the original bytes.
+//!
+//! Records have no length field, so nothing after an unknown record can be parsed. The decoder returns the
+//! rest of the log as raw bytes instead. It does the same after an audio capture with samples, because the
+//! log does not give the sample count when the ring buffer is full.
 
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, QemuEvent};
 
-/// The position of an [`QemuEvent::AudioIn`] whose log says none.
+/// The position of a [`QemuEvent::AudioIn`] whose record has no position field.
 const NO_POSITION: u64 = u64::MAX;
-/// Bytes of the header: where events begin.
+/// The size of the header, which is also the offset of the first record.
 pub const HEADER_BYTES: u64 = 12;
-/// Kind byte of the end.
+/// The kind byte of the record that ends the log.
 pub const END: u8 = 0x27;
-/// Kind byte of the shutdown that every clean end has before [`END`].
-pub const SHUTDOWN_HOST_SIGNAL: u8 = 0x0E;
-/// Longest array: more than any packet, paste or entropy request, and so that an event
-/// always fits in a chunk.
+/// The maximum length of an array. It exceeds any packet, pasted text or entropy request, but is small enough
+/// that an event always fits in a chunk.
 const ARRAY_BYTES_MAX: usize = 2 << 20;
-/// Raw bytes are handed out in events of this size.
+/// The size of the events into which raw bytes are split.
 const RAW_BYTES: usize = 64 << 10;
 const CHECKPOINTS: [CheckpointKind; 9] = [
     CheckpointKind::ClockWarpStart,
@@ -46,36 +45,36 @@ const CHECKPOINTS: [CheckpointKind; 9] = [
     CheckpointKind::Reset,
 ];
 
-/// What differs between the logs of QEMU's releases.
+/// A variant of the log format, which differs between QEMU releases.
 ///
 /// | QEMU | version | | tested with |
 /// |---|---|---|---|
 /// | 7.0 to 8.0 | 00E0200C | [`Dialect::Qemu7`] | 7.2 |
-/// | 8.1 to 10.x | 00E0200C | [`Dialect::Qemu10`]: input has multi-touch | 10.0 |
-/// | 11.0 | 00E0200D | [`Dialect::Qemu11`]: captured sound has no position | |
-/// | 11.1 | 00E0200E | [`Dialect::Qemu11Linux`]: keys are Linux's codes | |
+/// | 8.1 to 10.x | 00E0200C | [`Dialect::Qemu10`]: adds multi-touch input | 10.0 |
+/// | 11.0 | 00E0200D | [`Dialect::Qemu11`]: audio input has no position field | |
+/// | 11.1 | 00E0200E | [`Dialect::Qemu11Linux`]: key events use Linux key codes | |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dialect {
-    /// As Debian 12's 7.2.
+    /// The format of QEMU 7.0 to 8.0. Debian 12 ships 7.2.
     Qemu7,
-    /// As Debian 13's 10.0.
+    /// The format of QEMU 8.1 to 10.x. Debian 13 ships 10.0.
     Qemu10,
-    /// As 11.0.
+    /// The format of QEMU 11.0.
     Qemu11,
-    /// As 11.1.
+    /// The format of QEMU 11.1.
     Qemu11Linux,
 }
 
 impl Dialect {
-    /// All, the oldest first.
+    /// All dialects, oldest first.
     pub const ALL: [Dialect; 4] = [Dialect::Qemu7, Dialect::Qemu10, Dialect::Qemu11, Dialect::Qemu11Linux];
 
-    /// The dialect of a QEMU version like "7.2.22"; `None`: none that is known.
+    /// Returns the dialect of a QEMU version such as "7.2.22", or `None` if the version is not supported.
     pub fn of_version(version: &str) -> Option<Dialect> {
         let numbers: Vec<u32> = version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?;
-        let is_release = numbers.get(2).is_none_or(|micro| *micro < FIRST_OF_DEVELOPMENT);
+        let is_release = numbers.get(2).is_none_or(|micro| *micro < FIRST_DEVELOPMENT_MICRO);
         match (numbers.first()?, numbers.get(1)?) {
-            // Its log may be that of the next release, or of none.
+            // A development build may use the next release's format, or one that is never released.
             _ if !is_release => None,
             (7, _) | (8, 0) => Some(Dialect::Qemu7),
             (8..=10, _) => Some(Dialect::Qemu10),
@@ -85,7 +84,7 @@ impl Dialect {
         }
     }
 
-    /// What a log begins with.
+    /// Returns the version number in the log's header.
     pub fn version(self) -> u32 {
         match self {
             Dialect::Qemu7 | Dialect::Qemu10 => 0x00E0_200C,
@@ -94,12 +93,13 @@ impl Dialect {
         }
     }
 
-    /// Whether it is that of QEMU 10, or of a later one.
+    /// Returns whether this is the dialect of QEMU 10 or a later dialect.
     pub fn is_10_or_later(self) -> bool {
         self >= Dialect::Qemu10
     }
 
-    /// Bytes of an input event behind its kind byte; `None`: more must come. `Some(None)`: unknown.
+    /// Returns the length of an input event after its kind byte. Returns `None` if more bytes are needed, and
+    /// `Some(None)` if the input kind is unknown.
     fn input_bytes(self, bytes: &[u8]) -> Option<Option<usize>> {
         Some(match u32_at(bytes, 1)? {
             0 if self == Dialect::Qemu11Linux => Some(9),
@@ -116,51 +116,52 @@ impl Dialect {
     }
 }
 
-/// `10.2.50` is on its way to 11.0, and `10.2.90` is the first that is to become it.
-const FIRST_OF_DEVELOPMENT: u32 = 50;
+/// The lowest micro version of QEMU's development builds. For example, `10.2.50` is a development build of
+/// 11.0, and `10.2.90` is its first release candidate.
+const FIRST_DEVELOPMENT_MICRO: u32 = 50;
 
-/// A decoded event and its place in the log's bytes.
+/// A decoded event and its byte range in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Located {
-    /// icount at which it stands.
+    /// The icount at which the event happened.
     pub icount: u64,
-    /// What it is.
+    /// The event's kind and payload.
     pub body: Body,
-    /// Offset of its kind byte; of an INSTRUCTION record in front of it: five less.
+    /// The offset of the event's kind byte. A preceding INSTRUCTION record starts five bytes earlier.
     pub start: u64,
-    /// Offset behind it.
+    /// The offset just past the event's last byte.
     pub end: u64,
 }
 
-/// Decodes a log that grows.
+/// Decodes a log incrementally, while QEMU may still be writing it.
 #[derive(Debug)]
 pub struct Decoder {
     dialect: Dialect,
     buffer: Vec<u8>,
     at: usize,
-    /// Offset in the log of `buffer[at]`.
+    /// The offset of `buffer[at]` in the log.
     offset: u64,
     icount: u64,
-    /// Count of an INSTRUCTION record whose event has not come.
+    /// The count of the last INSTRUCTION record, until the event that follows it is decoded.
     instructions: u32,
     is_raw: bool,
 }
 
 enum Parsed {
-    /// Not all of it is there.
-    Short,
+    /// The buffer ends in the middle of the record.
+    Incomplete,
     Unknown,
     Instructions(u32),
     Event(Body, usize),
 }
 
 impl Decoder {
-    /// Begins at `offset`, where `icount` instructions have been executed.
+    /// Creates a decoder that starts at byte `offset` of the log, where the instruction count is `icount`.
     pub fn new(dialect: Dialect, offset: u64, icount: u64) -> Decoder {
         Decoder { dialect, buffer: vec![], at: 0, offset, icount, instructions: 0, is_raw: false }
     }
 
-    /// Takes more of the log.
+    /// Appends the next bytes of the log to the decoder's buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.at > 0 {
             self.buffer.drain(..self.at);
@@ -169,12 +170,12 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Whether something unknown has come; all behind it is raw.
+    /// Returns whether the decoder has met an unknown record, after which it returns only raw bytes.
     pub fn is_raw(&self) -> bool {
         self.is_raw
     }
 
-    /// The next event, if all of it has come.
+    /// Returns the next event, or `None` if more bytes are needed.
     pub fn next_event(&mut self) -> Option<Located> {
         loop {
             if self.is_raw {
@@ -182,19 +183,19 @@ impl Decoder {
                 return if len >= RAW_BYTES { Some(self.raw(RAW_BYTES)) } else { None };
             }
             match parse(&self.buffer[self.at..], self.dialect) {
-                Parsed::Short => return None,
+                Parsed::Incomplete => return None,
                 Parsed::Unknown => {
                     self.is_raw = true;
-                    if let Some(alone) = self.instruction_alone() {
-                        return Some(alone);
+                    if let Some(pending) = self.flush_instructions() {
+                        return Some(pending);
                     }
                 }
                 Parsed::Instructions(count) => {
-                    let alone = self.instruction_alone();
+                    let pending = self.flush_instructions();
                     self.advance(5);
                     self.instructions = count;
-                    if alone.is_some() {
-                        return alone;
+                    if pending.is_some() {
+                        return pending;
                     }
                 }
                 Parsed::Event(body, len) => {
@@ -207,11 +208,11 @@ impl Decoder {
         }
     }
 
-    /// At the log's end: instructions that no event followed, and then, as raw bytes,
-    /// an event that is cut.
+    /// Returns the remaining events at the end of the log. These include a trailing INSTRUCTION record, and a
+    /// truncated final record as raw bytes.
     pub fn finish(&mut self) -> Vec<Located> {
         let mut rest: Vec<Located> = std::iter::from_fn(|| self.next_event()).collect();
-        rest.extend(self.instruction_alone());
+        rest.extend(self.flush_instructions());
         if self.at < self.buffer.len() {
             self.is_raw = true;
             rest.push(self.raw(self.buffer.len() - self.at));
@@ -219,7 +220,7 @@ impl Decoder {
         rest
     }
 
-    fn instruction_alone(&mut self) -> Option<Located> {
+    fn flush_instructions(&mut self) -> Option<Located> {
         let count = std::mem::take(&mut self.instructions);
         (count > 0).then(|| {
             self.icount += u64::from(count);
@@ -238,7 +239,7 @@ impl Decoder {
     fn advance(&mut self, len: usize) {
         self.at += len;
         self.offset += len as u64;
-        // What is decoded goes in large steps, not byte by byte.
+        // Discard decoded bytes in large batches, to avoid shifting the buffer after every record.
         if self.at >= 1 << 20 {
             self.buffer.drain(..self.at);
             self.at = 0;
@@ -255,15 +256,15 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 fn parse(bytes: &[u8], dialect: Dialect) -> Parsed {
-    parse_record(bytes, dialect).unwrap_or(Parsed::Short)
+    parse_record(bytes, dialect).unwrap_or(Parsed::Incomplete)
 }
 
-/// `None`: more bytes are needed.
+/// Parses the record at the start of `bytes`, or returns `None` if more bytes are needed.
 fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
     let kind = *bytes.first()?;
     let event = |body, len| Some(Parsed::Event(body, len));
     let qemu = |body, len| Some(Parsed::Event(Body::Qemu(body), len));
-    // An array at `at`: its bytes, and the length of all.
+    // Parses the array at offset `at`, and returns its contents and the offset of its end.
     let array = |at: usize| -> Option<Result<(Vec<u8>, usize), ()>> {
         let len = u32_at(bytes, at)? as usize;
         if len > ARRAY_BYTES_MAX {
@@ -280,7 +281,7 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
         };
     }
     match kind {
-        // Counts of zero or beyond an int are never written.
+        // QEMU never writes a count of zero or one that exceeds `i32::MAX`.
         0x00 => match u32_at(bytes, 1)? {
             count @ 1..=0x7fff_ffff => Some(Parsed::Instructions(count)),
             _ => Some(Parsed::Unknown),
@@ -337,18 +338,20 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
     }
 }
 
-/// Why an event can't stand in a QEMU log.
+/// The reason why an event cannot be encoded in a QEMU log.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EncodeError {
-    /// A kind of the built-in machine's.
+    /// The event kind exists only on the built-in machine.
     #[error("{0} does not exist in a QEMU log")]
     Kind(String),
-    /// More instructions than one record can hold.
-    #[error("{0} instructions before an event: a QEMU log can't say that in one record")]
+    /// The instruction count is too large for one INSTRUCTION record.
+    #[error(
+        "cannot encode {0} instructions between two events: the count is too large for a QEMU log record"
+    )]
     Instructions(u64),
 }
 
-/// Appends an INSTRUCTION record for what was executed since `icount`, if anything was.
+/// Appends an INSTRUCTION record that advances `icount` to `to`, unless `icount` is already there.
 pub fn encode_instructions(out: &mut Vec<u8>, icount: &mut u64, to: u64) -> Result<(), EncodeError> {
     let delta = to.saturating_sub(*icount);
     if delta > 0 {
@@ -360,7 +363,7 @@ pub fn encode_instructions(out: &mut Vec<u8>, icount: &mut u64, to: u64) -> Resu
     Ok(())
 }
 
-/// Appends an event's own record, without its icount.
+/// Appends the record for `body`, without a preceding INSTRUCTION record.
 pub fn encode_body(out: &mut Vec<u8>, body: &Body) -> Result<(), EncodeError> {
     let put_array = |out: &mut Vec<u8>, data: &[u8]| {
         out.extend_from_slice(&(data.len() as u32).to_be_bytes());
@@ -446,7 +449,8 @@ pub fn encode_body(out: &mut Vec<u8>, body: &Body) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Appends the records of `events`, which begin after `icount` instructions.
+/// Appends the records for `events`. `icount` is the instruction count before the first event, and is
+/// advanced to that of the last event.
 pub fn encode(out: &mut Vec<u8>, icount: &mut u64, events: &[Event]) -> Result<(), EncodeError> {
     for event in events {
         encode_instructions(out, icount, event.icount)?;

@@ -1,11 +1,11 @@
-//! A recorded command line, filled in for a run.
+//! Expands a recorded command line into the arguments for a QEMU process.
 
 use super::command::{Refused, join, pairs, refuse};
 use heddle_proto::QemuSpec;
 use std::path::PathBuf;
 
-/// The command line of a run, from a manifest: files and disks by their paths there.
-/// Fails for a mark that names nothing: a manifest is input like any other.
+/// Returns the arguments in `spec`, with their placeholders replaced by `files`, `disks` and `scratch`. The
+/// manifest is untrusted, so a placeholder without a matching path is an error.
 pub fn arguments(
     spec: &QemuSpec,
     files: &[PathBuf],
@@ -22,11 +22,11 @@ fn fill(
     scratch: &std::path::Path,
 ) -> Result<String, Refused> {
     let mut out = argument.replace("{scratch}", &scratch.display().to_string());
-    for (mark, paths) in [("{file:", files), ("{disk:", disks)] {
-        while let Some(at) = out.find(mark) {
+    for (placeholder, paths) in [("{file:", files), ("{disk:", disks)] {
+        while let Some(at) = out.find(placeholder) {
             let end = out[at..].find('}').map(|len| at + len);
             let path = end.and_then(|end| {
-                let number: usize = out[at + mark.len()..end].parse().ok()?;
+                let number: usize = out[at + placeholder.len()..end].parse().ok()?;
                 paths.get(number)
             });
             let (Some(end), Some(path)) = (end, path) else {
@@ -38,8 +38,8 @@ fn fill(
     Ok(out)
 }
 
-/// The same for a replay, in which the log says what came over a network: no network reaches the
-/// host's, whatever a device might send past its filter.
+/// Sets `restrict=on` on every network, for a replay. The log supplies all incoming packets, and this keeps a
+/// device from reaching the host's network even if it bypasses the replay filter.
 pub fn isolated(mut arguments: Vec<String>) -> Vec<String> {
     for at in 1..arguments.len() {
         if arguments[at - 1] == "-netdev" {

@@ -1,21 +1,23 @@
-//! Which thread wrote or handled each event: what the tap saw, and the rule of the
-//! log's grammar for logs made without it.
+//! Determines which QEMU thread wrote or handled each event.
+//!
+//! The tap observes the thread directly. For a log recorded without the tap, the role is inferred from the
+//! sequence of events.
 
 use heddle_proto::{Body, CheckpointKind, Event, QemuEvent, Role};
 
-/// A thread of QEMU's, as the tap names it.
+/// A QEMU thread, as identified by the tap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Thread {
-    /// Runs TCG.
+    /// The thread that runs TCG.
     Vcpu,
-    /// Called `main`.
+    /// The thread that called `main` and runs the main loop.
     Iothread,
-    /// Neither.
+    /// Any other thread.
     Other,
 }
 
 impl Thread {
-    /// The thread of the tap's code for it.
+    /// Converts the tap's numeric thread code.
     pub fn of_code(code: u8) -> Thread {
         match code {
             0 => Thread::Vcpu,
@@ -24,7 +26,7 @@ impl Thread {
         }
     }
 
-    /// Its role, if it has one.
+    /// Returns the thread's role, or `None` for [`Thread::Other`].
     pub fn role(self) -> Option<Role> {
         match self {
             Thread::Vcpu => Some(Role::Vcpu),
@@ -34,32 +36,36 @@ impl Thread {
     }
 }
 
-/// From which offset of the log on which thread was at it. Offsets ascend but for a seek.
+/// The log offsets at which a different thread started to access the log. The offsets ascend unless QEMU
+/// seeks.
 #[derive(Clone, Debug, Default)]
 pub struct Marks {
-    marks: std::collections::VecDeque<(u64, Thread)>,
+    entries: std::collections::VecDeque<(u64, Thread)>,
 }
 
 impl Marks {
-    /// From `offset` on it was `thread`. An earlier offset is a seek: all behind is forgotten.
+    /// Records that `thread` accessed the log from `offset` onwards. An earlier offset means that QEMU has
+    /// seeked backwards, so the entries from that offset onwards are discarded.
     pub fn push(&mut self, offset: u64, thread: Thread) {
-        while self.marks.back().is_some_and(|(last, _)| *last >= offset) {
-            self.marks.pop_back();
+        while self.entries.back().is_some_and(|(last, _)| *last >= offset) {
+            self.entries.pop_back();
         }
-        self.marks.push_back((offset, thread));
+        self.entries.push_back((offset, thread));
     }
 
-    /// The thread at `offset`. What is before is forgotten: ask with rising offsets.
+    /// Returns the thread that accessed the log at `offset`. Discards earlier entries, so `offset` must not
+    /// decrease between calls.
     pub fn at(&mut self, offset: u64) -> Option<Thread> {
-        while self.marks.get(1).is_some_and(|(next, _)| *next <= offset) {
-            self.marks.pop_front();
+        while self.entries.get(1).is_some_and(|(next, _)| *next <= offset) {
+            self.entries.pop_front();
         }
-        self.marks.front().filter(|(from, _)| *from <= offset).map(|(_, thread)| *thread)
+        self.entries.front().filter(|(from, _)| *from <= offset).map(|(_, thread)| *thread)
     }
 }
 
-/// Whether a replay must handle this event on its recorded role. Instructions are
-/// book-keeping, flushed by whoever logs next; a shutdown is consumed by anyone.
+/// Returns whether a replay must handle the event on its recorded role. Instruction records are exempt
+/// because the next thread that logs an event flushes them, and shutdowns because any thread can consume
+/// them.
 pub fn is_pinned(body: &Body) -> bool {
     !matches!(
         body,
@@ -71,13 +77,13 @@ pub fn is_pinned(body: &Body) -> bool {
     )
 }
 
-/// The role by the log's grammar, given the event before. Clock reads can come from
-/// either thread: theirs is the role of the last checkpoint.
+/// Infers the role of an event from its kind and from the preceding event. Either thread can read a clock, so
+/// a clock read inherits the role of the preceding event.
 pub fn by_rule(before: Option<&Event>, body: &Body) -> Role {
     let last = before.map_or(Role::Iothread, |event| event.role);
     match body {
         Body::Checkpoint(CheckpointKind::ClockWarpAccount | CheckpointKind::ClockVirtual) => Role::Vcpu,
-        // In 7.2 a virtual timer that is set while the vCPU is halted starts the warp too.
+        // In QEMU 7.2, setting a virtual timer while the vCPU is halted also starts a warp.
         Body::Checkpoint(CheckpointKind::ClockWarpStart)
             if matches!(before.map(|b| &b.body), Some(Body::Checkpoint(CheckpointKind::ClockVirtual))) =>
         {
@@ -99,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_answer_for_rising_offsets_and_forget_at_a_seek() {
+    fn finds_thread_by_offset_and_discards_entries_after_seek() {
         let mut marks = Marks::default();
         marks.push(12, Thread::Iothread);
         marks.push(50, Thread::Vcpu);

@@ -1,45 +1,47 @@
-//! A state that some QEMU has saved, made one in which a recording or a replay can begin.
+//! Adapts a VM state saved by QEMU so that a recording or replay can start from it.
 //!
 //! ```text
 //! section "timer", version 2: ticks i64 | unused 8 | clock i64 | subsections
-//! subsection "timer/icount": bias i64 | instructions i64       the guest's clock is bias + instructions << shift
-//! subsection "timer/icount/shift": shift i16 | ...             of -icount shift=auto
+//! subsection "timer/icount": bias i64 | instructions i64    virtual clock = bias + (instructions << shift)
+//! subsection "timer/icount/shift": shift i16 | ...          only with -icount shift=auto
 //! ```
-//! The log counts instructions from the recording's beginning on, while the guest's clock goes on. So the instructions
-//! become part of the bias; a QEMU without `-icount` has none, and its clock becomes that.
+//! The log counts instructions from the start of the recording, but the guest's clock must not jump back. So
+//! the time of the instructions executed so far is added to the bias. A state saved without `-icount` has no
+//! bias, and its clock value becomes the bias.
 
 const MAGIC: &[u8] = b"QEVM\0\0\0\x03";
-/// Name, instance and version of the section.
+/// The name, instance and version of the timer section.
 const TIMER: &[u8] = b"\x05timer\0\0\0\0\0\0\0\x02";
 const ICOUNT: &[u8] = b"\x05\x0ctimer/icount\0\0\0\x01";
 const SHIFT: &[u8] = b"\x05\x12timer/icount/shift";
-/// Its version, the shift, and how far the clock was off.
+/// The size of the shift subsection after its name: the version, the shift and the last clock drift.
 const SHIFT_BYTES: usize = 14;
-/// Nanoseconds by which a timer is overdue at most, in a guest that was stopped.
+/// The longest time, in nanoseconds, by which a timer can be overdue in a stopped guest.
 const OVERDUE: i64 = 50_000_000;
 const REPLAY: &[u8] = b"\x06replay\0\0\0\0";
-/// A device that recordings go without: with it, a replay from a snapshot can deadlock.
+/// The section of the vAPIC device. Recordings omit this device, because it can deadlock a replay from a
+/// snapshot.
 const VAPIC: &[u8] = b"\x0bkvm-tpr-opt\0\0\0\0";
-/// A section's fields before its subsections, and those of the bias.
+/// The sizes of the fixed fields of the timer section and of its icount subsection.
 const TIMER_BYTES: usize = 24;
 const ICOUNT_BYTES: usize = 16;
-/// A section's kind and number, before its name.
+/// The size of a section's kind and id, which precede its name.
 const HEAD: usize = 5;
 const END: u8 = 0x7e;
 
-/// Why a recording can't begin in a state.
+/// The reason why a recording cannot start from a saved state.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum BeginError {
-    /// Something else, or cut.
-    #[error("it is no state that QEMU has saved")]
-    NoState,
-    /// Its place in another log is part of it.
-    #[error("it was saved by a QEMU that recorded or replayed; save it by one without rr=")]
-    OfRecording,
+pub enum SavedStateError {
+    /// The data is not a QEMU VM state, or is truncated.
+    #[error("the data is not a complete VM state saved by QEMU")]
+    Invalid,
+    /// The state contains a position in the log of another recording.
+    #[error("the state was saved while QEMU was recording or replaying; save it from a QEMU without rr=")]
+    FromRecording,
 }
 
-fn number(state: &[u8], at: usize) -> Result<i64, BeginError> {
-    let bytes = state.get(at..at + 8).ok_or(BeginError::NoState)?;
+fn number(state: &[u8], at: usize) -> Result<i64, SavedStateError> {
+    let bytes = state.get(at..at + 8).ok_or(SavedStateError::Invalid)?;
     Ok(i64::from_be_bytes(bytes.try_into().expect("8 bytes")))
 }
 
@@ -47,67 +49,72 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
     memchr::memmem::find(bytes, wanted)
 }
 
-/// The state with no instructions run. `shift` is that of `-icount`, if it is a number.
-pub fn of_saved(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, BeginError> {
+/// Returns `state` with its instruction count reset to zero and its clock unchanged, and without the vAPIC
+/// device. `shift` is the `-icount` shift, or `None` for `auto`.
+pub fn of_saved(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, SavedStateError> {
     if !state.starts_with(MAGIC) {
-        return Err(BeginError::NoState);
+        return Err(SavedStateError::Invalid);
     }
-    // Devices come behind RAM, in which the same bytes may be.
-    let timer = memchr::memmem::rfind(&state, TIMER).ok_or(BeginError::NoState)?;
+    // Search from the end, because guest RAM precedes the devices and may contain the same bytes.
+    let timer = memchr::memmem::rfind(&state, TIMER).ok_or(SavedStateError::Invalid)?;
     if find(&state[timer..], REPLAY).is_some() || has_replay_before(&state, timer) {
-        return Err(BeginError::OfRecording);
+        return Err(SavedStateError::FromRecording);
     }
     let clock = timer + TIMER.len() + TIMER_BYTES - 8;
-    let own = clock + 8;
+    let subsections_at = clock + 8;
     let time = number(&state, clock)?;
-    if state[own..].starts_with(ICOUNT) {
-        let bias = own + ICOUNT.len();
+    if state[subsections_at..].starts_with(ICOUNT) {
+        let bias = subsections_at + ICOUNT.len();
         let instructions = number(&state, bias + 8)?;
-        let behind = state.get(bias + ICOUNT_BYTES..).ok_or(BeginError::NoState)?;
-        let adapted = find(&behind[..behind.len().min(256)], SHIFT)
-            .and_then(|at| behind.get(at + SHIFT.len() + 5).copied())
+        let tail = state.get(bias + ICOUNT_BYTES..).ok_or(SavedStateError::Invalid)?;
+        let auto_shift = find(&tail[..tail.len().min(256)], SHIFT)
+            .and_then(|at| tail.get(at + SHIFT.len() + 5).copied())
             .map(u32::from);
-        // QEMU's own first choice.
-        let shift = adapted.or(shift).unwrap_or(3);
-        let passed = instructions.checked_shl(shift).ok_or(BeginError::NoState)?;
-        let sum = number(&state, bias)?.checked_add(passed).ok_or(BeginError::NoState)?;
+        // QEMU starts with a shift of 3 in `auto` mode.
+        let shift = auto_shift.or(shift).unwrap_or(3);
+        let passed = instructions.checked_shl(shift).ok_or(SavedStateError::Invalid)?;
+        let sum = number(&state, bias)?.checked_add(passed).ok_or(SavedStateError::Invalid)?;
         state[bias..bias + 8].copy_from_slice(&sum.to_be_bytes());
         state[bias + 8..bias + 16].fill(0);
     } else {
         let subsection = [ICOUNT, &time.to_be_bytes(), &[0; 8]].concat();
-        state.splice(own..own, subsection);
+        state.splice(subsections_at..subsections_at, subsection);
     }
     remove(&mut state, timer, VAPIC);
     Ok(state)
 }
 
-/// Keeps timers from firing while these sections, all of a state but RAM, are loaded. QEMU 11 fires a timer that is set
-/// to a past time at once, and not at its checkpoint; and guests are mostly stopped where one is due. So the clock is
-/// behind until a last section sets it, and the shift, without which it may be far ahead, comes before all timers.
+/// Rewrites `sections`, the non-RAM part of a state, so that no timer fires while QEMU loads them. Returns
+/// `None` if there is no valid icount subsection.
+///
+/// QEMU 11 fires a timer with a past deadline immediately instead of at its checkpoint, and guests usually
+/// stop where a timer is due. So this function sets the clock back, and appends a final section that restores
+/// the true value. It also moves the shift before all timers, because the clock can be far ahead until the
+/// shift is loaded.
 pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
     let timer = find(sections, TIMER)?;
-    let (head, own) = (timer.checked_sub(HEAD)?, timer + TIMER.len() + TIMER_BYTES);
-    sections.get(own..)?.starts_with(ICOUNT).then_some(())?;
-    let (bias, inner) = (own + ICOUNT.len(), own + ICOUNT.len() + ICOUNT_BYTES);
+    let (head, subsections_at) = (timer.checked_sub(HEAD)?, timer + TIMER.len() + TIMER_BYTES);
+    sections.get(subsections_at..)?.starts_with(ICOUNT).then_some(())?;
+    let (bias, inner) = (subsections_at + ICOUNT.len(), subsections_at + ICOUNT.len() + ICOUNT_BYTES);
     let footer = [&[END], &sections[head + 1..timer]].concat();
     let last = [sections.get(head..inner)?, &footer].concat();
     if let Some(shift) = find(&sections[inner..sections.len().min(inner + 256)], SHIFT) {
         sections.get_mut(inner..inner + shift + SHIFT.len() + SHIFT_BYTES)?.rotate_left(shift);
     }
-    let behind = number(sections, bias).ok()?.saturating_sub(OVERDUE);
-    sections[bias..bias + 8].copy_from_slice(&behind.to_be_bytes());
-    // Before the byte that ends the stream.
+    let early_bias = number(sections, bias).ok()?.saturating_sub(OVERDUE);
+    sections[bias..bias + 8].copy_from_slice(&early_bias.to_be_bytes());
+    // Insert the section before the byte that terminates the stream.
     let end = sections.len() - 1;
     sections.splice(end..end, last);
     Some(())
 }
 
-/// Whether the section before that of the timers is a replayer's: QEMU registers it first.
+/// Returns whether a `replay` section comes just before the timer section, which is where QEMU registers it.
 fn has_replay_before(state: &[u8], timer: usize) -> bool {
     find(&state[timer.saturating_sub(256)..timer], REPLAY).is_some()
 }
 
-/// Removes a section behind `from`.
+/// Removes the first section called `name` after offset `from`, if there is one.
 fn remove(state: &mut Vec<u8>, from: usize, name: &[u8]) {
     let Some(at) = find(&state[from..], name).map(|at| from + at - HEAD) else { return };
     let end = [&[END], &state[at + 1..at + HEAD]].concat();
@@ -125,7 +132,7 @@ mod tests {
     }
 
     fn state(sections: &[Vec<u8>]) -> Vec<u8> {
-        // Somebody's RAM may have the same words.
+        // Guest RAM may contain the same bytes as the timer section's header.
         [MAGIC, b"RAM", TIMER, &[7; 64], &sections.concat(), &[0]].concat()
     }
 
@@ -138,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_goes_on_and_instructions_begin_anew() {
+    fn resets_icount_and_preserves_clock() {
         let (cpu, vapic) = (section(3, b"\x03cpu\0\0\0\0", b"regs"), section(9, VAPIC, b"\0\0\0\x01patched"));
         let expected = |bias| state(&[timer(5, &icount(bias, 0)), cpu.clone()]);
         let with_icount = state(&[timer(5, &icount(100, 7)), vapic.clone(), cpu.clone()]);
@@ -146,15 +153,15 @@ mod tests {
         assert_eq!(of_saved(with_icount, None), Ok(expected(100 + (7 << 3))));
         let without = state(&[timer(5, &[]), cpu.clone(), vapic]);
         assert_eq!(of_saved(without, Some(5)), Ok(expected(5)));
-        // What -icount shift=auto had come to counts more than what it begins with.
-        let adapted = [SHIFT, &[0, 0, 0, 2, 0, 6], &[0; 8]].concat();
-        let adapted = |bias, icounts| [icount(bias, icounts), adapted.clone()].concat();
-        let saved = state(&[timer(5, &adapted(1, 7)), cpu.clone()]);
-        assert_eq!(of_saved(saved, None), Ok(state(&[timer(5, &adapted(1 + (7 << 6), 0)), cpu])));
+        // The saved shift of `-icount shift=auto` takes precedence over the initial shift.
+        let auto_shift = [SHIFT, &[0, 0, 0, 2, 0, 6], &[0; 8]].concat();
+        let auto_shift = |bias, icounts| [icount(bias, icounts), auto_shift.clone()].concat();
+        let saved = state(&[timer(5, &auto_shift(1, 7)), cpu.clone()]);
+        assert_eq!(of_saved(saved, None), Ok(state(&[timer(5, &auto_shift(1 + (7 << 6), 0)), cpu])));
     }
 
     #[test]
-    fn the_clock_is_behind_until_all_timers_are_loaded() {
+    fn sets_clock_back_until_timers_are_loaded() {
         let (timers, shift) =
             (b"\x05\x13timer/icount/timers...".to_vec(), [SHIFT, &[9; SHIFT_BYTES]].concat());
         let pit = section(3, b"\x05i8254\0\0\0\0", b"due");
@@ -172,17 +179,17 @@ mod tests {
     }
 
     #[test]
-    fn other_files_and_states_of_recordings_are_refused() {
-        assert_eq!(of_saved(vec![], None), Err(BeginError::NoState));
-        assert_eq!(of_saved(b"QFI\xfb".to_vec(), None), Err(BeginError::NoState));
-        assert_eq!(of_saved(MAGIC.to_vec(), None), Err(BeginError::NoState));
+    fn rejects_invalid_states_and_states_saved_during_recording() {
+        assert_eq!(of_saved(vec![], None), Err(SavedStateError::Invalid));
+        assert_eq!(of_saved(b"QFI\xfb".to_vec(), None), Err(SavedStateError::Invalid));
+        assert_eq!(of_saved(MAGIC.to_vec(), None), Err(SavedStateError::Invalid));
         let whole = state(&[timer(5, &icount(100, 7))]);
         for end in 0..whole.len() {
             let _ = of_saved(whole[..end].to_vec(), None);
         }
         let replay = section(1, REPLAY, &[0; 40]);
         for sections in [[replay.clone(), timer(5, &[])], [timer(5, &[]), replay]] {
-            assert_eq!(of_saved(state(&sections), None), Err(BeginError::OfRecording));
+            assert_eq!(of_saved(state(&sections), None), Err(SavedStateError::FromRecording));
         }
     }
 }

@@ -1,20 +1,20 @@
-//! QEMU's VM state (`savevm`): RAM by page, every device's fields by name, and the
-//! digest over both.
+//! Parses QEMU's VM state (`savevm`) into RAM pages and named device fields, and computes its digest.
 //!
 //! ```text
 //! "QEVM" | u32 3 | 07 machine type | sections ... | 00 | 06 u32 length, description (JSON)
-//! subsection: 05              name, u32 version, data; behind the machine type, or in a device's data
+//! subsection: 05               name, u32 version, data; after the machine type, or in a device's data
 //! section: 01 start, 04 full   u32 id, name, u32 instance, u32 version, data, 7E u32 id
 //!          02 part, 03 end     u32 id, data, 7E u32 id
 //! command: 08                  u16 command, u16 length, data        (QEMU 10)
-//! RAM:     u64 address | flags: 04 list of RAM blocks, 02 page of one byte, 08 page,
-//!          10 end; 20: same RAM block as the last page
+//! RAM:     u64 address | flags: 04 list of RAM blocks, 02 page filled with one byte, 08 page,
+//!          10 end; 20: same RAM block as the previous page
 //! ```
-//! The target's pages may be smaller or larger than those that are stored, which have 4 KiB: the
-//! description says how large they are.
-//! The description names every device's fields with their sizes, so that a state can
-//! be compared field by field. RAM is cut out: pages are stored by hash, and a state
-//! is put together again from them and the rest.
+//! The description lists the name and size of every device field, so that two states can be compared field by
+//! field. It also gives the target's page size, which may be smaller or larger than the 4 KiB pages that
+//! Heddle stores.
+//!
+//! Heddle stores RAM separately, page by page and keyed by hash. [`assemble()`] rebuilds a state from those
+//! pages and the other sections.
 
 mod assemble;
 mod description;
@@ -30,22 +30,22 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use undescribed::Table;
 
-/// A page of guest RAM.
+/// The size of a stored page of guest RAM, in bytes.
 pub const PAGE: usize = 4096;
 const MAGIC: &[u8; 8] = b"QEVM\0\0\0\x03";
 const RAM: &str = "ram";
-/// Bounds what a description may make of a state.
+/// The maximum number of fields, which bounds the work that an untrusted description can cause.
 const FIELDS_MAX: usize = 1 << 20;
 const BLOCKS_MAX: usize = 256;
-/// All RAM blocks together: the most guest RAM, and room for video RAM and ROMs.
+/// The maximum total size of all RAM blocks: the largest guest RAM plus a margin for video RAM and ROMs.
 const RAM_BYTES_MAX: u64 = 80 << 30;
-/// Bytes of all fields' names together; a description can repeat a field in a few bytes.
+/// The maximum total size of all field names. A short description can declare a huge array of fields.
 const NAMES_BYTES_MAX: usize = 256 << 20;
 
-/// Fields that honestly differ between a recording's state and its replay's at the same
-/// position, with the reason. Everything else is in the digest.
-pub const LEFT_OUT: [(&str, &str); 12] = [
-    ("replay/cached_clock", "last clock value read from the log: a recorder has none"),
+/// The fields that legitimately differ between a recording and its replay at the same position, each with the
+/// reason. The digest covers all other fields.
+pub const EXCLUDED_FIELDS: [(&str, &str); 12] = [
+    ("replay/cached_clock", "the last clock value read from the log, which only a replay sets"),
     ("replay/data_kind", "the replayer's look-ahead"),
     ("replay/instruction_count", "the replayer's look-ahead"),
     ("replay/current_event", "the replayer's look-ahead"),
@@ -53,46 +53,46 @@ pub const LEFT_OUT: [(&str, &str); 12] = [
     ("replay/file_offset", "the replayer's look-ahead"),
     ("timer/cpu_clock_offset", "host time for which the emulator has run"),
     ("timer/cpu_ticks_offset", "host time for which the emulator has run"),
-    ("globalstate/", "whether the emulator was running or paused when asked"),
-    ("slirp/", "the host's side of user networking: a replay drops what it would send"),
+    ("globalstate/", "whether the emulator was running or paused when the state was saved"),
+    ("slirp/", "the host's side of user networking: a replay drops outgoing packets"),
     ("ide/bmdma/migration_retry_", "set by loading a state, unused while no request is retried"),
-    ("pl110/invalidate", "set by loading a state: the host's window is to be drawn anew"),
+    ("pl110/invalidate", "set by loading a state, to redraw the host's window"),
 ];
 
-/// Kinds of the log: its end, and reads of clocks.
+/// The kind bytes of the log's END record and of its clock reads.
 const PARKED: u64 = 0x27;
 const CLOCKS: [u64; 2] = [0x1c, 0x1d];
-/// A section's end; its id follows.
+/// The first byte of a section's footer, which the section id follows.
 const END: u8 = 0x7e;
-/// `halted` of a vCPU that runs.
+/// The value of the `halted` field for a running vCPU.
 const AWAKE: [u8; 8] = [0; 8];
 
-/// Which state a digest covers.
+/// Describes the state that a digest covers. This text is stored in verdicts.
 pub const COVERAGE: &str = "ram by page, all fields of all devices and vcpus in the VM state but: \
      replay look-ahead and cached clocks, host time offsets, run state, ide migration_retry, the \
      host's side of user networking and of a pl110 display";
 
-/// Why bytes are not a VM state.
+/// An error from parsing or assembling a VM state.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum VmStateError {
-    /// Not a state, or cut.
-    #[error("the VM state is malformed at byte {at}: {what}")]
+    /// The data is not a valid VM state, or is truncated.
+    #[error("the VM state is malformed at byte {at}: {reason}")]
     Malformed {
-        /// Where.
+        /// The byte offset at which the error was detected.
         at: usize,
-        /// What is wrong.
-        what: String,
+        /// A description of the error.
+        reason: String,
     },
 }
 
-/// A RAM block: guest RAM, video RAM, a ROM.
+/// A RAM block, such as guest RAM, video RAM or a ROM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RamBlock {
-    /// QEMU's name for it.
+    /// QEMU's name for the block.
     pub name: String,
-    /// Its length.
+    /// The size of the block in bytes.
     pub bytes: u64,
-    /// For each page its place in the state; `None`: zeros.
+    /// The offset of each page's contents in the state, or `None` for a page of zeros.
     pub pages: Vec<Option<usize>>,
 }
 
@@ -100,36 +100,37 @@ pub struct RamBlock {
 #[derive(Clone, Debug)]
 pub struct VmState<'a> {
     bytes: &'a [u8],
-    /// Before RAM's first section.
+    /// The bytes before the first RAM section.
     head: Range<usize>,
-    /// RAM's section header, from its id to its version.
+    /// The header of the RAM section, from its id to its version.
     ram_header: Range<usize>,
-    /// What is not RAM, in order.
+    /// The non-RAM sections after the head, in order.
     rest: Vec<Range<usize>>,
-    /// Where the description begins: behind the last section.
+    /// The offset of the description, which follows the last section.
     description: usize,
-    /// RAM, by block.
+    /// The RAM blocks.
     pub ram: Vec<RamBlock>,
-    /// Every field of every device: `device.instance#path` and its bytes.
+    /// The byte range of every device field, keyed by `device.instance#path`.
     pub fields: BTreeMap<String, Range<usize>>,
-    /// Bytes of a target's page.
+    /// The target's page size in bytes.
     page_size: usize,
-    /// What is put together from several places of the state: its places are counted on from the state's end.
-    made: Vec<u8>,
-    /// Tables that a section brings in any pieces, by `device.instance`.
+    /// Pages and fields that were assembled from several parts of the state. Offsets of `bytes.len()` and
+    /// above refer to this buffer.
+    assembled: Vec<u8>,
+    /// Tables that QEMU saves incrementally in several sections, keyed by `device.instance`.
     tables: BTreeMap<String, Table>,
 }
 
 struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
-    /// Bytes of the fields' names so far.
+    /// The total size of the field names visited so far.
     names: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn error<T>(&self, what: impl Into<String>) -> Result<T, VmStateError> {
-        Err(VmStateError::Malformed { at: self.at, what: what.into() })
+    fn error<T>(&self, reason: impl Into<String>) -> Result<T, VmStateError> {
+        Err(VmStateError::Malformed { at: self.at, reason: reason.into() })
     }
     fn take(&mut self, len: usize) -> Result<&'a [u8], VmStateError> {
         match self.at.checked_add(len).and_then(|end| self.bytes.get(self.at..end)) {
@@ -137,7 +138,7 @@ impl<'a> Reader<'a> {
                 self.at += len;
                 Ok(found)
             }
-            None => self.error(format!("{len} bytes are wanted and not there")),
+            None => self.error(format!("the data ends in the middle of a value of length {len}")),
         }
     }
     fn u8(&mut self) -> Result<u8, VmStateError> {
@@ -152,19 +153,20 @@ impl<'a> Reader<'a> {
     fn u64(&mut self) -> Result<u64, VmStateError> {
         Ok(u64::from_be_bytes(self.take(8)?.try_into().expect("8 bytes")))
     }
-    /// A field is visited: bounds the work that a description asks for.
+    /// Counts the field name `path` against [`NAMES_BYTES_MAX`], which bounds the work that a description can
+    /// cause.
     fn visit(&mut self, path: &str) -> Result<(), VmStateError> {
         self.names += path.len() + 1;
-        if self.names > NAMES_BYTES_MAX { self.error("more fields than a state can have") } else { Ok(()) }
+        if self.names > NAMES_BYTES_MAX { self.error("the state has too many fields") } else { Ok(()) }
     }
-    /// Goes behind the end of section `id`, if it is here.
-    fn is_end(&mut self, id: u32) -> bool {
+    /// Consumes the footer of section `id` if it comes next, and returns whether it did.
+    fn consume_footer(&mut self, id: u32) -> bool {
         let here = self.bytes.get(self.at..self.at + 5);
         let is_end = here.is_some_and(|here| here[0] == END && here[1..] == id.to_be_bytes());
         self.at += if is_end { 5 } else { 0 };
         is_end
     }
-    /// A name with its length in a byte.
+    /// Reads a name that is prefixed with a one-byte length.
     fn name(&mut self) -> Result<String, VmStateError> {
         let len = usize::from(self.u8()?);
         Ok(String::from_utf8_lossy(self.take(len)?).into_owned())
@@ -172,12 +174,12 @@ impl<'a> Reader<'a> {
 }
 
 impl<'a> VmState<'a> {
-    /// Parses a state.
+    /// Parses the VM state in `bytes`.
     pub fn parse(bytes: &'a [u8]) -> Result<VmState<'a>, VmStateError> {
         let mut r = Reader { bytes, at: 0, names: 0 };
         if r.take(8)? != MAGIC {
             r.at = 0;
-            return r.error("it does not begin with QEVM, version 3");
+            return r.error("expected the magic number QEVM and version 3");
         }
         let Description { at: description, devices, page_size, configuration } = description(bytes)?;
         let mut state = VmState {
@@ -189,24 +191,24 @@ impl<'a> VmState<'a> {
             ram: vec![],
             fields: BTreeMap::new(),
             page_size,
-            made: vec![],
+            assembled: vec![],
             tables: BTreeMap::new(),
         };
         let mut sections: BTreeMap<u32, (String, u32)> = BTreeMap::new();
         let mut last_block = None;
         loop {
-            let began = r.at;
+            let start = r.at;
             let kind = r.u8()?;
             let (id, is_new) = match kind {
                 0x00 => {
-                    state.rest.push(began..r.at);
+                    state.rest.push(start..r.at);
                     break;
                 }
                 0x07 => {
                     let len = r.u32()? as usize;
                     r.take(len)?;
                     if !state.ram.is_empty() || !state.head.is_empty() {
-                        return r.error("a machine type in the middle");
+                        return r.error("the machine type appears after a RAM section");
                     }
                     match configuration.is_null() {
                         true => state.undescribed_configuration(&mut r)?,
@@ -214,21 +216,21 @@ impl<'a> VmState<'a> {
                     }
                     continue;
                 }
-                // QEMU 10 says that the switch-over to the other side begins. RAM's end follows;
-                // behind that, the command is as good.
+                // QEMU 10 sends a command to announce the start of switchover, before the last RAM section.
+                // The command works equally well after RAM, so it is kept with the other sections.
                 0x08 => {
                     r.u16()?;
                     let len = usize::from(r.u16()?);
                     r.take(len)?;
                     if state.ram_header.is_empty() {
-                        return r.error("a command before RAM");
+                        return r.error("a command appears before the first RAM section");
                     }
-                    state.rest.push(began..r.at);
+                    state.rest.push(start..r.at);
                     continue;
                 }
                 0x01 | 0x04 => (r.u32()?, true),
                 0x02 | 0x03 => (r.u32()?, false),
-                other => return r.error(format!("section kind {other:#x} is not known")),
+                other => return r.error(format!("unknown section kind {other:#x}")),
             };
             if is_new {
                 let (name, instance) = (r.name()?, r.u32()?);
@@ -236,32 +238,34 @@ impl<'a> VmState<'a> {
                 sections.insert(id, (name, instance));
             }
             let Some((name, instance)) = sections.get(&id).cloned() else {
-                return r.error(format!("section {id} goes on and was never begun"));
+                return r.error(format!("section {id} is continued but was never started"));
             };
             if name == RAM {
                 if is_new {
-                    state.head = 0..began;
-                    state.ram_header = began + 1..r.at;
+                    state.head = 0..start;
+                    state.ram_header = start + 1..r.at;
                 }
                 state.ram_section(&mut r, &mut last_block)?;
             } else {
                 state.device(&mut r, &name, instance, id, devices.get(&(name.clone(), instance)))?;
             }
-            if !r.is_end(id) {
-                return r.error(format!("{name} {instance} does not end where its description says"));
+            if !r.consume_footer(id) {
+                return r.error(format!(
+                    "section {name} (instance {instance}) does not end where its description says"
+                ));
             }
             if name != RAM {
-                // Before RAM's first section it is part of the head.
+                // A section that precedes the first RAM section is part of the head.
                 if !state.ram_header.is_empty() {
-                    state.rest.push(began..r.at);
+                    state.rest.push(start..r.at);
                 }
             }
         }
         if state.ram_header.is_empty() {
-            return r.error("there is no RAM in it");
+            return r.error("the state has no RAM section");
         }
         state.put_tables();
-        state.forget_dispatches();
+        state.clear_dispatch_counts();
         Ok(state)
     }
 
@@ -275,12 +279,12 @@ impl<'a> VmState<'a> {
                     let mut total = address;
                     let known: u64 = self.ram.iter().map(|block| block.bytes).sum();
                     if total > RAM_BYTES_MAX - known {
-                        return r.error(format!("{total} bytes of RAM"));
+                        return r.error(format!("the RAM size of {total} bytes exceeds the limit"));
                     }
                     while total > 0 {
                         let (name, bytes) = (r.name()?, r.u64()?);
                         if bytes == 0 || bytes > total || self.ram.len() >= BLOCKS_MAX {
-                            return r.error(format!("RAM block {name} of {bytes} bytes"));
+                            return r.error(format!("RAM block {name} has an invalid size ({bytes} bytes), or there are too many blocks"));
                         }
                         total -= bytes;
                         let pages = vec![None; bytes.div_ceil(PAGE as u64) as usize];
@@ -299,16 +303,17 @@ impl<'a> VmState<'a> {
                     if !is_known
                         || !last.is_some_and(|last| self.put_page(last, address, is_page.then_some(at)))
                     {
-                        return r.error("a page outside its RAM block, or filled with one byte");
+                        return r.error("a page is outside its RAM block or has a non-zero fill byte");
                     }
                 }
                 0x10 => return Ok(()),
-                other => return r.error(format!("RAM flags {other:#x} are not known")),
+                other => return r.error(format!("unknown RAM flags {other:#x}")),
             }
         }
     }
 
-    /// Notes where one of the target's pages has its bytes; `None`: it is zeros. Whether it is in the block.
+    /// Records that the target page at `address` has its contents at offset `from`, or is all zeros if `from`
+    /// is `None`. Returns false if the page is outside the RAM block.
     fn put_page(&mut self, block: usize, address: u64, from: Option<usize>) -> bool {
         let (index, within) = ((address / PAGE as u64) as usize, address as usize % PAGE);
         let pages = &mut self.ram[block].pages;
@@ -323,11 +328,11 @@ impl<'a> VmState<'a> {
             return true;
         }
         let at = *slot.get_or_insert_with(|| {
-            self.made.resize(self.made.len() + PAGE, 0);
-            self.bytes.len() + self.made.len() - PAGE
+            self.assembled.resize(self.assembled.len() + PAGE, 0);
+            self.bytes.len() + self.assembled.len() - PAGE
         });
         let to = at - self.bytes.len() + within;
-        let to = &mut self.made[to..to + self.page_size];
+        let to = &mut self.assembled[to..to + self.page_size];
         match from {
             Some(from) => to.copy_from_slice(&self.bytes[from..from + self.page_size]),
             None => to.fill(0),
@@ -335,8 +340,9 @@ impl<'a> VmState<'a> {
         true
     }
 
-    /// Reads a device's data by its description. Some of QEMU's are wrong: s390_css says before QEMU 10 that its 256
-    /// pointers are alike. Such data is one field.
+    /// Reads a device's fields according to its description. If the description is missing or does not match
+    /// the data, all the data becomes a single field. For example, before QEMU 10 `s390_css` wrongly
+    /// describes its 256 pointers as having the same size.
     fn device(
         &mut self,
         r: &mut Reader<'a>,
@@ -350,7 +356,7 @@ impl<'a> VmState<'a> {
             let from = r.at;
             let walked = self.walk(r, &path, description);
             let end = r.at;
-            if walked.is_ok() && r.is_end(id) {
+            if walked.is_ok() && r.consume_footer(id) {
                 r.at = end;
                 return Ok(());
             }
@@ -369,7 +375,7 @@ impl<'a> VmState<'a> {
                 None => format!("{path}{name}"),
             };
             if count > FIELDS_MAX as u64 || self.fields.len() > FIELDS_MAX {
-                return r.error("more fields than a state can have");
+                return r.error("the state has too many fields");
             }
             r.visit(&base)?;
             for i in 0..count {
@@ -389,11 +395,16 @@ impl<'a> VmState<'a> {
         self.subsections(r, path, device)
     }
 
-    fn subsections(&mut self, r: &mut Reader<'a>, path: &str, of: &Value) -> Result<(), VmStateError> {
-        for sub in of["subsections"].as_array().into_iter().flatten() {
+    fn subsections(
+        &mut self,
+        r: &mut Reader<'a>,
+        path: &str,
+        description: &Value,
+    ) -> Result<(), VmStateError> {
+        for sub in description["subsections"].as_array().into_iter().flatten() {
             let expected = sub["vmsd_name"].as_str().unwrap_or_default();
             if r.u8()? != 0x05 || r.name()? != expected {
-                return r.error(format!("subsection {expected} of {path} is not there"));
+                return r.error(format!("subsection {expected} of {path} is missing"));
             }
             r.u32()?;
             let name = expected.rsplit('/').next().unwrap_or(expected);
@@ -402,87 +413,94 @@ impl<'a> VmState<'a> {
         Ok(())
     }
 
-    /// A page's bytes; `None`: zeros, or no such page.
+    /// Returns the contents of a page, or `None` if the page is all zeros or does not exist.
     pub fn page(&self, block: usize, page: usize) -> Option<&[u8]> {
         let at = (*self.ram.get(block)?.pages.get(page)?)?;
         Some(self.slice(&(at..at + PAGE)))
     }
 
-    /// Bytes of the state, or of what was put together.
+    /// Returns the bytes in `range`, which refers either to the state or to the buffer of assembled data.
     fn slice(&self, range: &Range<usize>) -> &[u8] {
         match range.start.checked_sub(self.bytes.len()) {
-            Some(from) => &self.made[from..from + range.len()],
+            Some(from) => &self.assembled[from..from + range.len()],
             None => &self.bytes[range.clone()],
         }
     }
 
-    /// A field's bytes.
+    /// Returns the bytes of the field `path`, if it exists.
     pub fn field(&self, path: &str) -> Option<&[u8]> {
         self.fields.get(path).map(|range| self.slice(range))
     }
 
-    /// A field as a number; `None` if it is not there or longer than 8 bytes.
+    /// Returns the field `path` as a big-endian number, or `None` if it is missing or longer than 8 bytes.
     pub fn number(&self, path: &str) -> Option<u64> {
         let bytes = self.field(path)?;
         (bytes.len() <= 8).then(|| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte)))
     }
 
-    /// Offset in the log at which this state was saved.
+    /// Returns the offset in the log at which this state was saved.
     pub fn log_offset(&self) -> Option<u64> {
-        // Of a clock read that a device does as it is saved, behind the replayer's own state, the kind was read.
-        let is_begun = self.unread_kind()?.is_some_and(|kind| CLOCKS.contains(&kind));
-        self.number("replay.0#file_offset")?.checked_sub(u64::from(is_begun))
+        // A device that is saved after the `replay` section may read the clock. A replay has already consumed
+        // the kind byte of that read, so step back over that byte.
+        let has_read_kind = self.unread_kind()?.is_some_and(|kind| CLOCKS.contains(&kind));
+        self.number("replay.0#file_offset")?.checked_sub(u64::from(has_read_kind))
     }
 
-    /// The kind of the event that a replay has begun to read, if it has.
+    /// Returns the kind of the event that a replay has started to read, or `Some(None)` if there is no such
+    /// event. Returns `None` if the state lacks the replay fields.
     fn unread_kind(&self) -> Option<Option<u64>> {
         let is_unread = self.number("replay.0#has_unread_data")? != 0;
         Some(if is_unread { Some(self.number("replay.0#data_kind")?) } else { None })
     }
 
-    /// Instructions executed when this state was saved.
+    /// Returns the number of instructions that had been executed when this state was saved.
     pub fn icount(&self) -> Option<u64> {
         self.number("replay.0#current_icount")
     }
 
-    /// Where the state has [`VmState::icount`], and what that should be, if the guest has run further. A recorder counts
-    /// instructions only when it logs an event, and a board without a real-time clock logs none as it is saved.
+    /// Returns the byte range and the correct value of the [`VmState::icount`] field, if the saved value is
+    /// too low.
+    ///
+    /// While recording, QEMU updates this field only when it logs an event, and a board without a real-time
+    /// clock logs no event when it is saved.
     pub fn uncounted(&self) -> Option<(Range<usize>, u64)> {
         let executed = self.number("timer.0#icount/qemu_icount")?;
-        let place = self.fields.get("replay.0#current_icount").filter(|place| place.len() == 8)?;
-        (executed > self.icount()? && self.unread_kind()?.is_none()).then(|| (place.clone(), executed))
+        let range = self.fields.get("replay.0#current_icount").filter(|range| range.len() == 8)?;
+        (executed > self.icount()? && self.unread_kind()?.is_none()).then(|| (range.clone(), executed))
     }
 
-    /// Instructions of which a replay had read and that were not executed yet. `None`: it
-    /// had read the kind of another event, and can't go on from the log alone.
+    /// Returns the number of instructions that a replay had read from the log but not yet executed. Returns
+    /// `None` if the replay had started to read another event, because it then cannot be resumed from a log
+    /// offset alone.
     pub fn instructions_ahead(&self) -> Option<u64> {
         match self.unread_kind()? {
             Some(0) => self.number("replay.0#instruction_count"),
-            // Parked at the end of what it was fed, or before what the saving itself reads.
+            // QEMU is parked at the end of its feed, or just before the clock reads caused by saving.
             None | Some(PARKED) => Some(0),
             Some(kind) if CLOCKS.contains(&kind) => Some(0),
             Some(_) => None,
         }
     }
 
-    /// All fields that the digest covers, by path, with the bytes that it sees.
+    /// Returns the path and bytes of every field that the digest covers.
     ///
-    /// A halted vCPU with an interrupt waiting counts as woken: a recorder may be stopped
-    /// before the vCPU looks, while a replay's looks, and then waits for the interrupt's event.
+    /// A halted vCPU with a pending interrupt is reported as running. A recording may be stopped before the
+    /// vCPU notices the interrupt, whereas in a replay the vCPU always wakes up and then waits for the
+    /// interrupt event.
     pub fn covered(&self) -> impl Iterator<Item = (&str, &[u8])> {
         let is_woken = |path: &str| {
             let cpu = path.strip_suffix("#halted").filter(|device| device.starts_with("cpu_common."));
             cpu.and_then(|cpu| self.number(&format!("{cpu}#interrupt_request")))
-                .is_some_and(|asked| asked != 0)
+                .is_some_and(|pending| pending != 0)
         };
-        let covered = self.fields.iter().filter(|(path, _)| !is_left_out(path));
+        let covered = self.fields.iter().filter(|(path, _)| !is_excluded(path));
         covered.map(move |(path, range)| {
             let awake = is_woken(path).then(|| AWAKE.get(..range.len())).flatten();
             (path.as_str(), awake.unwrap_or(self.slice(range)))
         })
     }
 
-    /// A hash for each device and vCPU over its fields but [`LEFT_OUT`].
+    /// Returns a hash for each device and vCPU, computed over the fields that the digest covers.
     pub fn leaves(&self) -> BTreeMap<String, Hash> {
         let mut hashers: BTreeMap<&str, blake3::Hasher> = BTreeMap::new();
         for (path, bytes) in self.covered() {
@@ -497,8 +515,7 @@ impl<'a> VmState<'a> {
         hashers.iter().map(|(device, hasher)| (device.to_string(), hash(hasher))).collect()
     }
 
-    /// What is not RAM: head, RAM's header, the rest, and the description, to be put
-    /// together by [`assemble`].
+    /// Returns all parts of the state except RAM, in the form that [`assemble()`] takes.
     pub fn without_ram(&self) -> WithoutRam {
         let mut rest = vec![];
         self.rest.iter().for_each(|range| rest.extend_from_slice(&self.bytes[range.clone()]));
@@ -511,10 +528,12 @@ impl<'a> VmState<'a> {
     }
 }
 
-/// Whether a field honestly differs between record and replay.
-fn is_left_out(path: &str) -> bool {
+/// Returns whether the field `path` is excluded from digests, because it legitimately differs between a
+/// recording and its replay.
+fn is_excluded(path: &str) -> bool {
     let Some((device, field)) = path.split_once('#') else { return false };
-    // Without bus address, instance and indexes: `0000:00:01.1/ide.0#bmdma[1]` is ide/bmdma.
+    // Strip the bus address, instance and array indexes. For example, `0000:00:01.1/ide.0#bmdma[1]` becomes
+    // `ide/bmdma`.
     let device = device.rsplit('/').next().unwrap_or(device);
     let device = device.rsplit_once('.').map_or(device, |(name, _)| name);
     let mut plain = format!("{device}/");
@@ -527,10 +546,11 @@ fn is_left_out(path: &str) -> bool {
             _ => {}
         }
     }
-    LEFT_OUT.iter().any(|(left_out, _)| plain.starts_with(left_out))
+    EXCLUDED_FIELDS.iter().any(|(excluded, _)| plain.starts_with(excluded))
 }
 
-/// The digest over RAM blocks (name, bytes, root of the page tree) and devices' leaves.
+/// Computes the state digest from the RAM blocks, each given as (name, size, page tree root), and the
+/// per-device hashes in `leaves`.
 pub fn digest<'b>(
     ram: impl IntoIterator<Item = (&'b str, u64, Hash)>,
     leaves: &BTreeMap<String, Hash>,

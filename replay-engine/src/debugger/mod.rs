@@ -1,14 +1,14 @@
-//! Any instruction of a recording, in any order.
+//! Time-travel debugging of a recording.
 //!
-//! A [`Session`] is a replay that is moved: to an icount, or to the next breakpoint, ahead
-//! or behind. Behind is ahead of an earlier snapshot: one of the recording's own, or one of
-//! those that the session keeps in memory on its way. Whatever is asked, the log decides
-//! what happens, and nothing is written: a replay is looked at, not changed.
+//! A [`Session`] is a replay that can move forwards or backwards, to an icount or to the next breakpoint. To
+//! move backwards, the session restores an earlier snapshot and replays from there. The snapshot is either
+//! part of the recording or one that the session cached in memory. A session only observes: the log
+//! determines the execution, and the guest's state cannot be modified.
 //!
-//! Two states belong to an icount. A replay *arrives* there when so many instructions have
-//! run: digests and snapshots are of that state. It is *settled* there when also the log's
-//! events of that icount have happened and an interrupt has been taken: pc is then the
-//! instruction that runs next, which is what somebody who steps wants to see.
+//! Each icount N has two states. A replay *arrives* at N when it has executed N instructions; digests and
+//! snapshots describe this state. The replay is *settled* at N once it has also processed the log's events at
+//! N and taken any pending interrupt. The pc then points to the instruction that runs next, which is what a
+//! user expects to see when single-stepping.
 
 pub mod registers;
 mod session;
@@ -22,32 +22,33 @@ use crate::page_tree::BlockSource;
 use heddle_proto::{Hash, Position};
 use std::collections::BTreeSet;
 
-/// The recording that a session moves in; its blocks are those of the recording's snapshots.
+/// The recording that a session debugs. As a [`BlockSource`], it provides the blocks of the recording's
+/// snapshots.
 pub trait Origin: BlockSource + Send {
-    /// The machine at power-on, about to replay the log from `from` once a snapshot of there
-    /// has been put in.
+    /// Creates an emulator in its power-on state that reads the log starting at `from`. Unless `from` is the
+    /// start of the log, the caller must restore the snapshot at that position.
     fn emulator(&mut self, from: Position) -> Result<Emulator, String>;
-    /// Whether the recording begins at the first of its snapshots.
+    /// Returns whether the recording starts at its first snapshot instead of at power-on.
     fn is_tail(&self) -> bool {
         false
     }
-    /// The recording's snapshots: where, and their roots.
+    /// Returns the position and root hash of each of the recording's snapshots.
     fn snapshots(&self) -> Vec<(Position, Hash)>;
 }
 
-/// What a run stops at.
+/// The breakpoints and watchpoints of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Points {
-    /// Addresses of instructions.
+    /// The instruction addresses to stop at.
     pub breakpoints: BTreeSet<u64>,
-    /// Memory.
+    /// The memory accesses to stop at.
     pub watchpoints: Vec<Watchpoint>,
-    /// The hart of this number alone meets them; without one, every hart does.
+    /// The only hart that can trigger a stop, or `None` for all harts.
     pub only: Option<usize>,
 }
 
 impl Points {
-    /// Whether nothing stops a run.
+    /// Returns whether there are no breakpoints and no watchpoints.
     pub fn is_empty(&self) -> bool {
         self.breakpoints.is_empty() && self.watchpoints.is_empty()
     }

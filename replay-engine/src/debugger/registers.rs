@@ -1,15 +1,15 @@
-//! A hart's registers by name, for people.
+//! Lists a hart's registers by name, for display.
 
 use crate::machine::disasm::{float_register_name, register_name};
 use crate::machine::hart::Hart;
 use crate::machine::pmp;
 
-/// x0..x31 by their ABI names.
+/// Returns the ABI names and values of x0 to x31.
 pub fn integers(hart: &Hart) -> Vec<(&'static str, u64)> {
     hart.x.iter().take(32).enumerate().map(|(n, value)| (register_name(n), *value)).collect()
 }
 
-/// f0..f31 by their ABI names, as bits.
+/// Returns the ABI names and bit patterns of f0 to f31.
 pub fn floats(hart: &Hart) -> Vec<(&'static str, u64)> {
     hart.f.iter().enumerate().map(|(n, value)| (float_register_name(n), *value)).collect()
 }
@@ -33,9 +33,9 @@ const PMP_ADDRESSES: [&str; pmp::ENTRIES] = [
     "pmpaddr15",
 ];
 
-/// The CSRs that a guest could read at an icount, by name. `has_turn`: whether it is this hart that
-/// executes there.
-pub fn csrs(hart: &Hart, icount: u64, has_turn: bool) -> Vec<(&'static str, u64)> {
+/// Returns the names of the CSRs and the values that the guest would read at `icount`. `is_running` specifies
+/// whether `hart` is the hart that is scheduled at that icount.
+pub fn csrs(hart: &Hart, icount: u64, is_running: bool) -> Vec<(&'static str, u64)> {
     let mut csrs = vec![
         ("mstatus", hart.status()),
         ("mie", hart.mie),
@@ -60,7 +60,7 @@ pub fn csrs(hart: &Hart, icount: u64, has_turn: bool) -> Vec<(&'static str, u64)
         ("satp", hart.satp),
         ("stimecmp", hart.stimecmp),
         ("mcycle", hart.cycle(icount)),
-        ("minstret", hart.instret(if has_turn { icount } else { 0 })),
+        ("minstret", hart.instret(if is_running { icount } else { 0 })),
         ("mhpmcounter3", hart.kicks),
         ("fcsr", u64::from(hart.fcsr)),
         ("pmpcfg0", hart.pmp.configs(0)),

@@ -1,6 +1,6 @@
-//! The session: one live replay, and the ways to move it.
+//! A debug session, which moves one replay forwards and backwards.
 
-use super::snapshot_cache::Memory;
+use super::snapshot_cache::SnapshotCache;
 use super::{Found, Origin, Points};
 use crate::emulator::{Emulator, Step};
 use crate::machine::Machine;
@@ -10,98 +10,98 @@ use crate::role;
 use heddle_proto::{Hash, Position, Role};
 use serde_json::Value;
 
-/// Instructions between two snapshots in memory, and between two looks at whether to go on:
-/// what a replay does in about the time that a restore takes.
+/// The number of instructions between two cached snapshots, and between two checks for interruption.
+/// Replaying this many instructions takes about as long as restoring a snapshot.
 const SPACING: u64 = 1 << 20;
 
-/// Why a move ended.
+/// The reason why a session stopped moving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Where it was to go.
+    /// The session reached the requested icount.
     There,
-    /// At something that was looked for.
+    /// The session hit a breakpoint or watchpoint.
     Found(Found),
-    /// The replay has ended before; [`Session::ending`] says how.
+    /// The replay ended before the requested icount. [`Session::ending`] returns the reason.
     End,
-    /// Whoever waits wants something else.
+    /// The caller's `is_interrupted` callback returned true.
     Interrupted,
 }
 
-/// A replay that is moved.
+/// A replay that can move to any icount of its recording.
 pub struct Session {
     origin: Box<dyn Origin>,
-    /// The recording's snapshots, ascending.
+    /// The recording's snapshots, in ascending order.
     snapshots: Vec<(Position, Hash)>,
-    memory: Memory,
+    cache: SnapshotCache,
     spacing: u64,
     emulator: Emulator,
     is_settled: bool,
-    /// The first icount that the recording has.
-    beginning: u64,
-    /// What stops [`Session::run_forward`] and [`Session::run_backward`].
+    /// The first icount that the recording covers.
+    first_icount: u64,
+    /// The breakpoints and watchpoints for [`Session::run_forward`] and [`Session::run_backward`].
     pub points: Points,
 }
 
 impl Session {
-    /// A session at power-on.
+    /// Opens a session at the start of the recording.
     pub fn new(origin: Box<dyn Origin>) -> Result<Session, String> {
         Session::with_spacing(origin, SPACING)
     }
 
-    /// The same, with a snapshot in memory every `spacing` instructions.
+    /// Opens a session that caches a snapshot every `spacing` instructions.
     pub fn with_spacing(mut origin: Box<dyn Origin>, spacing: u64) -> Result<Session, String> {
-        assert!(spacing > 0, "a session comes forward between two snapshots");
+        assert!(spacing > 0, "the snapshot spacing must be positive");
         let emulator = origin.emulator(Position::default())?;
         let mut snapshots = origin.snapshots();
         snapshots.sort_unstable();
-        let beginning = snapshots.first().copied().filter(|_| origin.is_tail());
+        let first_snapshot = snapshots.first().copied().filter(|_| origin.is_tail());
         let mut session = Session {
             origin,
             snapshots,
-            memory: Memory::default(),
+            cache: SnapshotCache::default(),
             spacing,
             emulator,
             is_settled: false,
             points: Points::default(),
-            beginning: beginning.map_or(0, |(position, _)| position.icount),
+            first_icount: first_snapshot.map_or(0, |(position, _)| position.icount),
         };
-        if beginning.is_some() {
-            session.restore(beginning)?;
+        if first_snapshot.is_some() {
+            session.restore(first_snapshot)?;
         }
         Ok(session)
     }
 
-    /// Instructions executed.
+    /// Returns the number of instructions executed so far.
     pub fn icount(&self) -> u64 {
         self.emulator.machine().icount()
     }
 
-    /// Where the replay stands.
+    /// Returns the current position in the log.
     pub fn position(&self) -> Position {
         self.emulator.position()
     }
 
-    /// The machine as it is now.
+    /// Returns the machine in its current state.
     pub fn machine(&self) -> &Machine {
         self.emulator.machine()
     }
 
-    /// The digest of the state now.
+    /// Returns the digest of the current state.
     pub fn digest(&mut self) -> Hash {
         self.emulator.digest()
     }
 
-    /// The parts of that digest, by name.
+    /// Returns the name and hash of each component of the state digest.
     pub fn leaves(&mut self) -> Vec<(String, Hash)> {
         self.emulator.leaves()
     }
 
-    /// The values of those that are no memory: harts, devices, timers.
+    /// Returns the name and value of each state component except RAM and disks: harts, devices and timers.
     pub fn leaf_values(&self) -> Vec<(String, Value)> {
         self.emulator.leaf_values()
     }
 
-    /// How the replay ended, if it stands at its end.
+    /// Describes how the replay ended, or returns `None` if the session is not at the end.
     pub fn ending(&mut self) -> Option<String> {
         if !self.emulator.has_ended() {
             return None;
@@ -116,19 +116,19 @@ impl Session {
                 divergence.hart = self.machine().named_hart();
                 format!("the replay diverges: {divergence}")
             }
-            Some(ReplayEnd::Failed(error)) => format!("the replay can't go on: {error}"),
+            Some(ReplayEnd::Failed(error)) => format!("the replay cannot continue: {error}"),
         })
     }
 
-    /// Whether the replay has come to its end by a divergence.
+    /// Returns whether the replay has ended with a divergence.
     pub fn has_diverged(&mut self) -> bool {
         let outcome = self.emulator.replayer().and_then(|replayer| replayer.outcome());
         matches!(outcome, Some(ReplayEnd::Diverged(_)))
     }
 
-    /// Arrives at `icount`.
+    /// Moves to `icount`, without processing the log's events at that icount.
     pub fn goto(&mut self, icount: u64) -> Result<Stop, String> {
-        let icount = icount.max(self.beginning);
+        let icount = icount.max(self.first_icount);
         let here = self.icount();
         let is_ahead = here < icount || (here == icount && !self.is_settled);
         let nearest = self.nearest(icount);
@@ -139,43 +139,44 @@ impl Session {
         self.advance(icount, &mut || false)
     }
 
-    /// Lets the log's events of this icount happen, up to the next instruction.
+    /// Processes the log's events at the current icount, and stops before the next instruction.
     pub fn settle(&mut self) {
         if self.is_settled || self.emulator.has_ended() {
             return;
         }
         let next = self.icount() + 1;
-        self.look(Search::Here);
+        self.start_search(Search::Here);
         drive(&mut self.emulator, next);
-        self.stop_looking();
+        self.end_search();
         self.is_settled = true;
     }
 
-    /// Goes forward to `to`, to the first breakpoint behind here, or before the first access
-    /// to what is watched, from here on. Ends settled.
+    /// Runs forwards to icount `to`, and leaves the session settled. Stops early at the first breakpoint
+    /// after the current icount, or just before the first access to watched memory.
     ///
-    /// An access stops a run as often as one begins at it: who has seen it goes one
-    /// instruction without that watchpoint.
+    /// If the very next instruction accesses watched memory, the session does not move. To get past a
+    /// reported access, the caller must step one instruction with that watchpoint removed.
     pub fn run_forward(&mut self, to: u64, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
         if !self.points.is_empty() {
-            self.look(Search::First(self.icount()));
+            self.start_search(Search::First(self.icount()));
         }
         let stop = self.advance(to, is_interrupted);
-        self.stop_looking();
+        self.end_search();
         self.settle();
         stop
     }
 
-    /// Goes back to `to`, to the last breakpoint before here, or behind the last access to
-    /// what is watched, up to here. Ends settled. The mirror of [`Session::run_forward`].
+    /// Runs backwards to icount `to`, and leaves the session settled. Stops early at the last breakpoint
+    /// before the current icount, or just after the last access to watched memory. This mirrors
+    /// [`Session::run_forward`].
     pub fn run_backward(
         &mut self,
         to: u64,
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Stop, String> {
-        let to = to.max(self.beginning);
-        // Nothing that was looked for lies at or behind `end`. Each look goes twice as far back
-        // as the one before, since each costs a restore.
+        let to = to.max(self.first_icount);
+        // Everything from `end` onwards has been searched without a hit. The search window doubles in each
+        // iteration, because each iteration costs a restore.
         let (mut end, mut window) = (self.icount(), 1);
         let mut stop = (to, Stop::There);
         while end > to && !self.points.is_empty() {
@@ -183,9 +184,9 @@ impl Session {
             let from = nearest.map_or(0, |(position, _)| position.icount).max(to);
             window = (end - from).saturating_mul(2);
             self.goto(from)?;
-            self.look(Search::Last);
+            self.start_search(Search::Last);
             let scanned = self.advance(end, is_interrupted);
-            let found = self.stop_looking();
+            let found = self.end_search();
             if scanned? == Stop::Interrupted {
                 stop = (end, Stop::Interrupted);
                 break;
@@ -201,29 +202,30 @@ impl Session {
         Ok(stop.1)
     }
 
-    /// The last snapshot at or before `icount`; without one, it is power-on.
+    /// Returns the last snapshot at or before `icount`, or `None` if the replay must start at power-on.
     fn nearest(&self, icount: u64) -> Option<(Position, Hash)> {
-        let behind = self.snapshots.partition_point(|(position, _)| position.icount <= icount);
-        let own = behind.checked_sub(1).map(|at| self.snapshots[at]);
-        own.max(self.memory.nearest(icount))
+        let count = self.snapshots.partition_point(|(position, _)| position.icount <= icount);
+        let recorded = count.checked_sub(1).map(|at| self.snapshots[at]);
+        recorded.max(self.cache.nearest(icount))
     }
 
     fn restore(&mut self, snapshot: Option<(Position, Hash)>) -> Result<(), String> {
         let from = snapshot.map_or_else(Position::default, |(position, _)| position);
         let mut emulator = self.origin.emulator(from)?;
         if let Some((_, root)) = snapshot {
-            let found = emulator.restore(root, &mut self.memory.source(&mut *self.origin))?;
+            let found = emulator.restore(root, &mut self.cache.source(&mut *self.origin))?;
             if found != from {
                 return Err(format!("the snapshot stands at {found}, not at {from}"));
             }
         }
-        self.memory.restored(from.icount);
+        self.cache.set_base(from.icount);
         self.emulator = emulator;
         self.is_settled = false;
         Ok(())
     }
 
-    /// Runs on to `to`, or until a lookout holds it; snapshots are kept on the way.
+    /// Replays to icount `to` or until a breakpoint or watchpoint stops the vCPU, and caches snapshots at
+    /// regular intervals.
     fn advance(&mut self, to: u64, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
         while self.icount() < to {
             if self.emulator.has_ended() {
@@ -246,39 +248,41 @@ impl Session {
                 return Ok(found.map_or(Stop::There, |(_, found)| Stop::Found(found)));
             }
             if self.icount() == next && !self.emulator.has_ended() {
-                self.keep()?;
+                self.cache_snapshot()?;
             }
         }
         Ok(Stop::There)
     }
 
-    /// Keeps the state now, unless the recording or the memory has it.
-    fn keep(&mut self) -> Result<(), String> {
+    /// Caches a snapshot of the current state, unless the recording or the cache already has one at this
+    /// icount.
+    fn cache_snapshot(&mut self) -> Result<(), String> {
         let icount = self.icount();
-        let is_own = self.snapshots.iter().any(|(position, _)| position.icount == icount);
-        if is_own || self.memory.has(icount) {
+        let is_recorded = self.snapshots.iter().any(|(position, _)| position.icount == icount);
+        if is_recorded || self.cache.contains(icount) {
             return Ok(());
         }
         let snapshot = self.emulator.snapshot();
-        self.memory.keep(snapshot, &mut *self.origin)
+        self.cache.insert(snapshot, &mut *self.origin)
     }
 
-    fn look(&mut self, search: Search) {
+    fn start_search(&mut self, search: Search) {
         let Points { breakpoints, watchpoints, only } = &self.points;
         let breakpoints = breakpoints.iter().copied().collect();
         let lookout = Lookout::new(search, breakpoints, watchpoints.clone(), *only);
         self.emulator.machine_mut().lookout = Some(Box::new(lookout));
     }
 
-    /// Ends the search; what it has noted, with the icount to stop at.
-    fn stop_looking(&mut self) -> Option<(u64, Found)> {
+    /// Ends the search, and returns the icount and cause of its hit, if there was one.
+    fn end_search(&mut self) -> Option<(u64, Found)> {
         let lookout = self.emulator.machine_mut().lookout.take();
         lookout.and_then(|lookout| lookout.found())
     }
 }
 
-/// Replays up to icount `to`, in one thread, roles taking turns, or until a lookout holds the
-/// vCPU. A budget never changes what happens, so this may be an instruction at a time.
+/// Replays on the calling thread, alternating between the two roles, until icount `to` or until a breakpoint
+/// or watchpoint stops the vCPU. The instruction budget does not affect the execution, so `to` may be as
+/// little as one instruction ahead.
 fn drive(emulator: &mut Emulator, to: u64) {
     while !emulator.has_ended() && emulator.machine().icount() < to && !emulator.machine().is_held() {
         let run = to - emulator.machine().icount();

@@ -1,4 +1,4 @@
-//! Snapshots that a session keeps in memory, to go back to.
+//! The in-memory snapshots that a debug session takes in order to move backwards quickly.
 
 use super::Origin;
 use crate::page_tree::BlockSource;
@@ -6,43 +6,46 @@ use crate::state::{Snapshot, snapshot_blocks};
 use heddle_proto::{Block, Hash, Position};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Most snapshots; at the bound every second one is dropped, so what lies far back gets sparse.
+/// The maximum number of snapshots. Above this limit every second snapshot is dropped, so older snapshots
+/// become sparser over time.
 const SNAPSHOTS_MAX: usize = 256;
-/// Most bytes of their blocks; at the bound the same happens.
+/// The maximum total size of the cached blocks. Above this limit every second snapshot is dropped.
 const BYTES_MAX: usize = 256 << 20;
-/// The last snapshots are the most likely to be wanted: so many are kept whatever they take.
+/// The cache is never thinned once it has this few snapshots, whatever their size, because the latest
+/// snapshots are the most likely to be needed.
 const SNAPSHOTS_MIN: usize = 4;
 
-/// Snapshots and their blocks. A block that a snapshot shares with the recording's own is
-/// not in here.
+/// Cached snapshots and their blocks. Blocks inherited from the recording's own snapshots are not stored
+/// here.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct SnapshotCache {
     snapshots: BTreeMap<u64, (Position, Hash)>,
     blocks: HashMap<Hash, Block>,
     bytes: usize,
-    /// The snapshot that the live state was last saved to or restored from: the next one has
-    /// only what is new since, so this one's blocks must stay.
+    /// The icount of the snapshot that the emulator last saved or restored. That snapshot must not be
+    /// dropped, because the next snapshot contains only the blocks that changed since then.
     base: Option<u64>,
 }
 
-impl Memory {
-    /// Whether there is one at `icount`.
-    pub(super) fn has(&self, icount: u64) -> bool {
+impl SnapshotCache {
+    /// Returns whether the cache has a snapshot at `icount`.
+    pub(super) fn contains(&self, icount: u64) -> bool {
         self.snapshots.contains_key(&icount)
     }
 
-    /// The last one at or before `icount`.
+    /// Returns the position and root hash of the last cached snapshot at or before `icount`.
     pub(super) fn nearest(&self, icount: u64) -> Option<(Position, Hash)> {
         self.snapshots.range(..=icount).next_back().map(|(_, snapshot)| *snapshot)
     }
 
-    /// The live state was restored from the snapshot at `icount`, one of these or not.
-    pub(super) fn restored(&mut self, icount: u64) {
+    /// Records that the emulator was restored to `icount`, from either a cached snapshot or one of the
+    /// recording's.
+    pub(super) fn set_base(&mut self, icount: u64) {
         self.base = Some(icount);
     }
 
-    /// Keeps a snapshot of the live state.
-    pub(super) fn keep(&mut self, snapshot: Snapshot, origin: &mut dyn Origin) -> Result<(), String> {
+    /// Adds a snapshot of the emulator's current state, and thins the cache if it exceeds its limits.
+    pub(super) fn insert(&mut self, snapshot: Snapshot, origin: &mut dyn Origin) -> Result<(), String> {
         let icount = snapshot.position.icount;
         self.snapshots.insert(icount, (snapshot.position, snapshot.root));
         self.base = Some(icount);
@@ -59,7 +62,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Drops every second snapshot, and the blocks that only those have.
+    /// Drops every second snapshot, and then all blocks that are no longer referenced.
     fn thin(&mut self, origin: &mut dyn Origin) -> Result<(), String> {
         let base = self.base;
         let mut is_second = false;
@@ -77,27 +80,29 @@ impl Memory {
         Ok(())
     }
 
-    /// All blocks: these and the recording's.
-    pub(super) fn source<'a>(&'a self, origin: &'a mut dyn Origin) -> Source<'a> {
-        Source { blocks: &self.blocks, origin }
+    /// Returns a block source that reads from this cache and falls back to the recording.
+    pub(super) fn source<'a>(&'a self, origin: &'a mut dyn Origin) -> CachedSource<'a> {
+        CachedSource { blocks: &self.blocks, origin }
     }
 }
 
-/// See [`Memory::source`].
-pub(super) struct Source<'a> {
+/// A block source that reads cached blocks first and fetches the others from the recording.
+pub(super) struct CachedSource<'a> {
     blocks: &'a HashMap<Hash, Block>,
     origin: &'a mut dyn Origin,
 }
 
-impl BlockSource for Source<'_> {
+impl BlockSource for CachedSource<'_> {
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
         let is_missing = |hash: &&Hash| !self.blocks.contains_key(*hash);
         let missing: Vec<Hash> = hashes.iter().filter(is_missing).copied().collect();
         let fetched = if missing.is_empty() { vec![] } else { self.origin.blocks(&missing)? };
         let mut fetched = fetched.into_iter();
         let found = hashes.iter().map(|hash| match self.blocks.get(hash) {
-            Some(block) => block.plain().map(Vec::from).ok_or_else(|| format!("block {hash} is damaged")),
-            None => fetched.next().ok_or_else(|| format!("no block {hash}")),
+            Some(block) => {
+                block.plain().map(Vec::from).ok_or_else(|| format!("cached snapshot block {hash} is corrupt"))
+            }
+            None => fetched.next().ok_or_else(|| format!("snapshot block {hash} is missing")),
         });
         found.collect()
     }

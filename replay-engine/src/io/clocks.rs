@@ -1,4 +1,4 @@
-//! The host's clocks and its entropy, as a recording reads them.
+//! The host's clocks and random number generator, as read by a recording.
 
 use crate::emulator::World;
 use heddle_proto::ClockKind;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The real clocks. VirtualRt stands still while the recording is paused.
+/// The host's clocks. VirtualRt does not advance while the recording is paused.
 #[derive(Clone)]
 pub struct HostClocks {
     start: Instant,
@@ -17,17 +17,17 @@ pub struct HostClocks {
 }
 
 impl HostClocks {
-    /// Clocks that start now; `exit` asks the vCPU out of its run.
+    /// Creates clocks with VirtualRt starting at zero. Setting `exit` asks the vCPU to stop executing.
     pub fn new(exit: Arc<AtomicBool>) -> HostClocks {
         HostClocks { start: Instant::now(), paused: Duration::ZERO, exit }
     }
 
-    /// The recording stood still for so long.
+    /// Excludes `pause`, a period during which the recording was paused, from VirtualRt.
     pub fn add_pause(&mut self, pause: Duration) {
         self.paused += pause;
     }
 
-    /// How long from now until VirtualRt or the host clock shows `deadline`.
+    /// Returns the time remaining until `clock` reaches `deadline`.
     pub fn until(&mut self, clock: ClockKind, deadline: i64) -> Duration {
         Duration::from_nanos((deadline - self.now(clock)).max(0) as u64)
     }

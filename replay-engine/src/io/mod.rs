@@ -1,4 +1,4 @@
-//! Where threads, clocks and waiting live.
+//! Runs the emulator on real threads with the host's clocks. No other module of this crate blocks.
 
 mod clocks;
 mod options;

@@ -1,4 +1,4 @@
-//! What a replay is told, and what it comes to.
+//! The options and the result of a replay.
 
 use crate::state::Snapshot;
 use heddle_proto::Verdict;
@@ -6,19 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-/// How a replay is run.
+/// Options for running a replay.
 pub struct ReplayOptions {
-    /// No progress of icount or log for so long is a stall.
+    /// The replay counts as stalled if neither icount nor the log position advances for this long.
     pub stall_after: Duration,
-    /// Set from outside to give up: the lease is gone.
+    /// The caller sets this flag to cancel the replay, for example after losing the task's lease.
     pub cancel: Arc<AtomicBool>,
-    /// Counts instructions as they are replayed, for progress.
+    /// A progress counter that the replay updates as it executes instructions.
     pub progress: Arc<AtomicU64>,
-    /// Set from outside to end soon, with a snapshot from which another may go on.
+    /// The caller sets this flag to end the replay early, with a snapshot from which another node can
+    /// continue.
     pub hand_back: Arc<AtomicBool>,
-    /// Whether to say which code ran.
+    /// Whether to collect the addresses of executed code in [`Replay::executed`].
     pub notes_code: bool,
-    /// Whether to say when each byte of the console was printed.
+    /// Whether to collect the icount at which each console byte was printed.
     pub notes_console: bool,
 }
 
@@ -37,14 +38,16 @@ impl Default for ReplayOptions {
 
 /// A finished replay.
 pub struct Replay {
-    /// How it ended.
+    /// The result of comparing the replay with the recording.
     pub verdict: Verdict,
-    /// What the console printed.
+    /// The guest's console output.
     pub console: Vec<u8>,
-    /// At which icount each of these bytes was printed, if that was asked for: behind the instruction.
+    /// For each console byte, the icount just after the instruction that printed it. Empty unless the options
+    /// requested it.
     pub console_at: Vec<u64>,
-    /// Snapshots that were asked for.
+    /// The snapshots that the caller requested.
     pub snapshots: Vec<Snapshot>,
-    /// Where code ran, if that was asked for: see [`Machine::executed`](crate::machine::Machine::executed).
+    /// The addresses of executed code, if the options requested them. See
+    /// [`Machine::executed`](crate::machine::Machine::executed).
     pub executed: Vec<u64>,
 }

@@ -1,5 +1,7 @@
-//! The two threads. Each has its role from birth; the emulator belongs to one at
-//! a time, and is handed over only when the other side has something to do.
+//! The vCPU thread and the iothread.
+//!
+//! Each thread keeps its role for its lifetime. Only one thread holds the emulator at a time, and it releases
+//! the emulator only when the other thread has work to do.
 
 use super::clocks::HostClocks;
 use super::options::{Replay, ReplayOptions};
@@ -14,39 +16,41 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Instructions of a recording between two deliveries of events and console, some
-/// milliseconds; the other role gets the machine sooner. By so much may the guest run ahead of a
-/// full outbox.
+/// The number of instructions that a recording executes between two deliveries of events and console output,
+/// which takes a few milliseconds. The iothread can interrupt sooner. After the outbox fills up, the guest
+/// may run this many more instructions before it pauses.
 const RECORD_RUN: u64 = 1 << 20;
-/// Instructions of a replay between two reports of its progress, some milliseconds.
+/// The number of instructions that a replay executes between two progress reports, which takes a few
+/// milliseconds.
 const REPLAY_RUN: u64 = 1 << 20;
-/// How often a paused emulator looks whether it may go on.
+/// The interval at which a paused emulator checks whether it can resume.
 const PAUSE_POLL: Duration = Duration::from_millis(5);
-/// Threads of an execution, one a role.
+/// The number of threads in an execution, one for each role.
 const ROLES: usize = 2;
-/// How often a replay's progress is looked at, and whether it is to be given up.
-const WATCH: Duration = Duration::from_millis(100);
-/// Longest wait of the iothread, against a missed deadline of a stepped host clock.
+/// The interval at which the watchdog checks a replay for progress and cancellation.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time that the iothread sleeps, so that it does not miss a deadline when the host clock is
+/// stepped.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// What takes a recording's output, on the recording's own threads; or a replay's, which has
-/// no events.
+/// Receives the output of a recording or replay. The methods are called on the emulator's threads. A replay
+/// produces no events.
 pub trait RecordSink: Send {
-    /// Events, in order. They may not be lost.
+    /// Receives recorded events in order. The sink must not lose any.
     fn events(&mut self, _events: Vec<Event>) {}
-    /// A snapshot.
+    /// Receives a snapshot.
     fn snapshot(&mut self, snapshot: Snapshot);
-    /// Console bytes.
+    /// Receives console output.
     fn console(&mut self, bytes: &[u8]);
-    /// A frame that the guest sent. Without a network it goes nowhere.
+    /// Receives a network frame that the guest sent. By default the frame is dropped.
     fn frame(&mut self, _frame: &[u8]) {}
-    /// Whether the guest must pause, since there is no room for more.
+    /// Returns whether the guest must pause because the sink cannot accept more output.
     fn is_full(&self) -> bool;
-    /// The guest was paused or goes on.
+    /// Notifies the sink that the guest has paused or resumed.
     fn paused(&mut self, _is_paused: bool) {}
 }
 
-/// Wakes the recording's threads from outside: after input was queued.
+/// A handle that wakes a recording's threads after input has been queued.
 #[derive(Clone)]
 pub struct Kick {
     exit: Arc<AtomicBool>,
@@ -54,7 +58,7 @@ pub struct Kick {
 }
 
 impl Kick {
-    /// Asks the vCPU out of its run and wakes whoever waits.
+    /// Asks the vCPU to stop executing, and wakes the iothread.
     pub fn kick(&self) {
         self.exit.store(true, Ordering::Relaxed);
         self.doorbell.ring();
@@ -65,20 +69,20 @@ struct Shared {
     state: Mutex<State>,
     changed: Condvar,
     exit: Arc<AtomicBool>,
-    /// The iothread wants the machine; the vCPU thread lets it go first.
-    iothread_wants: AtomicBool,
+    /// Set while the iothread is waiting for the emulator, so that the vCPU thread yields it.
+    iothread_waiting: AtomicBool,
     /// Rung when the iothread has something to do.
     doorbell: Arc<Doorbell>,
     queue: AsyncQueue,
     progress: AtomicU64,
-    /// Threads that have nothing left to do.
+    /// The number of threads that have finished.
     ended: AtomicUsize,
-    /// See [`ReplayOptions::hand_back`].
-    hand_back: Arc<AtomicBool>,
+    /// The flag from [`ReplayOptions`] that ends the replay early with a snapshot.
+    handoff: Arc<AtomicBool>,
 }
 
-/// Wakes the iothread. It waits here without the machine, since the vCPU thread
-/// keeps that while it runs; a ring that comes before the wait is not lost.
+/// Wakes the iothread. The iothread waits here without holding the emulator lock, which the vCPU thread holds
+/// while it runs. A ring that arrives before the wait is not lost.
 #[derive(Default)]
 struct Doorbell {
     rung: Mutex<bool>,
@@ -91,9 +95,9 @@ impl Doorbell {
         self.bell.notify_one();
     }
 
-    fn wait(&self, at_most: Duration) {
+    fn wait(&self, timeout: Duration) {
         let rung = self.rung.lock().unwrap_or_else(PoisonError::into_inner);
-        let wait = self.bell.wait_timeout_while(rung, at_most, |rung| !*rung);
+        let wait = self.bell.wait_timeout_while(rung, timeout, |rung| !*rung);
         *wait.unwrap_or_else(PoisonError::into_inner).0 = false;
     }
 }
@@ -102,18 +106,19 @@ struct State {
     emulator: Emulator,
     clocks: HostClocks,
     sink: Option<Box<dyn RecordSink>>,
-    /// Requests handed to the device's backend.
+    /// The ids of the block requests that the guest has submitted and the iothread has yet to complete.
     submitted: Vec<u64>,
     is_paused: bool,
     console: Vec<u8>,
     snapshots: Vec<Snapshot>,
-    /// The icount at which all was delivered last.
+    /// The icount at which output was last delivered to the sink.
     delivered_at: u64,
 }
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic in one role ends the recording; the other only finishes its step.
+        // Poisoning can be ignored, because a panic in one thread ends the execution and the other thread
+        // only finishes its step.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -121,7 +126,7 @@ impl Shared {
         emulator: Emulator,
         queue: AsyncQueue,
         sink: Option<Box<dyn RecordSink>>,
-        hand_back: Arc<AtomicBool>,
+        handoff: Arc<AtomicBool>,
     ) -> Arc<Shared> {
         let exit = Arc::new(AtomicBool::new(false));
         Arc::new(Shared {
@@ -137,12 +142,12 @@ impl Shared {
             }),
             changed: Condvar::new(),
             exit,
-            iothread_wants: AtomicBool::new(false),
+            iothread_waiting: AtomicBool::new(false),
             doorbell: Arc::default(),
             queue,
             progress: AtomicU64::new(0),
             ended: AtomicUsize::new(0),
-            hand_back,
+            handoff,
         })
     }
 
@@ -150,20 +155,20 @@ impl Shared {
         self.changed.wait(state).unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait_timeout<'a>(&self, state: MutexGuard<'a, State>, at_most: Duration) -> MutexGuard<'a, State> {
-        self.changed.wait_timeout(state, at_most).unwrap_or_else(PoisonError::into_inner).0
+    fn wait_timeout<'a>(&self, state: MutexGuard<'a, State>, timeout: Duration) -> MutexGuard<'a, State> {
+        self.changed.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0
     }
 }
 
 impl State {
-    /// Whether somebody waits for what the vCPU thread has produced while it goes on: a request
-    /// that a device is to do, a frame; or all of it, by now.
-    fn has_to_deliver(&self) -> bool {
+    /// Returns whether output must be delivered now, because the guest has issued a device request or sent a
+    /// frame, or because [`RECORD_RUN`] instructions have run since the last delivery.
+    fn must_deliver(&self) -> bool {
         let machine = self.emulator.machine();
         machine.has_sent() || machine.icount() >= self.delivered_at.saturating_add(RECORD_RUN)
     }
 
-    /// Hands on what the last steps have produced.
+    /// Passes the output of the latest steps to the sink, or buffers it if there is no sink.
     fn deliver(&mut self) {
         self.delivered_at = self.emulator.machine().icount();
         let events = self.emulator.take_events();
@@ -191,18 +196,18 @@ impl State {
     }
 }
 
-/// However a role's thread ends, the other one and the one that waits are told. After
-/// a panic the execution has ended: its state is half a step.
-struct EndOfThread<'a> {
+/// A guard that notifies the parent thread when a role's thread exits. After a panic it also ends the
+/// execution and wakes the other role, because the emulator was left in the middle of a step.
+struct ThreadExitGuard<'a> {
     shared: &'a Shared,
     parent: thread::Thread,
 }
 
-impl Drop for EndOfThread<'_> {
+impl Drop for ThreadExitGuard<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.shared.iothread_wants.store(false, Ordering::Relaxed);
-            self.shared.lock().emulator.give_up("a thread of the emulator panicked");
+            self.shared.iothread_waiting.store(false, Ordering::Relaxed);
+            self.shared.lock().emulator.abort("a thread of the emulator panicked");
             self.shared.changed.notify_all();
             self.shared.doorbell.ring();
         }
@@ -213,26 +218,26 @@ impl Drop for EndOfThread<'_> {
 
 /// A finished recording.
 pub struct Recording {
-    /// Where it ended.
+    /// The final position.
     pub position: Position,
-    /// Digest of the last state.
+    /// The digest of the final state.
     pub digest: Hash,
     /// The guest's exit code.
     pub exit_code: u16,
-    /// The sink.
+    /// The sink that received the recording's output.
     pub sink: Box<dyn RecordSink>,
-    /// What is left of the machine. Its RAM goes back to the host with it, which takes some
-    /// milliseconds.
-    pub remains: Remains,
+    /// The stopped machine. Dropping it frees the guest's RAM, which takes a few milliseconds, so the caller
+    /// chooses when to do that.
+    pub remains: StoppedMachine,
 }
 
-/// See [`Recording::remains`].
-pub struct Remains {
+/// Keeps the machine of a finished [`Recording`] allocated until this value is dropped.
+pub struct StoppedMachine {
     _machine: Arc<Shared>,
 }
 
-/// Records until the guest, or a request in `queue`, ends it. `started` gets the
-/// handle that wakes the threads.
+/// Records until the guest powers off or a shutdown is requested through `queue`. Before the threads start,
+/// `started` is called with the handle that wakes them.
 pub fn record(
     emulator: Emulator,
     queue: AsyncQueue,
@@ -247,16 +252,16 @@ pub fn record(
     let mut state = shared.lock();
     let (position, digest) = (state.emulator.position(), state.emulator.digest());
     let exit_code = state.emulator.machine().shutdown().unwrap_or(0);
-    let sink = state.sink.take().ok_or("the sink is gone")?;
+    let sink = state.sink.take().ok_or("the recording has no output sink")?;
     drop(state);
-    Ok(Recording { position, digest, exit_code, sink, remains: Remains { _machine: shared } })
+    Ok(Recording { position, digest, exit_code, sink, remains: StoppedMachine { _machine: shared } })
 }
 
-/// Waits for both threads, also if the first has panicked.
+/// Joins both threads, even if the first one panicked.
 fn join(threads: [thread::JoinHandle<()>; ROLES]) -> Result<(), String> {
     let ends = threads.map(thread::JoinHandle::join);
-    let all_well = ends.iter().all(Result::is_ok);
-    all_well.then_some(()).ok_or_else(|| "a thread of the emulator panicked".into())
+    let all_ok = ends.iter().all(Result::is_ok);
+    all_ok.then_some(()).ok_or_else(|| "a thread of the emulator panicked".into())
 }
 
 fn spawn(role: Role, shared: Arc<Shared>, body: fn(&Shared)) -> Result<thread::JoinHandle<()>, String> {
@@ -264,45 +269,47 @@ fn spawn(role: Role, shared: Arc<Shared>, body: fn(&Shared)) -> Result<thread::J
     thread::Builder::new()
         .name(role.to_string())
         .spawn(move || {
-            let _end = EndOfThread { shared: &shared, parent };
+            let _end = ThreadExitGuard { shared: &shared, parent };
             role::enter(role, || body(&shared));
         })
-        .map_err(|error| format!("start the {role} thread: {error}"))
+        .map_err(|error| format!("cannot start the {role} thread: {error}"))
 }
 
 fn record_vcpu(shared: &Shared) {
     let mut state = shared.lock();
     loop {
         loop {
-            // In this order, and the other way round in `take_machine`: either the wish is seen
-            // here, or the exit that comes with it stays.
+            // `take_machine` accesses these two flags in the opposite order. So either this thread sees the
+            // iothread's request, or `exit` stays set and interrupts the next run.
             shared.exit.store(false, Ordering::SeqCst);
-            if !shared.iothread_wants.load(Ordering::SeqCst) {
+            if !shared.iothread_waiting.load(Ordering::SeqCst) {
                 break;
             }
             state = shared.wait(state);
         }
         state = pause_while_full(shared, state);
-        let (began, alarm) = (state.emulator.position(), state.emulator.deadline(TimerClock::Host));
+        let (start_position, alarm) = (state.emulator.position(), state.emulator.deadline(TimerClock::Host));
         let (step, has_new_alarm) = loop {
             let State { emulator, clocks, .. } = &mut *state;
             let step = emulator.record_vcpu(clocks, RECORD_RUN);
-            // The iothread waits for the deadlines that it knows.
+            // A changed alarm must wake the iothread, whose sleep is based on the old deadline.
             let has_new_alarm = emulator.deadline(TimerClock::Host) != alarm;
-            let goes_on = step == Step::Continue && !has_new_alarm && !shared.exit.load(Ordering::Relaxed);
-            // Most runs end for a timer that was set, and nobody else has anything to do.
-            if !goes_on || state.has_to_deliver() {
+            let can_continue =
+                step == Step::Continue && !has_new_alarm && !shared.exit.load(Ordering::Relaxed);
+            // Most runs end only because the guest set a timer, which needs neither the iothread nor the
+            // sink.
+            if !can_continue || state.must_deliver() {
                 break (step, has_new_alarm);
             }
         };
-        if step != Step::Continue || state.has_to_deliver() {
+        if step != Step::Continue || state.must_deliver() {
             state.deliver();
         }
-        // The iothread takes over when the guest has gone to sleep. Of a turn in which nothing happened
-        // it has nothing to learn: each would wake the other for as long as the guest waits.
-        let is_asleep = state.emulator.is_idle() && state.emulator.position() != began;
-        let has_news = is_asleep || step == Step::Ended;
-        if has_news || has_new_alarm || !state.submitted.is_empty() {
+        // Wake the iothread when the guest has just gone idle, but not after an iteration that made no
+        // progress. Otherwise the two threads would keep waking each other while the guest is idle.
+        let is_asleep = state.emulator.is_idle() && state.emulator.position() != start_position;
+        let must_wake_iothread = is_asleep || step == Step::Ended;
+        if must_wake_iothread || has_new_alarm || !state.submitted.is_empty() {
             shared.doorbell.ring();
         }
         match step {
@@ -320,11 +327,11 @@ fn record_iothread(shared: &Shared) {
         let State { emulator, clocks, .. } = &mut *state;
         let step = emulator.record_iothread(clocks);
         state.deliver();
-        shared.iothread_wants.store(false, Ordering::Relaxed);
+        shared.iothread_waiting.store(false, Ordering::Relaxed);
         shared.changed.notify_all();
         let submitted = std::mem::take(&mut state.submitted);
         if !submitted.is_empty() {
-            // The device works without the machine: the guest goes on meanwhile.
+            // Complete the requests without holding the emulator, so that the guest keeps running.
             drop(state);
             for id in submitted {
                 shared.queue.push(AsyncEvent::Block { id });
@@ -339,38 +346,38 @@ fn record_iothread(shared: &Shared) {
     }
 }
 
-/// Gets the machine from the vCPU thread at an instruction boundary.
+/// Takes the emulator from the vCPU thread at an instruction boundary.
 fn take_machine(shared: &Shared) -> MutexGuard<'_, State> {
-    shared.iothread_wants.store(true, Ordering::SeqCst);
+    shared.iothread_waiting.store(true, Ordering::SeqCst);
     shared.exit.store(true, Ordering::SeqCst);
     shared.lock()
 }
 
-/// Waits until the doorbell rings or a deadline has come; the machine is free meanwhile.
+/// Releases the emulator, and waits until the doorbell rings or the next timer is due.
 fn wait_for_work(shared: &Shared, mut state: MutexGuard<'_, State>) {
     let deadlines = [(TimerClock::VirtualRt, ClockKind::VirtualRt), (TimerClock::Host, ClockKind::Host)]
         .map(|(timer, clock)| (clock, state.emulator.deadline(timer)));
-    let mut at_most = WAIT_MAX;
+    let mut timeout = WAIT_MAX;
     for (clock, deadline) in deadlines {
         if let Some(deadline) = deadline {
-            at_most = at_most.min(state.clocks.until(clock, deadline));
+            timeout = timeout.min(state.clocks.until(clock, deadline));
         }
     }
     drop(state);
-    shared.doorbell.wait(at_most);
+    shared.doorbell.wait(timeout);
 }
 
-/// Stands still, VirtualRt too, while the sink has no room.
+/// Pauses the execution, including the VirtualRt clock, while the sink is full.
 fn pause_while_full<'a>(shared: &Shared, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
     let is_full = |state: &State| state.sink.as_ref().is_some_and(|sink| sink.is_full());
-    // Whoever found it first keeps the time.
+    // The first thread that finds the sink full measures the pause, and the other thread only waits.
     if state.is_paused || !is_full(&state) {
         while state.is_paused {
             state = shared.wait_timeout(state, PAUSE_POLL);
         }
         return state;
     }
-    let began = Instant::now();
+    let paused_at = Instant::now();
     state.is_paused = true;
     if let Some(sink) = &mut state.sink {
         sink.paused(true);
@@ -379,7 +386,7 @@ fn pause_while_full<'a>(shared: &Shared, mut state: MutexGuard<'a, State>) -> Mu
     while is_full(&state) && !is_over(&state) {
         state = shared.wait_timeout(state, PAUSE_POLL);
     }
-    state.clocks.add_pause(began.elapsed());
+    state.clocks.add_pause(paused_at.elapsed());
     state.is_paused = false;
     if let Some(sink) = &mut state.sink {
         sink.paused(false);
@@ -393,8 +400,8 @@ pub fn replay(emulator: Emulator, options: &ReplayOptions) -> Result<Replay, Str
     replay_to(emulator, options, None)
 }
 
-/// The same; console and snapshots go to `sink` as they come, and the replay pauses while that is
-/// full. A pause is no stall.
+/// Like [`replay`], but streams console output and snapshots to `sink`. The replay pauses while the sink is
+/// full, which does not count as a stall.
 pub fn replay_into(
     emulator: Emulator,
     options: &ReplayOptions,
@@ -416,7 +423,7 @@ fn replay_to(
         spawn(Role::Iothread, shared.clone(), replay_iothread)?,
         spawn(Role::Vcpu, shared.clone(), replay_vcpu)?,
     ];
-    if let Some(verdict) = watch(&shared, options)? {
+    if let Some(verdict) = run_watchdog(&shared, options)? {
         return Ok(Replay {
             verdict,
             console: vec![],
@@ -439,46 +446,49 @@ fn replay_to(
     Ok(Replay { verdict, console: std::mem::take(&mut state.console), console_at, snapshots, executed })
 }
 
-/// Watches for progress until both threads have ended; a stall is a verdict.
-fn watch(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdict>, String> {
-    let mut seen = (0, Instant::now());
+/// Monitors a replay for stalls and cancellation until both threads have exited. Returns a stall verdict only
+/// if a thread is stuck inside a step and cannot be joined.
+fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdict>, String> {
+    let mut last_progress = (0, Instant::now());
     loop {
-        // `is_finished` would come a moment after the wake-up, and so be seen at the next look.
+        // `JoinHandle::is_finished` becomes true slightly after the wake-up, so using it would cost one more
+        // polling interval.
         if shared.ended.load(Ordering::Acquire) == ROLES {
             return Ok(None);
         }
-        thread::park_timeout(WATCH);
+        thread::park_timeout(WATCHDOG_INTERVAL);
         let progress = shared.progress.load(Ordering::Relaxed);
-        if progress != seen.0 {
+        if progress != last_progress.0 {
             options.progress.store(progress, Ordering::Relaxed);
-            seen = (progress, Instant::now());
+            last_progress = (progress, Instant::now());
         }
         let is_cancelled = options.cancel.load(Ordering::Relaxed);
-        if !is_cancelled && seen.1.elapsed() < options.stall_after {
+        if !is_cancelled && last_progress.1.elapsed() < options.stall_after {
             continue;
         }
         if is_cancelled {
             shared.exit.store(true, Ordering::Relaxed);
         }
-        // The lock is free unless a thread is stuck in its step: then it is left behind.
+        // The lock is free unless a thread is stuck inside a step, in which case that thread is abandoned.
         match shared.state.try_lock() {
-            Ok(state) if state.is_paused && !is_cancelled => seen.1 = Instant::now(),
+            Ok(state) if state.is_paused && !is_cancelled => last_progress.1 = Instant::now(),
             Ok(mut state) => {
                 if is_cancelled {
-                    state.emulator.give_up("cancelled");
+                    state.emulator.abort("cancelled");
                 } else {
                     state.emulator.stall("no progress");
                 }
                 shared.changed.notify_all();
             }
-            Err(_) if is_cancelled && seen.1.elapsed() < options.stall_after => {}
-            Err(_) => return stuck(shared.progress.load(Ordering::Relaxed)).map(Some),
+            Err(_) if is_cancelled && last_progress.1.elapsed() < options.stall_after => {}
+            Err(_) => return stuck_verdict(shared.progress.load(Ordering::Relaxed)).map(Some),
         }
     }
 }
 
-/// A step that never came back: its thread can't be ended, and its state can't be read.
-fn stuck(icount: u64) -> Result<Verdict, String> {
+/// Builds the stall verdict for a step that never returned. The thread cannot be stopped, and the emulator's
+/// state cannot be read.
+fn stuck_verdict(icount: u64) -> Result<Verdict, String> {
     use heddle_proto::verdict::{Proof, Side};
     use heddle_proto::{Divergence, DivergenceKind, Outcome};
     let side = |what: &str| Side { what: what.into(), role: None, icount };
@@ -508,17 +518,18 @@ fn stuck(icount: u64) -> Result<Verdict, String> {
 
 fn replay_vcpu(shared: &Shared) {
     let mut state = shared.lock();
-    let mut hands_back = false;
+    let mut is_handing_off = false;
     loop {
-        if !hands_back && shared.hand_back.load(Ordering::Relaxed) {
-            hands_back = true;
-            state.emulator.hand_back();
+        if !is_handing_off && shared.handoff.load(Ordering::Relaxed) {
+            is_handing_off = true;
+            state.emulator.request_handoff();
         }
         state = pause_while_full(shared, state);
         if shared.exit.load(Ordering::Relaxed) {
-            state.emulator.give_up("cancelled");
+            state.emulator.abort("cancelled");
         }
-        // Long runs: in replay nobody else wants the machine until the log says so.
+        // The vCPU can run for long stretches, because the iothread needs the emulator only where the log has
+        // one of its events.
         let step = state.emulator.replay_vcpu(REPLAY_RUN);
         state.deliver();
         let position = state.emulator.position();

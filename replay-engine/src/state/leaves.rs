@@ -1,7 +1,7 @@
-//! The leaves of the state tree: every hart, every device and every scalar, by name.
+//! The named leaves of the state tree: the harts, the devices and the machine's scalar fields.
 //!
-//! One list says what they are, for all that is made of them: their bytes, which digests and
-//! snapshots have, and their values, for people.
+//! One function lists all leaves. It produces both their encoded bytes, for digests and snapshots, and their
+//! JSON values, for display.
 
 use super::Rest;
 use crate::machine::hart::{Hart, TLB_ENTRIES};
@@ -11,7 +11,7 @@ use crate::stored::{Stored, decode, encode, stored};
 use serde::Serialize;
 use serde_json::Value;
 
-/// Scalars of the machine that belong to no device.
+/// The fields of the machine that do not belong to any device.
 #[derive(Serialize)]
 struct Scalars {
     icount: u64,
@@ -23,28 +23,29 @@ struct Scalars {
 
 stored!(Scalars { icount, shutdown, bottom_halves, next_bottom_half, next_request });
 
-/// The leaf of a hart. One that is alone has no number.
-pub(super) fn of_hart(count: usize, number: usize) -> String {
+/// Returns the leaf name of hart `number` in a machine with `count` harts. The name has no number if there is
+/// only one hart.
+pub(super) fn hart_leaf_name(count: usize, number: usize) -> String {
     if count == 1 { "hart".into() } else { format!("hart-{number}") }
 }
 
-/// What is made of a leaf.
-trait Form {
-    type Made;
+/// Converts a leaf to an output representation.
+trait LeafFormat {
+    type Output;
 
-    fn part<T: Serialize + Stored>(&self, part: &T) -> Self::Made;
-    fn hart(&self, hart: &Hart) -> Self::Made;
-    fn card(&self, card: &Card) -> Self::Made;
+    fn leaf<T: Serialize + Stored>(&self, leaf: &T) -> Self::Output;
+    fn hart(&self, hart: &Hart) -> Self::Output;
+    fn card(&self, card: &Card) -> Self::Output;
 }
 
-/// Its bytes, as this machine has them.
+/// Converts leaves to their stored encoding for a machine version.
 struct Encoded(MachineVersion);
 
-impl Form for Encoded {
-    type Made = Vec<u8>;
+impl LeafFormat for Encoded {
+    type Output = Vec<u8>;
 
-    fn part<T: Serialize + Stored>(&self, part: &T) -> Vec<u8> {
-        encode(part, self.0)
+    fn leaf<T: Serialize + Stored>(&self, leaf: &T) -> Vec<u8> {
+        encode(leaf, self.0)
     }
 
     fn hart(&self, hart: &Hart) -> Vec<u8> {
@@ -56,57 +57,57 @@ impl Form for Encoded {
     }
 }
 
-/// Its value.
-struct Shown;
+/// Converts leaves to JSON values for display.
+struct Json;
 
-impl Form for Shown {
-    type Made = Value;
+impl LeafFormat for Json {
+    type Output = Value;
 
-    fn part<T: Serialize + Stored>(&self, part: &T) -> Value {
-        serde_json::to_value(part).expect("plain data has a value")
+    fn leaf<T: Serialize + Stored>(&self, leaf: &T) -> Value {
+        serde_json::to_value(leaf).expect("machine state can be converted to JSON")
     }
 
-    /// Whose numbers are registers, and so text.
+    /// Formats all numbers as hexadecimal strings, because they are register values.
     fn hart(&self, hart: &Hart) -> Value {
-        let mut value = self.part(hart);
-        put_in_hex(&mut value);
+        let mut value = self.leaf(hart);
+        numbers_to_hex(&mut value);
         value
     }
 
-    /// Without its kind, which the leaf's name says.
+    /// Omits the device kind, which is already in the leaf's name.
     fn card(&self, card: &Card) -> Value {
         match card {
-            Card::Net(net) => self.part(net),
-            Card::Rng(rng) => self.part(rng),
-            Card::Console(console) => self.part(console),
+            Card::Net(net) => self.leaf(net),
+            Card::Rng(rng) => self.leaf(rng),
+            Card::Console(console) => self.leaf(console),
         }
     }
 }
 
-fn put_in_hex(value: &mut Value) {
+fn numbers_to_hex(value: &mut Value) {
     match value {
         Value::Number(number) => {
             if let Some(bits) = number.as_u64() {
                 *value = Value::String(format!("{bits:#x}"));
             }
         }
-        Value::Array(list) => list.iter_mut().for_each(put_in_hex),
-        Value::Object(fields) => fields.values_mut().for_each(put_in_hex),
+        Value::Array(list) => list.iter_mut().for_each(numbers_to_hex),
+        Value::Object(fields) => fields.values_mut().for_each(numbers_to_hex),
         Value::Null | Value::Bool(_) | Value::String(_) => {}
     }
 }
 
-/// All of them, encoded.
-pub(super) fn encoded(machine: &Machine, rest: &Rest) -> Vec<(String, Vec<u8>)> {
-    all(&Encoded(machine.version()), machine, rest)
+/// Returns the name and encoded bytes of every leaf.
+pub(super) fn encoded(machine: &Machine, control: &Rest) -> Vec<(String, Vec<u8>)> {
+    all_leaves(&Encoded(machine.version()), machine, control)
 }
 
-/// The values of all of them, by name.
-pub fn leaf_values(machine: &Machine, rest: &Rest) -> Vec<(String, Value)> {
-    all(&Shown, machine, rest)
+/// Returns the name and JSON value of every leaf.
+pub fn leaf_values(machine: &Machine, control: &Rest) -> Vec<(String, Value)> {
+    all_leaves(&Json, machine, control)
 }
 
-fn all<F: Form>(form: &F, machine: &Machine, rest: &Rest) -> Vec<(String, F::Made)> {
+fn all_leaves<F: LeafFormat>(format: &F, machine: &Machine, control: &Rest) -> Vec<(String, F::Output)> {
     let scalars = Scalars {
         icount: machine.icount,
         shutdown: machine.shutdown,
@@ -116,37 +117,37 @@ fn all<F: Form>(form: &F, machine: &Machine, rest: &Rest) -> Vec<(String, F::Mad
     };
     let mut leaves = vec![];
     for (number, hart) in machine.all_harts().enumerate() {
-        leaves.push((of_hart(machine.hart_count(), number), form.hart(hart)));
+        leaves.push((hart_leaf_name(machine.hart_count(), number), format.hart(hart)));
     }
     if let Some(turn) = machine.turn() {
-        leaves.push(("turn".into(), form.part(&turn)));
+        leaves.push(("turn".into(), format.leaf(&turn)));
     }
     let others = [
-        ("clint", form.part(&machine.clint)),
-        ("plic", form.part(&machine.plic)),
-        ("uart", form.part(&machine.uart)),
-        ("rtc", form.part(&machine.rtc)),
-        ("clock", form.part(&machine.clock)),
-        ("timers", form.part(&machine.timers)),
-        ("machine", form.part(&scalars)),
-        ("rest", form.part(rest)),
+        ("clint", format.leaf(&machine.clint)),
+        ("plic", format.leaf(&machine.plic)),
+        ("uart", format.leaf(&machine.uart)),
+        ("rtc", format.leaf(&machine.rtc)),
+        ("clock", format.leaf(&machine.clock)),
+        ("timers", format.leaf(&machine.timers)),
+        ("machine", format.leaf(&scalars)),
+        ("rest", format.leaf(control)),
     ];
-    leaves.extend(others.map(|(name, made)| (name.to_string(), made)));
+    leaves.extend(others.map(|(name, output)| (name.to_string(), output)));
     for (i, drive) in machine.drives.iter().enumerate() {
-        leaves.push((format!("virtio-block-{i}"), form.part(&drive.controller)));
+        leaves.push((format!("virtio-block-{i}"), format.leaf(&drive.controller)));
     }
-    leaves.extend(machine.cards.iter().map(|card| (card.name().to_string(), form.card(card))));
+    leaves.extend(machine.cards.iter().map(|card| (card.name().to_string(), format.card(card))));
     leaves
 }
 
-/// Puts them into a machine.
-pub(super) fn put(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result<Rest, String> {
-    let (mut rest, mut turn, version) = (None, None, machine.version());
+/// Decodes `leaves` into `machine`, and returns the emulator state that does not belong to the machine.
+pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result<Rest, String> {
+    let (mut control, mut turn, version) = (None, None, machine.version());
     let count = machine.hart_count();
-    let harts: Vec<String> = (0..count).map(|number| of_hart(count, number)).collect();
+    let harts: Vec<String> = (0..count).map(|number| hart_leaf_name(count, number)).collect();
     for (name, bytes) in leaves {
         if let Some(number) = harts.iter().position(|hart| hart == name) {
-            put_hart(machine, number, name, bytes)?;
+            restore_hart(machine, number, name, bytes)?;
             continue;
         }
         match name.as_str() {
@@ -165,42 +166,44 @@ pub(super) fn put(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result
                 machine.next_bottom_half = scalars.next_bottom_half;
                 machine.next_request = scalars.next_request;
             }
-            "rest" => rest = Some(decode(name, version, bytes)?),
-            _ => put_virtio_leaf(machine, name, bytes)?,
+            "rest" => control = Some(decode(name, version, bytes)?),
+            _ => restore_virtio_leaf(machine, name, bytes)?,
         }
     }
     if count > 1 {
-        // Behind the icount and the harts, whose turn it must be.
-        machine.set_turn(turn.ok_or("snapshot lacks the leaf turn")?)?;
+        // Restore the time slice last, because it is validated against the icount and the harts.
+        machine.set_turn(turn.ok_or("the snapshot lacks the leaf \"turn\"")?)?;
     }
-    rest.ok_or_else(|| "snapshot lacks the leaf rest".into())
+    control.ok_or_else(|| "the snapshot lacks the leaf \"rest\"".into())
 }
 
-fn put_hart(machine: &mut Machine, number: usize, name: &str, bytes: &[u8]) -> Result<(), String> {
+fn restore_hart(machine: &mut Machine, number: usize, name: &str, bytes: &[u8]) -> Result<(), String> {
     let hart: Hart = decode(name, machine.version(), bytes)?;
     if hart.tlb.len() != TLB_ENTRIES {
-        return Err("snapshot's TLB has another size".into());
+        return Err(format!("{name} has a TLB of size {}, expected {TLB_ENTRIES}", hart.tlb.len()));
     }
     if hart.pc % 2 != 0 {
         return Err(format!("{name} is at an odd pc, {:#x}", hart.pc));
     }
-    *machine.hart_at_mut(number).ok_or_else(|| format!("no {name} here"))? = hart;
+    *machine.hart_at_mut(number).ok_or_else(|| format!("the machine has no {name}"))? = hart;
     Ok(())
 }
 
-fn put_virtio_leaf(machine: &mut Machine, name: &str, bytes: &[u8]) -> Result<(), String> {
+fn restore_virtio_leaf(machine: &mut Machine, name: &str, bytes: &[u8]) -> Result<(), String> {
     let version = machine.version();
-    let is_whole = if let Some(card) = machine.cards.iter_mut().find(|card| card.name() == name) {
+    let is_valid = if let Some(card) = machine.cards.iter_mut().find(|card| card.name() == name) {
         let restored: Card = decode(name, version, bytes)?;
-        let is_whole = restored.is_like(card);
+        let is_valid = restored.is_like(card);
         *card = restored;
-        is_whole
+        is_valid
     } else {
         let slot = name.strip_prefix("virtio-block-").and_then(|n| n.parse::<usize>().ok());
         let drive = slot.and_then(|slot| machine.drives.get_mut(slot));
-        let drive = drive.ok_or_else(|| format!("snapshot has an unknown leaf {name}"))?;
+        let drive = drive.ok_or_else(|| format!("the snapshot has an unknown leaf {name}"))?;
         drive.controller = decode(name, version, bytes)?;
         drive.controller.is_whole()
     };
-    is_whole.then_some(()).ok_or_else(|| format!("the leaf {name} is another device's"))
+    is_valid
+        .then_some(())
+        .ok_or_else(|| format!("the snapshot's leaf {name} does not match the machine's device"))
 }

@@ -1,4 +1,4 @@
-//! A recorded command line is held to what `plan` writes.
+//! Tests that the allowlist accepts exactly the command lines that `plan` produces.
 
 use super::*;
 use crate::command::{Manner, Target, plan};
@@ -10,9 +10,9 @@ fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(String::from).collect()
 }
 
-/// Each of these reached a host's files, network or devices from a recording's command line.
+/// Each of these options would let a recording access the host's files, network or devices.
 #[test]
-fn what_reaches_out_of_a_recording_is_refused() {
+fn rejects_access_to_host_resources() {
     for bad in [
         "-kernel /etc/shadow",
         "-initrd {file:0},/etc/shadow",
@@ -75,7 +75,7 @@ fn what_reaches_out_of_a_recording_is_refused() {
     }
 }
 
-/// As a recording has them: [`typed`] says what was typed for each.
+/// Valid options in their recorded form. [`user_arguments`] converts each back to the form that a user types.
 const RECORDED: [(&str, &str); 34] = [
     ("kernel", "{file:0}"),
     ("bios", "none"),
@@ -113,12 +113,12 @@ const RECORDED: [(&str, &str); 34] = [
     ("machine", "virt,aia=aplic-imsic,append=a/b"),
 ];
 
-/// What a user types to get such an option recorded.
-fn typed(name: &str, value: &str) -> Vec<String> {
+/// Returns the arguments that a user would type to get the given recorded option.
+fn user_arguments(name: &str, value: &str) -> Vec<String> {
     let given = pairs(value);
-    let of = |key: &str| given.iter().find(|(found, _)| found == key).map_or("", |(_, value)| value);
-    let value = match (name, of("if")) {
-        ("drive", "none") => format!("file=disk,if=none,id={}", of("id").trim_end_matches("-image")),
+    let value_of = |key: &str| given.iter().find(|(found, _)| found == key).map_or("", |(_, value)| value);
+    let value = match (name, value_of("if")) {
+        ("drive", "none") => format!("file=disk,if=none,id={}", value_of("id").trim_end_matches("-image")),
         ("drive", _) if value.contains("{disk:0}") => {
             value.replace("{disk:0}", "disk").replace(",format=qcow2,cache=unsafe", "")
         }
@@ -132,7 +132,7 @@ fn typed(name: &str, value: &str) -> Vec<String> {
     vec![format!("-{name}"), value]
 }
 
-/// Options in any order mean the same.
+/// Sorts all properties but the first, so that options can be compared regardless of order.
 fn sorted(value: &str) -> Vec<(String, String)> {
     let mut pairs = pairs(value);
     pairs[1..].sort();
@@ -140,10 +140,10 @@ fn sorted(value: &str) -> Vec<(String, String)> {
 }
 
 proptest! {
-    /// Whatever is added to a recorded option: what `check` lets through is what `plan` makes of
-    /// something that a user may type.
+    /// Mutates a valid recorded option. If `check` accepts the result, `plan` must be able to produce it from
+    /// user input.
     #[test]
-    fn what_is_let_through_is_what_plan_writes(
+    fn accepts_only_options_that_plan_produces(
         (name, value) in select(&RECORDED[..]),
         added in proptest::collection::vec((
             select(&["file", "path", "logfile", "id", "driver", "type", "backing.file", "hostfwd", "chardev",
@@ -151,12 +151,12 @@ proptest! {
             select(&["../../x", "/etc/x", "x", "..", "{file:0}", "{disk:0}", "{scratch}", "on", "raw", "a=b", "",
                 "file:x", "1"][..]),
         ), 0..3),
-        instead in proptest::option::of(select(&["../x", "/x", "..", "{scratch}/x", "{file:0}", "x"][..])),
+        replacement in proptest::option::of(select(&["../x", "/x", "..", "{scratch}/x", "{file:0}", "x"][..])),
     ) {
         let mut value = value.to_string();
-        if let Some(instead) = instead {
+        if let Some(replacement) = replacement {
             let kept = value.rfind(['=', ':']).map_or(0, |at| at + 1);
-            value.replace_range(kept.., instead);
+            value.replace_range(kept.., replacement);
         }
         for (key, with) in added {
             value.push_str(&format!(",{key}={with}"));
@@ -169,8 +169,8 @@ proptest! {
             return Ok(());
         }
         let target = Target { arch: "riscv64", dialect: Dialect::Qemu7, manner: Manner::Adapted };
-        let plan = plan(&typed(name, &value), target);
-        let plan = plan.unwrap_or_else(|refused| panic!("-{name} {value}: plan says {refused}"));
+        let plan = plan(&user_arguments(name, &value), target);
+        let plan = plan.unwrap_or_else(|refused| panic!("-{name} {value}: plan failed: {refused}"));
         let is_written = plan.arguments.windows(2).any(|pair| {
             pair[0] == line[0] && (pair[1] == value || sorted(&pair[1]) == sorted(&value))
         });
@@ -179,7 +179,7 @@ proptest! {
 }
 
 #[test]
-fn every_form_that_plan_writes_is_let_through() {
+fn accepts_every_form_that_plan_produces() {
     for (name, value) in RECORDED {
         let mut line = vec![format!("-{name}"), value.to_string()];
         if name == "netdev" {

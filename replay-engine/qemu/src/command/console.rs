@@ -1,12 +1,13 @@
-//! Serial lines, monitors and character devices. Their host's end is there while the guest is recorded; a
-//! replay has what came from it in the log.
+//! Plans serial ports, monitors and character devices.
+//!
+//! Their host backends exist only while recording. A replay takes their input from the log.
 
-use super::{Live, Planner, Refused, absolute, join, pairs, refuse};
+use super::{HostArgument, Planner, Refused, absolute, join, pairs, refuse};
 
-/// Keys of a character device whose values are paths of the host's.
+/// The character device properties whose values are host paths.
 const PATHS: [&str; 3] = ["path", "logfile", "input-path"];
 
-/// A character device's description with its paths as they are from anywhere.
+/// Returns the character device specification `value` with all its paths made absolute.
 pub(super) fn with_absolute_paths(value: &str) -> String {
     if let Some((kind @ ("unix" | "file" | "pipe"), path)) = value.split_once(':') {
         let (path, rest) =
@@ -16,31 +17,31 @@ pub(super) fn with_absolute_paths(value: &str) -> String {
     if !value.contains('=') {
         return value.into();
     }
-    let mut given = pairs(value);
-    given
+    let mut properties = pairs(value);
+    properties
         .iter_mut()
         .filter(|(key, _)| PATHS.contains(&key.as_str()))
         .for_each(|(_, path)| *path = absolute(path));
-    join(&given)
+    join(&properties)
 }
 
 impl Planner<'_> {
     pub(super) fn serial(&mut self, value: &str) -> Result<(), Refused> {
         let serial = self.serials;
         self.serials += 1;
-        // Where a replay's goes.
+        // A replay writes this port's output to a scratch file.
         let file = format!("file:{{scratch}}/serial{serial}");
         match value {
             "none" | "null" | "stdio" | "vc" => self.push("serial", value),
             "mon:stdio" => {
                 self.push("serial", "stdio");
-                let why = "-serial stdio, not mon:stdio: QEMU does not record what is typed at both";
-                self.plan.notes.push(why.into());
+                let reason = "using -serial stdio instead of mon:stdio, because QEMU does not record input on a port shared with the monitor";
+                self.plan.notes.push(reason.into());
             }
             _ if value.starts_with("mon:") => {
                 return refuse(
                     format!("-serial {value}"),
-                    "QEMU does not record what is typed at a monitor, too",
+                    "QEMU does not record input on a port shared with the monitor; remove the mon: prefix",
                 );
             }
             _ => self.push_live("serial", file, with_absolute_paths(value)),
@@ -50,8 +51,8 @@ impl Planner<'_> {
 
     pub(super) fn monitor(&mut self, value: &str) -> Result<(), Refused> {
         if value == "stdio" || value == "vc" || value.starts_with("mon:") {
-            let why = "the terminal is the guest's console; -monitor unix:FILE,server,nowait gives a monitor while it is recorded";
-            self.leave_out(format!("-monitor {value}"), why)?;
+            let reason = "the terminal is reserved for the guest's console; use -monitor unix:FILE,server,nowait to get a monitor while recording";
+            self.report_dropped(format!("-monitor {value}"), reason)?;
             self.push("monitor", "none");
             return Ok(());
         }
@@ -67,10 +68,10 @@ impl Planner<'_> {
         if value.starts_with("stdio,") && pairs(value).iter().any(|(key, set)| key == "mux" && set != "off") {
             return refuse(
                 format!("-chardev {value}"),
-                "QEMU does not record what is typed at a line that is shared; use -serial stdio",
+                "QEMU does not record input on a multiplexed character device; use -serial stdio",
             );
         }
-        self.plan.live.push(Live::Beside("chardev".into(), with_absolute_paths(value)));
+        self.plan.live.push(HostArgument::Append("chardev".into(), with_absolute_paths(value)));
         Ok(())
     }
 }

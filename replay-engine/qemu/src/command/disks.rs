@@ -1,16 +1,17 @@
-//! Drives: each is an overlay over its image, behind `blkreplay`, on the bus where QEMU would put it.
+//! Plans drives. Each drive becomes an overlay on its image, with a `blkreplay` layer on top, attached to the
+//! bus that QEMU would choose.
 
 use super::{Disk, Planner, Refused, options, pairs, refuse, take};
 use std::path::PathBuf;
 
-/// What is the host's alone, or the overlay's.
-const OF_HOST: [&str; 8] =
+/// Drive properties that are dropped, because they affect only the host or are determined by the overlay.
+const HOST_PROPERTIES: [&str; 8] =
     ["cache", "aio", "discard", "detect-zeroes", "werror", "rerror", "snapshot", "locking"];
-/// The end of a drive that the guest can't write to.
+/// The suffix of a read-only drive's argument.
 const READ_ONLY: &str = ",readonly=on";
 
-/// How the guest sees a drive.
-struct Attached {
+/// The properties of a drive that the guest can observe.
+struct Attachment {
     interface: String,
     index: Option<u32>,
     bus: Option<String>,
@@ -22,75 +23,77 @@ struct Attached {
 
 impl Planner<'_> {
     pub(super) fn drive(&mut self, value: &str) -> Result<(), Refused> {
-        let mut given = pairs(value);
-        let what = || format!("-drive {value}");
-        if take(&mut given, "driver").is_some_and(|driver| driver == "blkreplay") {
-            return self.blkreplay(given, what());
+        let mut properties = pairs(value);
+        let option_text = || format!("-drive {value}");
+        if take(&mut properties, "driver").is_some_and(|driver| driver == "blkreplay") {
+            return self.blkreplay(properties, option_text());
         }
-        let Some(path) = take(&mut given, "file") else {
-            return refuse(what(), "it names no file");
+        let Some(path) = take(&mut properties, "file") else {
+            return refuse(option_text(), "the drive has no file= property");
         };
-        let attached = self.attached(&mut given);
-        let (interface, format) = (attached.interface.as_str(), take(&mut given, "format"));
+        let attachment = self.take_attachment(&mut properties);
+        let (interface, format) = (attachment.interface.as_str(), take(&mut properties, "format"));
         if interface == "pflash" && format.as_ref().is_some_and(|format| format != "raw") {
-            return refuse(what(), "flash is read as raw");
+            return refuse(option_text(), "flash images must have format=raw");
         }
-        let unit = attached.unit.clone().or(attached.index.map(|index| index.to_string()));
+        let unit = attachment.unit.clone().or(attachment.index.map(|index| index.to_string()));
         let unit = options(&[("unit", unit)]);
-        if interface == "pflash" && attached.is_read_only {
-            let mark = self.file(&path);
-            self.push("drive", format!("file={mark},if=pflash,format=raw,readonly=on{unit}"));
+        if interface == "pflash" && attachment.is_read_only {
+            let placeholder = self.file(&path);
+            self.push("drive", format!("file={placeholder},if=pflash,format=raw,readonly=on{unit}"));
             return Ok(());
         }
-        let id = take(&mut given, "id");
-        for key in OF_HOST {
-            take(&mut given, key);
+        let id = take(&mut properties, "id");
+        for key in HOST_PROPERTIES {
+            take(&mut properties, key);
         }
-        if let Some((key, _)) = given.first() {
-            return refuse(what(), format!("heddle does not know {key} of a drive"));
+        if let Some((key, _)) = properties.first() {
+            return refuse(option_text(), format!("the drive property {key} is not supported"));
         }
         let number = self.plan.disks.len();
         let id = id.unwrap_or_else(|| format!("heddle-disk{number}"));
         if id.contains(',') {
-            return refuse(what(), "its id has a comma");
+            return refuse(option_text(), "the id must not contain a comma");
         }
         self.plan.disks.push(Disk { path: PathBuf::from(path), format });
         if interface == "pflash" {
-            // Writes to flash are done at once, and nothing of them is in the log.
+            // Flash needs no `blkreplay`, because its writes are synchronous and produce no log events.
             self.push("drive", format!("file={{disk:{number}}},if=pflash,format=qcow2,cache=unsafe{unit}"));
             return Ok(());
         }
         self.push("drive", format!("file={{disk:{number}}},if=none,format=qcow2,cache=unsafe,id={id}-image"));
         self.push("drive", "");
-        self.attach(self.plan.arguments.len() - 1, &id, attached);
+        self.attach(self.plan.arguments.len() - 1, &id, attachment);
         Ok(())
     }
 
-    /// Takes the options of a drive that its guest can see.
-    fn attached(&self, given: &mut Vec<(String, String)>) -> Attached {
-        let read_only = [take(given, "readonly"), take(given, "read-only")];
-        Attached {
-            interface: take(given, "if").unwrap_or_else(|| self.default_interface().into()),
-            index: take(given, "index").and_then(|index| index.parse().ok()),
-            bus: take(given, "bus"),
-            unit: take(given, "unit"),
-            serial: take(given, "serial"),
-            is_cdrom: take(given, "media").as_deref() == Some("cdrom"),
+    /// Removes the guest-visible properties from a drive's `properties`, and returns them.
+    fn take_attachment(&self, properties: &mut Vec<(String, String)>) -> Attachment {
+        let read_only = [take(properties, "readonly"), take(properties, "read-only")];
+        Attachment {
+            interface: take(properties, "if").unwrap_or_else(|| self.default_interface().into()),
+            index: take(properties, "index").and_then(|index| index.parse().ok()),
+            bus: take(properties, "bus"),
+            unit: take(properties, "unit"),
+            serial: take(properties, "serial"),
+            is_cdrom: take(properties, "media").as_deref() == Some("cdrom"),
             is_read_only: read_only.iter().flatten().any(|value| ["", "on"].contains(&value.as_str())),
         }
     }
 
-    /// Makes the argument `at` the `blkreplay` of a drive, and gives that its device.
-    fn attach(&mut self, at: usize, id: &str, attached: Attached) {
-        let Attached { interface, index, bus, unit, serial, is_cdrom, is_read_only } = attached;
+    /// Writes the `blkreplay` layer of drive `id` into the argument at index `at`, and adds the drive's
+    /// device if QEMU does not create one.
+    fn attach(&mut self, at: usize, id: &str, attachment: Attachment) {
+        let Attachment { interface, index, bus, unit, serial, is_cdrom, is_read_only } = attachment;
         let read_only = if is_read_only { READ_ONLY } else { "" };
         let is_placed_by_qemu = !["none", "virtio", "ide"].contains(&interface.as_str());
         if is_placed_by_qemu {
             let index = index.map(|index| index.to_string());
-            let place = options(&[("index", index), ("bus", bus), ("unit", unit)]);
+            let location = options(&[("index", index), ("bus", bus), ("unit", unit)]);
             let media = if is_cdrom { ",media=cdrom" } else { "" };
-            self.plan.arguments[at] =
-                format!("driver=blkreplay,if={interface},image={id}-image,id={id}{place}{media}{read_only}");
+            self.plan.arguments[at] = format!(
+                "driver=blkreplay,if={interface},image={id}-image,id={id}{location}{media}{read_only}"
+            );
             return;
         }
         self.plan.arguments[at] = format!("driver=blkreplay,if=none,image={id}-image,id={id}{read_only}");
@@ -98,25 +101,26 @@ impl Planner<'_> {
         match interface.as_str() {
             "virtio" => {
                 let device = self.virtio_block();
-                let place = options(&[("serial", serial)]);
-                self.virtio_disks.extend(["-device".into(), format!("{device},drive={id}{place}")]);
+                let location = options(&[("serial", serial)]);
+                self.virtio_disks.extend(["-device".into(), format!("{device},drive={id}{location}")]);
             }
             "ide" => {
                 let device = if is_cdrom { "ide-cd" } else { "ide-hd" };
-                let (bus, unit) = self.ide_place(index, bus, unit);
-                let place = options(&[("bus", bus), ("unit", unit), ("serial", serial)]);
-                self.push("device", format!("{device},drive={id}{place}"));
+                let (bus, unit) = self.ide_slot(index, bus, unit);
+                let location = options(&[("bus", bus), ("unit", unit), ("serial", serial)]);
+                self.push("device", format!("{device},drive={id}{location}"));
             }
             _ => {}
         }
     }
 
-    /// An IDE disk or an SD card can't be read-only: the guest may write to its overlay.
+    /// Removes `readonly=on` from IDE disks and SD cards, which QEMU cannot make read-only. The guest's
+    /// writes go to the overlay.
     pub(super) fn keep_writable(&mut self) {
         let devices =
             self.plan.arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
-        let written = devices.filter(|given| ["ide-hd", "sd-card"].contains(&given[0].0.as_str()));
-        let ids = written.filter_map(|mut given| take(&mut given, "drive"));
+        let written = devices.filter(|properties| ["ide-hd", "sd-card"].contains(&properties[0].0.as_str()));
+        let ids = written.filter_map(|mut properties| take(&mut properties, "drive"));
         let ends: Vec<String> = ids.map(|id| format!("-image,id={id}")).collect();
         for argument in &mut self.plan.arguments {
             let Some(drive) = argument.strip_suffix(READ_ONLY) else { continue };
@@ -126,18 +130,19 @@ impl Planner<'_> {
         }
     }
 
-    /// Bus and unit of an IDE drive. QEMU gives a drive the first free place, and a device that names none the last bus.
-    fn ide_place(
+    /// Returns the bus and unit for an IDE drive. They must be explicit, because QEMU puts a `-drive` in the
+    /// first free slot but a `-device` on the last bus.
+    fn ide_slot(
         &mut self,
         index: Option<u32>,
         bus: Option<String>,
         unit: Option<String>,
     ) -> (Option<String>, Option<String>) {
-        // An index counts a bus's units. AHCI's buses have one.
+        // A drive index counts units across all buses. An IDE bus has two units, and an AHCI bus has one.
         let units = if self.plan.machine.contains("q35") { 1 } else { 2 };
         let number = |text: &Option<String>| text.as_deref().map_or(Ok(0), str::parse::<u8>).map(u32::from);
-        let (Ok(of_bus), Ok(of_unit)) = (number(&bus), number(&unit)) else { return (bus, unit) };
-        let mut free = of_bus * units + of_unit;
+        let (Ok(bus_number), Ok(unit_number)) = (number(&bus), number(&unit)) else { return (bus, unit) };
+        let mut free = bus_number * units + unit_number;
         while unit.is_none() && self.ide_taken.contains(&free) {
             free += 1;
         }
@@ -146,29 +151,36 @@ impl Planner<'_> {
         (Some(format!("ide.{}", index / units)), Some((index % units).to_string()))
     }
 
-    /// One over a drive that was given before: its devices name the upper one. Each drive gets one anyway.
-    fn blkreplay(&mut self, mut given: Vec<(String, String)>, what: String) -> Result<(), Refused> {
-        let Some(image) = take(&mut given, "image") else { return refuse(what, "it names no image=ID") };
-        let id = take(&mut given, "id").unwrap_or_else(|| image.clone());
+    /// Handles a `blkreplay` drive that the user put on top of an earlier drive. The planner has already
+    /// added such a layer, so that layer takes over the id and properties that the user's devices refer to.
+    fn blkreplay(
+        &mut self,
+        mut properties: Vec<(String, String)>,
+        option_text: String,
+    ) -> Result<(), Refused> {
+        let Some(image) = take(&mut properties, "image") else {
+            return refuse(option_text, "the drive has no image=ID property");
+        };
+        let id = take(&mut properties, "id").unwrap_or_else(|| image.clone());
         let ours = format!("driver=blkreplay,if=none,image={image}-image,id={image}");
         let is_ours = |argument: &String| argument.trim_end_matches(READ_ONLY) == ours;
         let Some(at) = self.plan.arguments.iter().position(is_ours) else {
-            return refuse(what, "its image is no drive with if=none that was given before");
+            return refuse(option_text, "image= must name an earlier drive with if=none");
         };
-        let attached = self.attached(&mut given);
-        self.attach(at, &id, attached);
+        let attachment = self.take_attachment(&mut properties);
+        self.attach(at, &id, attachment);
         let below = format!("id={image}-image");
         let below = self.plan.arguments.iter_mut().find(|argument| argument.ends_with(&below));
         if let Some(argument) = below {
             *argument = argument.replace(&format!("id={image}-image"), &format!("id={id}-image"));
         }
-        self.plan
-            .notes
-            .push("-drive driver=blkreplay: each drive gets one anyway; it may be left out".into());
+        self.plan.notes.push(
+            "-drive driver=blkreplay: not needed, because heddle adds this layer to every drive".into(),
+        );
         Ok(())
     }
 
-    /// Where the board puts a drive that says nothing else.
+    /// Returns the board's default interface for a drive without an `if=` property.
     fn default_interface(&self) -> &'static str {
         let machine = self.plan.machine.as_str();
         match self.target.arch {

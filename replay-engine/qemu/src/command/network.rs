@@ -1,37 +1,40 @@
-//! Networks: each is behind a `filter-replay`. What reaches out to the host is there while the guest is
-//! recorded; what came in is in the log.
+//! Plans networks. Each network gets a `filter-replay`, which logs the incoming packets. Connections to the
+//! host exist only while recording.
 
 use super::{Manner, Planner, Refused, absolute, join, options, pairs, refuse, take};
 use crate::log::Dialect;
 
-/// What of a user's network is the host's.
-const OF_HOST: [&str; 7] = ["hostfwd", "guestfwd", "smb", "smbserver", "tftp", "bootfile", "ipv6-hostfwd"];
-/// Those of them that are directories.
+/// The properties of `-netdev user` that give access to the host.
+const HOST_PROPERTIES: [&str; 7] =
+    ["hostfwd", "guestfwd", "smb", "smbserver", "tftp", "bootfile", "ipv6-hostfwd"];
+/// The properties of `-netdev user` whose values are host directories.
 const DIRECTORIES: [&str; 2] = ["smb", "tftp"];
 
 impl Planner<'_> {
     pub(super) fn netdev(&mut self, value: &str) -> Result<(), Refused> {
-        let mut given = pairs(value);
-        let directories = given.iter_mut().filter(|(key, _)| DIRECTORIES.contains(&key.as_str()));
+        let mut properties = pairs(value);
+        let directories = properties.iter_mut().filter(|(key, _)| DIRECTORIES.contains(&key.as_str()));
         directories.for_each(|(_, path)| *path = absolute(path));
-        let kind = given.first().map(|(kind, _)| kind.as_str()).unwrap_or_default();
-        let id = given.iter().find(|(key, _)| key == "id").map(|(_, id)| id.clone());
-        let Some(id) = id else { return refuse(format!("-netdev {value}"), "it has no id") };
+        let kind = properties.first().map(|(kind, _)| kind.as_str()).unwrap_or_default();
+        let id = properties.iter().find(|(key, _)| key == "id").map(|(_, id)| id.clone());
+        let Some(id) = id else {
+            return refuse(format!("-netdev {value}"), "the network has no id= property");
+        };
         if kind != "user" {
             return refuse(
                 format!("-netdev {value}"),
-                "only user networking can be replayed elsewhere; it has hostfwd=",
+                "only -netdev user can be replayed on another host; use its hostfwd= property to reach the guest",
             );
         }
         if id.contains(',') {
-            return refuse(format!("-netdev {value}"), "its id has a comma");
+            return refuse(format!("-netdev {value}"), "the id must not contain a comma");
         }
         self.has_net = true;
-        let (of_host, recorded): (Vec<_>, Vec<_>) =
-            given.iter().cloned().partition(|(key, _)| OF_HOST.contains(&key.as_str()));
-        match of_host.is_empty() {
+        let (host_only, recorded): (Vec<_>, Vec<_>) =
+            properties.iter().cloned().partition(|(key, _)| HOST_PROPERTIES.contains(&key.as_str()));
+        match host_only.is_empty() {
             true => self.push("netdev", value),
-            false => self.push_live("netdev", join(&recorded), join(&given)),
+            false => self.push_live("netdev", join(&recorded), join(&properties)),
         }
         self.push("object", format!("filter-replay,id={id}-replay,netdev={id}"));
         self.netdevs.push(id);
@@ -39,8 +42,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn nic(&mut self, name: &str, value: &str) -> Result<(), Refused> {
-        let mut given = pairs(value);
-        let kind = given.first().map(|(kind, _)| kind.clone()).unwrap_or_default();
+        let mut properties = pairs(value);
+        let kind = properties.first().map(|(kind, _)| kind.clone()).unwrap_or_default();
         match (name, kind.as_str()) {
             (_, "none") => {
                 self.has_net = true;
@@ -48,22 +51,26 @@ impl Planner<'_> {
                 Ok(())
             }
             ("nic", "user") => {
-                let (model, mac) = (take(&mut given, "model"), take(&mut given, "mac"));
-                let id =
-                    take(&mut given, "id").unwrap_or_else(|| format!("heddle-net{}", self.netdevs.len()));
-                given.push(("id".into(), id.clone()));
-                self.netdev(&join(&given))?;
+                let (model, mac) = (take(&mut properties, "model"), take(&mut properties, "mac"));
+                let id = take(&mut properties, "id")
+                    .unwrap_or_else(|| format!("heddle-net{}", self.netdevs.len()));
+                properties.push(("id".into(), id.clone()));
+                self.netdev(&join(&properties))?;
                 self.card(&id, model, mac)
             }
             ("net", "nic") => {
-                if let Some(netdev) = take(&mut given, "netdev") {
-                    return self.card(&netdev, take(&mut given, "model"), take(&mut given, "macaddr"));
+                if let Some(netdev) = take(&mut properties, "netdev") {
+                    return self.card(
+                        &netdev,
+                        take(&mut properties, "model"),
+                        take(&mut properties, "macaddr"),
+                    );
                 }
-                self.old_nics.push(given.split_off(1));
+                self.legacy_nics.push(properties.split_off(1));
                 Ok(())
             }
             ("net", "user") => {
-                self.old_users.push(given.split_off(1));
+                self.legacy_users.push(properties.split_off(1));
                 Ok(())
             }
             _ => refuse(
@@ -73,48 +80,53 @@ impl Planner<'_> {
         }
     }
 
-    /// All of the old `-net` are on one hub: a card and the user's network.
-    pub(super) fn join_old_networks(&mut self) -> Result<(), Refused> {
-        let (nics, users) = (std::mem::take(&mut self.old_nics), std::mem::take(&mut self.old_users));
+    /// Converts the legacy `-net nic` and `-net user` options, which share one hub, into a single `-nic
+    /// user`.
+    pub(super) fn join_legacy_networks(&mut self) -> Result<(), Refused> {
+        let (nics, users) = (std::mem::take(&mut self.legacy_nics), std::mem::take(&mut self.legacy_users));
         if nics.is_empty() && users.is_empty() {
             return Ok(());
         }
         if nics.len() > 1 || users.len() > 1 {
-            return refuse("-net", "several cards on one hub are not recorded; use -nic user for each");
+            return refuse(
+                "-net",
+                "a hub with several cards or backends is not supported; use -nic user for each card",
+            );
         }
-        let mut given = vec![("user".to_string(), String::new())];
-        given.extend(users.into_iter().flatten().filter(|(key, _)| !["name", "id"].contains(&key.as_str())));
+        let mut properties = vec![("user".to_string(), String::new())];
+        properties
+            .extend(users.into_iter().flatten().filter(|(key, _)| !["name", "id"].contains(&key.as_str())));
         for (key, value) in nics.into_iter().flatten() {
             match key.as_str() {
-                "macaddr" => given.push(("mac".into(), value)),
-                "model" => given.push((key, value)),
+                "macaddr" => properties.push(("mac".into(), value)),
+                "model" => properties.push((key, value)),
                 _ => {}
             }
         }
-        self.nic("nic", &join(&given))
+        self.nic("nic", &join(&properties))
     }
 
-    /// The network of a line that names none.
+    /// Adds the default network for a command line that configures none.
     pub(super) fn default_network(&mut self) -> Result<(), Refused> {
-        if self.target.is_x86() || self.is_given() {
+        if self.target.is_x86() || self.is_machine_fixed() {
             return self.nic("nic", "user");
         }
         self.push("nic", "none");
-        self.plan.notes.push("the board has no network; -nic user gives it one".into());
+        self.plan.notes.push("the guest has no network; pass -nic user to add one".into());
         Ok(())
     }
 
-    /// The card of `-nic` or `-net nic`.
+    /// Adds the network card for a `-nic` or `-net nic` option.
     fn card(&mut self, netdev: &str, model: Option<String>, mac: Option<String>) -> Result<(), Refused> {
         self.has_net = true;
         let is_virt = self.plan.machine.starts_with("virt");
-        if !self.target.is_x86() && (self.is_given() || !is_virt) {
+        if !self.target.is_x86() && (self.is_machine_fixed() || !is_virt) {
             let has_virtio = is_virt || self.target.arch == "s390x";
             if model.as_ref().map_or(has_virtio, |model| model.starts_with("virtio")) && self.wants_tx_timer()
             {
                 self.push("global", "virtio-net-device.tx=timer");
             }
-            // Only the board knows its own card, and where that sits.
+            // Let the board create the card, because only the board knows its default model and address.
             self.push(
                 "net",
                 format!("nic,netdev={netdev}{}", options(&[("model", model), ("macaddr", mac)])),
@@ -130,12 +142,13 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// The PCs' own cards, e1000 and e1000e, stall in replays from a snapshot: new recordings get one that does not.
+    /// Returns the default network card model. QEMU's defaults for PCs, e1000 and e1000e, can stall a replay
+    /// from a snapshot, so new recordings use an rtl8139.
     fn default_card(&mut self) -> &'static str {
-        match (self.target.is_x86(), self.is_given(), self.plan.machine.contains("q35")) {
+        match (self.target.is_x86(), self.is_machine_fixed(), self.plan.machine.contains("q35")) {
             (true, false, _) => {
-                let why = "the network card is an rtl8139: QEMU's own default can stall in a replay from a snapshot";
-                self.plan.notes.push(why.into());
+                let note = "using an rtl8139 network card, because QEMU's default card can stall a replay from a snapshot";
+                self.plan.notes.push(note.into());
                 "rtl8139"
             }
             (true, true, true) => "e1000e",
@@ -144,11 +157,13 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a virtio-net that says nothing else gets `tx=timer`, which is said.
+    /// Returns whether virtio-net devices should default to `tx=timer`, and adds a note for the user if so.
     pub(super) fn wants_tx_timer(&mut self) -> bool {
         let wants = self.target.dialect == Dialect::Qemu7 && self.target.manner != Manner::Recorded;
         if wants {
-            self.plan.notes.push("virtio-net gets tx=timer: with tx=bh QEMU 7's replay hangs".into());
+            self.plan
+                .notes
+                .push("added tx=timer to virtio-net, because QEMU 7's replay hangs with tx=bh".into());
         }
         wants
     }

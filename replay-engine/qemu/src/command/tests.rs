@@ -1,4 +1,4 @@
-//! What becomes of command lines.
+//! Tests for converting command lines into plans.
 
 use super::*;
 use crate::allowlist::check;
@@ -7,13 +7,13 @@ use heddle_proto::QemuSpec;
 
 const X86: Target<'static> = Target { arch: "x86_64", dialect: Dialect::Qemu7, manner: Manner::Adapted };
 
-fn of(line: &str) -> Result<Plan, Refusals> {
+fn plan_x86(line: &str) -> Result<Plan, Refusals> {
     plan(&line.split_whitespace().map(String::from).collect::<Vec<_>>(), X86)
 }
 
 #[test]
-fn files_disks_and_networks_are_taken_over() {
-    let plan = of("-M pc -m 256 -nographic -kernel vmlinuz -append console=ttyS0 -drive file=d.img,if=virtio,format=raw \
+fn rewrites_files_disks_and_networks() {
+    let plan = plan_x86("-M pc -m 256 -nographic -kernel vmlinuz -append console=ttyS0 -drive file=d.img,if=virtio,format=raw \
                    -netdev user,id=n0 -device virtio-net-pci,netdev=n0 -icount 5")
     .unwrap();
     let line = plan.arguments.join(" ");
@@ -33,19 +33,19 @@ fn files_disks_and_networks_are_taken_over() {
         assert!(line.contains(part), "{part} in {line}");
     }
     assert!(
-        of("-device e1000,romfile= -M q35 -machine graphics=off")
+        plan_x86("-device e1000,romfile= -M q35 -machine graphics=off")
             .unwrap()
             .arguments
             .join(" ")
             .contains("romfile=")
     );
-    assert_eq!(of("-M q35 -machine graphics=off -machine accel=tcg").unwrap().machine, "q35");
-    assert!(!of("-nodefaults -display none").unwrap().arguments.join(" ").contains("netdev"));
-    assert!(of("").unwrap().arguments.join(" ").contains("rtl8139,netdev=heddle-net0"));
+    assert_eq!(plan_x86("-M q35 -machine graphics=off -machine accel=tcg").unwrap().machine, "q35");
+    assert!(!plan_x86("-nodefaults -display none").unwrap().arguments.join(" ").contains("netdev"));
+    assert!(plan_x86("").unwrap().arguments.join(" ").contains("rtl8139,netdev=heddle-net0"));
 }
 
 #[test]
-fn what_cannot_be_replayed_is_refused_by_name() {
+fn rejects_unreplayable_options_by_name() {
     for (line, name) in [
         ("-rtc base=localtime", "localtime"),
         ("-device vfio-pci,host=01:00.0", "vfio-pci"),
@@ -64,53 +64,54 @@ fn what_cannot_be_replayed_is_refused_by_name() {
         ("-chardev stdio,id=c,mux=on", "stdio"),
         ("-device virtconsole,chardev=c", "virtconsole"),
     ] {
-        let refused = of(line).unwrap_err();
+        let refused = plan_x86(line).unwrap_err();
         assert_eq!(refused.0.len(), 1, "{line}: {refused}");
         assert!(refused.0[0].what.contains(name), "{line}: {refused}");
         assert!(refused.0[0].why.len() > 10, "{line}: {refused}");
     }
 }
 
-/// Nothing has to be tried again and again, and what is not known takes nothing with it.
+/// The user sees all errors in one run, and an unknown flag does not consume the option after it.
 #[test]
-fn all_refusals_are_said_at_once() {
+fn reports_all_rejected_options_at_once() {
     let refused =
-        of("-no-such-flag -kernel k -nor-this 3 -incoming tcp:0:1 -s -m 64 -gdb tcp::1 -append").unwrap_err();
-    let said: Vec<&str> = refused.0.iter().map(|one| one.what.as_str()).collect();
-    assert_eq!(said, ["-no-such-flag", "-nor-this 3", "-incoming tcp:0:1", "-s", "-gdb", "-append"]);
+        plan_x86("-no-such-flag -kernel k -nor-this 3 -incoming tcp:0:1 -s -m 64 -gdb tcp::1 -append")
+            .unwrap_err();
+    let options: Vec<&str> = refused.0.iter().map(|one| one.what.as_str()).collect();
+    assert_eq!(options, ["-no-such-flag", "-nor-this 3", "-incoming tcp:0:1", "-s", "-gdb", "-append"]);
     assert_eq!(refused.to_string().lines().count(), 6);
-    // These show only once the whole line is read.
-    let late = of("-s -net nic -net nic -boot splash=f -k ../k").unwrap_err();
+    // These errors are detected only after the whole command line has been read.
+    let late = plan_x86("-s -net nic -net nic -boot splash=f -k ../k").unwrap_err();
     assert!(
         late.0.iter().map(|one| one.what.as_str()).eq(["-s", "-net", "-boot splash=f", "-k ../k"]),
         "{late}"
     );
 }
 
-/// A guest finds its devices, and calls its network card, as it does in plain QEMU.
+/// The guest must see the same device addresses and network interface names as under plain QEMU.
 #[test]
-fn devices_are_made_in_qemus_order() {
+fn creates_devices_in_qemu_order() {
     let devices = |line: &str| -> Vec<String> {
-        let taken = of(line).unwrap().arguments;
-        let pairs = taken.windows(2).filter(|pair| pair[0] == "-device");
+        let planned = plan_x86(line).unwrap().arguments;
+        let pairs = planned.windows(2).filter(|pair| pair[0] == "-device");
         pairs.map(|pair| pair[1].split(',').next().unwrap().to_string()).collect()
     };
     let line = "-drive file=d,if=virtio -device virtio-rng-pci -nic user,model=e1000";
     assert_eq!(devices(line), ["e1000", "virtio-rng-pci", "virtio-blk-pci"]);
     assert_eq!(devices("-drive file=d,if=virtio"), ["rtl8139", "virtio-blk-pci"]);
-    // With a saved state, the card that the state has.
-    let saved = of("-loadvm booted -drive file=d,if=virtio").unwrap();
+    // A guest that starts from a saved state keeps QEMU's default card, which that state contains.
+    let saved = plan_x86("-loadvm booted -drive file=d,if=virtio").unwrap();
     assert_eq!(saved.begin, Some(Begin::Snapshot("booted".into())));
     assert_eq!(devices("-loadvm booted -drive file=d,if=virtio"), ["e1000", "virtio-blk-pci"]);
-    let forwarded = of("-kernel k -nic user,hostfwd=tcp::1-:2").unwrap();
+    let forwarded = plan_x86("-kernel k -nic user,hostfwd=tcp::1-:2").unwrap();
     let live = forwarded.live_arguments();
     let different = forwarded.arguments.iter().zip(&live).filter(|(recorded, live)| recorded != live);
     assert!(different.map(|(_, live)| live.as_str()).eq(["user,hostfwd=tcp::1-:2,id=heddle-net0"]));
 }
 
-/// Most people's lines have some of these.
+/// These options are common in real command lines.
 #[test]
-fn what_is_recorded_otherwise_is_said_or_refused_if_that_is_wanted() {
+fn changed_options_are_noted_or_rejected_in_strict_mode() {
     for (line, becomes, without) in [
         ("-smp 4,sockets=2", "", "-smp"),
         ("-enable-kvm", "", "kvm"),
@@ -122,7 +123,7 @@ fn what_is_recorded_otherwise_is_said_or_refused_if_that_is_wanted() {
         ("-display gtk", "-display none", "gtk"),
         ("-monitor stdio", "-monitor none", "stdio"),
     ] {
-        let plan = of(line).unwrap();
+        let plan = plan_x86(line).unwrap();
         let recorded = plan.arguments.join(" ");
         assert!(recorded.contains(becomes) && !recorded.contains(without), "{line}: {recorded}");
         let option = line.split(' ').next().unwrap().replace("-M", "-machine");
@@ -133,10 +134,11 @@ fn what_is_recorded_otherwise_is_said_or_refused_if_that_is_wanted() {
     }
 }
 
-/// A line that records with plain QEMU: what is done for each disk and network anyway may stand in it.
+/// A command line written for QEMU's own record mode already has `blkreplay` and `filter-replay`, which must
+/// not be duplicated.
 #[test]
-fn a_line_with_record_and_replay_options_is_taken_for_what_it_means() {
-    let plan = of("-icount shift=7,rr=record,rrfile=old.log,rrsnapshot=init -drive file=d.qcow2,if=none,snapshot=on,id=below \
+fn accepts_qemu_record_replay_options() {
+    let plan = plan_x86("-icount shift=7,rr=record,rrfile=old.log,rrsnapshot=init -drive file=d.qcow2,if=none,snapshot=on,id=below \
                    -drive driver=blkreplay,if=none,image=below,id=disk -device ide-hd,drive=disk \
                    -netdev user,id=n -device rtl8139,netdev=n -object filter-replay,id=f,netdev=n")
     .unwrap();
@@ -152,10 +154,10 @@ fn a_line_with_record_and_replay_options_is_taken_for_what_it_means() {
     assert_eq!((plan.icount.as_str(), plan.disks.len()), ("shift=7,sleep=on", 1));
 }
 
-/// Ports, monitors and logs are there while the guest is recorded, and in no recording.
+/// Forwarded ports, monitors and log files apply while recording, but are not stored in the recording.
 #[test]
-fn what_is_the_hosts_is_live_alone() {
-    let plan = of("-netdev user,id=n,hostfwd=tcp::2222-:22 -device e1000,netdev=n -monitor unix:m,server,nowait \
+fn host_only_options_are_not_stored() {
+    let plan = plan_x86("-netdev user,id=n,hostfwd=tcp::2222-:22 -device e1000,netdev=n -monitor unix:m,server,nowait \
                    -serial chardev:c -chardev socket,id=c,path=s,server=on,wait=off -qmp tcp:127.0.0.1:4444,server \
                    -pidfile p -d int -D log -serial tcp::1234,server")
     .unwrap();
@@ -184,14 +186,14 @@ fn what_is_the_hosts_is_live_alone() {
     }
 }
 
-/// What is recorded of a line of this target's.
-fn on(arch: &str, line: &str) -> String {
+/// Plans `line` for the architecture `arch`, and returns the recorded arguments as one string.
+fn plan_for_arch(arch: &str, line: &str) -> String {
     let words: Vec<String> = line.split_whitespace().map(String::from).collect();
     plan(&words, Target { arch, ..X86 }).unwrap().arguments.join(" ")
 }
 
 #[test]
-fn a_card_is_on_the_network_that_it_names_and_a_board_makes_its_own() {
+fn attaches_network_cards_to_their_netdev() {
     for (arch, line, card) in [
         ("x86_64", "-netdev user,id=n -net nic,netdev=n,model=pcnet", "-device pcnet,netdev=n "),
         ("x86_64", "-nic user,id=n,model=pcnet", "-device pcnet,netdev=n "),
@@ -200,86 +202,93 @@ fn a_card_is_on_the_network_that_it_names_and_a_board_makes_its_own() {
         ("s390x", "-nic user,id=n", "-global virtio-net-device.tx=timer -net nic,netdev=n "),
         ("aarch64", "-M virt -loadvm booted", "-net nic,netdev=heddle-net0 "),
     ] {
-        let recorded = on(arch, line);
+        let recorded = plan_for_arch(arch, line);
         assert!(recorded.contains(card) && recorded.matches("-netdev").count() == 1, "{line}: {recorded}");
     }
-    let served = of("-nic user,tftp=boot").unwrap().live_arguments().join(" ");
+    let served = plan_x86("-nic user,tftp=boot").unwrap().live_arguments().join(" ");
     assert!(served.contains(&format!("tftp={}", absolute("boot"))), "{served}");
 }
 
 #[test]
-fn a_drive_is_to_the_guest_what_the_line_says() {
+fn preserves_guest_visible_drive_properties() {
     assert!(
-        on("x86_64", "-drive file=d,if=virtio,readonly=on,id=d").contains("image=d-image,id=d,readonly=on")
+        plan_for_arch("x86_64", "-drive file=d,if=virtio,readonly=on,id=d")
+            .contains("image=d-image,id=d,readonly=on")
     );
     for ide in ["-drive file=d,readonly=on", "-device ide-hd,drive=d -drive file=d,if=none,id=d,readonly=on"]
     {
-        assert!(!on("x86_64", ide).contains("readonly"), "{ide}");
+        assert!(!plan_for_arch("x86_64", ide).contains("readonly"), "{ide}");
     }
-    let over =
-        |upper| on("x86_64", &format!("-drive file=d,if=none,id=a -drive driver=blkreplay,image=a{upper}"));
+    let over = |upper| {
+        plan_for_arch("x86_64", &format!("-drive file=d,if=none,id=a -drive driver=blkreplay,image=a{upper}"))
+    };
     assert!(over(",if=virtio,id=b").contains("-device virtio-blk-pci,drive=b"));
     assert!(over("").contains("-device ide-hd,drive=a,"));
-    assert!(on("x86_64", "-drive file=f,if=pflash,readonly=on,index=1").contains("readonly=on,unit=1"));
+    assert!(
+        plan_for_arch("x86_64", "-drive file=f,if=pflash,readonly=on,index=1").contains("readonly=on,unit=1")
+    );
 }
 
 #[test]
-fn a_mips_timer_that_can_hang_is_told_of() {
-    let is_told = |dialect| {
+fn warns_about_mips_timer_hang() {
+    let has_warning = |dialect| {
         plan(&[], Target { arch: "mips64el", dialect, ..X86 }).unwrap().notes.contains(&MIPS_TIMER.into())
     };
-    assert!(is_told(Dialect::Qemu7) && !is_told(Dialect::Qemu10));
+    assert!(has_warning(Dialect::Qemu7) && !has_warning(Dialect::Qemu10));
 }
 
 #[test]
-fn a_drive_goes_where_the_board_has_it() {
-    assert!(on("arm", "-M versatilepb -hda d").contains("blkreplay,if=scsi,"));
-    assert!(on("x86_64", "-drive file=d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=0"));
-    assert!(on("x86_64", "-hda c -drive file=d").contains("drive=heddle-disk1,bus=ide.0,unit=1"));
-    assert!(on("x86_64", "-drive file=d,bus=1").contains("drive=heddle-disk0,bus=ide.1,unit=0"));
-    assert!(on("aarch64", "-drive file=d -M virt").contains("virtio-blk-pci,drive="));
-    assert!(on("x86_64", "-hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=1"));
-    assert!(on("x86_64", "-M q35 -hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.1,unit=0"));
-    assert!(on("aarch64", "-M virt -hda d").contains("virtio-blk-pci,drive="));
-    assert!(on("riscv64", "-M virt d").contains("virtio-blk-pci,drive="));
-    assert!(on("aarch64", "-M raspi3b -drive file=d").contains("blkreplay,if=sd,"));
-    assert!(!on("aarch64", "-M raspi3b -drive file=d,readonly=on").contains("readonly"));
+fn attaches_drives_to_default_bus_of_board() {
+    assert!(plan_for_arch("arm", "-M versatilepb -hda d").contains("blkreplay,if=scsi,"));
+    assert!(plan_for_arch("x86_64", "-drive file=d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=0"));
+    assert!(plan_for_arch("x86_64", "-hda c -drive file=d").contains("drive=heddle-disk1,bus=ide.0,unit=1"));
+    assert!(plan_for_arch("x86_64", "-drive file=d,bus=1").contains("drive=heddle-disk0,bus=ide.1,unit=0"));
+    assert!(plan_for_arch("aarch64", "-drive file=d -M virt").contains("virtio-blk-pci,drive="));
+    assert!(plan_for_arch("x86_64", "-hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.0,unit=1"));
+    assert!(plan_for_arch("x86_64", "-M q35 -hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.1,unit=0"));
+    assert!(plan_for_arch("aarch64", "-M virt -hda d").contains("virtio-blk-pci,drive="));
+    assert!(plan_for_arch("riscv64", "-M virt d").contains("virtio-blk-pci,drive="));
+    assert!(plan_for_arch("aarch64", "-M raspi3b -drive file=d").contains("blkreplay,if=sd,"));
+    assert!(!plan_for_arch("aarch64", "-M raspi3b -drive file=d,readonly=on").contains("readonly"));
     assert!(
-        on("ppc64", "-drive file=d,index=2")
+        plan_for_arch("ppc64", "-drive file=d,index=2")
             .contains("blkreplay,if=scsi,image=heddle-disk0-image,id=heddle-disk0,index=2")
     );
-    assert!(on("s390x", "-drive file=d").contains("virtio-blk-ccw,drive="));
-    assert!(on("x86_64", "-fda f").contains("blkreplay,if=floppy,"));
-    assert!(on("x86_64", "-pflash v").contains("file={disk:0},if=pflash,format=qcow2,cache=unsafe"));
-    let old = on("x86_64", "-net nic,model=rtl8139,macaddr=52:54:00:00:00:01 -net user");
+    assert!(plan_for_arch("s390x", "-drive file=d").contains("virtio-blk-ccw,drive="));
+    assert!(plan_for_arch("x86_64", "-fda f").contains("blkreplay,if=floppy,"));
+    assert!(
+        plan_for_arch("x86_64", "-pflash v").contains("file={disk:0},if=pflash,format=qcow2,cache=unsafe")
+    );
+    let old = plan_for_arch("x86_64", "-net nic,model=rtl8139,macaddr=52:54:00:00:00:01 -net user");
     assert!(old.contains("rtl8139,netdev=heddle-net0,mac=52:54:00:00:00:01"), "{old}");
 }
 
-/// Its recording is still of use: as a log, and up to there.
+/// The device is accepted with a warning, because the log is still useful and replays up to the device's
+/// first use.
 #[test]
-fn a_device_that_stops_replays_is_told_of() {
+fn warns_about_devices_that_stop_replay() {
     let words = ["-device", "nvme,serial=1,drive=d", "-device", "virtio-rng-pci"].map(String::from);
     let notes = plan(&words, X86).unwrap().notes.join("\n");
-    assert!(notes.contains("nvme") && notes.contains("virtio-blk-pci replays"), "{notes}");
+    assert!(notes.contains("nvme") && notes.contains("use virtio-blk-pci instead"), "{notes}");
     assert!(!notes.contains("rng"), "{notes}");
 }
 
-/// A log's own line can't have another guest; what is the host's may go.
+/// For an existing log, host-only options may be dropped, but the machine must not change.
 #[test]
-fn of_a_recorded_line_only_what_is_the_hosts_is_left_out() {
+fn existing_log_allows_dropping_only_host_options() {
     let recorded = |line: &str| {
         let words: Vec<String> = line.split_whitespace().map(String::from).collect();
         plan(&words, Target { manner: Manner::Recorded, ..X86 })
     };
-    let taken = recorded("-snapshot -no-shutdown -display gtk -monitor stdio").unwrap();
-    assert_eq!(taken.notes.len(), 4, "{:?}", taken.notes);
+    let planned = recorded("-snapshot -no-shutdown -display gtk -monitor stdio").unwrap();
+    assert_eq!(planned.notes.len(), 4, "{:?}", planned.notes);
     for refused in ["-smp 2", "-cpu host"] {
         assert!(recorded(refused).is_err(), "{refused}");
     }
 }
 
 #[test]
-fn a_recorded_command_line_is_filled_in_for_a_run() {
+fn expands_placeholders_and_isolates_networks() {
     let spec = |line: &str| QemuSpec {
         version: "7.2.22".into(),
         program: "qemu-system-x86_64".into(),
@@ -293,22 +302,23 @@ fn a_recorded_command_line_is_filled_in_for_a_run() {
         roles: heddle_proto::qemu::RoleSource::Tap,
         memory_bytes: 1 << 20,
     };
-    let good = of("-M q35 -kernel k -initrd i -drive file=d,if=virtio -serial file:x -nic user -append a=/b")
-        .unwrap();
+    let good =
+        plan_x86("-M q35 -kernel k -initrd i -drive file=d,if=virtio -serial file:x -nic user -append a=/b")
+            .unwrap();
     check(&spec(&good.arguments.join(" ")).arguments).unwrap();
     let files = [PathBuf::from("/s/f0")];
     let line =
         arguments(&spec("-kernel {file:0} -serial file:{scratch}/s"), &files, &[], "/s".as_ref()).unwrap();
     assert_eq!(line, ["-kernel", "/s/f0", "-serial", "file:/s/s"]);
     assert!(arguments(&spec("-kernel {file:1}"), &files, &[], "/s".as_ref()).is_err());
-    // A replay's network is cut off from the host's, whatever was recorded.
+    // A replay's network is isolated from the host, regardless of the recorded `restrict` value.
     let line = "-netdev user,restrict=off,id=n -device e1000,netdev=n";
     let line = isolated(line.split_whitespace().map(String::from).collect());
     assert_eq!(line, ["-netdev", "user,id=n,restrict=on", "-device", "e1000,netdev=n"]);
 }
 
 #[test]
-fn a_pseries_has_usb_only_where_it_is_wanted() {
+fn pseries_has_usb_only_on_request() {
     let is_off = |line: &str, manner| {
         let line = Vec::from_iter(line.split(' ').map(String::from));
         plan(&line, Target { arch: "ppc64", manner, ..X86 }).unwrap().arguments.contains(&"usb=off".into())

@@ -1,10 +1,10 @@
-//! Properties of the log's decoder and encoder.
+//! Tests for the log decoder and encoder.
 
 use super::*;
 use heddle_proto::Role;
 use proptest::prelude::*;
 
-/// All of a log's events, fed in pieces of `step` bytes.
+/// Decodes a whole log, passing it to the decoder `step` bytes at a time.
 fn decode(bytes: &[u8], step: usize) -> Vec<Located> {
     let mut decoder = Decoder::new(Dialect::Qemu7, HEADER_BYTES, 0);
     let mut found = vec![];
@@ -24,7 +24,7 @@ fn encode_all(located: &[Located]) -> Vec<u8> {
     out
 }
 
-/// A record of each kind, with random contents.
+/// Generates one record of a random kind with random contents.
 fn record() -> impl Strategy<Value = Vec<u8>> {
     let array = || {
         proptest::collection::vec(any::<u8>(), 0..20).prop_map(|data| {
@@ -63,7 +63,7 @@ fn record() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn a_log_whole_or_cut_is_encoded_as_it_was(
+    fn complete_and_truncated_logs_round_trip(
         records in proptest::collection::vec(record(), 0..60), step in 1usize..64, cut in any::<prop::sample::Index>(),
     ) {
         let log = records.concat();
@@ -76,25 +76,25 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_kept(bytes in proptest::collection::vec(any::<u8>(), 0..400), step in 1usize..64) {
+    fn arbitrary_bytes_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..400), step in 1usize..64) {
         prop_assert_eq!(encode_all(&decode(&bytes, step)), bytes);
     }
 }
 
 #[test]
-fn an_unknown_kind_and_all_behind_it_is_raw() {
+fn log_is_raw_from_first_unknown_record() {
     let mut log = vec![0, 0, 0, 0, 9, 0x25, 0x63, 0x25];
     let located = decode(&log, 3);
     assert_eq!(located.len(), 2);
     assert_eq!((located[0].icount, &located[0].body), (9, &Body::Checkpoint(CheckpointKind::Init)));
     assert_eq!(located[1].body, Body::Qemu(QemuEvent::Raw { data: vec![0x63, 0x25] }));
-    // A length beyond any bound is not waited for.
+    // The decoder must not wait for the contents of an array whose length exceeds the limit.
     log = vec![0x17, 0xff, 0xff, 0xff, 0xff];
     assert!(matches!(decode(&log, 1)[0].body, Body::Qemu(QemuEvent::Raw { .. })));
 }
 
 #[test]
-fn touch_exists_in_the_later_dialect_alone() {
+fn touch_input_requires_newer_dialect() {
     let log = [vec![5, 0, 0, 0, 4], vec![7; 32], vec![6]].concat();
     for (dialect, events) in Dialect::ALL.into_iter().zip([1, 2, 2, 2]) {
         let mut decoder = Decoder::new(dialect, HEADER_BYTES, 0);
@@ -103,9 +103,9 @@ fn touch_exists_in_the_later_dialect_alone() {
     }
 }
 
-/// By QEMU's sources: no release of 11 can be had to test them with.
+/// These layouts come from QEMU's source code, because no QEMU 11 release is available to test with.
 #[test]
-fn sound_and_keys_of_qemu_11_have_their_own_layouts() {
+fn decodes_qemu_11_audio_and_key_layouts() {
     let key = [vec![5, 0, 0, 0, 0], 30u32.to_be_bytes().to_vec(), vec![1, 6]].concat();
     let sound = [vec![0x1A], vec![0; 8], vec![6]].concat();
     for (dialect, log) in
@@ -121,7 +121,7 @@ fn sound_and_keys_of_qemu_11_have_their_own_layouts() {
 }
 
 #[test]
-fn a_version_tells_the_dialect_and_a_development_build_has_none() {
+fn maps_release_versions_to_dialects() {
     for (version, dialect) in [
         ("7.2.22", Some(Dialect::Qemu7)),
         ("8.0.0", Some(Dialect::Qemu7)),

@@ -1,4 +1,4 @@
-//! Putting a state together again.
+//! Reassembles a VM state from its RAM pages and its other sections.
 
 use super::{PAGE, VmStateError, page_size};
 use serde_json::Value;
@@ -6,26 +6,30 @@ use serde_json::Value;
 /// A VM state without its RAM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WithoutRam {
-    /// Magic, machine type, and sections before RAM.
+    /// The magic number, the machine type and the sections that precede RAM.
     pub head: Vec<u8>,
-    /// RAM's section id, name, instance and version.
+    /// The id, name, instance and version of the RAM section.
     pub ram_header: Vec<u8>,
-    /// The other sections, and the end of sections.
+    /// The remaining sections and the end-of-sections marker.
     pub rest: Vec<u8>,
-    /// The description, with what is behind it.
+    /// The JSON description and any bytes that follow it.
     pub description: Vec<u8>,
 }
 
-/// Puts a state together: `page` gives a page's bytes by block and index, `None` for zeros.
-/// Zero pages are said, too: a ROM is not zero when QEMU starts.
+/// Appends a complete VM state to `out`. `page` returns the contents of a page, given its RAM block and page
+/// index, or `None` for a page of zeros.
+///
+/// Zero pages are written explicitly, because ROMs are not zero when QEMU starts.
 pub fn assemble<'p>(
     out: &mut Vec<u8>,
     parts: &WithoutRam,
     ram: &[(String, u64)],
     page: impl Fn(usize, usize) -> Option<&'p [u8]>,
 ) -> Result<(), VmStateError> {
-    let id =
-        parts.ram_header.get(..4).ok_or(VmStateError::Malformed { at: 0, what: "RAM's header".into() })?;
+    let id = parts
+        .ram_header
+        .get(..4)
+        .ok_or(VmStateError::Malformed { at: 0, reason: "the RAM section header is truncated".into() })?;
     let footer = |out: &mut Vec<u8>| {
         out.push(0x7e);
         out.extend_from_slice(id);
@@ -46,7 +50,7 @@ pub fn assemble<'p>(
     let size = page_size_of(&parts.description)?;
     for (block, (name, bytes)) in ram.iter().enumerate() {
         for address in (0..*bytes).step_by(size) {
-            // Of the target's page: a part of a stored one, or several.
+            // A target page may be a fraction of a stored page, or span several stored pages.
             let first = address as usize / PAGE;
             let stored: Vec<Option<&[u8]>> =
                 (first..first + size.div_ceil(PAGE)).map(|at| page(block, at)).collect();
@@ -81,10 +85,11 @@ pub(super) fn put_name(out: &mut Vec<u8>, name: &str) {
     out.extend_from_slice(name);
 }
 
-/// Of the target's pages, which the description begins with telling.
+/// Returns the target's page size from the JSON description.
 fn page_size_of(description: &[u8]) -> Result<usize, VmStateError> {
     let json = description.get(5..).unwrap_or_default();
     let parsed = serde_json::Deserializer::from_slice(json).into_iter::<Value>().next();
-    let malformed = || VmStateError::Malformed { at: 0, what: "the description's size of a page".into() };
+    let malformed =
+        || VmStateError::Malformed { at: 0, reason: "the description has an invalid page size".into() };
     page_size(&parsed.and_then(Result::ok).unwrap_or_default()).ok_or_else(malformed)
 }

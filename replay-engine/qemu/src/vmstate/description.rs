@@ -1,15 +1,17 @@
-//! The description at a state's end: the size of its pages, and the fields of its devices.
+//! Parses the JSON description at the end of a VM state, which gives the page size and the fields of each
+//! device.
 
 use super::{PAGE, VmStateError};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The target's pages, as QEMU has them: 256 bytes on AVR, 1 KiB on old ARMs, 8 KiB on Alpha and OpenRISC.
+/// The supported target page sizes. For example, QEMU uses 256 bytes on AVR, 1 KiB on old ARM CPUs, and 8 KiB
+/// on Alpha and OpenRISC.
 const TARGET_PAGES: std::ops::RangeInclusive<usize> = 1 << 8..=1 << 16;
 
 type Devices = BTreeMap<(String, u32), Value>;
 
-/// What a state says of itself at its end.
+/// The parsed description of a VM state.
 pub(super) struct Description {
     pub(super) at: usize,
     pub(super) devices: Devices,
@@ -17,15 +19,15 @@ pub(super) struct Description {
     pub(super) configuration: Value,
 }
 
-/// Bytes of the target's pages, by a description.
+/// Returns the target page size in bytes from the description `json`, or `None` if the size is not supported.
 pub(super) fn page_size(json: &Value) -> Option<usize> {
     let size = json["page_size"].as_u64().map_or(PAGE, |size| size as usize);
     (size.is_power_of_two() && TARGET_PAGES.contains(&size)).then_some(size)
 }
 
 pub(super) fn description(bytes: &[u8]) -> Result<Description, VmStateError> {
-    let malformed = |at, what: &str| VmStateError::Malformed { at, what: what.into() };
-    // It is the last thing, padded at most to the container's cluster.
+    let malformed = |at, reason: &str| VmStateError::Malformed { at, reason: reason.into() };
+    // The description comes last, followed at most by padding to the cluster size of the containing image.
     let from = bytes.len().saturating_sub(16 << 20);
     let starts = [&b"{\"configuration\""[..], b"{\"page_size\"", b"{\"devices\""];
     for start in starts {
@@ -39,10 +41,11 @@ pub(super) fn description(bytes: &[u8]) -> Result<Description, VmStateError> {
             continue;
         }
         let mut json: Value = serde_json::from_slice(&bytes[at..at + length])
-            .map_err(|error| malformed(at, &format!("the description does not parse: {error}")))?;
+            .map_err(|error| malformed(at, &format!("cannot parse the description: {error}")))?;
         let page_size =
-            page_size(&json).ok_or_else(|| malformed(at, "its pages have a size that none has"))?;
-        let devices = json["devices"].as_array().ok_or_else(|| malformed(at, "it describes no devices"))?;
+            page_size(&json).ok_or_else(|| malformed(at, "the description has an invalid page size"))?;
+        let devices =
+            json["devices"].as_array().ok_or_else(|| malformed(at, "the description has no device list"))?;
         let devices = devices
             .iter()
             .map(|device| {
@@ -57,5 +60,5 @@ pub(super) fn description(bytes: &[u8]) -> Result<Description, VmStateError> {
             configuration: json["configuration"].take(),
         });
     }
-    Err(malformed(bytes.len(), "there is no description at its end"))
+    Err(malformed(bytes.len(), "the JSON description at the end is missing"))
 }

@@ -1,10 +1,10 @@
-//! States are put together and taken apart again, and damaged ones are refused.
+//! Tests for assembling and parsing VM states, including corrupt ones.
 
 use super::assemble::put_name;
 use super::*;
 use proptest::prelude::*;
 
-/// A state of two RAM blocks and one device, as QEMU writes them.
+/// Builds a state with two RAM blocks and one device, in QEMU's format.
 fn state(timer: u64, offset: u64) -> Vec<u8> {
     let section = |id: u32, name: &str| {
         let mut out = vec![0x04];
@@ -40,9 +40,10 @@ fn state(timer: u64, offset: u64) -> Vec<u8> {
     out
 }
 
-/// Old ARMs have pages of 1 KiB, Alpha and OpenRISC of 8; an ARM says so behind its machine type, too.
+/// Old ARM CPUs have 1 KiB pages, and Alpha and OpenRISC have 8 KiB pages. ARM also writes its page size
+/// after the machine type.
 #[test]
-fn pages_of_any_target_are_stored_as_ours() {
+fn converts_any_target_page_size_to_4_kib() {
     for size in [1024u32, 4096, 8192] {
         let (plain, name) = (state(5, 77), "configuration/target-page-bits");
         let parsed = VmState::parse(&plain).unwrap();
@@ -61,9 +62,9 @@ fn pages_of_any_target_are_stored_as_ours() {
         parts.description = [&[6][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
         let page: Vec<u8> = (0..PAGE).map(|at| (at / 1000) as u8).collect();
         let ram = [("pc.ram".to_string(), 4 * PAGE as u64), ("pc.rom".to_string(), 2 * PAGE as u64)];
-        let of = |block: usize, index: usize| (block == 0 && index == 2).then_some(&page[..]);
+        let page_at = |block: usize, index: usize| (block == 0 && index == 2).then_some(&page[..]);
         let mut bytes = vec![];
-        assemble(&mut bytes, &parts, &ram, of).unwrap();
+        assemble(&mut bytes, &parts, &ram, page_at).unwrap();
         let state = VmState::parse(&bytes).unwrap();
         assert_eq!(state.page(0, 2), Some(&page[..]), "{size}");
         assert!([0, 1].iter().all(|index| state.page(0, *index).is_none_or(|page| page == [0; PAGE])));
@@ -74,9 +75,10 @@ fn pages_of_any_target_are_stored_as_ours() {
     }
 }
 
-/// QEMU saves an s390x guest's storage attributes in as many pieces as it has time for, most of them empty.
+/// QEMU saves s390x storage attributes in a number of pieces that depends on timing, and most pieces are
+/// empty.
 #[test]
-fn storage_attributes_are_the_same_whatever_their_pieces_are() {
+fn storage_attributes_digest_ignores_piece_boundaries() {
     let with = |pieces: &[&[u8]]| {
         let plain = state(5, 77);
         let parsed = VmState::parse(&plain).unwrap();
@@ -105,9 +107,9 @@ fn storage_attributes_are_the_same_whatever_their_pieces_are() {
     assert_ne!(once, with(&[&end, &end, &done]));
 }
 
-/// QEMU counts in a pseries guest's memory how often the host has let its CPU run.
+/// QEMU counts in a pseries guest's memory how often the host has scheduled the vCPU.
 #[test]
-fn a_pseries_dispatches_are_not_compared() {
+fn ignores_pseries_dispatch_count() {
     let with = |counter: u8, other: u8| {
         let plain = state(5, 77);
         let mut parts = VmState::parse(&plain).unwrap().without_ram();
@@ -115,7 +117,7 @@ fn a_pseries_dispatches_are_not_compared() {
         let text =
             text.replace("\"name\":\"timer\"", "\"name\":\"spapr_cpu\"").replace("icount", "vpa/vpa_addr");
         parts.description = [&[6][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
-        // The same device by another name, whose first field is where the guest wants to be told.
+        // Rename the timer device to `spapr_cpu`, and make its first field the address of the VPA.
         let (name, rest) = (b"\x05timer", parts.rest);
         let at = rest.windows(name.len()).position(|here| here == name).unwrap();
         parts.rest = [&rest[..at], b"\x09spapr_cpu", &rest[at + name.len()..]].concat();
@@ -133,9 +135,9 @@ fn a_pseries_dispatches_are_not_compared() {
     assert_ne!(with(1, 7), with(1, 8));
 }
 
-/// QEMU 7's s390_css has 256 pointers to what it says is one byte each, and one of them has more.
+/// QEMU 7 describes each of the 256 pointers in `s390_css` as one byte, although one of them is longer.
 #[test]
-fn a_device_that_is_described_wrongly_is_one_field() {
+fn wrongly_described_device_becomes_one_field() {
     let plain = state(5, 77);
     let parsed = VmState::parse(&plain).unwrap();
     let mut parts = parsed.without_ram();
@@ -151,9 +153,9 @@ fn a_device_that_is_described_wrongly_is_one_field() {
     assert_eq!(state.field("timer.0#0"), Some(&data[..]));
 }
 
-/// QEMU saves a pseries' hash table in as many pieces as it has time for.
+/// QEMU saves a pseries hashed page table in a number of pieces that depends on timing.
 #[test]
-fn a_hash_table_is_the_same_whatever_its_pieces_are() {
+fn hash_table_digest_ignores_piece_boundaries() {
     let piece = |kind: u8, data: &[u8]| {
         let mut out = vec![kind, 0, 0, 0, 9];
         if kind == 1 {
@@ -187,7 +189,7 @@ fn a_hash_table_is_the_same_whatever_its_pieces_are() {
 }
 
 #[test]
-fn a_state_is_taken_apart_as_it_was_put_together() {
+fn state_round_trips() {
     let bytes = state(5, 77);
     let state = VmState::parse(&bytes).unwrap();
     assert_eq!(state.ram.iter().map(|block| block.pages.len()).collect::<Vec<_>>(), [3, 1]);
@@ -203,9 +205,9 @@ fn a_state_is_taken_apart_as_it_was_put_together() {
     assert_eq!(again, bytes);
 }
 
-/// QEMU 10 puts a command between RAM's parts and RAM's end.
+/// QEMU 10 writes a command just before the last RAM section.
 #[test]
-fn a_command_goes_behind_ram() {
+fn moves_command_after_ram() {
     let bytes = state(5, 77);
     let end = [0, 0, 0, 0, 0, 0, 0, 0x10, 0x7e, 0, 0, 0, 1];
     let ends: Vec<usize> = (0..bytes.len()).filter(|at| bytes[..*at].ends_with(&end)).collect();
@@ -221,30 +223,32 @@ fn a_command_goes_behind_ram() {
     let mut again = vec![];
     let ram: Vec<(String, u64)> = parsed.ram.iter().map(|block| (block.name.clone(), block.bytes)).collect();
     assemble(&mut again, &parsed.without_ram(), &ram, |block, page| parsed.page(block, page)).unwrap();
-    assert!(again == with_command(ends[1]), "it goes behind RAM's last section");
+    assert!(again == with_command(ends[1]), "the command must follow the last RAM section");
     with.truncate(ends[0] + 5);
     assert!(VmState::parse(&with).is_err());
 }
 
 #[test]
-fn what_is_left_out_does_not_change_a_digest() {
+fn excluded_fields_do_not_affect_digest() {
     let leaves = |timer, offset| VmState::parse(&state(timer, offset)).unwrap().leaves();
     assert_eq!(leaves(5, 77), leaves(5, 78));
     assert_ne!(leaves(5, 77), leaves(6, 77));
-    assert!(is_left_out("0000:00:01.1/ide.0#bmdma[1]/migration_retry_nsector"));
-    assert!(!is_left_out("0000:00:01.1/ide.0#bmdma[1]/status"));
+    assert!(is_excluded("0000:00:01.1/ide.0#bmdma[1]/migration_retry_nsector"));
+    assert!(!is_excluded("0000:00:01.1/ide.0#bmdma[1]/status"));
 }
 
-/// Where a stop falls decides whether a vCPU has looked at its interrupt; a replay's always has.
+/// A recording may be stopped before or after the vCPU notices an interrupt, but in a replay the vCPU has
+/// always noticed it.
 #[test]
-fn a_halted_cpu_with_an_interrupt_waiting_counts_as_woken() {
+fn halted_cpu_with_pending_interrupt_counts_as_running() {
     let bytes = state(5, 77);
-    let leaves = |halted: usize, asked: usize| {
+    let leaves = |halted: usize, pending: usize| {
         let mut state = VmState::parse(&bytes).unwrap();
-        // Bytes that are there: the number 5, whose others are zeros.
+        // Point the new fields at existing bytes: the icount field ends in a 5 (true), preceded by zeros
+        // (false).
         let five = state.fields["timer.0#icount"].end - 1;
         state.fields.insert("cpu_common.0#halted".into(), five - halted..five - halted + 1);
-        state.fields.insert("cpu_common.0#interrupt_request".into(), five - asked..five - asked + 1);
+        state.fields.insert("cpu_common.0#interrupt_request".into(), five - pending..five - pending + 1);
         state.leaves()
     };
     let (yes, no) = (0, 1);
@@ -255,7 +259,7 @@ fn a_halted_cpu_with_an_interrupt_waiting_counts_as_woken() {
 
 proptest! {
     #[test]
-    fn a_damaged_state_is_an_error_or_another_state(at in any::<prop::sample::Index>(), bit in 0u8..8, cut in any::<prop::sample::Index>()) {
+    fn corrupt_state_does_not_panic_and_truncated_state_is_rejected(at in any::<prop::sample::Index>(), bit in 0u8..8, cut in any::<prop::sample::Index>()) {
         let mut bytes = state(5, 77);
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
@@ -265,8 +269,8 @@ proptest! {
     }
 }
 
-/// A state whose devices have these fields, each a number.
-fn of_devices(devices: &[(&str, &[(&str, u64)])]) -> WithoutRam {
+/// Builds a state with the given devices, whose fields are all 64-bit numbers.
+fn state_with_devices(devices: &[(&str, &[(&str, u64)])]) -> WithoutRam {
     let (mut rest, mut described) = (vec![], vec![]);
     for ((name, fields), id) in devices.iter().zip(2..) {
         rest.extend([4, 0, 0, 0, id]);
@@ -285,13 +289,13 @@ fn of_devices(devices: &[(&str, &[(&str, u64)])]) -> WithoutRam {
 }
 
 #[test]
-fn what_loading_changes_is_undone_beforehand() {
-    let server = |msr| of_devices(&[("cpu", &[("env.msr", msr), ("slb/env.slb", 0)])]);
+fn compensates_for_changes_made_by_loading() {
+    let server = |msr| state_with_devices(&[("cpu", &[("env.msr", msr), ("slb/env.slb", 0)])]);
     assert_eq!(server(0x3000).for_loading("10.0.2"), Ok(server(0x2000)));
     assert_eq!(server(0x2000).for_loading("10.0.2"), Ok(server(0x3000)));
     let cpu = ("cpu", &[("env.msr", 0x3000)][..]);
-    let keys = |data| of_devices(&[cpu, ("s390-skeys", &[("data", data)])]);
-    assert_eq!(keys(1).for_loading("10.0.2").unwrap().rest, of_devices(&[cpu]).rest);
+    let keys = |data| state_with_devices(&[cpu, ("s390-skeys", &[("data", data)])]);
+    assert_eq!(keys(1).for_loading("10.0.2").unwrap().rest, state_with_devices(&[cpu]).rest);
     for (same, version) in [(server(0x3000), "7.2.0"), (server(1 << 60), "10.0.2"), (keys(2), "10.0.2")] {
         assert_eq!(same.clone().for_loading(version), Ok(same));
     }

@@ -1,25 +1,27 @@
-//! Sections that the description leaves out: QEMU saves them while a guest may still run, in as many pieces
-//! as it has time for. Their bytes are stored as they are; what a digest sees of them must not depend on the pieces.
+//! Parses the sections that the JSON description omits.
+//!
+//! QEMU saves these sections iteratively, in a number of pieces that depends on timing. Their bytes are
+//! stored unchanged, but the digest must not depend on how they were split.
 
 use super::{END, FIELDS_MAX, Reader, VmState, VmStateError};
 use std::collections::BTreeMap;
 
-/// The hash table of a pseries' pages: an entry's number, and its bytes.
+/// A pseries hashed page table or a table of s390x storage attributes, as a map from entry index to contents.
 pub(super) type Table = BTreeMap<u32, [u8; ENTRY]>;
 
 const HASH_TABLE: &str = "spapr/htab";
 const ENTRY: usize = 16;
-/// What an s390x guest has said of its pages.
+/// The section with the attributes that an s390x guest has set on its pages.
 const ATTRIBUTES: &str = "s390-storage_attributes";
 const ATTRIBUTES_PAGE: u64 = 4096;
 const SUBSECTION: u8 = 0x05;
-/// Parts of the configuration, and their lengths.
+/// The known subsections of the configuration section, with their sizes in bytes.
 const CONFIGURATION: [(&str, usize); 2] = [("target-page-bits", 4), ("uuid", 16)];
-/// The first byte of a section's head.
+/// The valid values of a section's first byte.
 const KINDS: std::ops::RangeInclusive<u8> = 0..=8;
 
 impl<'a> VmState<'a> {
-    /// Reads the data of such a section.
+    /// Reads the data of a section that has no usable description.
     pub(super) fn undescribed(
         &mut self,
         r: &mut Reader<'a>,
@@ -33,7 +35,7 @@ impl<'a> VmState<'a> {
         if name == ATTRIBUTES {
             return self.attributes(r, format!("{name}.{instance}"));
         }
-        // Nobody says how long it is: it ends where a section can end.
+        // The length is unknown, so search for this section's footer followed by a valid section kind.
         let footer: Vec<u8> = [END].into_iter().chain(id.to_be_bytes()).collect();
         let rest = &r.bytes[r.at..];
         let is_end = |at: &usize| {
@@ -41,10 +43,10 @@ impl<'a> VmState<'a> {
                 && rest.get(at + footer.len()).is_some_and(|next| KINDS.contains(next))
         };
         let Some(length) = (0..rest.len()).find(is_end) else {
-            return r.error(format!("{name} {instance} has no end"));
+            return r.error(format!("section {name} (instance {instance}) has no footer"));
         };
         if self.fields.len() > FIELDS_MAX {
-            return r.error("more fields than a state can have");
+            return r.error("the state has too many fields");
         }
         let path = format!("{name}.{instance}#{}", self.fields.len());
         self.fields.insert(path, r.at..r.at + length);
@@ -52,7 +54,8 @@ impl<'a> VmState<'a> {
         Ok(())
     }
 
-    /// What QEMU 7 says behind the machine type, and not in its description.
+    /// Reads the configuration subsections that QEMU 7 writes after the machine type but omits from the
+    /// description.
     pub(super) fn undescribed_configuration(&mut self, r: &mut Reader<'a>) -> Result<(), VmStateError> {
         while r.bytes.get(r.at) == Some(&SUBSECTION) {
             r.u8()?;
@@ -61,7 +64,7 @@ impl<'a> VmState<'a> {
             let known =
                 CONFIGURATION.iter().find(|(known, _)| name.strip_prefix("configuration/") == Some(known));
             let Some((known, length)) = known else {
-                return r.error(format!("subsection {name} is not known"));
+                return r.error(format!("unknown subsection {name}"));
             };
             self.fields.insert(format!("configuration#{known}"), r.at..r.at + length);
             r.take(*length)?;
@@ -69,9 +72,12 @@ impl<'a> VmState<'a> {
         Ok(())
     }
 
+    /// Reads one piece of a pseries hashed page table.
+    ///
     /// ```text
-    /// u32 shift, of the first section; 0 of the others, -1 where there is no table
-    /// chunks: u32 first entry | u16 valid ones, with their bytes | u16 invalid ones behind them; all 0: the end
+    /// u32 shift in the first section, 0 in later sections, or -1 if there is no table
+    /// chunks: u32 first index | u16 valid entries | u16 invalid entries after them | the valid entries
+    /// end:    a chunk whose three numbers are 0
     /// ```
     fn hash_table(&mut self, r: &mut Reader<'a>, device: String) -> Result<(), VmStateError> {
         let table = self.tables.entry(device).or_default();
@@ -86,15 +92,19 @@ impl<'a> VmState<'a> {
             for entry in first..first.saturating_add(valid.into()) {
                 table.insert(entry, r.take(ENTRY)?.try_into().expect("16 bytes"));
             }
-            let behind = first.saturating_add(valid.into());
-            for entry in behind..behind.saturating_add(invalid.into()) {
+            let first_invalid = first.saturating_add(valid.into());
+            for entry in first_invalid..first_invalid.saturating_add(invalid.into()) {
                 table.remove(&entry);
             }
         }
     }
 
+    /// Reads one piece of the s390x storage attributes. The low bits of each u64 word give its meaning.
+    ///
     /// ```text
-    /// u64 first page's address | 2, u64 count, a byte for each page; 8: that was all; 1: the piece's end
+    /// 2   the high bits are the first page's address; a u64 count and one byte per page follow
+    /// 8   all attributes have been sent
+    /// 1   end of this piece
     /// ```
     fn attributes(&mut self, r: &mut Reader<'a>, device: String) -> Result<(), VmStateError> {
         let table = self.tables.entry(device).or_default();
@@ -109,7 +119,8 @@ impl<'a> VmState<'a> {
                     for (page, attribute) in (word / ATTRIBUTES_PAGE..).zip(pages) {
                         let mut entry = [0; ENTRY];
                         entry[0] = *attribute;
-                        // No page of a guest is behind so many; a page without attributes is in no table.
+                        // Guest page numbers always fit in 32 bits. Pages without attributes are omitted from
+                        // the table.
                         let page = page as u32;
                         if *attribute == 0 {
                             table.remove(&page)
@@ -118,20 +129,20 @@ impl<'a> VmState<'a> {
                         };
                     }
                 }
-                other => return r.error(format!("storage attributes' flags {other:#x} are not known")),
+                other => return r.error(format!("unknown storage attribute flags {other:#x}")),
             }
         }
     }
 
-    /// Makes a field of each table, once all its pieces are there.
+    /// Converts each table into one field, after all its pieces have been read.
     pub(super) fn put_tables(&mut self) {
         for (device, table) in std::mem::take(&mut self.tables) {
-            let from = self.bytes.len() + self.made.len();
+            let from = self.bytes.len() + self.assembled.len();
             for (entry, bytes) in table {
-                self.made.extend_from_slice(&entry.to_be_bytes());
-                self.made.extend_from_slice(&bytes);
+                self.assembled.extend_from_slice(&entry.to_be_bytes());
+                self.assembled.extend_from_slice(&bytes);
             }
-            self.fields.insert(format!("{device}#table"), from..self.bytes.len() + self.made.len());
+            self.fields.insert(format!("{device}#table"), from..self.bytes.len() + self.assembled.len());
         }
     }
 }
