@@ -10,11 +10,13 @@
 //! N and taken any pending interrupt. The pc then points to the instruction that runs next, which is what a
 //! user expects to see when single-stepping.
 
+mod error;
 pub mod registers;
 mod session;
 mod snapshot_cache;
 
 pub use crate::machine::lookout::{AccessKind, Found, Watchpoint};
+pub use error::SessionError;
 pub use session::{Session, Stop};
 
 use crate::emulator::Emulator;

@@ -1,7 +1,7 @@
 //! A debug session, which moves one replay forwards and backwards.
 
 use super::snapshot_cache::SnapshotCache;
-use super::{Found, Origin, Points};
+use super::{Found, Origin, Points, SessionError};
 use crate::emulator::{Emulator, Step};
 use crate::machine::Machine;
 use crate::machine::lookout::{Lookout, Search};
@@ -44,14 +44,14 @@ pub struct Session {
 
 impl Session {
     /// Opens a session at the start of the recording.
-    pub fn new(origin: Box<dyn Origin>) -> Result<Session, String> {
+    pub fn new(origin: Box<dyn Origin>) -> Result<Session, SessionError> {
         Session::with_spacing(origin, SPACING)
     }
 
     /// Opens a session that caches a snapshot every `spacing` instructions.
-    pub fn with_spacing(mut origin: Box<dyn Origin>, spacing: u64) -> Result<Session, String> {
+    pub fn with_spacing(mut origin: Box<dyn Origin>, spacing: u64) -> Result<Session, SessionError> {
         assert!(spacing > 0, "the snapshot spacing must be positive");
-        let emulator = origin.emulator(Position::default())?;
+        let emulator = origin.emulator(Position::default()).map_err(SessionError::Start)?;
         let mut snapshots = origin.snapshots();
         snapshots.sort_unstable();
         let first_snapshot = snapshots.first().copied().filter(|_| origin.is_tail());
@@ -127,7 +127,7 @@ impl Session {
     }
 
     /// Moves to `icount`, without processing the log's events at that icount.
-    pub fn goto(&mut self, icount: u64) -> Result<Stop, String> {
+    pub fn goto(&mut self, icount: u64) -> Result<Stop, SessionError> {
         let icount = icount.max(self.first_icount);
         let here = self.icount();
         let is_ahead = here < icount || (here == icount && !self.is_settled);
@@ -156,6 +156,7 @@ impl Session {
     ///
     /// If the very next instruction accesses watched memory, the session does not move. To get past a
     /// reported access, the caller must step one instruction with that watchpoint removed.
+    // TEMPORARY: returns `String` until the gdb stub accepts `SessionError`.
     pub fn run_forward(&mut self, to: u64, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
         if !self.points.is_empty() {
             self.start_search(Search::First(self.icount()));
@@ -163,7 +164,7 @@ impl Session {
         let stop = self.advance(to, is_interrupted);
         self.end_search();
         self.settle();
-        stop
+        Ok(stop?)
     }
 
     /// Runs backwards to icount `to`, and leaves the session settled. Stops early at the last breakpoint
@@ -173,7 +174,7 @@ impl Session {
         &mut self,
         to: u64,
         is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, String> {
+    ) -> Result<Stop, SessionError> {
         let to = to.max(self.first_icount);
         // Everything from `end` onwards has been searched without a hit. The search window doubles in each
         // iteration, because each iteration costs a restore.
@@ -209,13 +210,15 @@ impl Session {
         recorded.max(self.cache.nearest(icount))
     }
 
-    fn restore(&mut self, snapshot: Option<(Position, Hash)>) -> Result<(), String> {
+    fn restore(&mut self, snapshot: Option<(Position, Hash)>) -> Result<(), SessionError> {
         let from = snapshot.map_or_else(Position::default, |(position, _)| position);
-        let mut emulator = self.origin.emulator(from)?;
+        let mut emulator = self.origin.emulator(from).map_err(SessionError::Start)?;
         if let Some((_, root)) = snapshot {
-            let found = emulator.restore(root, &mut self.cache.source(&mut *self.origin))?;
+            let found = emulator
+                .restore(root, &mut self.cache.source(&mut *self.origin))
+                .map_err(|reason| SessionError::Restore { position: from, reason })?;
             if found != from {
-                return Err(format!("the snapshot stands at {found}, not at {from}"));
+                return Err(SessionError::WrongPosition { expected: from, found });
             }
         }
         self.cache.set_base(from.icount);
@@ -226,7 +229,7 @@ impl Session {
 
     /// Replays to icount `to` or until a breakpoint or watchpoint stops the vCPU, and caches snapshots at
     /// regular intervals.
-    fn advance(&mut self, to: u64, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
+    fn advance(&mut self, to: u64, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, SessionError> {
         while self.icount() < to {
             if self.emulator.has_ended() {
                 return Ok(Stop::End);
@@ -256,14 +259,14 @@ impl Session {
 
     /// Caches a snapshot of the current state, unless the recording or the cache already has one at this
     /// icount.
-    fn cache_snapshot(&mut self) -> Result<(), String> {
+    fn cache_snapshot(&mut self) -> Result<(), SessionError> {
         let icount = self.icount();
         let is_recorded = self.snapshots.iter().any(|(position, _)| position.icount == icount);
         if is_recorded || self.cache.contains(icount) {
             return Ok(());
         }
         let snapshot = self.emulator.snapshot();
-        self.cache.insert(snapshot, &mut *self.origin)
+        self.cache.insert(snapshot, &mut *self.origin).map_err(SessionError::Cache)
     }
 
     fn start_search(&mut self, search: Search) {
