@@ -1,22 +1,22 @@
-//! The coordinator: cuts recordings into spans, leases them to nodes, gathers
-//! verdicts, hunts divergences, and cuts recordings whose recorder has died.
+//! The coordinator splits recordings into spans, leases them to nodes, collects the verdicts and hunts divergences.
+//! It also truncates recordings whose recorder has died. It does not know how a replay works.
 //!
-//! [`plan`], [`scheduler`] and [`hunt`] are pure; [`service`] keeps their state in
-//! the store's meta rows, written before anything is answered. How a replay works
-//! this crate does not know.
+//! | module | job | may import |
+//! |---|---|---|
+//! | [`work`] | jobs, batches and their tasks | nothing |
+//! | [`schedule`] | decides which node runs which task | `work` |
+//! | [`service`] | the gRPC service; stores each change before it replies | all of the above |
+//!
+//! Only [`service`] does I/O or reads a clock.
 #![forbid(unsafe_code)]
 
-pub mod batch;
-mod doubt;
-pub mod ended;
-pub mod hunt;
-pub mod job;
-mod leadership;
-mod metrics;
-pub mod plan;
-pub mod recorders;
-pub mod scheduler;
+pub mod schedule;
 pub mod service;
-mod told;
+pub mod work;
 
 pub use service::{Coordinator, CoordinatorConfig, Keeps};
+
+// TEMPORARY: the old module paths, until the CLI and the tests use the new ones.
+pub use schedule as scheduler;
+pub use service::ended;
+pub use work::{batch, hunt, job};

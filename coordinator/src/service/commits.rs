@@ -1,9 +1,9 @@
 //! Writes what has changed, in groups: while one is on its way to the store's disks, the next gathers.
 
-use crate::batch::{self, ResultsRow, encode_results};
-use crate::job::Job;
-use crate::scheduler::Changes;
+use crate::schedule::Changes;
 use crate::service::notes::of_judged;
+use crate::work::batch::{self, ResultsRow, encode_results};
+use crate::work::job::Job;
 use heddle_proto::v1;
 use heddle_store::{StoreClient, StoreError};
 use parking_lot::Mutex;

@@ -1,8 +1,8 @@
 //! The console of a guest that a node records, passed on: users reach the coordinator alone.
 
 use super::Coordinator;
-use crate::batch;
-use crate::job::TaskState;
+use crate::work::batch;
+use crate::work::job::TaskState;
 use heddle_link::channel;
 use heddle_proto::v1;
 use heddle_proto::v1::node_client::NodeClient;

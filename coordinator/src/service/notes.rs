@@ -1,7 +1,7 @@
 //! What users keep with the coordinator, and what it keeps for them of each recording: small texts under keys.
 
 use super::{Coordinator, away, now_unix_ms};
-use crate::ended::is_result;
+use crate::service::ended::is_result;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};

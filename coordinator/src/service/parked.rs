@@ -1,6 +1,6 @@
 //! Nodes that wait for work. Only as many are woken as there is work for.
 
-use crate::scheduler::Scheduler;
+use crate::schedule::Scheduler;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

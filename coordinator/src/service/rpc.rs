@@ -1,10 +1,10 @@
 //! What the coordinator answers.
 
 use super::{Coordinator, TRACES_MAX, away};
-use crate::batch;
-use crate::job::Job;
-use crate::scheduler::Scheduler;
-use crate::told::{job_row, page};
+use crate::schedule::Scheduler;
+use crate::service::rows::{job_row, page};
+use crate::work::batch;
+use crate::work::job::Job;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::telemetry;

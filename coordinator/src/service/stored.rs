@@ -1,8 +1,8 @@
 //! What has ended: it is in the store alone, and goes there with time.
 
 use super::{Coordinator, DAY_MS, Keeps, away, now_unix_ms};
-use crate::batch::{self, decode_results};
-use crate::job::Job;
+use crate::work::batch::{self, decode_results};
+use crate::work::job::Job;
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobState};
 use prost::Message as _;

@@ -1,10 +1,10 @@
 //! Plans what is asked for: jobs of a recording each, and batches.
 
 use super::{Coordinator, now_unix_ms};
-use crate::batch::{self, Batch};
-use crate::hunt;
-use crate::job::{Job, JobKind, JobState, Task, Work};
-use crate::plan;
+use crate::work::batch::{self, Batch};
+use crate::work::hunt;
+use crate::work::job::{Job, JobKind, JobState, Task, Work};
+use crate::work::plan;
 use heddle_link::caller::Caller;
 use heddle_proto::manifest::Manifest;
 use heddle_proto::qemu::EVENT_COST;

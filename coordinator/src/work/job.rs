@@ -1,6 +1,6 @@
 //! Jobs and tasks, as they are kept.
 
-use crate::doubt::Doubted;
+use crate::work::snapshot_check::Doubted;
 use heddle_proto::report::JobResult;
 use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;

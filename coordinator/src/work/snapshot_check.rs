@@ -1,7 +1,7 @@
 //! Whether a snapshot is at fault. Some of QEMU's devices don't save all of their state, so that a replay from a snapshot
 //! stalls where the recording does not. Such a span is replayed from power-on before anybody is told that it diverges.
 
-use crate::job::{Job, JobKind, Span, Task, TaskState};
+use crate::work::job::{Job, JobKind, Span, Task, TaskState};
 use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::verdict::{Divergence, TaskResult, Verdict};
 use heddle_proto::wire::Phase;

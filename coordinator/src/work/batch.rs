@@ -7,7 +7,7 @@
 //! batch-results/ID/N   fifty jobs: zstd of a JSON list, null for each that has not ended
 //! ```
 
-use crate::job::{Job, Span, Task, Work};
+use crate::work::job::{Job, Span, Task, Work};
 use heddle_proto::compress::{compress, decompress};
 use heddle_proto::report::JobResult;
 use heddle_proto::run::GuestPlan;
@@ -382,5 +382,4 @@ pub fn decode_results(value: &[u8]) -> Result<Vec<Option<Job>>, String> {
 }
 
 #[cfg(test)]
-#[path = "batch/tests.rs"]
 mod tests;

@@ -7,7 +7,7 @@
 //! spans --none--> tracing --found--> done, masked  (--none--> done, match)
 //! ```
 
-use crate::job::{Job, JobState, Span, Task, TaskState, Work};
+use crate::work::job::{Job, JobState, Span, Task, TaskState, Work};
 use heddle_proto::report::{Hunted, JobResult, Repeated};
 use heddle_proto::verdict::{Finding, TaskResult};
 use heddle_proto::wire::{JobOutcome, Phase};

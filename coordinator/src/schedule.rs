@@ -5,10 +5,10 @@ mod leasing;
 mod queue;
 mod results;
 
-use crate::batch::{self, Batch, ResultsRow};
-use crate::hunt;
-use crate::job::{Job, JobKind, JobState, Lease, Task, TaskState, Work};
-use crate::plan;
+use crate::work::batch::{self, Batch, ResultsRow};
+use crate::work::hunt;
+use crate::work::job::{Job, JobKind, JobState, Lease, Task, TaskState, Work};
+use crate::work::plan;
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
 use heddle_proto::report::{CANCELLED, JobResult, Judged};
 use heddle_proto::verdict::TaskResult;
@@ -313,5 +313,4 @@ impl Scheduler {
 }
 
 #[cfg(test)]
-#[path = "scheduler/tests.rs"]
 mod tests;

@@ -1,6 +1,6 @@
 //! Jobs and tasks as clients are told of them.
 
-use crate::job::{Job, Task, TaskState};
+use crate::work::job::{Job, Task, TaskState};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{v1, wire};
 use prost::Message as _;

@@ -1,6 +1,6 @@
 //! What a coordinator tells of itself: how much waits to be done, and who does it.
 
-use crate::scheduler::Scheduler;
+use crate::schedule::Scheduler;
 use heddle_link::telemetry::meter;
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::Gauge;

@@ -1,6 +1,6 @@
 //! The planner: cuts a recording into spans at its snapshots.
 
-use crate::job::Span;
+use crate::work::job::Span;
 use heddle_proto::v1::RecordingRow;
 use heddle_proto::v1::{RolePlan, SnapshotRow};
 use heddle_proto::{CheckpointKind, Role};

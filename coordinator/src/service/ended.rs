@@ -1,7 +1,7 @@
 //! Results as they are stored: what a backup takes, and another cluster may be given.
 
-use crate::batch::{self, entries_prefix, results_prefix};
-use crate::job::Job;
+use crate::work::batch::{self, entries_prefix, results_prefix};
+use crate::work::job::Job;
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobState};
 use heddle_store::{StoreClient, StoreError};

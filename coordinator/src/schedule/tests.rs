@@ -1,8 +1,8 @@
 //! Leases, retries, and what two results of one task come to.
 
 use super::*;
-use crate::job::FAILURES_MAX;
-use crate::job::Span;
+use crate::work::job::FAILURES_MAX;
+use crate::work::job::Span;
 use heddle_proto::verdict::{DivergenceKind, Outcome, Proof, Side, Verdict};
 use heddle_proto::{Divergence, Hash, Position, RecordingId};
 

@@ -1,0 +1,9 @@
+//! The work that clients submit: jobs, batches, their tasks, and the rules that advance them.
+//!
+//! This module does no I/O and imports no other module of this crate.
+
+pub mod batch;
+pub mod hunt;
+pub mod job;
+pub mod plan;
+mod snapshot_check;
