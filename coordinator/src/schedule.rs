@@ -53,6 +53,13 @@ pub struct NodeState {
     files: VecDeque<u64>,
 }
 
+/// Identifies one entry of a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct BatchEntry {
+    batch: String,
+    number: u32,
+}
+
 /// Jobs and nodes.
 #[derive(Debug, Default)]
 pub struct Scheduler {
@@ -70,6 +77,8 @@ pub struct Scheduler {
     pub epoch: u64,
     /// The time since 1970, for people: this clock may be set, the one that leases stand on may not.
     pub unix_ms: u64,
+    /// The batch entry of each job in `jobs` that has one, by job id. All other jobs are single jobs.
+    entries: HashMap<String, BatchEntry>,
     queue: Queue,
     /// Tasks that nodes have.
     leases: BTreeSet<(String, u32)>,
@@ -130,9 +139,10 @@ fn machine(build: &str) -> &str {
 }
 
 impl Job {
-    fn lane(&self) -> Lane {
-        let batch = batch::of_job(&self.id).map_or("", |(batch, _)| batch);
-        Lane { priority: Reverse(self.priority), user: self.user.clone(), batch: batch.into() }
+    /// Returns the job's queue. A batch has its own queue, and a user's single jobs of one priority share a queue.
+    fn lane(&self, entry: Option<&BatchEntry>) -> Lane {
+        let batch = entry.map(|entry| entry.batch.clone()).unwrap_or_default();
+        Lane { priority: Reverse(self.priority), user: self.user.clone(), batch }
     }
 
     fn demand(&self) -> Demand {
@@ -176,7 +186,7 @@ impl Scheduler {
 
     /// The jobs of a batch that were begun and have not ended.
     pub fn running_of(&self, batch: &str) -> impl Iterator<Item = &Job> {
-        let jobs = self.jobs.range(format!("{batch}.")..format!("{batch}/"));
+        let jobs = self.jobs.range(batch::job_ids(batch));
         jobs.map(|(_, job)| job).filter(|job| job.state == JobState::Running)
     }
 
@@ -207,12 +217,12 @@ impl Scheduler {
     pub fn take_over(&mut self, jobs: impl IntoIterator<Item = Job>, now: u64) {
         for mut job in jobs {
             job.extend_leases(now + self.lease_ms);
-            self.put(job);
+            self.put(job, None);
         }
     }
 
     /// A batch as another coordinator has left it. Whom it has leased tasks to is not written.
-    pub fn take_over_batch(&mut self, batch: Batch, planned: Vec<Job>, now: u64) {
+    pub fn take_over_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>, now: u64) {
         // Nodes show life every quarter of a lease.
         let (id, is_over) = (batch.plan().id.clone(), batch.is_over());
         self.held_until.insert(id.clone(), now + self.lease_ms / 2);
@@ -229,8 +239,11 @@ impl Scheduler {
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             changes.jobs.push(job.clone());
         }
-        while self.ended.len() > ENDED_MAX {
-            self.ended.pop_front().map(|id| self.jobs.remove(&id));
+        while self.ended.len() > ENDED_MAX
+            && let Some(id) = self.ended.pop_front()
+        {
+            self.jobs.remove(&id);
+            self.entries.remove(&id);
         }
         for id in std::mem::take(&mut self.changed_batches) {
             let Some(batch) = self.batches.get_mut(&id) else { continue };
@@ -250,12 +263,12 @@ impl Scheduler {
     pub fn submit(&mut self, job: Job) {
         if !self.jobs.contains_key(&job.id) {
             self.changed.insert(job.id.clone());
-            self.put(job);
+            self.put(job, None);
         }
     }
 
-    /// Takes a batch in, with those of its entries that are jobs already.
-    pub fn submit_batch(&mut self, batch: Batch, planned: Vec<Job>) {
+    /// Adds a batch. `planned` holds the jobs that the planner has already created, each with its entry's number.
+    pub fn submit_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>) {
         let (id, lane) = (batch.plan().id.clone(), batch.lane());
         if self.batches.contains_key(&id) {
             return;
@@ -265,16 +278,20 @@ impl Scheduler {
             self.queue.insert(&lane, demand, rank_by(instructions), Unit::Entry(number), instructions);
         }
         self.changed_batches.insert(id.clone());
-        self.batches.insert(id, batch);
-        planned.into_iter().for_each(|job| self.put(job));
+        self.batches.insert(id.clone(), batch);
+        for (number, job) in planned {
+            self.put(job, Some(BatchEntry { batch: id.clone(), number }));
+        }
     }
 
-    fn put(&mut self, mut job: Job) {
+    /// Adds a job and queues its tasks. A batch runs its longest jobs first, and single jobs run in submission order.
+    fn put(&mut self, mut job: Job, entry: Option<BatchEntry>) {
         self.jobs_begun += 1;
-        job.rank = match batch::of_job(&job.id) {
+        job.rank = match entry {
             Some(_) => rank_by(job.tasks.iter().map(|task| task.span.instructions).sum()),
             None => self.jobs_begun,
         };
+        self.entries.extend(entry.map(|entry| (job.id.clone(), entry)));
         for (index, task) in job.tasks.iter().enumerate() {
             if matches!(task.state, TaskState::Leased { .. }) {
                 self.leases.insert((job.id.clone(), index as u32));
@@ -288,7 +305,7 @@ impl Scheduler {
     /// Tasks that wait are queued, others are not.
     fn queue_tasks(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id) else { return };
-        let (lane, demand, rank) = (job.lane(), job.demand(), job.rank);
+        let (lane, demand, rank) = (job.lane(self.entries.get(id)), job.demand(), job.rank);
         for (index, task) in (0..).zip(&mut job.tasks) {
             let is_wanted = task.state == TaskState::Waiting && !task.has_failed();
             let waits = is_wanted || (task.is_late && !task.has_ended());
@@ -304,9 +321,9 @@ impl Scheduler {
         }
     }
 
-    /// Only jobs without a batch are written while they run.
+    /// Marks a single job for writing. A job of a batch is not written until it has ended.
     fn has_changed(&mut self, id: &str) {
-        if batch::of_job(id).is_none() {
+        if !self.entries.contains_key(id) {
             self.changed.insert(id.into());
         }
     }

@@ -21,6 +21,7 @@ use anyhow::{Context, Result};
 use commits::Commits;
 use heddle_link::boxed;
 use heddle_link::caller::Caller;
+use heddle_link::clock::unix_ms;
 use heddle_link::serve::Ready;
 use heddle_proto::manifest::Manifest;
 use heddle_proto::run::TEMPLATE;
@@ -36,7 +37,7 @@ use recorders::Recorders;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use submissions::Submissions;
 use tokio::sync::watch;
 use tonic::Status;
@@ -102,10 +103,6 @@ pub struct Coordinator {
     stopping: Arc<watch::Sender<Option<String>>>,
 }
 
-fn now_unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
 impl Coordinator {
     /// Waits until no other coordinator leads; `ready` says for whom it stands by.
     pub async fn stand_by(config: &CoordinatorConfig, ready: &watch::Sender<Ready>) {
@@ -128,7 +125,7 @@ impl Coordinator {
             let stopping = stopping.clone();
             tokio::spawn(async move { drop(stopping.send_replace(Some(leadership.go_on().await))) });
         }
-        let started_unix_ms = now_unix_ms();
+        let started_unix_ms = unix_ms();
         let mut scheduler = Scheduler::new(config.lease_ms);
         scheduler.epoch = epoch;
         let coordinator = Coordinator {
@@ -171,8 +168,8 @@ impl Coordinator {
         }
         for row in self.batch_rows("").await?.into_iter().filter(|row| row.state == BatchState::Running) {
             let id = row.plan.clone().map(|plan| plan.id).unwrap_or_default();
-            let batch = self.restored(&id, row).await.with_context(|| format!("read {id}"))?;
-            let (batch, planned) = self.planned(batch, &[]).await.with_context(|| format!("plan {id}"))?;
+            let mut batch = self.restored(&id, row).await.with_context(|| format!("read {id}"))?;
+            let planned = self.plan_entries(&mut batch, &[]).await.with_context(|| format!("plan {id}"))?;
             self.scheduler().take_over_batch(batch, planned, self.now());
         }
         Ok(())
@@ -188,7 +185,7 @@ impl Coordinator {
         let prefix = batch::results_prefix(id);
         for row in self.store.meta_scan(&prefix).await? {
             let number = row.key[prefix.len()..].parse().with_context(|| format!("read {}", row.key))?;
-            batch.restore(number, batch::decode_results(&row.value).map_err(anyhow::Error::msg)?);
+            batch.restore(number, batch::decode_results(&row.value)?);
         }
         Ok(batch)
     }
@@ -233,7 +230,7 @@ impl Coordinator {
     /// Changes the state; the group of rows that the change is written with. There is no more to do than before.
     fn apply<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
         let mut scheduler = self.scheduler();
-        scheduler.unix_ms = now_unix_ms();
+        scheduler.unix_ms = unix_ms();
         let value = change(&mut scheduler);
         let mut changes = scheduler.take_changed();
         let templates = std::mem::take(&mut changes.templates);

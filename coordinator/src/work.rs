@@ -7,3 +7,4 @@ pub mod hunt;
 pub mod job;
 pub mod plan;
 mod snapshot_check;
+pub mod spec;

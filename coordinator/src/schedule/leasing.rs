@@ -59,8 +59,8 @@ impl Scheduler {
         if self.is_cut(id) && !self.is_leased(id, index, node, attempt) {
             return Some(false);
         }
-        self.begin_told(id);
-        let is_held = batch::of_job(id).is_some_and(|(batch, _)| self.held_until.contains_key(batch));
+        self.adopt_reported(id);
+        let is_held = self.entries.get(id).is_some_and(|entry| self.held_until.contains_key(&entry.batch));
         let task = self.jobs.get_mut(id)?.tasks.get_mut(index as usize)?;
         if is_held && task.state == TaskState::Waiting && task.attempt < attempt {
             // Another coordinator has leased it.
@@ -83,10 +83,20 @@ impl Scheduler {
         Some(true)
     }
 
-    /// Whether it is a batch's job of more than one task.
+    /// Returns the entry of a running batch that a node's job id refers to. The entry may have no job yet, because a
+    /// previous coordinator may have leased it.
+    fn resolve_entry(&self, id: &str) -> Option<(&Batch, u32)> {
+        let (batch, number) = match self.entries.get(id) {
+            Some(entry) => (entry.batch.as_str(), entry.number),
+            None if self.jobs.contains_key(id) => return None,
+            None => batch::of_job(id)?,
+        };
+        Some((self.batches.get(batch)?, number))
+    }
+
+    /// Returns whether `id` is a job of a batch that the planner splits into spans.
     pub(super) fn is_cut(&self, id: &str) -> bool {
-        let of = batch::of_job(id);
-        of.is_some_and(|(batch, number)| self.batches.get(batch).is_some_and(|batch| batch.is_cut(number)))
+        self.resolve_entry(id).is_some_and(|(batch, number)| batch.is_cut(number))
     }
 
     pub(super) fn is_leased(&self, id: &str, index: u32, node: &str, attempt: u32) -> bool {
@@ -97,17 +107,22 @@ impl Scheduler {
         })
     }
 
-    /// A batch's entry that a node tells of becomes a job, if it is none yet: another coordinator has leased it.
-    pub(super) fn begin_told(&mut self, id: &str) {
+    /// Creates the job for a batch entry that a node reports on, if a previous coordinator leased that entry.
+    pub(super) fn adopt_reported(&mut self, id: &str) {
         if !self.jobs.contains_key(id)
-            && let Some((batch, number)) = batch::of_job(id)
-            && let Some(batch) = self.batches.get_mut(batch)
-            && let Some(job) = batch.begin(number, None)
+            && let Some((batch, number)) = self.resolve_entry(id)
         {
-            let rank = rank_by(job.tasks[0].span.instructions);
-            self.queue.remove(&job.lane(), &job.demand(), rank, Unit::Entry(number));
-            self.put(job);
+            self.start_entry(BatchEntry { batch: batch.plan().id.clone(), number });
         }
+    }
+
+    /// Replaces a waiting entry by a job with one task. Does nothing if the entry has already started.
+    pub(super) fn start_entry(&mut self, entry: BatchEntry) {
+        let batch = self.batches.get_mut(&entry.batch);
+        let Some(job) = batch.and_then(|batch| batch.begin(entry.number, None)) else { return };
+        let rank = rank_by(job.tasks[0].span.instructions);
+        self.queue.remove(&job.lane(Some(&entry)), &job.demand(), rank, Unit::Entry(entry.number));
+        self.put(job, Some(entry));
     }
 
     /// Whether there is something to do for a node with these builds.
@@ -117,9 +132,11 @@ impl Scheduler {
 
     pub(super) fn may_go(&self, lane: &Lane) -> bool {
         let slots = self.batches.get(&lane.batch).map_or(0, |batch| batch.plan().slots) as usize;
-        let has =
-            || self.leases.range((format!("{}.", lane.batch), 0)..(format!("{}/", lane.batch), 0)).count();
-        !self.held_until.contains_key(&lane.batch) && (slots == 0 || has() < slots)
+        let leased = || {
+            let ids = batch::job_ids(&lane.batch);
+            self.leases.range((ids.start, 0)..(ids.end, 0)).count()
+        };
+        !self.held_until.contains_key(&lane.batch) && (slots == 0 || leased() < slots)
     }
 
     /// Tasks for a node with a free slot: one, or several short ones.
@@ -142,7 +159,7 @@ impl Scheduler {
                     let id = job.id.clone();
                     // So it is not queued.
                     job.tasks[0].state = TaskState::Leased { node: node.into(), until_unix_ms: 0 };
-                    self.put(job);
+                    self.put(job, Some(BatchEntry { batch: lane.batch.clone(), number }));
                     (id, 0)
                 }
             };
@@ -152,7 +169,7 @@ impl Scheduler {
                 state.files.push_front(files);
                 state.files.truncate(FILES_MAX);
             }
-            let guest = self.batches.get(&lane.batch).map(|batch| batch.plan().guest.clone());
+            let guest = self.batches.get(&lane.batch).map(|batch| batch.spec().task_payload());
             Some(v1::Task { guest: guest.unwrap_or_default(), ..message(self.jobs.get(&id)?, index, epoch) })
         };
         let mut tasks: Vec<v1::Task> = units.into_iter().filter_map(lease).collect();

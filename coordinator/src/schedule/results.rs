@@ -15,8 +15,8 @@ impl Scheduler {
     /// Ends these jobs of a batch: no node can do them.
     pub fn refuse(&mut self, id: &str, numbers: Vec<u32>) {
         for number in numbers {
+            self.start_entry(BatchEntry { batch: id.into(), number });
             let id = batch::job_id(id, number);
-            self.begin_told(&id);
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             let builds = match job.is_unchanged() {
                 true => job.build.clone(),
@@ -51,7 +51,8 @@ impl Scheduler {
         let (lane, waited) = (batch.lane(), batch.waiting().count() as u32);
         self.queue.clear(&lane);
         self.changed_batches.insert(id.into());
-        waited + self.cancel(|job| batch::of_job(&job.id).is_some_and(|(batch, _)| batch == id))
+        let running: HashSet<String> = self.running_of(id).map(|job| job.id.clone()).collect();
+        waited + self.cancel(|job| running.contains(&job.id))
     }
 
     /// A job ends: nobody has to work on it any more.
@@ -69,7 +70,7 @@ impl Scheduler {
             // Its spans may be others than another coordinator's.
             return false;
         }
-        self.begin_told(&report.job);
+        self.adopt_reported(&report.job);
         let Some(job) = self.jobs.get_mut(&report.job) else { return false };
         let against = machine(&job.against).to_string();
         let may_doubt = job.may_doubt();
@@ -236,16 +237,15 @@ impl Scheduler {
             self.leases.remove(lease);
         }
         self.ended.push_back(id.into());
-        let Some((of, number)) = batch::of_job(id) else {
+        let Some(entry) = self.entries.get(id).cloned() else {
             self.changed.insert(id.into());
             return;
         };
-        let Some(batch) = self.batches.get_mut(of) else { return };
-        batch.end(number, job);
-        self.changed_batches.insert(of.into());
+        let Some(batch) = self.batches.get_mut(&entry.batch) else { return };
+        batch.end(entry.number, job);
+        self.changed_batches.insert(entry.batch.clone());
         if batch.has_failed() {
-            let of = of.to_string();
-            self.cancel_batch(&of);
+            self.cancel_batch(&entry.batch);
         }
     }
 }

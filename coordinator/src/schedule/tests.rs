@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::work::job::FAILURES_MAX;
-use crate::work::job::Span;
+use crate::work::job::{Span, Target};
+use crate::work::spec::Submission;
 use heddle_proto::verdict::{DivergenceKind, Outcome, Proof, Side, Verdict};
 use heddle_proto::{Divergence, Hash, Position, RecordingId};
 
@@ -360,4 +361,18 @@ fn another_node_goes_on_where_one_has_left() {
     assert!(s.handle_report(&v1::ReportRequest { verdict: rest, ..report(&task, "two", 1) }));
     let Some(TaskResult::Replay(whole)) = &s.jobs["j"].tasks[0].result else { panic!("it has a verdict") };
     assert_eq!((whole.from.icount, whole.to.icount, whole.instructions), (0, 10, 10));
+}
+
+#[test]
+fn single_jobs_are_leased_by_priority_and_shared_between_users() {
+    let mut s = Scheduler::new(100);
+    for (id, user, priority) in [("a1", "ann", 0), ("a2", "ann", 0), ("b1", "bob", 0), ("urgent", "cid", 5)] {
+        let request =
+            v1::SubmitRequest { kind: "replay".into(), user: user.into(), priority, ..Default::default() };
+        let submission = Submission::from_request(&request).unwrap();
+        let target = Target { build: "b".into(), against: "b".into(), ..Target::default() };
+        s.submit(Job::new(id.into(), &submission, target, plan::whole(&submission.spec, 10), 0));
+    }
+    let order: Vec<String> = (0..4).map(|_| lease(&mut s, "one", &builds(), 1, 0).unwrap().job).collect();
+    assert_eq!(order, ["urgent", "a1", "b1", "a2"]);
 }

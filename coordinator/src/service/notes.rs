@@ -1,9 +1,10 @@
 //! What users keep with the coordinator, and what it keeps for them of each recording: small texts under keys.
 
-use super::{Coordinator, away, now_unix_ms};
+use super::{Coordinator, away};
 use crate::service::ended::is_result;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
+use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};
 use heddle_proto::report::Judged;
 use heddle_proto::{RecordingId, v1};
@@ -130,7 +131,7 @@ impl Coordinator {
         let results = ["judged/", "proved/", AUDITED_NOTES].map(|prefix| (prefix, days));
         let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
         for (prefix, days) in results.into_iter().chain(deletions) {
-            let oldest = now_unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
+            let oldest = unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
             let mut after = String::new();
             loop {
                 let (rows, more) =

@@ -86,7 +86,7 @@ fn may_see(caller: &Caller, row: &v1::BatchRow) -> bool {
 
 impl Coordinator {
     /// The trace that a request belongs to is that of its tasks.
-    fn note_trace(&self, id: &str) {
+    pub(super) fn note_trace(&self, id: &str) {
         let trace = telemetry::current();
         if trace.is_empty() {
             return;
@@ -204,35 +204,7 @@ impl Service for Coordinator {
         let id = request.id.clone();
         caller.touches(&id);
         check_id(&id)?;
-        let _claim = self.submissions.claim(&id).await;
-        if self.job(&id).await?.is_some() {
-            return Ok(Response::new(v1::SubmitReply { id }));
-        }
-        let job = self.plan(&caller, request).await?;
-        self.note_trace(&id);
-        let (build, against) = (job.build.clone(), job.against.clone());
-        let is_offered = self
-            .change(move |scheduler| {
-                let is_offered = scheduler.is_offered(&[&build, &against]);
-                if is_offered {
-                    scheduler.submit(job);
-                }
-                is_offered.then_some(()).ok_or_else(|| match scheduler.is_offered(&[&against]) {
-                    true if scheduler.is_offered(&[&build]) => format!("both {build} and {against}"),
-                    true => format!("build {build}"),
-                    false => format!("build {against}"),
-                })
-            })
-            .await?;
-        if let Err(builds) = is_offered {
-            // A coordinator that has just taken over has not heard of all nodes yet.
-            if self.is_young() {
-                return Err(Status::unavailable("no node that offers the build has been heard yet"));
-            }
-            return Err(Status::unimplemented(format!(
-                "no node offers {builds}; `heddle get nodes -o wide` shows what they offer"
-            )));
-        }
+        self.submit_job(&caller, request).await?;
         Ok(Response::new(v1::SubmitReply { id }))
     }
 

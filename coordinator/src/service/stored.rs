@@ -1,8 +1,9 @@
 //! What has ended: it is in the store alone, and goes there with time.
 
-use super::{Coordinator, DAY_MS, Keeps, away, now_unix_ms};
+use super::{Coordinator, DAY_MS, Keeps, away};
 use crate::work::batch::{self, decode_results};
 use crate::work::job::Job;
+use heddle_link::clock::unix_ms;
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobState};
 use prost::Message as _;
@@ -50,7 +51,7 @@ impl Coordinator {
         let rows = rows.iter().map(|row| {
             let bad = |what: String| Status::data_loss(format!("read {}: {what}", row.key));
             let number = row.key[prefix.len()..].parse().map_err(|_| bad("no number".into()))?;
-            decode_results(&row.value).map(|jobs| (number, jobs)).map_err(bad)
+            decode_results(&row.value).map(|jobs| (number, jobs)).map_err(|error| bad(error.to_string()))
         });
         rows.collect()
     }
@@ -118,7 +119,7 @@ impl Coordinator {
         }
         self.sweep_judged(keeps.days).await?;
         ended.sort_unstable();
-        let oldest = now_unix_ms().saturating_sub(u64::from(keeps.days) * DAY_MS);
+        let oldest = unix_ms().saturating_sub(u64::from(keeps.days) * DAY_MS);
         let mut kept = 0;
         for (at, id, is_batch, results) in ended.into_iter().rev() {
             kept += results;

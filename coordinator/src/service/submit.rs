@@ -1,56 +1,29 @@
-//! Plans what is asked for: jobs of a recording each, and batches.
+//! Starts single jobs and batches: reads their recordings, calls the planner and hands the result to the scheduler.
 
-use super::{Coordinator, now_unix_ms};
+use super::Coordinator;
 use crate::work::batch::{self, Batch};
-use crate::work::hunt;
-use crate::work::job::{Job, JobKind, JobState, Task, Work};
-use crate::work::plan;
+use crate::work::job::{Job, Target};
+use crate::work::plan::{self, Limits};
+use crate::work::spec::{InvalidSpec, Submission};
 use heddle_link::caller::Caller;
+use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::Manifest;
-use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::report::JobResult;
 use heddle_proto::run::files_key;
-use heddle_proto::verdict::SideB;
-use heddle_proto::wire::{Phase, RecordingState, UnknownWord};
+use heddle_proto::wire::RecordingState;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use prost::Message as _;
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tonic::Status;
+use tonic::{Code, Status};
 
-/// Longest description of a hunt's other side.
-const SIDE_B_BYTES_MAX: usize = 64 << 10;
-/// Most spans of a job.
-const SPANS_MAX: usize = 1024;
-/// Recordings whose rows are read at a time.
+/// The maximum number of recordings whose rows are read concurrently.
 const READS: usize = 16;
-/// Shorter recordings of a batch are not split: a slot does them in a second or two.
+/// A batch does not split recordings with fewer instructions, because one slot replays them in a second or two.
 const SPLIT_MIN: u64 = 500_000_000;
 
-/// Whether the other side of a hunt has other files or disks.
-fn puts_in_files(side_b: &[u8]) -> Result<bool, Status> {
-    if side_b.is_empty() {
-        return Ok(false);
-    }
-    let side: SideB = serde_json::from_slice(side_b)
-        .map_err(|error| Status::invalid_argument(format!("the hunt's other side: {error}")))?;
-    Ok(!side.files.is_empty() || !side.disks.is_empty())
-}
-
-/// The first tasks of a job, of as many spans as are wanted and can be had.
-fn tasks(row: &v1::RecordingRow, manifest: &Manifest, kind: JobKind, spans: usize) -> Vec<Task> {
-    let event_cost = if manifest.qemu().is_some() { EVENT_COST } else { 0 };
-    let spans = plan::spans(row, manifest.beginning(&row.snapshots), spans, event_cost).into_iter();
-    match kind {
-        JobKind::Replay => spans.map(|span| Task::new(Work::Replay, Phase::Spans, span)).collect(),
-        JobKind::Hunt => hunt::tasks(spans.collect()),
-        JobKind::Index => spans.map(|span| Task::new(Work::Index, Phase::Index, span)).collect(),
-        JobKind::Record => spans.map(|span| Task::new(Work::Record, Phase::Recording, span)).collect(),
-        JobKind::Archive => spans.map(|span| Task::new(Work::Archive, Phase::Archiving, span)).collect(),
-    }
+fn invalid(error: InvalidSpec) -> Status {
+    Status::invalid_argument(error.to_string())
 }
 
 /// Why a recording can't be replayed, if that is so.
@@ -77,108 +50,105 @@ impl Coordinator {
         Ok((row, manifest))
     }
 
-    /// The job that a request asks for.
-    pub(super) async fn plan(&self, caller: &Caller, request: v1::SubmitRequest) -> Result<Job, Status> {
-        let id = RecordingId::from_slice(&request.recording)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (row, manifest) = self.recording_row(id).await?;
-        caller.may(&manifest.labels)?;
-        refusal(&row)?;
-        if request.side_b.len() > SIDE_B_BYTES_MAX {
-            return Err(Status::invalid_argument("the other side's description is too long"));
-        }
-        let kind: JobKind =
-            request.kind.parse().map_err(|error: UnknownWord| Status::invalid_argument(error.to_string()))?;
-        if kind != JobKind::Hunt && !request.side_b.is_empty() {
-            return Err(Status::invalid_argument("only a hunt has another side"));
-        }
-        if kind == JobKind::Index && !request.against.is_empty() {
-            return Err(Status::invalid_argument("an index is made by the recorded build"));
-        }
-        if matches!(kind, JobKind::Record | JobKind::Archive) {
-            return Err(Status::invalid_argument(format!("a job of kind {kind} is asked for as a batch")));
-        }
-        let spans = match kind {
-            JobKind::Replay => request.spans.max(1) as usize,
-            // Every snapshot is a border: the more spans, the nearer the first bad one begins.
-            // What is put in at power-on is in no snapshot of the recording's.
-            JobKind::Hunt if puts_in_files(&request.side_b)? => {
-                if manifest.is_tail {
-                    let why = "the recording has the guest's last part alone, and a file can only be replaced at its beginning";
-                    return Err(Status::invalid_argument(why));
-                }
-                1
+    /// Reads recordings concurrently and passes each to `each` with its key, in no particular order. A recording that
+    /// was deleted or is corrupt is passed as `None`.
+    pub(super) async fn read_recordings<K: Send + 'static>(
+        &self,
+        recordings: Vec<(K, RecordingId)>,
+        mut each: impl FnMut(K, Option<(v1::RecordingRow, Manifest)>) -> Result<(), Status>,
+    ) -> Result<(), Status> {
+        let (mut reads, mut recordings) = (JoinSet::new(), recordings.into_iter());
+        loop {
+            while reads.len() < READS
+                && let Some((key, id)) = recordings.next()
+            {
+                let coordinator = self.clone();
+                reads.spawn(async move { (key, coordinator.recording_row(id).await) });
             }
-            JobKind::Hunt => row.snapshots.len() + 1,
-            JobKind::Index | JobKind::Record | JobKind::Archive => 1,
-        };
-        let mut tasks = tasks(&row, &manifest, kind, spans.min(SPANS_MAX));
-        if kind == JobKind::Hunt {
-            let last = tasks.iter().rposition(|task| task.span.from_icount <= request.from_icount);
-            tasks.drain(..last.unwrap_or(0));
+            let Some(read) = reads.join_next().await else { return Ok(()) };
+            match read.map_err(|error| Status::internal(error.to_string()))? {
+                (key, Ok(recording)) => each(key, Some(recording))?,
+                (key, Err(status)) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
+                    each(key, None)?
+                }
+                (_, Err(status)) => return Err(status),
+            }
         }
-        let against = if request.against.is_empty() { manifest.build.clone() } else { request.against };
-        Ok(Job {
-            id: request.id,
-            kind,
-            batch: request.batch,
-            user: request.user,
-            priority: request.priority,
-            recording: id,
-            files: files_key(&manifest),
-            build: manifest.build,
-            against,
-            side_b: request.side_b.to_vec(),
-            snapshots: request.snapshots.min(SPANS_MAX as u32),
-            state: JobState::Running,
-            phase: Phase::Spans,
-            tasks,
-            outcome: String::new(),
-            result: JobResult::Nothing,
-            created_unix_ms: now_unix_ms(),
-            ended_unix_ms: 0,
-            rank: 0,
-        })
     }
 
-    /// Begins those jobs of a batch that are more than one task, but for those that are `left_out`. Of replays these
-    /// are the ones that others would wait for at the end.
-    pub(super) async fn planned(
+    /// Handles `Submit`. Does nothing if a job with the request's id already exists.
+    pub(super) async fn submit_job(&self, caller: &Caller, request: v1::SubmitRequest) -> Result<(), Status> {
+        let _claim = self.submissions.claim(&request.id).await;
+        if self.job(&request.id).await?.is_some() {
+            return Ok(());
+        }
+        let recording = RecordingId::from_slice(&request.recording)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let submission = Submission::from_request(&request).map_err(invalid)?;
+        let job = self.plan_job(caller, request.id, &submission, recording, request.against).await?;
+        self.note_trace(&job.id);
+        self.change(|scheduler| scheduler.submit(job)).await
+    }
+
+    /// Plans a single job. An empty `against` selects the build that made the recording. Fails if no node can run the job.
+    pub(super) async fn plan_job(
         &self,
-        mut batch: Batch,
+        caller: &Caller,
+        id: String,
+        submission: &Submission,
+        recording: RecordingId,
+        against: String,
+    ) -> Result<Job, Status> {
+        let (row, manifest) = self.recording_row(recording).await?;
+        caller.may(&manifest.labels)?;
+        refusal(&row)?;
+        let tasks = plan::tasks(&submission.spec, &row, &manifest, Limits::SINGLE_JOB).map_err(invalid)?;
+        let against = if against.is_empty() { manifest.build.clone() } else { against };
+        self.ensure_offered(&manifest.build, &against)?;
+        let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
+        Ok(Job::new(id, submission, target, tasks, unix_ms()))
+    }
+
+    /// Fails unless one node offers both builds.
+    fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
+        let scheduler = self.scheduler();
+        if scheduler.is_offered(&[build, against]) {
+            return Ok(());
+        }
+        // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
+        if self.is_young() {
+            return Err(Status::unavailable("no node that offers the build has been heard yet"));
+        }
+        let builds = match scheduler.is_offered(&[against]) {
+            true if scheduler.is_offered(&[build]) => format!("both {build} and {against}"),
+            true => format!("build {build}"),
+            false => format!("build {against}"),
+        };
+        Err(Status::unimplemented(format!(
+            "no node offers {builds}; `heddle get nodes -o wide` shows what they offer"
+        )))
+    }
+
+    /// Plans the entries of a batch that are split into spans, except those in `left_out`. Returns each job with its
+    /// entry's number. The other entries become jobs when they are leased.
+    pub(super) async fn plan_entries(
+        &self,
+        batch: &mut Batch,
         left_out: &[u32],
-    ) -> Result<(Batch, Vec<Job>), Status> {
-        let (kind, given) = (batch.kind(), batch.plan().spans as usize);
-        let (wanted, share) = (batch.to_plan(), batch.row.cut_above.max(1));
-        let (mut reads, turns) = (JoinSet::new(), Arc::new(Semaphore::new(READS)));
+    ) -> Result<Vec<(u32, Job)>, Status> {
         let left_out: HashSet<&u32> = left_out.iter().collect();
-        for (number, id) in wanted.into_iter().filter(|(number, _)| !left_out.contains(number)) {
-            let (coordinator, turns) = (self.clone(), turns.clone());
-            reads.spawn(async move {
-                let _turn = turns.acquire_owned().await;
-                (number, coordinator.recording_row(id).await)
-            });
-        }
+        let mut entries = batch.to_plan();
+        entries.retain(|(number, _)| !left_out.contains(number));
         let mut jobs = vec![];
-        while let Some(read) = reads.join_next().await {
-            let (number, row) = read.map_err(|error| Status::internal(error.to_string()))?;
-            let tasks = match row {
-                Ok((row, manifest)) => {
-                    let spans = match kind {
-                        JobKind::Replay if given > 0 => given,
-                        JobKind::Replay => row.committed_icount.div_ceil(share) as usize + 1,
-                        JobKind::Hunt => row.snapshots.len() + 1,
-                        JobKind::Index | JobKind::Record | JobKind::Archive => 1,
-                    };
-                    Some(tasks(&row, &manifest, kind, spans.min(batch::SPANS_MAX)))
-                }
-                // One that was deleted since fails as a task, with what the node says.
-                Err(status) if matches!(status.code(), tonic::Code::NotFound | tonic::Code::DataLoss) => None,
-                Err(status) => return Err(status),
-            };
-            jobs.extend(batch.begin(number, tasks));
-        }
-        Ok((batch, jobs))
+        self.read_recordings(entries, |number, recording| {
+            // A missing recording gets one task, which fails with the node's error message.
+            let tasks =
+                recording.map(|(row, manifest)| plan::tasks(batch.spec(), &row, &manifest, batch.limits()));
+            jobs.extend(batch.begin(number, tasks.transpose().map_err(invalid)?).map(|job| (number, job)));
+            Ok(())
+        })
+        .await?;
+        Ok(jobs)
     }
 
     /// Takes a batch in, and writes it.
@@ -187,7 +157,7 @@ impl Coordinator {
         told: Vec<v1::BatchRequest>,
         only: HashMap<String, String>,
     ) -> Result<(), Status> {
-        let batch = Batch::new(&told, now_unix_ms());
+        let batch = Batch::new(&told, unix_ms());
         let mut batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
         batch.fix_cuts(self.scheduler().slots(), SPLIT_MIN);
         batch.row.only = only;
@@ -196,7 +166,7 @@ impl Coordinator {
         if self.is_young() && !unoffered.is_empty() {
             return Err(Status::unavailable("no node that offers some of the builds has been heard yet"));
         }
-        let (batch, planned) = self.planned(batch, &unoffered).await?;
+        let planned = self.plan_entries(&mut batch, &unoffered).await?;
         self.commits.can_write()?;
         let prefix = batch::entries_prefix(&id);
         let parts =

@@ -7,24 +7,24 @@
 //! batch-results/ID/N   fifty jobs: zstd of a JSON list, null for each that has not ended
 //! ```
 
-use crate::work::job::{Job, Span, Task, Work};
+use crate::work::job::{Job, Target, Task};
+use crate::work::plan::{self, Limits};
+use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::compress::{compress, decompress};
-use heddle_proto::report::JobResult;
 use heddle_proto::run::GuestPlan;
-use heddle_proto::wire::{BatchState, JobKind, JobOutcome, JobState, Phase};
+use heddle_proto::wire::{BatchState, JobKind, JobOutcome};
 use heddle_proto::{RecordingId, v1};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Jobs in a row of results.
 const ROW_JOBS: u32 = 50;
 /// Most spans of a batch's job: rows of results stay below what the store takes at a time.
-pub const SPANS_MAX: usize = 64;
+const SPANS_MAX: usize = 64;
 /// Most that a row of results is decompressed to.
 const ROW_BYTES_MAX: usize = 64 << 20;
 /// More than any guest runs.
 const INSTRUCTIONS_MAX: u64 = 1 << 50;
-/// Most snapshots that an index makes of each recording.
-const SNAPSHOTS_MAX: u32 = 512;
 /// Most jobs of a batch.
 pub const JOBS_MAX: usize = 1_000_000;
 const ZSTD_LEVEL: i32 = 1;
@@ -58,7 +58,7 @@ pub type ResultsRow = Vec<Option<Vec<u8>>>;
 pub struct Batch {
     /// Its plan, and how far it is.
     pub row: v1::BatchRow,
-    kind: JobKind,
+    submission: Submission,
     builds: Vec<String>,
     entries: Vec<Entry>,
     /// The jobs that have ended, in that order.
@@ -89,7 +89,7 @@ impl Batch {
     /// From what was told of it; `created_unix_ms` is when.
     pub fn new(told: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, BadBatch> {
         let plan = told.first().and_then(|first| first.plan.clone()).ok_or(BadBatch::NoPlan)?;
-        let kind = plan.kind.parse().map_err(|_| BadBatch::Kind(plan.kind.clone()))?;
+        let submission = Submission::from_plan(&plan).map_err(|_| BadBatch::Kind(plan.kind.clone()))?;
         let builds: Vec<String> = told.iter().flat_map(|part| part.builds.iter().cloned()).collect();
         let entry = |(at, entry): (usize, &v1::BatchEntry)| {
             let is_known = |build: u32| (build as usize) < builds.len();
@@ -124,7 +124,7 @@ impl Batch {
             ..Default::default()
         };
         let (ended, open, changed) = (vec![], BTreeMap::new(), BTreeSet::new());
-        Ok(Batch { row, kind, builds, entries, ended, open, changed })
+        Ok(Batch { row, submission, builds, entries, ended, open, changed })
     }
 
     /// The plan.
@@ -134,7 +134,17 @@ impl Batch {
 
     /// What its jobs are for.
     pub fn kind(&self) -> JobKind {
-        self.kind
+        self.spec().kind()
+    }
+
+    /// Returns the operation that each job of the batch performs.
+    pub fn spec(&self) -> &JobSpec {
+        &self.submission.spec
+    }
+
+    /// Returns the limits for planning the batch's jobs.
+    pub fn limits(&self) -> Limits {
+        Limits { spans_max: SPANS_MAX, span_instructions: self.row.cut_above }
     }
 
     /// Entries that wait: number, build, the build to replay with, instructions.
@@ -166,10 +176,10 @@ impl Batch {
     /// Whether an entry is more than one task.
     pub fn is_cut(&self, number: u32) -> bool {
         let Some(entry) = self.entries.get(number as usize) else { return false };
-        match (self.kind, self.plan().spans) {
-            (JobKind::Record | JobKind::Archive, _) | (JobKind::Replay, 1) => false,
-            (JobKind::Replay, 0) => entry.can_split && entry.instructions > self.row.cut_above,
-            (JobKind::Replay | JobKind::Hunt | JobKind::Index, _) => true,
+        match self.spec() {
+            JobSpec::Record { .. } | JobSpec::Archive { .. } | JobSpec::Replay { spans: Some(1) } => false,
+            JobSpec::Replay { spans: None } => entry.can_split && entry.instructions > self.row.cut_above,
+            JobSpec::Replay { .. } | JobSpec::Hunt { .. } | JobSpec::Index { .. } => true,
         }
     }
 
@@ -192,39 +202,15 @@ impl Batch {
         let entry = self.entries.get_mut(number as usize).filter(|entry| entry.state == State::Waiting)?;
         entry.state = State::Begun;
         let entry = entry.clone();
-        let whole = || {
-            let span = Span { instructions: entry.instructions, ..Span::default() };
-            let (work, phase) = match self.kind {
-                JobKind::Index => (Work::Index, Phase::Index),
-                JobKind::Record => (Work::Record, Phase::Recording),
-                JobKind::Archive => (Work::Archive, Phase::Archiving),
-                JobKind::Replay | JobKind::Hunt => (Work::Replay, Phase::Spans),
-            };
-            vec![Task::new(work, phase, span)]
-        };
-        let tasks = spans.unwrap_or_else(whole);
-        let plan = self.plan();
-        Some(Job {
-            id: job_id(&plan.id, number),
-            kind: self.kind,
-            batch: plan.id.clone(),
-            user: plan.user.clone(),
-            priority: plan.priority,
+        let tasks = spans.unwrap_or_else(|| plan::whole(self.spec(), entry.instructions));
+        let target = Target {
             recording: entry.recording,
             build: self.builds[entry.build as usize].clone(),
             against: self.builds[entry.against as usize].clone(),
-            side_b: vec![],
-            snapshots: plan.snapshots.min(SNAPSHOTS_MAX),
-            state: JobState::Running,
-            phase: Phase::Spans,
-            tasks,
-            outcome: String::new(),
-            result: JobResult::Nothing,
-            created_unix_ms: self.row.created_unix_ms,
-            ended_unix_ms: 0,
-            rank: 0,
             files: entry.files,
-        })
+        };
+        let id = job_id(&self.plan().id, number);
+        Some(Job::new(id, &self.submission, target, tasks, self.row.created_unix_ms))
     }
 
     /// Takes the end of one of its jobs; the first one counts.
@@ -262,10 +248,8 @@ impl Batch {
 
     /// The recording that is nothing but the guest of this batch, and of no use behind it.
     pub fn template(&self) -> Option<RecordingId> {
-        if self.kind != JobKind::Record {
-            return None;
-        }
-        let guest = serde_json::from_slice::<GuestPlan>(&self.plan().guest).ok()?;
+        let JobSpec::Record { guest } = self.spec() else { return None };
+        let guest = serde_json::from_slice::<GuestPlan>(guest).ok()?;
         self.entries.first().filter(|_| guest.is_template).map(|entry| entry.recording)
     }
 
@@ -283,11 +267,6 @@ impl Batch {
     /// Jobs that ended behind the first `after` ones.
     pub fn ended_after(&self, after: usize) -> &[u32] {
         self.ended.get(after..).unwrap_or_default()
-    }
-
-    /// The results of a row that is not written for good.
-    pub fn open_row(&self, row: u32) -> Option<&ResultsRow> {
-        self.open.get(&row)
     }
 
     /// Rows of results that changed since the last call. Those that are full are not kept here.
@@ -331,7 +310,15 @@ pub fn job_id(batch: &str, number: u32) -> String {
     format!("{batch}.{number:06}")
 }
 
-/// The batch of a job, and its number there.
+/// Returns a range that contains the ids of all jobs of a batch, and no other id.
+pub fn job_ids(batch: &str) -> Range<String> {
+    // The slash is the character after the dot.
+    format!("{batch}.")..format!("{batch}/")
+}
+
+/// Splits an id that [`job_id`] made into the batch and the entry's number.
+///
+/// Use this only for an id that arrives in a request, because an entry that has not started has no job to look up.
 pub fn of_job(id: &str) -> Option<(&str, u32)> {
     let (batch, number) = id.split_once('.')?;
     Some((batch, number.parse().ok()?))
@@ -375,10 +362,21 @@ pub fn encode_results(jobs: &ResultsRow) -> Vec<u8> {
     compress(&json, ZSTD_LEVEL)
 }
 
-/// The jobs of a row.
-pub fn decode_results(value: &[u8]) -> Result<Vec<Option<Job>>, String> {
-    let json = decompress(value, ROW_BYTES_MAX).ok_or("a row of results can't be decompressed")?;
-    serde_json::from_slice(&json).map_err(|error| error.to_string())
+/// The reason why a stored row of results cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum CorruptResults {
+    /// The row is not valid zstd data, or it expands beyond the size limit.
+    #[error("cannot decompress the results")]
+    Compression,
+    /// The row does not contain a JSON list of jobs.
+    #[error("cannot parse the results: {0}")]
+    Json(#[from] serde_json::Error),
+}
+
+/// Decodes a stored row of results. A job that has not ended is `None`.
+pub fn decode_results(value: &[u8]) -> Result<Vec<Option<Job>>, CorruptResults> {
+    let json = decompress(value, ROW_BYTES_MAX).ok_or(CorruptResults::Compression)?;
+    Ok(serde_json::from_slice(&json)?)
 }
 
 #[cfg(test)]

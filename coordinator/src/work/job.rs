@@ -1,6 +1,7 @@
 //! Jobs and tasks, as they are kept.
 
 use crate::work::snapshot_check::Doubted;
+use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::report::JobResult;
 use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;
@@ -202,7 +203,56 @@ impl Span {
     }
 }
 
+/// The recording that a job works on, and the emulator builds that the job needs.
+#[derive(Clone, Debug, Default)]
+pub struct Target {
+    /// The recording.
+    pub recording: RecordingId,
+    /// The build that made the recording.
+    pub build: String,
+    /// The build to replay with.
+    pub against: String,
+    /// A key that identifies the guest's files, or 0 if they are unknown.
+    pub files: u64,
+}
+
 impl Job {
+    /// Creates a running job whose first tasks are `tasks`.
+    pub fn new(
+        id: String,
+        submission: &Submission,
+        target: Target,
+        tasks: Vec<Task>,
+        created_unix_ms: u64,
+    ) -> Job {
+        let (side_b, snapshots) = match &submission.spec {
+            JobSpec::Hunt { overrides, .. } => (overrides.clone(), 0),
+            JobSpec::Index { snapshots } => (vec![], *snapshots),
+            JobSpec::Replay { .. } | JobSpec::Record { .. } | JobSpec::Archive { .. } => (vec![], 0),
+        };
+        Job {
+            id,
+            kind: submission.spec.kind(),
+            batch: submission.batch.clone(),
+            user: submission.user.clone(),
+            priority: submission.priority,
+            recording: target.recording,
+            build: target.build,
+            against: target.against,
+            side_b,
+            snapshots,
+            state: JobState::Running,
+            phase: Phase::Spans,
+            tasks,
+            outcome: String::new(),
+            result: JobResult::Nothing,
+            created_unix_ms,
+            ended_unix_ms: 0,
+            rank: 0,
+            files: target.files,
+        }
+    }
+
     /// Who holds a lease has until then to be heard.
     pub fn extend_leases(&mut self, until: u64) {
         self.tasks.iter_mut().for_each(|task| task.extend(until));

@@ -1,9 +1,74 @@
-//! The planner: cuts a recording into spans at its snapshots.
+//! The planner: turns a [`JobSpec`] into a job's first tasks by splitting the recording at its snapshots.
 
-use crate::work::job::Span;
-use heddle_proto::v1::RecordingRow;
-use heddle_proto::v1::{RolePlan, SnapshotRow};
-use heddle_proto::{CheckpointKind, Role};
+use crate::work::job::{Span, Task, Work};
+use crate::work::spec::{InvalidSpec, JobSpec};
+use heddle_proto::qemu::EVENT_COST;
+use heddle_proto::v1::{RecordingRow, RolePlan, SnapshotRow};
+use heddle_proto::wire::Phase;
+use heddle_proto::{CheckpointKind, Manifest, Role};
+
+/// Bounds on how finely the planner splits a recording.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The maximum number of spans.
+    pub spans_max: usize,
+    /// The longest span to aim for, in instructions, when a replay does not specify its number of spans.
+    pub span_instructions: u64,
+}
+
+impl Limits {
+    /// The limits for a job that is not an entry of a batch.
+    pub const SINGLE_JOB: Limits = Limits { spans_max: 1024, span_instructions: u64::MAX };
+}
+
+/// Returns the first tasks of a job on the recording that `row` and `manifest` describe.
+pub fn tasks(
+    spec: &JobSpec,
+    row: &RecordingRow,
+    manifest: &Manifest,
+    limits: Limits,
+) -> Result<Vec<Task>, InvalidSpec> {
+    if manifest.is_tail && matches!(spec, JobSpec::Hunt { replaces_files: true, .. }) {
+        return Err(InvalidSpec::NoPowerOn);
+    }
+    let event_cost = if manifest.qemu().is_some() { EVENT_COST } else { 0 };
+    let mut spans = spans(row, manifest.beginning(&row.snapshots), span_count(spec, row, limits), event_cost);
+    if let JobSpec::Hunt { from_icount, .. } = spec {
+        let first = spans.iter().rposition(|span| span.from_icount <= *from_icount);
+        spans.drain(..first.unwrap_or(0));
+    }
+    Ok(spans.into_iter().map(|span| task(spec, span)).collect())
+}
+
+/// Returns one task that covers a whole recording of `instructions` instructions.
+pub fn whole(spec: &JobSpec, instructions: u64) -> Vec<Task> {
+    vec![task(spec, Span { instructions, ..Span::default() })]
+}
+
+fn task(spec: &JobSpec, span: Span) -> Task {
+    match spec {
+        JobSpec::Replay { .. } | JobSpec::Hunt { .. } => Task::new(Work::Replay, Phase::Spans, span),
+        JobSpec::Index { .. } => Task::new(Work::Index, Phase::Index, span),
+        JobSpec::Record { .. } => Task::new(Work::Record, Phase::Recording, span),
+        JobSpec::Archive { .. } => Task::new(Work::Archive, Phase::Archiving, span),
+    }
+}
+
+/// Returns the number of spans to aim for. A recording with few snapshots gets fewer.
+fn span_count(spec: &JobSpec, row: &RecordingRow, limits: Limits) -> usize {
+    let count = match spec {
+        JobSpec::Replay { spans: Some(spans) } => *spans as usize,
+        JobSpec::Replay { spans: None } => {
+            row.committed_icount.div_ceil(limits.span_instructions.max(1)) as usize + 1
+        }
+        // The recording's snapshots contain the original files, so the candidate must start at power-on.
+        JobSpec::Hunt { replaces_files: true, .. } => 1,
+        // Splitting at every snapshot makes the first diverging span as short as possible.
+        JobSpec::Hunt { .. } => row.snapshots.len() + 1,
+        JobSpec::Index { .. } | JobSpec::Record { .. } | JobSpec::Archive { .. } => 1,
+    };
+    count.min(limits.spans_max)
+}
 
 /// The spans of a recording, `count` of them or as many as its snapshots allow, as
 /// even in instructions as the snapshots' places permit.
@@ -90,6 +155,22 @@ mod tests {
                 .map(|icount| SnapshotRow { icount: *icount, event: icount / 10, ..Default::default() })
                 .collect(),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn span_count_follows_the_spec_and_the_limits() {
+        let limits = Limits { spans_max: 6, span_instructions: 400 };
+        let with_files = JobSpec::Hunt { overrides: vec![], replaces_files: true, from_icount: 0 };
+        for (spec, count) in [
+            (JobSpec::Replay { spans: Some(2) }, 2),
+            (JobSpec::Replay { spans: Some(u32::MAX) }, 6),
+            (JobSpec::Replay { spans: None }, 4),
+            (JobSpec::hunt_from(0), 5),
+            (with_files, 1),
+            (JobSpec::Index { snapshots: 9 }, 1),
+        ] {
+            assert_eq!(span_count(&spec, &row(&[200, 400, 600, 800]), limits), count, "{spec:?}");
         }
     }
 

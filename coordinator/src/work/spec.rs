@@ -1,0 +1,218 @@
+//! Describes the work that a client asked for. A single job and a batch use the same description.
+
+use heddle_proto::v1;
+use heddle_proto::verdict::SideB;
+use heddle_proto::wire::{JobKind, UnknownWord};
+use prost::bytes::Bytes;
+
+/// The maximum size of a hunt's overrides, as JSON.
+const OVERRIDES_BYTES_MAX: usize = 64 << 10;
+/// The maximum number of snapshots that a single index job creates.
+const SINGLE_SNAPSHOTS_MAX: u32 = 1024;
+/// The maximum number of snapshots that a batch creates in each recording.
+const BATCH_SNAPSHOTS_MAX: u32 = 512;
+
+/// The operation to perform on a recording, with its options.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobSpec {
+    /// Replays the recording and checks it against its log.
+    Replay {
+        /// The number of spans to split the recording into. `None` lets the planner choose.
+        spans: Option<u32>,
+    },
+    /// Finds the first instruction at which a replay diverges.
+    Hunt {
+        /// The files, disks or log to replace on the candidate's side: a [`SideB`] as JSON, or empty.
+        overrides: Vec<u8>,
+        /// Whether `overrides` replaces a file or a disk.
+        replaces_files: bool,
+        /// Spans that end before this instruction count are skipped.
+        from_icount: u64,
+    },
+    /// Adds snapshots to the recording.
+    Index {
+        /// The number of snapshots to create.
+        snapshots: u32,
+    },
+    /// Runs the recording's guest again and records that run.
+    Record {
+        /// A `GuestPlan` as JSON, which the node interprets.
+        guest: Bytes,
+    },
+    /// Copies the recording to or from the archive, or verifies it there.
+    Archive {
+        /// An `ArchiveStep` as JSON, which the node interprets.
+        step: Bytes,
+    },
+}
+
+/// A [`JobSpec`] with the settings that decide when its tasks are leased.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Submission {
+    /// The operation.
+    pub spec: JobSpec,
+    /// The batch that the jobs are entries of, or whose divergence they investigate. Empty if there is none.
+    pub batch: String,
+    /// The submitter. Users get equal shares of the nodes.
+    pub user: String,
+    /// Work with a higher priority is leased first.
+    pub priority: i32,
+}
+
+/// The reason why a request does not describe valid work.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum InvalidSpec {
+    /// The kind is unknown, perhaps because the client is newer than this coordinator.
+    #[error(transparent)]
+    Kind(#[from] UnknownWord),
+    /// The kind is only available in a batch.
+    #[error("a job of kind {0} must be submitted as a batch")]
+    NeedsBatch(JobKind),
+    /// A job other than a hunt has overrides.
+    #[error("a job of kind {0} cannot have `side_b`; only a hunt can")]
+    UnexpectedOverrides(JobKind),
+    /// The overrides are too large.
+    #[error("`side_b` has {0} bytes, but the limit is {OVERRIDES_BYTES_MAX}")]
+    OverridesTooLong(usize),
+    /// The overrides are not valid JSON of the expected form.
+    #[error("cannot parse `side_b`: {0}")]
+    MalformedOverrides(String),
+    /// An index job names a build.
+    #[error("an index job cannot have `against`, because it uses the build that made the recording")]
+    IndexAgainst,
+    /// A hunt replaces a file in a recording that does not start at power-on.
+    #[error("cannot replace a file or disk: the recording has only the last part of the guest's run")]
+    NoPowerOn,
+}
+
+impl JobSpec {
+    /// Returns a hunt without overrides that skips the spans before `from_icount`.
+    pub fn hunt_from(from_icount: u64) -> JobSpec {
+        JobSpec::Hunt { overrides: vec![], replaces_files: false, from_icount }
+    }
+
+    /// Returns the kind's name in gRPC messages and stored rows.
+    pub fn kind(&self) -> JobKind {
+        match self {
+            JobSpec::Replay { .. } => JobKind::Replay,
+            JobSpec::Hunt { .. } => JobKind::Hunt,
+            JobSpec::Index { .. } => JobKind::Index,
+            JobSpec::Record { .. } => JobKind::Record,
+            JobSpec::Archive { .. } => JobKind::Archive,
+        }
+    }
+
+    /// Returns the value of `Task.guest` for this job's tasks.
+    pub fn task_payload(&self) -> Bytes {
+        match self {
+            JobSpec::Record { guest: payload } | JobSpec::Archive { step: payload } => payload.clone(),
+            JobSpec::Replay { .. } | JobSpec::Hunt { .. } | JobSpec::Index { .. } => Bytes::new(),
+        }
+    }
+}
+
+impl Submission {
+    /// Converts the request for a single job.
+    pub fn from_request(request: &v1::SubmitRequest) -> Result<Submission, InvalidSpec> {
+        let spec = match request.kind.parse()? {
+            JobKind::Hunt => JobSpec::Hunt {
+                replaces_files: replaces_files(&request.side_b)?,
+                overrides: request.side_b.to_vec(),
+                from_icount: request.from_icount,
+            },
+            kind if !request.side_b.is_empty() => return Err(InvalidSpec::UnexpectedOverrides(kind)),
+            JobKind::Replay => JobSpec::Replay { spans: Some(request.spans.max(1)) },
+            JobKind::Index if !request.against.is_empty() => return Err(InvalidSpec::IndexAgainst),
+            JobKind::Index => JobSpec::Index { snapshots: request.snapshots.min(SINGLE_SNAPSHOTS_MAX) },
+            kind @ (JobKind::Record | JobKind::Archive) => return Err(InvalidSpec::NeedsBatch(kind)),
+        };
+        Ok(Submission {
+            spec,
+            batch: request.batch.clone(),
+            user: request.user.clone(),
+            priority: request.priority,
+        })
+    }
+
+    /// Converts the plan of a batch. Fails if the plan's kind is unknown.
+    pub fn from_plan(plan: &v1::BatchPlan) -> Result<Submission, UnknownWord> {
+        let spec = match plan.kind.parse()? {
+            JobKind::Replay => JobSpec::Replay { spans: (plan.spans > 0).then_some(plan.spans) },
+            JobKind::Hunt => JobSpec::hunt_from(0),
+            JobKind::Index => JobSpec::Index { snapshots: plan.snapshots.min(BATCH_SNAPSHOTS_MAX) },
+            JobKind::Record => JobSpec::Record { guest: plan.guest.clone() },
+            JobKind::Archive => JobSpec::Archive { step: plan.guest.clone() },
+        };
+        Ok(Submission { spec, batch: plan.id.clone(), user: plan.user.clone(), priority: plan.priority })
+    }
+}
+
+/// Validates a hunt's overrides, and returns whether they replace a file or a disk.
+fn replaces_files(overrides: &[u8]) -> Result<bool, InvalidSpec> {
+    if overrides.is_empty() {
+        return Ok(false);
+    }
+    if overrides.len() > OVERRIDES_BYTES_MAX {
+        return Err(InvalidSpec::OverridesTooLong(overrides.len()));
+    }
+    let side: SideB = serde_json::from_slice(overrides)
+        .map_err(|error| InvalidSpec::MalformedOverrides(error.to_string()))?;
+    Ok(!side.files.is_empty() || !side.disks.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(kind: &str) -> v1::SubmitRequest {
+        v1::SubmitRequest { kind: kind.into(), ..Default::default() }
+    }
+
+    #[test]
+    fn single_job_and_batch_give_the_same_submission() {
+        for kind in ["replay", "hunt", "index"] {
+            let (user, priority, spans, snapshots) = (String::from("ann"), 7, 3, 5);
+            let single = v1::SubmitRequest {
+                batch: "b".into(),
+                user: user.clone(),
+                priority,
+                spans,
+                snapshots,
+                ..request(kind)
+            };
+            let plan = v1::BatchPlan {
+                id: "b".into(),
+                kind: kind.into(),
+                user,
+                priority,
+                spans,
+                snapshots,
+                ..Default::default()
+            };
+            let single = Submission::from_request(&single).unwrap();
+            assert_eq!(
+                (single.spec.kind().as_str(), single.user.as_str(), single.priority),
+                (kind, "ann", 7)
+            );
+            assert_eq!(single, Submission::from_plan(&plan).unwrap());
+        }
+    }
+
+    #[test]
+    fn rejects_options_of_another_kind() {
+        let error = |request: v1::SubmitRequest| Submission::from_request(&request).unwrap_err();
+        let with_overrides = |kind, json: Vec<u8>| v1::SubmitRequest { side_b: json.into(), ..request(kind) };
+        assert_eq!(error(request("record")), InvalidSpec::NeedsBatch(JobKind::Record));
+        assert_eq!(
+            error(v1::SubmitRequest { against: "b".into(), ..request("index") }),
+            InvalidSpec::IndexAgainst
+        );
+        assert_eq!(
+            error(with_overrides("replay", b"{}".into())),
+            InvalidSpec::UnexpectedOverrides(JobKind::Replay)
+        );
+        assert_eq!(error(with_overrides("hunt", vec![b' '; 70_000])), InvalidSpec::OverridesTooLong(70_000));
+        assert!(matches!(error(with_overrides("hunt", b"{".into())), InvalidSpec::MalformedOverrides(_)));
+        assert!(matches!(error(request("dance")), InvalidSpec::Kind(_)));
+    }
+}
