@@ -5,11 +5,13 @@
 //! |---|---|---|
 //! | [`work`] | jobs, batches and their tasks | nothing |
 //! | [`schedule`] | decides which node runs which task | `work` |
+//! | [`findings`] | groups a batch's divergences by cause | nothing |
 //! | [`service`] | the gRPC service; stores each change before it replies | all of the above |
 //!
 //! Only [`service`] does I/O or reads a clock.
 #![forbid(unsafe_code)]
 
+pub mod findings;
 pub mod schedule;
 pub mod service;
 pub mod work;

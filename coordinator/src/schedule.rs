@@ -5,7 +5,7 @@ mod leasing;
 mod queue;
 mod results;
 
-use crate::work::batch::{self, Batch, ResultsRow};
+use crate::work::batch::{self, Batch, Hunting, ResultsRow, Stage};
 use crate::work::hunt;
 use crate::work::job::{Job, JobKind, JobState, Lease, Task, TaskState, Work};
 use crate::work::plan;
@@ -107,6 +107,10 @@ pub struct Changes {
     pub results: Vec<(String, ResultsRow)>,
     /// How far batches are.
     pub batches: Vec<v1::BatchRow>,
+    /// The records of the last phase to write, by batch. `None` deletes the record.
+    pub hunting: Vec<(String, Option<Hunting>)>,
+    /// The batches whose last phase the service must now run. It calls [`Scheduler::finish_hunting`] for each.
+    pub to_hunt: Vec<v1::BatchRow>,
     /// What replays came to.
     pub judged: Vec<Judged>,
     /// Recordings that are of no use any more.
@@ -248,7 +252,15 @@ impl Scheduler {
         for id in std::mem::take(&mut self.changed_batches) {
             let Some(batch) = self.batches.get_mut(&id) else { continue };
             changes.results.extend(batch.take_changed());
-            if batch.is_over() {
+            if let Some(hunting) = batch.hunting() {
+                if std::mem::replace(&mut batch.stage, Stage::Hunting) != Stage::Hunting {
+                    changes.to_hunt.push(batch.row.clone());
+                }
+                changes.hunting.push((id, Some(hunting)));
+            } else if batch.is_over() {
+                if batch.stage != Stage::Jobs {
+                    changes.hunting.push((id.clone(), None));
+                }
                 batch.row.ended_unix_ms = self.unix_ms;
                 changes.batches.push(batch.row.clone());
                 changes.templates.extend(batch.template());
@@ -264,6 +276,28 @@ impl Scheduler {
         if !self.jobs.contains_key(&job.id) {
             self.changed.insert(job.id.clone());
             self.put(job, None);
+        }
+    }
+
+    /// Returns whether a batch is in its last phase and has not been cancelled.
+    pub fn may_hunt(&self, batch: &str) -> bool {
+        self.batches
+            .get(batch)
+            .is_some_and(|batch| batch.stage == Stage::Hunting && !batch.is_cancelled_by_user)
+    }
+
+    /// Adds a hunt for a divergence of the batch `job.batch`, unless that batch has been cancelled.
+    pub fn submit_hunt(&mut self, job: Job) {
+        if self.may_hunt(&job.batch) {
+            self.submit(job);
+        }
+    }
+
+    /// Ends a batch that is in its last phase.
+    pub fn finish_hunting(&mut self, id: &str) {
+        if let Some(batch) = self.batches.get_mut(id).filter(|batch| batch.stage == Stage::Hunting) {
+            batch.stage = Stage::Concluded;
+            self.changed_batches.insert(id.into());
         }
     }
 

@@ -3,6 +3,7 @@
 mod commits;
 mod console;
 pub mod ended;
+mod findings;
 mod leadership;
 mod metrics;
 mod notes;
@@ -10,6 +11,7 @@ mod parked;
 mod recorders;
 mod rows;
 mod rpc;
+mod scope;
 mod stored;
 mod submissions;
 mod submit;
@@ -166,12 +168,21 @@ impl Coordinator {
                 break;
             }
         }
+        let hunting =
+            self.store.meta_scan(batch::HUNTING_KEY).await.context("read the batches that are hunting")?;
+        let mut hunting: HashMap<String, _> = hunting.into_iter().map(|row| (row.key, row.value)).collect();
         for row in self.batch_rows("").await?.into_iter().filter(|row| row.state == BatchState::Running) {
             let id = row.plan.clone().map(|plan| plan.id).unwrap_or_default();
             let mut batch = self.restored(&id, row).await.with_context(|| format!("read {id}"))?;
+            if let Some(record) = hunting.remove(&format!("{}{id}", batch::HUNTING_KEY)) {
+                batch
+                    .resume_hunting(serde_json::from_slice(&record).with_context(|| format!("resume {id}"))?);
+            }
             let planned = self.plan_entries(&mut batch, &[]).await.with_context(|| format!("plan {id}"))?;
             self.scheduler().take_over_batch(batch, planned, self.now());
         }
+        // The remaining records belong to batches that have ended.
+        self.commits.delete(hunting.into_keys());
         Ok(())
     }
 
@@ -234,7 +245,11 @@ impl Coordinator {
         let value = change(&mut scheduler);
         let mut changes = scheduler.take_changed();
         let templates = std::mem::take(&mut changes.templates);
+        let to_hunt = std::mem::take(&mut changes.to_hunt);
         let group = self.commits.add(changes);
+        for row in to_hunt {
+            tokio::spawn(self.clone().conclude_batch(row, group));
+        }
         for id in templates {
             tokio::spawn(self.clone().forget_template(id, group));
         }

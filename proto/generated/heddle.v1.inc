@@ -3574,7 +3574,7 @@ pub mod raft_transport_server {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubmitRequest {
-    /// made by the client: a retry is the same job
+    /// Chosen by the client, so that a retried request does not start a second job.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// replay | hunt | index
@@ -3582,26 +3582,28 @@ pub struct SubmitRequest {
     pub kind: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "3")]
     pub recording: ::prost::bytes::Bytes,
-    /// replay: 1 is whole
+    /// For a replay: the number of spans to split the recording into. 0 and 1 replay it whole.
     #[prost(uint32, tag = "4")]
     pub spans: u32,
-    /// the build to replay with; empty: the recorded one
+    /// The emulator build to replay with. Empty selects the build that made the recording.
     #[prost(string, tag = "5")]
     pub against: ::prost::alloc::string::String,
-    /// hunt: what else differs on the other side, JSON for the nodes
+    /// For a hunt: the files, disks or log to replace on the candidate's side, as JSON.
     #[prost(bytes = "bytes", tag = "6")]
     pub side_b: ::prost::bytes::Bytes,
-    /// index: how many to make
+    /// For an index job: the number of snapshots to create.
     #[prost(uint32, tag = "7")]
     pub snapshots: u32,
-    /// the batch whose results it looks into
+    /// The batch whose divergence this job investigates, if any.
     #[prost(string, tag = "8")]
     pub batch: ::prost::alloc::string::String,
+    /// The submitter. Users get equal shares of the nodes.
     #[prost(string, tag = "9")]
     pub user: ::prost::alloc::string::String,
+    /// Work with a higher priority is leased first.
     #[prost(sint32, tag = "10")]
     pub priority: i32,
-    /// hunt: pass over all before
+    /// For a hunt: skip the spans that end before this instruction count.
     #[prost(uint64, tag = "11")]
     pub from_icount: u64,
 }
@@ -3610,55 +3612,59 @@ pub struct SubmitReply {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
 }
+/// The settings that all jobs of a batch share.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchPlan {
-    /// made by the client: a retry is the same batch
+    /// Chosen by the client, so that a retried request does not start a second batch.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// replay | hunt | index | record
+    /// replay | hunt | index | record | archive
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// the selector, for people
+    /// The selector that chose the recordings. It is only displayed.
     #[prost(string, tag = "3")]
     pub selected_by: ::prost::alloc::string::String,
-    /// who shares the nodes evenly with others
+    /// The submitter. Users get equal shares of the nodes.
     #[prost(string, tag = "4")]
     pub user: ::prost::alloc::string::String,
-    /// higher ones go first
+    /// Work with a higher priority is leased first.
     #[prost(sint32, tag = "5")]
     pub priority: i32,
-    /// at most so many of the nodes' at a time; 0: all
+    /// The maximum number of tasks that run at once. 0 means no limit.
     #[prost(uint32, tag = "6")]
     pub slots: u32,
-    /// it ends with so many jobs that did not match; 0: it goes on
+    /// Stop the batch after this many jobs have diverged or failed. 0 means never.
     #[prost(uint32, tag = "7")]
     pub failures: u32,
-    /// index: how many to make
+    /// For index jobs: the number of snapshots to create in each recording.
     #[prost(uint32, tag = "8")]
     pub snapshots: u32,
-    /// replay: cut each into so many; 0: as it is quickest
+    /// For replays: the number of spans per recording. 0 lets the coordinator choose.
     #[prost(uint32, tag = "9")]
     pub spans: u32,
-    /// record: what is run, JSON for the nodes
+    /// Options as JSON, by kind. record: the guest to run. archive: the step to perform.
+    /// replay: {"hunts": N}, the maximum number of divergences to hunt (20 if the field is empty).
     #[prost(bytes = "bytes", tag = "10")]
     pub guest: ::prost::bytes::Bytes,
 }
+/// One recording of a batch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchEntry {
     #[prost(bytes = "bytes", tag = "1")]
     pub recording: ::prost::bytes::Bytes,
+    /// The build that made the recording, as an index into the `builds` of all messages.
     #[prost(uint32, tag = "2")]
     pub build: u32,
-    /// among the builds told so far
+    /// The build to replay with, as an index into the same list.
     #[prost(uint32, tag = "3")]
     pub against: u32,
-    /// it has so many; what takes long is begun first
+    /// The length of the recording. Longer recordings are started first.
     #[prost(uint64, tag = "4")]
     pub instructions: u64,
-    /// it has snapshots to begin at
+    /// Whether the recording has snapshots at which spans can start.
     #[prost(bool, tag = "5")]
     pub can_split: bool,
-    /// the same for recordings whose guests have the same files
+    /// A key that is equal for recordings whose guests use the same files.
     #[prost(fixed64, tag = "6")]
     pub files: u64,
 }
@@ -3671,6 +3677,7 @@ pub struct BatchRequest {
     #[prost(message, repeated, tag = "3")]
     pub entries: ::prost::alloc::vec::Vec<BatchEntry>,
 }
+/// An empty id lists all batches.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchesRequest {
     #[prost(string, tag = "1")]
@@ -3680,7 +3687,7 @@ pub struct BatchesRequest {
 pub struct BatchRow {
     #[prost(message, optional, tag = "1")]
     pub plan: ::core::option::Option<BatchPlan>,
-    /// running | done | cancelled
+    /// running | done | cancelled. A batch of replays is running until its findings are stored.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
@@ -3699,10 +3706,10 @@ pub struct BatchRow {
     pub instructions: u64,
     #[prost(uint64, tag = "10")]
     pub replayed_instructions: u64,
-    /// recordings with more instructions, and snapshots, are cut into spans
+    /// Recordings with snapshots and more instructions than this are split into spans.
     #[prost(uint64, tag = "11")]
     pub cut_above: u64,
-    /// labels that whoever asked for it is limited to
+    /// The label scope of the user who submitted the batch.
     #[prost(map = "string, string", tag = "12")]
     pub only: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -3714,7 +3721,8 @@ pub struct BatchesReply {
     #[prost(message, repeated, tag = "1")]
     pub batches: ::prost::alloc::vec::Vec<BatchRow>,
 }
-/// Keys begin with `findings/`, `accepted/`, `judged/` or `proved/`; an empty value deletes the note.
+/// The key must start with a known prefix, such as `findings/`, `accepted/`, `judged/` or `proved/`.
+/// An empty value deletes the note.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NoteRequest {
     #[prost(string, tag = "1")]
@@ -3724,6 +3732,7 @@ pub struct NoteRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NoteReply {}
+/// To get the next page, set `after` to the last key of the previous page.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NotesRequest {
     #[prost(string, tag = "1")]
@@ -3738,13 +3747,45 @@ pub struct NotesReply {
     #[prost(bool, tag = "2")]
     pub more: bool,
 }
-/// stop: ends the guest with the exit code before it; 0: it goes on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindingsRequest {
+    #[prost(string, tag = "1")]
+    pub batch: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindingsReply {
+    /// A JSON list of findings. The finding that affects the most recordings comes first.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub findings: ::prost::bytes::Bytes,
+    /// False while the batch is running: the list then covers only the results so far.
+    #[prost(bool, tag = "2")]
+    pub is_final: bool,
+    /// True for a label-scoped caller, to whom accepted findings do not apply.
+    #[prost(bool, tag = "3")]
+    pub ignores_accepted: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptFindingsRequest {
+    #[prost(string, tag = "1")]
+    pub batch: ::prost::alloc::string::String,
+    /// Withdraw an earlier acceptance of this batch's findings.
+    #[prost(bool, tag = "2")]
+    pub undo: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptFindingsReply {
+    /// The number of findings in the batch. If it is 0, nothing was changed.
+    #[prost(uint32, tag = "1")]
+    pub findings: u32,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleRequest {
     #[prost(string, tag = "1")]
     pub job: ::prost::alloc::string::String,
+    /// Input for the guest's console.
     #[prost(bytes = "bytes", tag = "2")]
     pub typed: ::prost::bytes::Bytes,
+    /// If not 0, stop the guest with exit code `stop - 1`.
     #[prost(uint32, tag = "3")]
     pub stop: u32,
 }
@@ -3753,11 +3794,11 @@ pub struct ConsoleReply {
     #[prost(bytes = "bytes", tag = "1")]
     pub printed: ::prost::bytes::Bytes,
 }
-/// told: also what was asked for, which comes first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResultsRequest {
     #[prost(string, tag = "1")]
     pub batch: ::prost::alloc::string::String,
+    /// Also send the messages that submitted the batch, before any result.
     #[prost(bool, tag = "2")]
     pub told: bool,
 }
@@ -3770,8 +3811,8 @@ pub struct ResultsReply {
     #[prost(message, optional, tag = "3")]
     pub told: ::core::option::Option<BatchRequest>,
 }
-/// Those of `id` (empty: all that belong to no batch) whose ids are behind `after`, or those of a batch; as many as a
-/// message may hold.
+/// Selects the job `id`, or the jobs of `batch`, or (if both are empty) all jobs that are not entries of a batch.
+/// To get the next page, set `after` to the last id of the previous page.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobsRequest {
     #[prost(string, tag = "1")]
@@ -3808,10 +3849,10 @@ pub struct JobRow {
     pub against: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "6")]
     pub tasks: ::prost::alloc::vec::Vec<TaskRow>,
-    /// match | diverged | error
+    /// match | diverged | passed | failed | error
     #[prost(string, tag = "7")]
     pub outcome: ::prost::alloc::string::String,
-    /// JSON: a verdict, or the card of a hunt
+    /// JSON: the report of a hunt, the snapshots of an index job, or the error of a failed job.
     #[prost(bytes = "bytes", tag = "8")]
     pub result: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "9")]
@@ -3839,7 +3880,7 @@ pub struct CancelReply {
 pub struct TaskRow {
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// waiting | leased | done
+    /// waiting | leased | done | disputed | dropped
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -3854,13 +3895,13 @@ pub struct TaskRow {
     pub verdict: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "8")]
     pub elapsed_us: u64,
+    /// The phase of the job that this task belongs to.
     #[prost(string, tag = "9")]
     pub what: ::prost::alloc::string::String,
-    /// how it diverged behind its snapshot, if it matches from power-on
+    /// Set if the span matches when replayed from power-on but diverged from its snapshot. Describes that divergence.
     #[prost(string, tag = "10")]
     pub snapshot_fault: ::prost::alloc::string::String,
 }
-/// former_builds: what older recordings may call the node's builds.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeartbeatRequest {
     #[prost(string, tag = "1")]
@@ -3871,22 +3912,25 @@ pub struct HeartbeatRequest {
     pub slots: u32,
     #[prost(string, tag = "4")]
     pub address: ::prost::alloc::string::String,
+    /// The node's tasks, each as JOB/INDEX/ATTEMPT.
     #[prost(string, repeated, tag = "5")]
     pub running: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names that older recordings use for the node's builds.
     #[prost(string, repeated, tag = "6")]
     pub former_builds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// it stops: what it runs goes to others
+    /// The node is shutting down, so its tasks must be reassigned.
     #[prost(bool, tag = "7")]
     pub leaves: bool,
     #[prost(message, repeated, tag = "8")]
     pub given_back: ::prost::alloc::vec::Vec<GivenBack>,
 }
-/// How far a replay was when its node left: others begin at its state. task: as in `running`.
+/// The progress of a replay whose node is shutting down. The next node resumes from this snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GivenBack {
+    /// JOB/INDEX/ATTEMPT
     #[prost(string, tag = "1")]
     pub task: ::prost::alloc::string::String,
-    /// JSON, of what was replayed
+    /// The verdict for the instructions replayed so far, as JSON.
     #[prost(bytes = "bytes", tag = "2")]
     pub verdict: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
@@ -3915,7 +3959,7 @@ pub struct LeaseRequest {
     pub wait_ms: u64,
     #[prost(string, repeated, tag = "4")]
     pub former_builds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// at most so many, if they are short; 0: one
+    /// The maximum number of short tasks to lease together. 0 means one task.
     #[prost(uint32, tag = "5")]
     pub tasks: u32,
 }
@@ -3927,7 +3971,7 @@ pub struct Task {
     pub index: u32,
     #[prost(uint32, tag = "3")]
     pub attempt: u32,
-    /// replay | lockstep | index
+    /// replay | lockstep | index | record | archive
     #[prost(string, tag = "4")]
     pub kind: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "5")]
@@ -3946,17 +3990,17 @@ pub struct Task {
     pub every_instruction: bool,
     #[prost(bytes = "bytes", tag = "12")]
     pub side_b: ::prost::bytes::Bytes,
-    /// index
+    /// For an index task: the number of snapshots to create.
     #[prost(uint32, tag = "13")]
     pub snapshots: u32,
-    /// record
+    /// For a record or archive task: `BatchPlan.guest`.
     #[prost(bytes = "bytes", tag = "15")]
     pub guest: ::prost::bytes::Bytes,
-    /// of the trace that the job belongs to, if it is traced
+    /// The W3C trace context of the job. Empty if the job is not traced.
     #[prost(string, tag = "14")]
     pub traceparent: ::prost::alloc::string::String,
 }
-/// From a snapshot (no root: from power-on) to an event index and icount.
+/// A span starts at a snapshot (at power-on if `snapshot_root` is empty) and ends at an event index and icount.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SpanBounds {
     #[prost(bytes = "bytes", tag = "1")]
@@ -3979,7 +4023,7 @@ pub struct RolePlan {
     #[prost(string, tag = "2")]
     pub role: ::prost::alloc::string::String,
 }
-/// The others have the first one's roles.
+/// The tasks in `more` omit `roles` and use the roles of `task`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseReply {
     #[prost(message, optional, tag = "1")]
@@ -3987,7 +4031,6 @@ pub struct LeaseReply {
     #[prost(message, repeated, tag = "2")]
     pub more: ::prost::alloc::vec::Vec<Task>,
 }
-/// incompatible: the error is that the node's builds can't do such a task.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportRequest {
     #[prost(string, tag = "1")]
@@ -4006,16 +4049,18 @@ pub struct ReportRequest {
     pub elapsed_us: u64,
     #[prost(uint64, tag = "8")]
     pub epoch: u64,
+    /// The task failed because none of the node's builds can run it.
     #[prost(bool, tag = "9")]
     pub incompatible: bool,
     #[prost(message, repeated, tag = "10")]
     pub more: ::prost::alloc::vec::Vec<ReportRequest>,
 }
-/// taken: how many reports were, whether they count or not; 0 by a release that takes but the first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportReply {
+    /// Whether the coordinator used the first report as its task's result.
     #[prost(bool, tag = "1")]
     pub counted: bool,
+    /// The number of reports that the coordinator processed. Release 0.4.0 sends 0 and processes only the first.
     #[prost(uint32, tag = "2")]
     pub taken: u32,
 }
@@ -4052,11 +4097,12 @@ pub struct RecordingRequest {
     #[prost(bool, tag = "3")]
     pub ended: bool,
 }
-/// silence_ms: who is not heard for so long is taken for dead.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordingReply {
+    /// The coordinator has already truncated the recording, so the recorder must stop.
     #[prost(bool, tag = "1")]
     pub fenced: bool,
+    /// A recorder that sends no heartbeat for this long is considered dead.
     #[prost(uint64, tag = "2")]
     pub silence_ms: u64,
 }
@@ -4080,7 +4126,7 @@ pub mod coordinator_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Jobs and leases. Nodes pull their work from here.
+    /// Accepts jobs from clients, splits them into tasks and leases the tasks to nodes.
     #[derive(Debug, Clone)]
     pub struct CoordinatorClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4161,6 +4207,7 @@ pub mod coordinator_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Starts one job on one recording.
         pub async fn submit(
             &mut self,
             request: impl tonic::IntoRequest<super::SubmitRequest>,
@@ -4182,7 +4229,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Submit"));
             self.inner.unary(req, path, codec).await
         }
-        /// Many jobs of one kind, a recording each. The plan comes first, its entries with it and behind it.
+        /// Starts a batch: many jobs of one kind, one for each entry. The first message must contain the plan.
         pub async fn submit_batch(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::BatchRequest>,
@@ -4204,7 +4251,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "SubmitBatch"));
             self.inner.client_streaming(req, path, codec).await
         }
-        /// Batches, oldest first.
+        /// Lists batches, oldest first.
         pub async fn batches(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchesRequest>,
@@ -4226,7 +4273,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Batches"));
             self.inner.unary(req, path, codec).await
         }
-        /// The jobs of a batch that have ended, as they end; it ends with the batch.
+        /// Streams each job of a batch when the job ends. The stream closes when the batch has ended.
         pub async fn results(
             &mut self,
             request: impl tonic::IntoRequest<super::ResultsRequest>,
@@ -4251,6 +4298,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Results"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Lists one page of jobs.
         pub async fn jobs(
             &mut self,
             request: impl tonic::IntoRequest<super::JobsRequest>,
@@ -4272,7 +4320,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Jobs"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sends the job whenever it changes, and ends when the job has ended.
+        /// Streams a job each time it changes. The stream closes when the job has ended.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -4297,7 +4345,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The console of a guest that a node records. The first message names the job.
+        /// Attaches to the console of a guest that a node is recording. The first message must name the job.
         pub async fn console(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ConsoleRequest>,
@@ -4322,7 +4370,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Console"));
             self.inner.streaming(req, path, codec).await
         }
-        /// What users keep here: findings of batches, and those that they have accepted.
+        /// Writes or deletes a note, which is a small value that the coordinator stores under a key.
         pub async fn note(
             &mut self,
             request: impl tonic::IntoRequest<super::NoteRequest>,
@@ -4344,6 +4392,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Note"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists one page of the notes whose keys start with a prefix.
         pub async fn notes(
             &mut self,
             request: impl tonic::IntoRequest<super::NotesRequest>,
@@ -4365,7 +4414,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Notes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends jobs that run: a job, or all of a batch.
+        /// Cancels a running job, or all jobs of a batch.
         pub async fn cancel(
             &mut self,
             request: impl tonic::IntoRequest<super::CancelRequest>,
@@ -4387,7 +4436,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Cancel"));
             self.inner.unary(req, path, codec).await
         }
-        /// A node's sign of life; it answers with what the node may do next.
+        /// Registers a node and renews its leases. The reply lists the tasks that the node must abandon.
         pub async fn heartbeat(
             &mut self,
             request: impl tonic::IntoRequest<super::HeartbeatRequest>,
@@ -4409,6 +4458,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Heartbeat"));
             self.inner.unary(req, path, codec).await
         }
+        /// Leases tasks to a node that has a free slot.
         pub async fn lease(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaseRequest>,
@@ -4430,6 +4480,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Lease"));
             self.inner.unary(req, path, codec).await
         }
+        /// Delivers the results of leased tasks.
         pub async fn report(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportRequest>,
@@ -4451,6 +4502,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Report"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the nodes that have registered.
         pub async fn nodes(
             &mut self,
             request: impl tonic::IntoRequest<super::NodesRequest>,
@@ -4472,7 +4524,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Nodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// A recorder's sign of life. When it stops, the recording is cut.
+        /// The heartbeat of a recorder. If the heartbeats stop, the coordinator truncates the recording to its committed events.
         pub async fn recording(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordingRequest>,
@@ -4494,7 +4546,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Recording"));
             self.inner.unary(req, path, codec).await
         }
-        /// Where the rest of the cluster is.
+        /// Returns the addresses of the store's replicas.
         pub async fn info(
             &mut self,
             request: impl tonic::IntoRequest<super::InfoRequest>,
@@ -4516,6 +4568,53 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Info"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the divergences of a batch, grouped by cause.
+        pub async fn findings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindingsRequest>,
+        ) -> std::result::Result<tonic::Response<super::FindingsReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.Coordinator/Findings",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("heddle.v1.Coordinator", "Findings"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Marks the findings of a batch as known, so that they no longer fail other batches.
+        pub async fn accept_findings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptFindingsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptFindingsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.Coordinator/AcceptFindings",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("heddle.v1.Coordinator", "AcceptFindings"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4531,16 +4630,17 @@ pub mod coordinator_server {
     /// Generated trait containing gRPC methods that should be implemented for use with CoordinatorServer.
     #[async_trait]
     pub trait Coordinator: std::marker::Send + std::marker::Sync + 'static {
+        /// Starts one job on one recording.
         async fn submit(
             &self,
             request: tonic::Request<super::SubmitRequest>,
         ) -> std::result::Result<tonic::Response<super::SubmitReply>, tonic::Status>;
-        /// Many jobs of one kind, a recording each. The plan comes first, its entries with it and behind it.
+        /// Starts a batch: many jobs of one kind, one for each entry. The first message must contain the plan.
         async fn submit_batch(
             &self,
             request: tonic::Request<tonic::Streaming<super::BatchRequest>>,
         ) -> std::result::Result<tonic::Response<super::SubmitReply>, tonic::Status>;
-        /// Batches, oldest first.
+        /// Lists batches, oldest first.
         async fn batches(
             &self,
             request: tonic::Request<super::BatchesRequest>,
@@ -4551,11 +4651,12 @@ pub mod coordinator_server {
             >
             + std::marker::Send
             + 'static;
-        /// The jobs of a batch that have ended, as they end; it ends with the batch.
+        /// Streams each job of a batch when the job ends. The stream closes when the batch has ended.
         async fn results(
             &self,
             request: tonic::Request<super::ResultsRequest>,
         ) -> std::result::Result<tonic::Response<Self::ResultsStream>, tonic::Status>;
+        /// Lists one page of jobs.
         async fn jobs(
             &self,
             request: tonic::Request<super::JobsRequest>,
@@ -4566,7 +4667,7 @@ pub mod coordinator_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends the job whenever it changes, and ends when the job has ended.
+        /// Streams a job each time it changes. The stream closes when the job has ended.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
@@ -4577,54 +4678,77 @@ pub mod coordinator_server {
             >
             + std::marker::Send
             + 'static;
-        /// The console of a guest that a node records. The first message names the job.
+        /// Attaches to the console of a guest that a node is recording. The first message must name the job.
         async fn console(
             &self,
             request: tonic::Request<tonic::Streaming<super::ConsoleRequest>>,
         ) -> std::result::Result<tonic::Response<Self::ConsoleStream>, tonic::Status>;
-        /// What users keep here: findings of batches, and those that they have accepted.
+        /// Writes or deletes a note, which is a small value that the coordinator stores under a key.
         async fn note(
             &self,
             request: tonic::Request<super::NoteRequest>,
         ) -> std::result::Result<tonic::Response<super::NoteReply>, tonic::Status>;
+        /// Lists one page of the notes whose keys start with a prefix.
         async fn notes(
             &self,
             request: tonic::Request<super::NotesRequest>,
         ) -> std::result::Result<tonic::Response<super::NotesReply>, tonic::Status>;
-        /// Ends jobs that run: a job, or all of a batch.
+        /// Cancels a running job, or all jobs of a batch.
         async fn cancel(
             &self,
             request: tonic::Request<super::CancelRequest>,
         ) -> std::result::Result<tonic::Response<super::CancelReply>, tonic::Status>;
-        /// A node's sign of life; it answers with what the node may do next.
+        /// Registers a node and renews its leases. The reply lists the tasks that the node must abandon.
         async fn heartbeat(
             &self,
             request: tonic::Request<super::HeartbeatRequest>,
         ) -> std::result::Result<tonic::Response<super::HeartbeatReply>, tonic::Status>;
+        /// Leases tasks to a node that has a free slot.
         async fn lease(
             &self,
             request: tonic::Request<super::LeaseRequest>,
         ) -> std::result::Result<tonic::Response<super::LeaseReply>, tonic::Status>;
+        /// Delivers the results of leased tasks.
         async fn report(
             &self,
             request: tonic::Request<super::ReportRequest>,
         ) -> std::result::Result<tonic::Response<super::ReportReply>, tonic::Status>;
+        /// Lists the nodes that have registered.
         async fn nodes(
             &self,
             request: tonic::Request<super::NodesRequest>,
         ) -> std::result::Result<tonic::Response<super::NodesReply>, tonic::Status>;
-        /// A recorder's sign of life. When it stops, the recording is cut.
+        /// The heartbeat of a recorder. If the heartbeats stop, the coordinator truncates the recording to its committed events.
         async fn recording(
             &self,
             request: tonic::Request<super::RecordingRequest>,
         ) -> std::result::Result<tonic::Response<super::RecordingReply>, tonic::Status>;
-        /// Where the rest of the cluster is.
+        /// Returns the addresses of the store's replicas.
         async fn info(
             &self,
             request: tonic::Request<super::InfoRequest>,
         ) -> std::result::Result<tonic::Response<super::InfoReply>, tonic::Status>;
+        /// Returns the divergences of a batch, grouped by cause.
+        async fn findings(
+            &self,
+            request: tonic::Request<super::FindingsRequest>,
+        ) -> std::result::Result<tonic::Response<super::FindingsReply>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement Findings"))
+        }
+        /// Marks the findings of a batch as known, so that they no longer fail other batches.
+        async fn accept_findings(
+            &self,
+            request: tonic::Request<super::AcceptFindingsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptFindingsReply>,
+            tonic::Status,
+        > {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement AcceptFindings"))
+        }
     }
-    /// Jobs and leases. Nodes pull their work from here.
+    /// Accepts jobs from clients, splits them into tasks and leases the tasks to nodes.
     #[derive(Debug)]
     pub struct CoordinatorServer<T> {
         inner: Arc<T>,
@@ -5416,6 +5540,96 @@ pub mod coordinator_server {
                     };
                     Box::pin(fut)
                 }
+                "/heddle.v1.Coordinator/Findings" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindingsSvc<T: Coordinator>(pub Arc<T>);
+                    impl<
+                        T: Coordinator,
+                    > tonic::server::UnaryService<super::FindingsRequest>
+                    for FindingsSvc<T> {
+                        type Response = super::FindingsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindingsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Coordinator>::findings(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindingsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/heddle.v1.Coordinator/AcceptFindings" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptFindingsSvc<T: Coordinator>(pub Arc<T>);
+                    impl<
+                        T: Coordinator,
+                    > tonic::server::UnaryService<super::AcceptFindingsRequest>
+                    for AcceptFindingsSvc<T> {
+                        type Response = super::AcceptFindingsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptFindingsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Coordinator>::accept_findings(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptFindingsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -5482,7 +5696,7 @@ pub mod node_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What a node tells of itself. Work reaches it through the coordinator's leases.
+    /// Reports a node's status. A node does not receive work here: it leases tasks from the coordinator.
     #[derive(Debug, Clone)]
     pub struct NodeClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5581,7 +5795,7 @@ pub mod node_client {
             req.extensions_mut().insert(GrpcMethod::new("heddle.v1.Node", "Status"));
             self.inner.unary(req, path, codec).await
         }
-        /// The console of a guest that it records: the coordinator passes it on.
+        /// Attaches to the console of a guest that this node is recording. The coordinator calls this for its clients.
         pub async fn console(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ConsoleRequest>,
@@ -5628,13 +5842,13 @@ pub mod node_server {
             >
             + std::marker::Send
             + 'static;
-        /// The console of a guest that it records: the coordinator passes it on.
+        /// Attaches to the console of a guest that this node is recording. The coordinator calls this for its clients.
         async fn console(
             &self,
             request: tonic::Request<tonic::Streaming<super::ConsoleRequest>>,
         ) -> std::result::Result<tonic::Response<Self::ConsoleStream>, tonic::Status>;
     }
-    /// What a node tells of itself. Work reaches it through the coordinator's leases.
+    /// Reports a node's status. A node does not receive work here: it leases tasks from the coordinator.
     #[derive(Debug)]
     pub struct NodeServer<T> {
         inner: Arc<T>,

@@ -1,1 +1,180 @@
 //! Findings: the divergences of a batch, grouped by cause.
+//!
+//! The coordinator stores a JSON list of [`Finding`]s under [`notes::FINDINGS`](crate::wire::notes::FINDINGS) when a
+//! batch ends, and copies the list to [`notes::ACCEPTED`](crate::wire::notes::ACCEPTED) when a user accepts it.
+
+use crate::{RecordingId, v1};
+use serde::{Deserialize, Serialize};
+
+/// The identity of a finding. Two divergences with equal causes are the same finding, even in different batches.
+///
+/// Accepted findings are matched by these values, so their text must never change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cause {
+    /// The kind of divergence, such as `state` or `wrong icount`.
+    pub kind: String,
+    /// The last instruction before the states differed, disassembled. `None` unless a hunt found it.
+    pub instruction: Option<String>,
+    /// The names of the registers, pages or devices that differed, without their values.
+    pub differs: Vec<String>,
+    /// The program counter at which the replay noticed the divergence. `None` if a hunt found the instruction.
+    pub pc: Option<u64>,
+}
+
+/// The point at which the replay of a recording noticed a divergence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Occurrence {
+    /// The recording.
+    pub id: RecordingId,
+    /// The instruction count in that recording.
+    pub icount: u64,
+}
+
+/// Whether a finding shows a real defect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Classification {
+    /// Nothing suggests that the divergence is spurious.
+    #[default]
+    #[serde(rename = "defect")]
+    Defect,
+    /// A second replay gave a different result, so the cause may be nondeterminism or a faulty host.
+    #[serde(rename = "unsure")]
+    Flaky,
+    /// The emulator interprets logs differently from the emulator that recorded them, so it cannot verify them.
+    #[serde(rename = "cantjudge")]
+    Incompatible,
+}
+
+/// The divergences of a batch that have the same cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The shared cause.
+    #[serde(flatten)]
+    pub cause: Cause,
+    /// Whether the finding shows a real defect.
+    #[serde(rename = "standing")]
+    pub classification: Classification,
+    /// Whether a user has accepted a finding with this cause. It is false in stored findings and set on each read.
+    #[serde(rename = "known")]
+    pub is_known: bool,
+    /// The names of the affected recordings, shortest recording first.
+    pub recordings: Vec<String>,
+    /// The instruction count of the divergence in the shortest recording.
+    pub icount: u64,
+    /// The build that replayed the shortest recording, unless that build also made the recording.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub against: Option<String>,
+    /// The command that investigates the finding. [`Finding::to_view`] sets it, and release 0.5.0 stored it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+    /// Every divergence with this cause, starting with the shortest recording.
+    #[serde(rename = "places")]
+    pub occurrences: Vec<Occurrence>,
+}
+
+impl Finding {
+    /// Returns whether the recording has a divergence with this cause.
+    pub fn affects(&self, recording: RecordingId) -> bool {
+        self.occurrences.iter().any(|occurrence| occurrence.id == recording)
+    }
+
+    /// Returns the command line that hunts the divergence in the shortest recording.
+    pub fn next_step(&self) -> String {
+        if let Some(next) = &self.next {
+            return next.clone();
+        }
+        // Several recordings can have the same name, so the command uses the id.
+        let id = self.occurrences.first().map(|first| first.id.short()).unwrap_or_default();
+        match &self.against {
+            Some(against) => format!("heddle hunt {id} --against {}", shell_quote(against)),
+            None => format!("heddle hunt {id}"),
+        }
+    }
+
+    /// Returns the finding as JSON output shows it and as clients of release 0.5.0 read it: with `next` in place of
+    /// `against`.
+    pub fn to_view(&self) -> Finding {
+        Finding { against: None, next: Some(self.next_step()), ..self.clone() }
+    }
+}
+
+/// The options of a batch of replays. They travel as JSON in `BatchPlan.guest`, which release 0.5.0 ignores for replays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplayOptions {
+    /// The maximum number of divergences that the coordinator hunts. It hunts the shortest recordings first.
+    pub hunts: usize,
+}
+
+impl Default for ReplayOptions {
+    fn default() -> ReplayOptions {
+        ReplayOptions { hunts: 20 }
+    }
+}
+
+impl ReplayOptions {
+    /// Reads the options from a plan. Returns the defaults if the plan has no valid options.
+    pub fn from_plan(plan: &v1::BatchPlan) -> ReplayOptions {
+        serde_json::from_slice(&plan.guest).unwrap_or_default()
+    }
+
+    /// Writes the options into the plan of a batch of replays.
+    pub fn write_to(self, plan: &mut v1::BatchPlan) {
+        plan.guest = serde_json::to_vec(&self).expect("the options are plain numbers").into();
+    }
+}
+
+/// Replaces control characters by escape sequences, so that the text is safe to print on a terminal.
+pub fn escape_controls(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.into() }).collect()
+}
+
+/// Quotes a word for a POSIX shell, unless it needs no quoting.
+fn shell_quote(word: &str) -> String {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.,:/+@%=".contains(c);
+    if !word.is_empty() && word.chars().all(is_safe) {
+        return word.into();
+    }
+    format!("'{}'", escape_controls(word).replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    const ID: RecordingId = RecordingId([0xab; 16]);
+
+    fn released(standing: &str) -> Value {
+        json!({
+            "kind": "state", "instruction": "addi a0, a0, 1", "differs": ["a0"], "pc": null, "standing": standing,
+            "known": false, "recordings": ["boot"], "icount": 9, "places": [{ "id": ID, "icount": 10 }],
+            "next": format!("heddle hunt {} --against 'my qemu'", ID.short()),
+        })
+    }
+
+    #[test]
+    fn released_findings_round_trip() {
+        for standing in ["defect", "unsure", "cantjudge"] {
+            let finding: Finding = serde_json::from_value(released(standing)).unwrap();
+            assert_eq!(serde_json::to_value(finding.to_view()).unwrap(), released(standing));
+        }
+    }
+
+    #[test]
+    fn view_derives_the_next_step() {
+        let finding: Finding = serde_json::from_value(released("defect")).unwrap();
+        let stored = Finding { next: None, against: Some("my qemu".into()), ..finding };
+        assert!(serde_json::to_value(&stored).unwrap().get("next").is_none());
+        assert_eq!(serde_json::to_value(stored.to_view()).unwrap(), released("defect"));
+        assert_eq!(Finding { against: None, ..stored }.next_step(), format!("heddle hunt {}", ID.short()));
+    }
+
+    #[test]
+    fn plan_without_options_hunts_twenty() {
+        let mut plan = v1::BatchPlan::default();
+        assert_eq!(ReplayOptions::from_plan(&plan).hunts, 20);
+        ReplayOptions { hunts: 0 }.write_to(&mut plan);
+        assert_eq!(ReplayOptions::from_plan(&plan).hunts, 0);
+    }
+}

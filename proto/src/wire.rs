@@ -11,6 +11,35 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
+/// The key prefixes of notes, which are small values that the coordinator stores. [`crate::archive`] defines the
+/// prefixes that only the archive uses.
+pub mod notes {
+    /// The findings of a batch. The batch's id follows.
+    pub const FINDINGS: &str = "findings/";
+    /// The findings of a batch that a user has accepted. The batch's id follows.
+    pub const ACCEPTED: &str = "accepted/";
+    /// The result of a recording's latest replay. The recording's id follows.
+    pub const LAST_REPLAY: &str = "judged/";
+    /// The result of a recording's latest replay that matched. The recording's id follows.
+    pub const LAST_MATCH: &str = "proved/";
+    /// The settings and state of the archive.
+    pub const ARCHIVE: &str = "archive/";
+    /// A row of a finished job or batch in a backup. The row's key follows.
+    pub const ENDED: &str = "ended/";
+    /// The prefixes of the notes that archives and backups store together with the recordings.
+    pub const BACKED_UP: [&str; 4] = [FINDINGS, ACCEPTED, LAST_REPLAY, LAST_MATCH];
+
+    /// Returns the key of a batch's findings.
+    pub fn findings(batch: &str) -> String {
+        format!("{FINDINGS}{batch}")
+    }
+
+    /// Returns the key of a batch's accepted findings.
+    pub fn accepted(batch: &str) -> String {
+        format!("{ACCEPTED}{batch}")
+    }
+}
+
 /// Text that is none of the words expected there: another version's, maybe.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is no {what} that this version knows")]

@@ -3,7 +3,7 @@
 pub mod client;
 pub mod result;
 
-use super::findings::{self, Finding};
+use super::findings;
 use super::get::away;
 use super::recordings::{self, Recording};
 use super::replay::new_job_id;
@@ -17,25 +17,38 @@ use crate::progress::Progress;
 use crate::serve::asked_to_stop;
 use anyhow::Result;
 use client::{Entry, Following};
+use heddle_proto::finding::{Finding, ReplayOptions};
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use result::{Done, Excuse, What};
-use serde_json::json;
+use serde::Serialize;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Divergences that are hunted, where nobody says how many.
-const HUNTS: usize = 20;
+/// The last line of a batch's JSON output.
+#[derive(Serialize)]
+struct Summary<'a> {
+    batch: &'a str,
+    recordings: u32,
+    matched: usize,
+    diverged: usize,
+    /// The number of recordings whose findings have all been accepted.
+    known: usize,
+    failed: usize,
+    findings: Vec<Finding>,
+    seconds: f64,
+}
 
 /// What a user wants to know of a batch.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
     /// Write JUnit's XML.
     pub junit: Option<PathBuf>,
-    /// Hunt so many of those that diverge.
+    /// For a new batch, the maximum number of divergences that the coordinator hunts. For an existing batch, 0 means
+    /// that the client does not wait for the hunts.
     pub hunts: usize,
     /// Give up after so many seconds.
     pub timeout: Option<u64>,
@@ -129,13 +142,16 @@ pub async fn of_selected(
 /// Asks for a batch, and sees it to its end.
 pub async fn run(
     cluster: &Cluster,
-    plan: v1::BatchPlan,
+    mut plan: v1::BatchPlan,
     entries: Vec<Entry>,
     known: Vec<Recording>,
     wanted: &Wanted,
     format: Format,
 ) -> Result<u8> {
     let id = plan.id.clone();
+    if plan.kind == JobKind::Replay {
+        ReplayOptions { hunts: wanted.hunts }.write_to(&mut plan);
+    }
     client::submit(&cluster.coordinator, plan, entries).await?;
     attend(cluster, &id, known, wanted, format).await
 }
@@ -184,13 +200,14 @@ pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<
         return Err(coded(NOTHING, format!("{name} has nothing to do again")));
     }
     let old = row.plan.unwrap_or_default();
+    let ReplayOptions { hunts } = ReplayOptions::from_plan(&old);
     let plan = v1::BatchPlan {
         snapshots: old.snapshots,
         spans: old.spans,
         guest: old.guest,
         ..plan(old.kind.parse()?, format!("batch={name}"), &command.share)
     };
-    let wanted = Wanted { hunts: HUNTS, is_ours: true, ..Wanted::default() };
+    let wanted = Wanted { hunts, is_ours: true, ..Wanted::default() };
     run(cluster, plan, entries, known, &wanted, format).await
 }
 
@@ -245,13 +262,23 @@ async fn see_to_its_end(
             }
         }
         batch = row.unwrap_or(batch);
+        if wanted.hunts == 0 && is_hunting(&batch) && hunt_limit(&batch) > 0 {
+            break false;
+        }
         if wanted.hides_progress {
             continue;
         }
         let progress = progress.get_or_insert_with(|| Progress::new(verb(&batch), u64::from(batch.jobs)));
-        progress.at(done.len() as u64, &how_far(&batch, began.elapsed()));
+        let text = if is_hunting(&batch) {
+            "hunting the divergences".into()
+        } else {
+            how_far(&batch, began.elapsed())
+        };
+        progress.at(done.len() as u64, &text);
     };
     drop(progress);
+    // Once every replay has a verdict, a timeout only means that the findings have less detail.
+    let is_late = is_late && !is_hunting(&batch);
     if is_late {
         let goes_on = if wanted.is_ours { "it is ended" } else { "it goes on" };
         eprintln!("heddle: {id} has not ended in time: {} of {} are done; {goes_on}", done.len(), batch.jobs);
@@ -260,14 +287,12 @@ async fn see_to_its_end(
             cluster.coordinator.clone().cancel(request).await.map_err(away)?;
         }
     }
-    // Without time for hunts, it is told by where it showed.
-    let hunts = if is_late { 0 } else { wanted.hunts };
-    let hunting = findings::of_batch(&cluster.coordinator, id, &done, hunts, !is_late);
-    let findings =
-        match tokio::time::timeout_at(if is_late { in_seconds(None) } else { until }, hunting).await {
-            Ok(findings) => findings?,
-            Err(_) => findings::of_batch(&cluster.coordinator, id, &done, 0, false).await?,
-        };
+    let findings = match done.iter().any(Done::is_diverged_replay) {
+        true => {
+            read_findings(cluster, &batch, id, &done, if is_late { 0 } else { wanted.hunts }, until).await?
+        }
+        false => vec![],
+    };
     done.iter_mut().for_each(|done| done.take_findings(&findings));
     if let Some(path) = &wanted.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
@@ -283,6 +308,52 @@ async fn see_to_its_end(
         OK if is_cancelled => UNEXPECTED,
         code => code,
     })
+}
+
+/// Returns whether the batch is in its last phase: all replays have ended, and the coordinator hunts the divergences.
+fn is_hunting(batch: &v1::BatchRow) -> bool {
+    let Some(plan) = batch.plan.as_ref().filter(|plan| plan.kind == JobKind::Replay) else { return false };
+    let unsuccessful = batch.diverged + batch.failed;
+    let has_stopped = plan.failures > 0 && unsuccessful >= plan.failures;
+    batch.state == BatchState::Running
+        && batch.diverged > 0
+        && (has_stopped || batch.matched + unsuccessful == batch.jobs)
+}
+
+/// Returns the maximum number of divergences that the coordinator hunts for this batch.
+fn hunt_limit(batch: &v1::BatchRow) -> usize {
+    batch.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default().hunts
+}
+
+/// Returns the findings of a batch, and warns if they are incomplete or if `hunts` had no effect.
+async fn read_findings(
+    cluster: &Cluster,
+    batch: &v1::BatchRow,
+    id: &str,
+    done: &[Done],
+    hunts: usize,
+    deadline: tokio::time::Instant,
+) -> Result<Vec<Finding>> {
+    let Some(findings) = findings::fetch(&cluster.coordinator, id).await? else {
+        return findings::legacy::findings(&cluster.coordinator, id, done, hunts, deadline).await;
+    };
+    if findings.ignores_accepted {
+        output::say(
+            "heddle: accepted findings are not applied, because your access is limited to some labels",
+        );
+    }
+    if !findings.is_final {
+        output::say(format_args!(
+            "heddle: these findings are preliminary; `heddle wait {id}` shows the final ones"
+        ));
+    }
+    let limit = hunt_limit(batch);
+    if ![0, limit, ReplayOptions::default().hunts].contains(&hunts) {
+        output::say(format_args!(
+            "heddle: ignoring --hunts {hunts}: {id} was submitted with --hunts {limit}"
+        ));
+    }
+    Ok(findings.list)
 }
 
 /// Without a number, in a lifetime.
@@ -339,14 +410,24 @@ fn conclude(
     let bad = done.iter().filter(|done| done.code() == DIVERGED).count();
     let failed = done.len() - good - bad - known;
     match format {
-        Format::Json | Format::Yaml => output::line(
-            json!({ "batch": id, "recordings": batch.jobs, "matched": good, "diverged": bad, "known": known,
-                     "failed": failed, "findings": findings, "seconds": seconds })
-            .to_string(),
-        ),
+        Format::Json | Format::Yaml => {
+            let findings = findings.iter().map(Finding::to_view).collect();
+            let summary = Summary {
+                batch: id,
+                recordings: batch.jobs,
+                matched: good,
+                diverged: bad,
+                known,
+                failed,
+                findings,
+                seconds,
+            };
+            // Converting to a `Value` sorts the keys.
+            output::line(serde_json::to_value(summary)?.to_string())
+        }
         Format::Name => Ok(()),
         Format::Table | Format::Wide => {
-            let findings: String = findings.iter().map(|finding| finding.text() + "\n").collect();
+            let findings: String = findings.iter().map(|finding| findings::text(finding) + "\n").collect();
             if done.iter().any(|done| matches!(done.what, Ok(What::Ran(_)))) {
                 let rate = bad as f64 / done.len() as f64 * 100.0;
                 let next = compare(done).map_or_else(String::new, |next| format!("\nnext: {next}"));

@@ -1,34 +1,58 @@
-//! `heddle diff batch A B`: which findings came, and which went away.
+//! `heddle diff batch A B`: lists the findings that appeared and disappeared between two batches.
 
 use super::batch::client;
-use super::findings::{self, Finding, missing};
+use super::findings;
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, NOTHING, OK, coded};
 use crate::output;
 use anyhow::Result;
-use serde_json::json;
+use heddle_proto::finding::Finding;
+use serde::Serialize;
 
-/// Compares two batches by their findings; exit 3 if the second has new ones.
+/// The differences between the findings of two batches.
+#[derive(Serialize)]
+struct Comparison {
+    /// The findings that only the second batch has.
+    new: Vec<Finding>,
+    /// The findings that only the first batch has.
+    gone: Vec<Finding>,
+    /// The number of findings that both batches have.
+    same: usize,
+}
+
+impl Comparison {
+    fn new(before: &[Finding], after: &[Finding]) -> Comparison {
+        let only_in = |findings: &[Finding], others: &[Finding]| -> Vec<Finding> {
+            let is_shared = |finding: &Finding| others.iter().any(|other| other.cause == finding.cause);
+            findings.iter().filter(|finding| !is_shared(finding)).map(Finding::to_view).collect()
+        };
+        let new = only_in(after, before);
+        Comparison { same: after.len() - new.len(), new, gone: only_in(before, after) }
+    }
+}
+
+/// Compares the findings of two batches. Exits with code 3 if the second batch has new findings.
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
-    let (before, after) = (of(cluster, a).await?, of(cluster, b).await?);
-    let (new, gone) = (missing(&after, &before), missing(&before, &after));
+    let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
+    let Comparison { new, gone, same } = &comparison;
     if output::is_for_programs(format) {
-        output::value(format, &json!({ "new": new, "gone": gone, "same": after.len() - new.len() }))?;
+        output::value(format, &serde_json::to_value(&comparison)?)?;
     } else {
-        for (what, findings) in [("new", &new), ("gone", &gone)] {
-            for finding in findings {
-                output::line(format!("{what}:{}", finding.text()))?;
+        for (heading, list) in [("new", new), ("gone", gone)] {
+            for finding in list {
+                output::line(format!("{heading}:{}", findings::text(finding)))?;
             }
         }
-        output::line(format!("{} new, {} gone, {} in both", new.len(), gone.len(), after.len() - new.len()))?;
+        output::line(format!("{} new, {} gone, {same} in both", new.len(), gone.len()))?;
     }
     Ok(if new.is_empty() { OK } else { DIVERGED })
 }
 
-async fn of(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> {
-    let noted = findings::noted(&cluster.coordinator, batch).await;
-    if let Ok(Some(findings)) = noted {
+/// Returns the findings of a batch that has ended.
+async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> {
+    let stored = findings::stored(&cluster.coordinator, batch).await;
+    if let Ok(Some(findings)) = stored {
         return Ok(findings);
     }
     let row = client::find(&cluster.coordinator, batch).await?;
@@ -36,6 +60,31 @@ async fn of(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> {
         return Ok(vec![]);
     }
     // Up to here, the answer does not depend on permission to read findings.
-    noted?;
-    Err(coded(NOTHING, format!("nobody has looked for the findings of {batch}: heddle wait {batch}")))
+    stored?;
+    if !client::is_over(&row) {
+        return Err(coded(NOTHING, format!("{batch} has not ended: heddle wait {batch}")));
+    }
+    // A batch has no stored findings if they are too large, or if it ended under release 0.5.0 while no client waited.
+    let computed = findings::fetch(&cluster.coordinator, batch).await?;
+    Ok(computed.ok_or_else(|| findings::needs_upgrade("compare", batch))?.list)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finding(pc: u64) -> Finding {
+        let finding = serde_json::json!({
+            "kind": "state", "differs": [], "pc": pc, "standing": "defect", "known": false, "recordings": ["a"],
+            "icount": 1, "places": [],
+        });
+        serde_json::from_value(finding).unwrap()
+    }
+
+    #[test]
+    fn compares_findings_by_cause() {
+        let moved = Finding { icount: 2, ..finding(2) };
+        let Comparison { new, gone, same } = Comparison::new(&[finding(1), finding(2)], &[moved, finding(3)]);
+        assert_eq!((new, gone, same), (vec![finding(3).to_view()], vec![finding(1).to_view()], 1));
+    }
 }

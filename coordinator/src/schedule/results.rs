@@ -44,8 +44,16 @@ impl Scheduler {
         cancelled.len() as u32
     }
 
-    /// Ends a batch: what has not begun never will.
+    /// Cancels a batch for a user, so that it starts no more jobs or hunts. Returns the number of cancelled entries.
     pub fn cancel_batch(&mut self, id: &str) -> u32 {
+        let Some(batch) = self.batches.get_mut(id) else { return 0 };
+        batch.is_cancelled_by_user = true;
+        self.changed_batches.insert(id.into());
+        self.stop_batch(id)
+    }
+
+    /// Cancels the entries of a batch that have not ended, and returns their number.
+    fn stop_batch(&mut self, id: &str) -> u32 {
         let Some(batch) = self.batches.get_mut(id).filter(|batch| !batch.is_over()) else { return 0 };
         batch.row.state = BatchState::Cancelled.into();
         let (lane, waited) = (batch.lane(), batch.waiting().count() as u32);
@@ -245,7 +253,7 @@ impl Scheduler {
         batch.end(entry.number, job);
         self.changed_batches.insert(entry.batch.clone());
         if batch.has_failed() {
-            self.cancel_batch(&entry.batch);
+            self.stop_batch(&entry.batch);
         }
     }
 }

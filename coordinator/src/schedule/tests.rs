@@ -376,3 +376,64 @@ fn single_jobs_are_leased_by_priority_and_shared_between_users() {
     let order: Vec<String> = (0..4).map(|_| lease(&mut s, "one", &builds(), 1, 0).unwrap().job).collect();
     assert_eq!(order, ["urgent", "a1", "b1", "a2"]);
 }
+
+/// Runs a batch of three replays until the first one has diverged.
+fn batch_with_a_divergence(failures: u32) -> (Scheduler, v1::BatchRequest) {
+    let entry = v1::BatchEntry { recording: vec![1; 16].into(), instructions: 10, ..Default::default() };
+    let plan = v1::BatchPlan { id: "n".into(), kind: JobKind::Replay.into(), failures, ..Default::default() };
+    let request = v1::BatchRequest { plan: Some(plan), builds: builds(), entries: vec![entry; 3] };
+    let mut s = Scheduler::new(100);
+    s.submit_batch(Batch::new(std::slice::from_ref(&request), 0).unwrap(), vec![]);
+    let task = lease(&mut s, "one", &builds(), 1, 0).unwrap();
+    let verdict = serde_json::to_vec(&TaskResult::Replay(diverged_at(3))).unwrap().into();
+    assert!(s.handle_report(&v1::ReportRequest { verdict, ..report(&task, "one", 1) }));
+    (s, request)
+}
+
+#[test]
+fn batch_ends_only_after_its_findings() {
+    let (mut s, _) = batch_with_a_divergence(0);
+    assert!(s.take_changed().to_hunt.is_empty() && !s.may_hunt("n"));
+    while let Some(task) = lease(&mut s, "one", &builds(), 1, 0) {
+        s.handle_report(&report(&task, "one", 1));
+    }
+    let changes = s.take_changed();
+    let record = Hunting { final_state: BatchState::Done, is_cancelled: false };
+    assert_eq!((changes.to_hunt.len(), changes.batches.len()), (1, 0));
+    assert_eq!(changes.hunting, [("n".to_string(), Some(record))]);
+    assert!(s.may_hunt("n") && s.batches["n"].running_row().state == BatchState::Running);
+
+    s.cancel_batch("n");
+    let changes = s.take_changed();
+    assert_eq!(changes.hunting, [("n".to_string(), Some(Hunting { is_cancelled: true, ..record }))]);
+    assert!(changes.to_hunt.is_empty() && !s.may_hunt("n"));
+
+    s.finish_hunting("n");
+    let changes = s.take_changed();
+    assert_eq!(changes.hunting, [("n".to_string(), None)]);
+    assert_eq!(
+        (changes.batches[0].state.as_str(), changes.batches[0].diverged, s.batches.len()),
+        ("done", 1, 0)
+    );
+}
+
+#[test]
+fn stopped_batch_resumes_hunting_but_not_replaying() {
+    for is_cancelled in [false, true] {
+        let (mut s, request) = batch_with_a_divergence(u32::from(!is_cancelled));
+        if is_cancelled {
+            assert_eq!(s.cancel_batch("n"), 2);
+        }
+        let changes = s.take_changed();
+        let mut batch = Batch::new(&[request], 0).unwrap();
+        batch.restore(0, batch::decode_results(&batch::encode_results(&changes.results[0].1)).unwrap());
+        batch.resume_hunting(changes.hunting[0].1.unwrap());
+        let mut next = Scheduler::new(100);
+        next.take_over_batch(batch, vec![], 0);
+        assert_eq!(next.handle_heartbeat(&alive("one", &["n.000001/0/1"]), 1), ["n.000001/0/1"]);
+        assert_eq!((next.take_changed().to_hunt.len(), next.tasks()), (1, (0, 0)));
+        assert_eq!(next.may_hunt("n"), !is_cancelled);
+        next.finish_hunting("n");
+        assert!(next.take_changed().batches[0].state == BatchState::Cancelled);
+    }
+}

@@ -101,7 +101,8 @@ impl Commits {
 
     /// Takes changes in the order in which they were made; the group that they are written with.
     pub(super) fn add(&self, changes: Changes) -> u64 {
-        let is_urgent = !changes.jobs.is_empty() || !changes.batches.is_empty();
+        let is_urgent =
+            !changes.jobs.is_empty() || !changes.batches.is_empty() || !changes.hunting.is_empty();
         let jobs = changes.jobs.into_iter().map(|job| (format!("job/{}", job.id), Row::Job(Box::new(job))));
         let results = changes.results.into_iter().map(|(key, jobs)| (key, Row::Results(jobs)));
         let batches = changes.batches.into_iter().map(|row| {
@@ -109,7 +110,12 @@ impl Commits {
             (format!("{}{id}", batch::KEY), Row::Batch(Box::new(row)))
         });
         let judged = changes.judged.iter().flat_map(of_judged).map(|(key, value)| (key, Row::Told(value)));
-        self.gather(jobs.chain(results).chain(batches).chain(judged), is_urgent)
+        let hunting = changes.hunting.into_iter().map(|(id, hunting)| {
+            let encode =
+                |hunting| Row::Told(serde_json::to_vec(&hunting).expect("the record has only string keys"));
+            (format!("{}{id}", batch::HUNTING_KEY), hunting.map_or(Row::Deleted, encode))
+        });
+        self.gather(jobs.chain(results).chain(batches).chain(judged).chain(hunting), is_urgent)
     }
 
     /// Takes rows as they are.

@@ -1,5 +1,6 @@
 //! What users keep with the coordinator, and what it keeps for them of each recording: small texts under keys.
 
+use super::findings::note_view;
 use super::{Coordinator, away};
 use crate::service::ended::is_result;
 use heddle_link::access::Role;
@@ -7,6 +8,7 @@ use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};
 use heddle_proto::report::Judged;
+use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY};
 use heddle_proto::{RecordingId, v1};
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashSet};
@@ -15,13 +17,11 @@ use tonic::{Code, Status};
 /// Notes are rows whose keys begin so.
 const KEY: &str = "note/";
 /// What users may write.
-const USERS: [&str; 3] = ["findings/", "accepted/", AUDITED_NOTES];
+const USERS: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 /// What operators may write beside: where the archive is, and results that another cluster had.
-const OPERATORS: [&str; 3] = ["archive/", "judged/", "proved/"];
-/// Rows of jobs and batches that have ended, in another cluster.
-const ENDED: &str = "ended/";
+const OPERATORS: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
 /// Longest note.
-const NOTE_BYTES_MAX: usize = 4 << 20;
+pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// Records of deletions are kept for this long, so that a backup disk that was offline for months still learns of them.
 const DELETION_DAYS: u32 = 400;
 
@@ -35,17 +35,23 @@ struct Dated {
 /// Rows that say when, and by what, a recording was last judged, and last found to match.
 pub(super) fn of_judged(judged: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
     let value = serde_json::to_vec(judged).expect("it has string keys only");
-    let kinds = if judged.is_match() { &["judged", "proved"][..] } else { &["judged"] };
+    let kinds = if judged.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
     let id = judged.recording;
-    kinds.iter().map(move |kind| (format!("{KEY}{kind}/{id}"), value.clone()))
+    kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
 }
 
 /// Returns the recording id, or its prefix, in the key of a replay result or an audit attempt.
 fn recording_of(key: &str) -> Option<&str> {
-    ["judged/", "proved/", AUDITED_NOTES].iter().find_map(|prefix| key.strip_prefix(prefix))
+    [LAST_REPLAY, LAST_MATCH, AUDITED_NOTES].iter().find_map(|prefix| key.strip_prefix(prefix))
 }
 
-fn out_of_scope(caller: &Caller) -> Status {
+/// Returns the key of the store's row that holds a note.
+pub(super) fn row_key(note: &str) -> String {
+    format!("{KEY}{note}")
+}
+
+/// Returns the error for a label-scoped caller that asks for a note about all recordings.
+pub(super) fn out_of_scope(caller: &Caller) -> Status {
     // A label-scoped caller may not touch an object without labels.
     let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
     Status::permission_denied(format!(
@@ -75,11 +81,16 @@ impl Coordinator {
         if note.value.len() > NOTE_BYTES_MAX {
             return Err(Status::invalid_argument(format!("a note has at most {NOTE_BYTES_MAX} bytes")));
         }
+        let key = ended.map_or_else(|| row_key(&note.key), String::from);
+        self.put_row(key, (!note.value.is_empty()).then(|| note.value.to_vec())).await
+    }
+
+    /// Writes a row, or deletes it if `value` is `None`, and waits until the change is durable.
+    pub(super) async fn put_row(&self, key: String, value: Option<Vec<u8>>) -> Result<(), Status> {
         self.commits.can_write()?;
-        let key = ended.map_or_else(|| format!("{KEY}{}", note.key), String::from);
-        let group = match note.value.is_empty() {
-            true => self.commits.delete([key].into_iter()),
-            false => self.commits.add_told([(key, note.value.to_vec())].into_iter()),
+        let group = match value {
+            Some(value) => self.commits.add_told([(key, value)].into_iter()),
+            None => self.commits.delete([key].into_iter()),
         };
         self.commits.written(group).await
     }
@@ -120,7 +131,12 @@ impl Coordinator {
         let after = if request.after.is_empty() { String::new() } else { format!("{KEY}{}", request.after) };
         let (rows, more) =
             self.store.meta_page(&format!("{KEY}{}", request.prefix), &after).await.map_err(away)?;
-        let note = |row: v1::MetaRow| v1::NoteRequest { key: row.key[KEY.len()..].into(), value: row.value };
+        let note = |row: v1::MetaRow| {
+            let key = &row.key[KEY.len()..];
+            let has_findings = key.starts_with(FINDINGS) || key.starts_with(ACCEPTED);
+            let view = if has_findings { note_view(&row.value) } else { None };
+            v1::NoteRequest { key: key.into(), value: view.map_or(row.value, Into::into) }
+        };
         Ok(v1::NotesReply { notes: rows.into_iter().map(note).collect(), more })
     }
 
@@ -128,7 +144,7 @@ impl Coordinator {
     /// [`DELETION_DAYS`].
     pub(super) async fn sweep_judged(&self, days: u32) -> Result<(), Status> {
         let mut stored: Option<HashSet<Vec<u8>>> = None;
-        let results = ["judged/", "proved/", AUDITED_NOTES].map(|prefix| (prefix, days));
+        let results = [LAST_REPLAY, LAST_MATCH, AUDITED_NOTES].map(|prefix| (prefix, days));
         let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
         for (prefix, days) in results.into_iter().chain(deletions) {
             let oldest = unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);

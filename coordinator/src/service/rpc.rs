@@ -1,18 +1,15 @@
 //! What the coordinator answers.
 
+use super::scope::{Touchable, may, may_ask, may_see};
 use super::{Coordinator, TRACES_MAX, away};
 use crate::schedule::Scheduler;
 use crate::service::rows::{job_row, page};
 use crate::work::batch;
 use crate::work::job::Job;
-use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::telemetry;
-use heddle_proto::archive::ArchiveStep;
-use heddle_proto::manifest::{EMULATOR, HOLD};
-use heddle_proto::run::{GuestPlan, TEMPLATE};
 use heddle_proto::v1::coordinator_server::Coordinator as Service;
-use heddle_proto::wire::{BatchState, JobKind, JobState};
+use heddle_proto::wire::{BatchState, JobState};
 use heddle_proto::{RecordingId, v1};
 use prost::Message as _;
 use std::collections::HashSet;
@@ -35,53 +32,6 @@ fn check_id(id: &str) -> Result<(), Status> {
         return Err(Status::invalid_argument("a job's id is 1 to 64 letters, digits and dashes"));
     }
     Ok(())
-}
-
-/// Recordings that a caller may touch, if it is limited to some.
-type Touchable = Option<HashSet<RecordingId>>;
-
-fn may(touchable: &Touchable, recording: RecordingId) -> bool {
-    touchable.as_ref().is_none_or(|known| known.contains(&recording))
-}
-
-/// Whether a caller's role and labels allow such a batch.
-fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
-    let plan = told.first().and_then(|part| part.plan.as_ref());
-    let guest =
-        plan.and_then(|plan| serde_json::from_slice::<GuestPlan>(&plan.guest).ok()).unwrap_or_default();
-    let needed: &[Role] = match plan {
-        Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
-        // A rerun of existing recordings.
-        Some(plan) if plan.kind == JobKind::Record => &[Role::Replayer, Role::Recorder],
-        Some(plan) if plan.kind == JobKind::Archive => match serde_json::from_slice(&plan.guest) {
-            // An audit verifies the archived copies of its sample.
-            Ok(ArchiveStep::Verify) => &[Role::Replayer],
-            // Setting a legal hold updates the recording's entry. This evicts nothing.
-            Ok(ArchiveStep::Push { keeps_here: true }) => &[Role::Recorder],
-            _ => &[Role::Operator],
-        },
-        _ => &[Role::Replayer],
-    };
-    if !needed.iter().any(|role| caller.has(*role)) {
-        return Err(Status::permission_denied(format!("this needs the role {}", needed[0])));
-    }
-    // These labels change how the cluster treats a recording.
-    let reserved = [HOLD, EMULATOR, TEMPLATE].into_iter().find(|key| guest.labels.contains_key(*key));
-    if let Some(key) = reserved.filter(|_| !caller.has(Role::Recorder)) {
-        return Err(Status::permission_denied(format!("the label {key} needs the role {}", Role::Recorder)));
-    }
-    let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
-    match caller.only().into_iter().flatten().all(is_within) {
-        true => Ok(()),
-        false => {
-            Err(Status::permission_denied("its recordings would have labels that are not for this caller"))
-        }
-    }
-}
-
-/// Whether a caller may see a batch: one that is limited to some labels sees those of others who are.
-fn may_see(caller: &Caller, row: &v1::BatchRow) -> bool {
-    caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
 }
 
 impl Coordinator {
@@ -124,7 +74,7 @@ impl Coordinator {
                 let ended = batch.ended_after(at);
                 let job = |number: &u32| scheduler.jobs.get(&batch::job_id(id, *number)).cloned();
                 let jobs = ended.iter().filter(|number| !sent.contains(*number)).map(|n| (*n, job(n)));
-                Some((batch.row.clone(), at + ended.len(), jobs.collect::<Vec<_>>()))
+                Some((batch.running_row(), at + ended.len(), jobs.collect::<Vec<_>>()))
             });
             let Some((batch, next, jobs)) = live.await? else { break };
             is_behind = jobs.iter().any(|(_, job)| job.is_none());
@@ -255,7 +205,7 @@ impl Service for Coordinator {
             false => self.batch_row(&id).await?.into_iter().collect(),
         };
         let live = self.look(|scheduler| {
-            let live = scheduler.batches.iter().map(|(id, batch)| (id.clone(), batch.row.clone()));
+            let live = scheduler.batches.iter().map(|(id, batch)| (id.clone(), batch.running_row()));
             live.collect::<std::collections::HashMap<_, _>>()
         });
         let live = live.await?;
@@ -383,9 +333,30 @@ impl Service for Coordinator {
             let live = scheduler.batches.get(&batch);
             let is_all = live.is_some_and(|live| live.all_recordings().all(|id| may(&touchable, id)));
             let whole = if is_all { scheduler.cancel_batch(&batch) } else { 0 };
-            whole + scheduler.cancel(is_meant)
+            (whole + scheduler.cancel(is_meant), is_all)
         });
-        Ok(Response::new(v1::CancelReply { cancelled: cancelled.await? }))
+        let (cancelled, is_whole_batch) = cancelled.await?;
+        if is_whole_batch {
+            self.wait_until_ended(&batch).await;
+        }
+        Ok(Response::new(v1::CancelReply { cancelled }))
+    }
+
+    async fn findings(
+        &self,
+        request: Request<v1::FindingsRequest>,
+    ) -> Result<Response<v1::FindingsReply>, Status> {
+        let caller = Caller::of(&request);
+        self.read_findings(&caller, &request.get_ref().batch).await.map(Response::new)
+    }
+
+    async fn accept_findings(
+        &self,
+        request: Request<v1::AcceptFindingsRequest>,
+    ) -> Result<Response<v1::AcceptFindingsReply>, Status> {
+        let caller = Caller::of(&request);
+        caller.touches(&request.get_ref().batch);
+        self.write_acceptance(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn console(

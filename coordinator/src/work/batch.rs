@@ -5,6 +5,7 @@
 //! batch/ID             its plan, how far it is, and how its jobs ended: a BatchRow
 //! batch-entries/ID/N   its recordings, as they were told: BatchRequests
 //! batch-results/ID/N   fifty jobs: zstd of a JSON list, null for each that has not ended
+//! hunting/ID           exists only while the batch hunts its divergences: a Hunting as JSON
 //! ```
 
 use crate::work::job::{Job, Target, Task};
@@ -14,6 +15,7 @@ use heddle_proto::compress::{compress, decompress};
 use heddle_proto::run::GuestPlan;
 use heddle_proto::wire::{BatchState, JobKind, JobOutcome};
 use heddle_proto::{RecordingId, v1};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -31,6 +33,31 @@ const ZSTD_LEVEL: i32 = 1;
 
 /// The rows of batches have keys that begin so.
 pub const KEY: &str = "batch/";
+
+/// The key prefix of the [`Hunting`] rows. It sorts after the keys of results, so the results are written first.
+pub const HUNTING_KEY: &str = "hunting/";
+
+/// The record that a batch is in its last phase: its replays are over, but its findings are not stored yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hunting {
+    /// The state that the batch will end in.
+    pub final_state: BatchState,
+    /// Whether a user has cancelled the batch, so that it starts no more hunts.
+    pub is_cancelled: bool,
+}
+
+/// The progress of a batch towards its findings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The batch runs the jobs of its entries.
+    Jobs,
+    /// The batch was restored in its last phase, which the service has not resumed yet.
+    HuntingDue,
+    /// The service is hunting the divergences.
+    Hunting,
+    /// The service has finished with the findings.
+    Concluded,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -58,6 +85,10 @@ pub type ResultsRow = Vec<Option<Vec<u8>>>;
 pub struct Batch {
     /// Its plan, and how far it is.
     pub row: v1::BatchRow,
+    /// The progress towards the batch's findings.
+    pub stage: Stage,
+    /// Whether a user has cancelled the batch. A batch that stops at its limit of failures still hunts them.
+    pub is_cancelled_by_user: bool,
     submission: Submission,
     builds: Vec<String>,
     entries: Vec<Entry>,
@@ -124,7 +155,17 @@ impl Batch {
             ..Default::default()
         };
         let (ended, open, changed) = (vec![], BTreeMap::new(), BTreeSet::new());
-        Ok(Batch { row, submission, builds, entries, ended, open, changed })
+        Ok(Batch {
+            row,
+            stage: Stage::Jobs,
+            is_cancelled_by_user: false,
+            submission,
+            builds,
+            entries,
+            ended,
+            open,
+            changed,
+        })
     }
 
     /// The plan.
@@ -149,11 +190,15 @@ impl Batch {
 
     /// Entries that wait: number, build, the build to replay with, instructions.
     pub fn waiting(&self) -> impl Iterator<Item = (u32, &str, &str, u64)> {
-        let waiting = (0..).zip(&self.entries).filter(|(_, entry)| entry.state == State::Waiting);
+        let waiting = (0..).zip(&self.entries).filter(|(_, entry)| self.may_start(entry));
         waiting.map(|(number, entry)| {
             let build = |at: u32| self.builds[at as usize].as_str();
             (number, build(entry.build), build(entry.against), entry.instructions)
         })
+    }
+
+    fn may_start(&self, entry: &Entry) -> bool {
+        entry.state == State::Waiting && self.stage == Stage::Jobs
     }
 
     /// The builds of an entry.
@@ -185,7 +230,7 @@ impl Batch {
 
     /// Entries that wait and are more than one task, with their recordings.
     pub fn to_plan(&self) -> Vec<(u32, RecordingId)> {
-        let waiting = (0..).zip(&self.entries).filter(|(_, entry)| entry.state == State::Waiting);
+        let waiting = (0..).zip(&self.entries).filter(|(_, entry)| self.may_start(entry));
         waiting
             .filter(|(number, _)| self.is_cut(*number))
             .map(|(number, entry)| (number, entry.recording))
@@ -199,9 +244,8 @@ impl Batch {
 
     /// An entry as a job; with `spans` of its recording, or whole. None, if it was begun before.
     pub fn begin(&mut self, number: u32, spans: Option<Vec<Task>>) -> Option<Job> {
-        let entry = self.entries.get_mut(number as usize).filter(|entry| entry.state == State::Waiting)?;
-        entry.state = State::Begun;
-        let entry = entry.clone();
+        let entry = self.entries.get(number as usize).filter(|entry| self.may_start(entry))?.clone();
+        self.entries[number as usize].state = State::Begun;
         let tasks = spans.unwrap_or_else(|| plan::whole(self.spec(), entry.instructions));
         let target = Target {
             recording: entry.recording,
@@ -259,7 +303,28 @@ impl Batch {
         most > 0 && self.row.diverged + self.row.failed >= most
     }
 
-    /// Whether nothing more comes of it.
+    /// Returns the row that clients see while the scheduler holds the batch. The batch counts as running until its
+    /// findings are stored, even if its jobs are over.
+    pub fn running_row(&self) -> v1::BatchRow {
+        v1::BatchRow { state: BatchState::Running.into(), ..self.row.clone() }
+    }
+
+    /// Returns the record of the last phase, if the batch's jobs are over and its divergences still need findings.
+    pub fn hunting(&self) -> Option<Hunting> {
+        let needs_findings =
+            self.kind() == JobKind::Replay && self.row.diverged > 0 && self.stage != Stage::Concluded;
+        let final_state = self.row.state.parse().ok().filter(|_| self.is_over() && needs_findings)?;
+        Some(Hunting { final_state, is_cancelled: self.is_cancelled_by_user })
+    }
+
+    /// Puts a restored batch back into the last phase, which a previous coordinator had started.
+    pub fn resume_hunting(&mut self, hunting: Hunting) {
+        self.row.state = hunting.final_state.into();
+        self.is_cancelled_by_user = hunting.is_cancelled;
+        self.stage = Stage::HuntingDue;
+    }
+
+    /// Returns whether all jobs have ended or the batch was stopped. The batch may still need its findings.
     pub fn is_over(&self) -> bool {
         self.row.state != BatchState::Running
     }

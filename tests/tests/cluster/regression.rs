@@ -1,9 +1,12 @@
 //! What teams have a cluster for: the rare failure caught and named, a batch that is right whatever is killed, faults
 //! found at their instructions, and a user's patched emulator judged. `HEDDLE_FULL=1` has the large counts.
 
+mod findings;
+
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
 use heddle_link::channel::connect;
+use heddle_proto::finding::ReplayOptions;
 use heddle_proto::report::JobResult;
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
@@ -154,17 +157,16 @@ async fn a_batch_is_right_whatever_is_killed() {
         }
     });
     let entries: Vec<v1::BatchEntry> = entries.collect();
-    let plan = v1::BatchPlan { id: "chaos".into(), kind: JobKind::Replay.into(), ..Default::default() };
+    let mut plan = v1::BatchPlan { id: "chaos".into(), kind: JobKind::Replay.into(), ..Default::default() };
+    ReplayOptions { hunts: faults }.write_to(&mut plan);
     let told = v1::BatchRequest { plan: Some(plan), builds, entries };
     let url = processes.cluster.file().coordinator.clone();
     let mut coordinator = CoordinatorClient::new(connect(&url).unwrap());
     coordinator.submit_batch(tokio_stream::iter([told])).await.unwrap();
     let dir = processes.cluster.dir().to_path_buf();
     let junit = dir.join("report.xml").display().to_string();
-    let hunts = faults.to_string();
-    let waiting = tokio::spawn(async move {
-        heddle(&dir, &["wait", "chaos", "--hunts", &hunts, "--junit", &junit, "-o", "json"]).await
-    });
+    let waiting =
+        tokio::spawn(async move { heddle(&dir, &["wait", "chaos", "--junit", &junit, "-o", "json"]).await });
     let parts = ["node-1", "node-2", "replica-1", "replica-2", "replica-3", "coordinator"];
     // One part of each kind dies as soon as there is a result: a fast machine ends the batch within a few random pauses.
     let judged = until("a first result", async || {

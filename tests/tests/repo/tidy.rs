@@ -125,7 +125,8 @@ fn every_file_says_what_it_is_and_leaves_nothing_open() {
 }
 
 /// Methods that were added to a released service, by their Rust and gRPC names.
-const ADDED_METHODS: [(&str, &str); 1] = [("probe_archive", "ProbeArchive")];
+const ADDED_METHODS: [(&str, &str); 3] =
+    [("probe_archive", "ProbeArchive"), ("findings", "Findings"), ("accept_findings", "AcceptFindings")];
 
 /// Gives each of [`ADDED_METHODS`] a default body, so that existing implementations of the server traits still compile.
 /// The generator's `generate_default_stubs` cannot be used, because it removes the associated stream types.

@@ -1,19 +1,20 @@
 //! One result of a batch, for people, programs and CI.
 
 use crate::args::Format;
-use crate::commands::findings::{Finding, Standing};
 use crate::commands::recordings::Recording;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, code_of, coded};
 use crate::junit::{Case, Outcome};
 use crate::output::{self, grouped, plain};
 use anyhow::Result;
 use heddle_proto::archive::Archived;
+use heddle_proto::finding::{Classification, Finding};
 use heddle_proto::report::{CANCELLED, Card, JobResult, ReplayReport};
 use heddle_proto::run::Recorded;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobKind, JobOutcome, JobState};
 use heddle_proto::{RecordingId, v1};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 /// A guest that takes so many times its instructions is told, though it went well.
 const SLOWER: f64 = 1.25;
@@ -63,6 +64,47 @@ pub struct Done {
     pub what: Result<What>,
     /// Why that is not red, if it diverged.
     pub excuse: Option<Excuse>,
+}
+
+/// One line of a batch's JSON output.
+#[derive(Serialize)]
+struct ResultView<'a> {
+    /// This field comes first, so that the fields below replace its keys of the same name.
+    #[serde(flatten)]
+    details: Details<'a>,
+    /// The recording's name.
+    recording: &'a str,
+    id: RecordingId,
+    /// The command that investigates a failure.
+    next: Option<String>,
+}
+
+/// The keys of a [`ResultView`] that depend on the kind of job.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Replayed(&'a ReplayReport),
+    Hunted(&'a Card),
+    Ran(&'a Recorded),
+    Indexed {
+        snapshots: &'a [u64],
+        seconds: f64,
+    },
+    Archived {
+        generation: u64,
+        bytes: u64,
+        moved_bytes: u64,
+        mended: u64,
+        lacks_emulator: bool,
+        seconds: f64,
+    },
+    /// The job ended without a verdict, so `verdict` is always null.
+    Failed {
+        verdict: (),
+        error: String,
+        exit_code: u8,
+        seconds: f64,
+    },
 }
 
 /// Why a job failed.
@@ -127,14 +169,21 @@ impl Done {
 
     /// Takes what the findings say of it.
     pub fn take_findings(&mut self, findings: &[Finding]) {
-        let of: Vec<&Finding> = findings.iter().filter(|finding| finding.is_of(self.id)).collect();
+        let of: Vec<&Finding> = findings.iter().filter(|finding| finding.affects(self.id)).collect();
         let all = |is: fn(&Finding) -> bool| !of.is_empty() && of.iter().all(|finding| is(finding));
         self.excuse = match () {
             () if all(|finding| finding.is_known) => Some(Excuse::Known),
-            () if all(|finding| finding.standing == Standing::CantJudge) => Some(Excuse::CantJudge),
-            () if all(|finding| finding.standing == Standing::Unsure) => Some(Excuse::Unsure),
+            () if all(|finding| finding.classification == Classification::Incompatible) => {
+                Some(Excuse::CantJudge)
+            }
+            () if all(|finding| finding.classification == Classification::Flaky) => Some(Excuse::Unsure),
             () => None,
         };
+    }
+
+    /// Returns whether the job is a replay that diverged.
+    pub fn is_diverged_replay(&self) -> bool {
+        matches!(&self.what, Ok(What::Replayed(report)) if report.divergence.is_some())
     }
 
     /// Somebody did not want to know.
@@ -225,29 +274,31 @@ impl Done {
         (self.instructions > 0 && times > SLOWER).then_some(times)
     }
 
-    /// For programs.
+    /// Returns the result as a JSON object with sorted keys.
     fn json(&self) -> Result<Value> {
-        let mut value = match &self.what {
-            Ok(What::Replayed(report)) => serde_json::to_value(report)?,
-            Ok(What::Hunted(card)) => serde_json::to_value(card)?,
-            Ok(What::Indexed(snapshots)) => json!({ "snapshots": snapshots, "seconds": self.seconds }),
-            Ok(What::Archived(archived)) => json!({
-                "generation": archived.generation, "bytes": archived.bytes, "moved_bytes": archived.moved_bytes,
-                "mended": archived.mended, "lacks_emulator": archived.lacks_emulator, "seconds": self.seconds,
-            }),
-            Ok(What::Ran(run)) => serde_json::to_value(run)?,
-            Err(error) => {
-                json!({ "verdict": Value::Null, "error": format!("{error:#}"), "exit_code": code_of(error),
-                        "seconds": self.seconds })
-            }
+        let seconds = self.seconds;
+        let details = match &self.what {
+            Ok(What::Replayed(report)) => Details::Replayed(report),
+            Ok(What::Hunted(card)) => Details::Hunted(card),
+            Ok(What::Ran(run)) => Details::Ran(run),
+            Ok(What::Indexed(snapshots)) => Details::Indexed { snapshots, seconds },
+            Ok(What::Archived(archived)) => Details::Archived {
+                generation: archived.generation,
+                bytes: archived.bytes,
+                moved_bytes: archived.moved_bytes,
+                mended: archived.mended,
+                lacks_emulator: archived.lacks_emulator,
+                seconds,
+            },
+            Err(error) => Details::Failed {
+                verdict: (),
+                error: format!("{error:#}"),
+                exit_code: code_of(error),
+                seconds,
+            },
         };
-        value["recording"] = json!(self.name);
-        value["id"] = match &self.what {
-            Ok(What::Ran(run)) => json!(run.recording),
-            _ => json!(self.id),
-        };
-        value["next"] = json!(self.next_step());
-        Ok(value)
+        let id = if let Ok(What::Ran(run)) = &self.what { run.recording } else { self.id };
+        Ok(serde_json::to_value(ResultView { details, recording: &self.name, id, next: self.next_step() })?)
     }
 
     /// Says it: a line for what went wrong; for programs, an object for each.

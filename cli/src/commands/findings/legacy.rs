@@ -1,0 +1,107 @@
+//! Gets findings from a coordinator of release 0.5.0, which does not compute them.
+//!
+//! A batch's exit code depends on its findings, so during an upgrade the client runs the coordinator's analysis itself.
+//! It does not store the result.
+
+use crate::commands::batch::result::{Done, What};
+use crate::commands::replay::{new_job_id, wait_job};
+use crate::exit::is_denied;
+use crate::output;
+use anyhow::Result;
+use heddle_coordinator::findings::{Analysis, Baseline, CONCURRENT_HUNTS, Hunt, Replay};
+use heddle_link::channel::Channel;
+use heddle_proto::finding::Finding;
+use heddle_proto::report::Card;
+use heddle_proto::v1;
+use heddle_proto::v1::coordinator_client::CoordinatorClient;
+use heddle_proto::wire::JobKind;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Returns the findings for the results in `done`. Runs up to `hunts` hunts, and stops waiting for them at `deadline`.
+pub async fn findings(
+    coordinator: &CoordinatorClient<Channel>,
+    batch: &str,
+    done: &[Done],
+    hunts: usize,
+    deadline: Instant,
+) -> Result<Vec<Finding>> {
+    let (baseline, stored) = match super::accepted(coordinator).await {
+        Ok(accepted) => (Baseline::new(accepted), super::stored(coordinator, batch).await?),
+        Err(error) if is_denied(&error) => {
+            output::say(format_args!("heddle: accepted findings are not applied: {error:#}"));
+            (Baseline::default(), None)
+        }
+        Err(error) => return Err(error),
+    };
+    let mut findings = match stored {
+        Some(findings) => findings,
+        None => {
+            output::say(
+                "heddle: these findings are not saved, because the coordinator runs release 0.5.0 or older; \
+                 upgrade the coordinator to use `heddle accept` and `heddle diff batch`",
+            );
+            let mut analysis = Analysis::new(done.iter().filter_map(to_replay).collect(), &baseline);
+            let _timed_out =
+                tokio::time::timeout_at(deadline, run_hunts(coordinator, batch, &mut analysis, hunts)).await;
+            analysis.findings()
+        }
+    };
+    baseline.mark_known(&mut findings);
+    Ok(findings)
+}
+
+fn to_replay(done: &Done) -> Option<Replay> {
+    let Ok(What::Replayed(report)) = &done.what else { return None };
+    Some(Replay {
+        job: report.job.clone(),
+        recording: done.id,
+        name: done.name.clone(),
+        instructions: done.instructions,
+        build: done.build.clone(),
+        against: done.against.clone(),
+        divergences: Replay::divergences_in(report),
+    })
+}
+
+async fn run_hunts(
+    coordinator: &CoordinatorClient<Channel>,
+    batch: &str,
+    analysis: &mut Analysis,
+    limit: usize,
+) {
+    let (mut running, mut hunts) = (JoinSet::new(), analysis.hunts(limit).into_iter());
+    loop {
+        while running.len() < CONCURRENT_HUNTS
+            && let Some(hunt) = hunts.next()
+        {
+            let job = wait_job(coordinator.clone(), request(batch, &hunt), None);
+            running.spawn(async move { (hunt, job.await) });
+        }
+        match running.join_next().await {
+            Some(Ok((hunt, Ok(job)))) => {
+                if let Ok(card) = Card::new(&job, 0.0) {
+                    analysis.apply_hunt(&hunt, card.outcome, &card.hunted);
+                }
+            }
+            Some(Ok((_, Err(error)))) if is_denied(&error) => {
+                return output::say(format_args!("heddle: divergences are not hunted: {error:#}"));
+            }
+            // A divergence whose hunt failed is still reported, with less detail.
+            Some(_) => {}
+            None => return,
+        }
+    }
+}
+
+fn request(batch: &str, hunt: &Hunt) -> v1::SubmitRequest {
+    v1::SubmitRequest {
+        id: new_job_id("hunt"),
+        kind: JobKind::Hunt.into(),
+        recording: hunt.recording.to_vec().into(),
+        against: hunt.against.clone().unwrap_or_default(),
+        batch: batch.into(),
+        from_icount: hunt.from_icount,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,190 @@
+//! Groups the divergences of a batch by cause. This module does no I/O and imports no other module of this crate.
+//!
+//! The caller creates an [`Analysis`] from the batch's replays and the accepted findings, runs the hunts that
+//! [`Analysis::hunts`] selects, and passes each result to [`Analysis::apply_hunt`]. The findings depend only on those
+//! inputs, and not on the order in which the replays or the hunts ended.
+
+mod baseline;
+mod cause;
+mod group;
+
+pub use baseline::Baseline;
+
+use heddle_proto::finding::{Cause, Classification, Finding, Occurrence};
+use heddle_proto::report::{Hunted, ReplayReport};
+use heddle_proto::wire::JobOutcome;
+use heddle_proto::{Divergence, DivergenceKind, RecordingId};
+use std::collections::BTreeMap;
+
+/// The maximum number of hunts that one batch runs concurrently.
+pub const CONCURRENT_HUNTS: usize = 8;
+/// The minimum number of replays that must fail early before a pair of builds counts as incompatible.
+const INCOMPATIBLE_REPLAYS_MIN: usize = 3;
+/// A divergence within this many events of the start of the log counts as early.
+const EARLY_EVENTS: u64 = 1000;
+
+/// A replay of a batch that reached a verdict.
+#[derive(Clone, Debug, Default)]
+pub struct Replay {
+    /// The id of the replay's job.
+    pub job: String,
+    /// The recording.
+    pub recording: RecordingId,
+    /// The recording's name.
+    pub name: String,
+    /// The recording's length in instructions.
+    pub instructions: u64,
+    /// The build that made the recording.
+    pub build: String,
+    /// The build that replayed the recording.
+    pub against: String,
+    /// Each span that diverged, in order: its starting instruction count and its divergence. Empty for a match.
+    pub divergences: Vec<(u64, Divergence)>,
+}
+
+impl Replay {
+    /// Extracts the value of [`Replay::divergences`] from a report.
+    pub fn divergences_in(report: &ReplayReport) -> Vec<(u64, Divergence)> {
+        report.spans.iter().filter_map(|span| Some((span.from, span.divergence.clone()?))).collect()
+    }
+
+    /// Returns the build that replayed the recording, unless that build also made the recording.
+    fn candidate(&self) -> Option<String> {
+        (self.against != self.build).then(|| self.against.clone())
+    }
+
+    /// Returns whether events came in the wrong order near the start of the log.
+    fn fails_early(&self) -> bool {
+        use DivergenceKind::{WrongIcount, WrongKind, WrongRole};
+        self.divergences.first().is_some_and(|(_, first)| {
+            matches!(first.kind, WrongKind | WrongIcount | WrongRole) && first.position.event < EARLY_EVENTS
+        })
+    }
+}
+
+/// A hunt that an [`Analysis`] asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hunt {
+    /// The id of the replay job that diverged.
+    pub replay_job: String,
+    /// The recording.
+    pub recording: RecordingId,
+    /// The build to compare with, unless that build also made the recording.
+    pub against: Option<String>,
+    /// The instruction count at which the diverging span starts.
+    pub from_icount: u64,
+    /// The index of the divergence in the analysis.
+    case: usize,
+}
+
+/// One divergence of one replay.
+#[derive(Clone, Debug)]
+struct Case {
+    /// The index of the replay in the analysis.
+    replay: usize,
+    occurrence: Occurrence,
+    /// The instruction count at which the diverging span starts.
+    from_icount: u64,
+    /// The best known instruction count of the divergence. A hunt makes it exact.
+    icount: u64,
+    cause: Cause,
+    classification: Classification,
+    needs_hunt: bool,
+}
+
+/// The divergences of one batch, with everything that is known about their causes.
+#[derive(Debug)]
+pub struct Analysis {
+    /// The replays that diverged, shortest recording first.
+    replays: Vec<Replay>,
+    cases: Vec<Case>,
+}
+
+impl Analysis {
+    /// Starts to analyze the replays of a batch.
+    ///
+    /// `replays` must contain every replay that diverged, and at least one match for each pair of builds that has one.
+    pub fn new(mut replays: Vec<Replay>, baseline: &Baseline) -> Analysis {
+        let incompatible = incompatible_pairs(&replays);
+        replays.retain(|replay| !replay.divergences.is_empty());
+        replays.sort_by(|a, b| (a.instructions, &a.job).cmp(&(b.instructions, &b.job)));
+        // Usually only a replay's first divergence counts. With a baseline all count, because an accepted divergence
+        // must not hide a new one later in the recording.
+        let per_replay = if baseline.is_empty() { 1 } else { usize::MAX };
+        let mut cases = vec![];
+        for (index, replay) in replays.iter().enumerate() {
+            let is_incompatible =
+                incompatible.iter().any(|pair| pair.0 == replay.build && pair.1 == replay.against);
+            for (from_icount, divergence) in replay.divergences.iter().take(per_replay) {
+                let occurrence = Occurrence { id: replay.recording, icount: divergence.position.icount };
+                let accepted = baseline.cause_at(occurrence);
+                let (cause, classification) = match accepted {
+                    _ if is_incompatible => {
+                        (cause::incompatible(&replay.build, &replay.against), Classification::Incompatible)
+                    }
+                    Some(cause) => (cause.clone(), Classification::Defect),
+                    None => (cause::from_divergence(divergence), Classification::Defect),
+                };
+                cases.push(Case {
+                    replay: index,
+                    occurrence,
+                    from_icount: *from_icount,
+                    icount: occurrence.icount,
+                    cause,
+                    classification,
+                    needs_hunt: !is_incompatible && accepted.is_none(),
+                });
+            }
+        }
+        Analysis { replays, cases }
+    }
+
+    /// Returns up to `limit` hunts for the divergences whose cause is unknown, shortest recording first.
+    pub fn hunts(&self, limit: usize) -> Vec<Hunt> {
+        let unknown = self.cases.iter().enumerate().filter(|(_, case)| case.needs_hunt);
+        let hunt = |(index, case): (usize, &Case)| {
+            let replay = &self.replays[case.replay];
+            Hunt {
+                replay_job: replay.job.clone(),
+                recording: replay.recording,
+                against: replay.candidate(),
+                from_icount: case.from_icount,
+                case: index,
+            }
+        };
+        unknown.take(limit).map(hunt).collect()
+    }
+
+    /// Records the result of one of this analysis's hunts. A divergence without a successful hunt is identified by the
+    /// program counter at which the replay noticed it.
+    pub fn apply_hunt(&mut self, hunt: &Hunt, outcome: JobOutcome, hunted: &Hunted) {
+        let case = &mut self.cases[hunt.case];
+        if outcome == JobOutcome::Match || hunted.repeated.as_ref().is_some_and(|repeated| !repeated.same) {
+            case.classification = Classification::Flaky;
+        }
+        if let Some(difference) = &hunted.finding {
+            case.cause = cause::from_hunt(difference);
+            case.icount = difference.icount;
+        }
+    }
+
+    /// Returns the findings. The finding that affects the most recordings comes first.
+    pub fn findings(&self) -> Vec<Finding> {
+        group::by_cause(&self.cases, &self.replays)
+    }
+}
+
+/// Returns the pairs of builds in which the second build fails early on every recording of the first.
+fn incompatible_pairs(replays: &[Replay]) -> Vec<(String, String)> {
+    let mut pairs: BTreeMap<(&str, &str), Vec<&Replay>> = BTreeMap::new();
+    for replay in replays.iter().filter(|replay| replay.against != replay.build) {
+        pairs.entry((&replay.build, &replay.against)).or_default().push(replay);
+    }
+    pairs.retain(|_, replays| {
+        replays.len() >= INCOMPATIBLE_REPLAYS_MIN && replays.iter().all(|replay| replay.fails_early())
+    });
+    pairs.into_keys().map(|(build, against)| (build.into(), against.into())).collect()
+}
+
+#[cfg(test)]
+mod tests;

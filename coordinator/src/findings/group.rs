@@ -1,0 +1,34 @@
+//! Merges divergences that have the same cause into one finding.
+
+use super::{Case, Replay};
+use heddle_proto::finding::{Cause, Classification, Finding};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+
+/// Groups `cases`, which must be sorted by the length of their recordings. The largest group comes first.
+pub(super) fn by_cause(cases: &[Case], replays: &[Replay]) -> Vec<Finding> {
+    let mut groups: BTreeMap<(Classification, &Cause), Vec<&Case>> = BTreeMap::new();
+    for case in cases {
+        groups.entry((case.classification, &case.cause)).or_default().push(case);
+    }
+    let mut findings: Vec<Finding> = groups.values().map(|group| finding(group, replays)).collect();
+    findings.sort_by_key(|finding| Reverse(finding.recordings.len()));
+    findings
+}
+
+fn finding(group: &[&Case], replays: &[Replay]) -> Finding {
+    let shortest = group[0];
+    // One cause can occur in several spans of the same recording.
+    let mut seen = HashSet::new();
+    let distinct = group.iter().filter(|case| seen.insert(case.occurrence.id));
+    Finding {
+        cause: shortest.cause.clone(),
+        classification: shortest.classification,
+        is_known: false,
+        recordings: distinct.map(|case| replays[case.replay].name.clone()).collect(),
+        icount: shortest.icount,
+        against: replays[shortest.replay].candidate(),
+        next: None,
+        occurrences: group.iter().map(|case| case.occurrence).collect(),
+    }
+}

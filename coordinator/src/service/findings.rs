@@ -1,0 +1,295 @@
+//! Runs the last phase of a batch of replays, which hunts the divergences and stores the findings. Also answers the
+//! `Findings` and `AcceptFindings` calls.
+//!
+//! The phase survives a failover because each step can be repeated. The analysis is computed from the stored results,
+//! and each hunt is a single job whose id is derived from its divergence, so a new coordinator finds the hunts that
+//! its predecessor started.
+
+use super::notes::{NOTE_BYTES_MAX, out_of_scope, row_key};
+use super::rows::job_row;
+use super::scope::{Touchable, may, may_see};
+use super::{Coordinator, away};
+use crate::findings::{Analysis, Baseline, CONCURRENT_HUNTS, Hunt, Replay};
+use crate::work::job::Job;
+use crate::work::spec::{JobSpec, Submission};
+use heddle_link::backoff::Backoff;
+use heddle_link::caller::Caller;
+use heddle_proto::finding::{Finding, ReplayOptions};
+use heddle_proto::report::{JobResult, ReplayReport};
+use heddle_proto::v1;
+use heddle_proto::wire::{BatchState, JobKind, JobOutcome, JobState, notes};
+use std::collections::HashSet;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tonic::{Code, Status};
+
+/// Returns the id of the job for a hunt. Clients cannot submit this id, because it contains underscores.
+fn hunt_id(hunt: &Hunt) -> String {
+    format!("hunt_{}_{}", hunt.replay_job.replace('.', "_"), hunt.from_icount)
+}
+
+/// Adds the result of a hunt's job to the analysis, unless the job is still running or has failed.
+fn apply(analysis: &mut Analysis, hunt: &Hunt, job: Option<Job>) {
+    if let Some(Job { result: JobResult::Hunt { hunted, .. }, outcome, .. }) = job
+        && let Ok(outcome) = outcome.parse()
+    {
+        analysis.apply_hunt(hunt, outcome, &hunted);
+    }
+}
+
+fn to_json(findings: &[Finding]) -> Vec<u8> {
+    serde_json::to_vec(findings).expect("findings have only string keys")
+}
+
+/// Adds the `next` key to a stored list of findings, because clients of release 0.5.0 cannot read a list without it.
+/// Returns `None` if `note` is not a list of findings or already has the key.
+pub(super) fn note_view(note: &[u8]) -> Option<Vec<u8>> {
+    let findings: Vec<Finding> = serde_json::from_slice(note).ok()?;
+    let needs_view = findings.iter().any(|finding| finding.next.is_none());
+    needs_view.then(|| to_json(&findings.iter().map(Finding::to_view).collect::<Vec<_>>()))
+}
+
+/// Encodes findings as a note. Returns `None` if a backup of the note would be too large to restore.
+fn to_note(findings: &[Finding]) -> Option<Vec<u8>> {
+    let note = to_json(findings);
+    let size = note_view(&note).map_or(note.len(), |view| view.len());
+    (size <= NOTE_BYTES_MAX).then_some(note)
+}
+
+impl Coordinator {
+    /// Hunts the divergences of a batch whose replays have ended, stores its findings and ends the batch. `group` is
+    /// the commit group that contains the batch's last results.
+    pub(super) async fn conclude_batch(self, row: v1::BatchRow, group: u64) {
+        let id = row.plan.as_ref().map(|plan| plan.id.clone()).unwrap_or_default();
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+        loop {
+            let Err(status) = self.hunt_and_store(&row, group).await else { break };
+            if self.stopping.borrow().is_some() {
+                return;
+            }
+            if status.code() != Code::Unavailable {
+                tracing::warn!(
+                    batch = id,
+                    error = status.message(),
+                    "cannot store the findings of the batch"
+                );
+                break;
+            }
+            backoff.wait().await;
+        }
+        self.change_soon(|scheduler| scheduler.finish_hunting(&id));
+    }
+
+    async fn hunt_and_store(&self, row: &v1::BatchRow, group: u64) -> Result<(), Status> {
+        self.commits.written(group).await?;
+        let plan = row.plan.clone().unwrap_or_default();
+        let mut analysis = self.analyze(row, &None).await?;
+        let mut hunts = analysis.hunts(ReplayOptions::from_plan(&plan).hunts).into_iter();
+        let mut running = JoinSet::new();
+        loop {
+            while running.len() < CONCURRENT_HUNTS
+                && let Some(hunt) = hunts.next()
+            {
+                let (coordinator, plan) = (self.clone(), plan.clone());
+                running.spawn(async move { coordinator.run_hunt(&plan, &hunt).await.map(|job| (hunt, job)) });
+            }
+            let Some(ended) = running.join_next().await else { break };
+            let (hunt, job) = ended.map_err(|error| Status::internal(error.to_string()))??;
+            apply(&mut analysis, &hunt, job);
+        }
+        // Findings that do not fit in a note are computed from the batch's jobs on each request.
+        match to_note(&analysis.findings()) {
+            Some(note) => self.put_row(row_key(&notes::findings(&plan.id)), Some(note)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Starts a hunt unless its job already exists, and waits for the job to end. Returns `None` if the hunt cannot
+    /// run, for example because the batch was cancelled or the recording was deleted.
+    async fn run_hunt(&self, plan: &v1::BatchPlan, hunt: &Hunt) -> Result<Option<Job>, Status> {
+        let id = hunt_id(hunt);
+        let mut written = self.commits.subscribe();
+        if self.job(&id).await?.is_none() && self.scheduler().may_hunt(&plan.id) {
+            let submission = Submission {
+                spec: JobSpec::hunt_from(hunt.from_icount),
+                batch: plan.id.clone(),
+                user: plan.user.clone(),
+                priority: plan.priority,
+            };
+            // The submitter's access to the recording was checked when the batch was submitted.
+            let (caller, against) = (Caller::default(), hunt.against.clone().unwrap_or_default());
+            match self.plan_job(&caller, id.clone(), &submission, hunt.recording, against).await {
+                Ok(job) => self.change(|scheduler| scheduler.submit_hunt(job)).await?,
+                Err(status) if status.code() == Code::Unavailable => return Err(status),
+                Err(status) => tracing::warn!(job = id, error = status.message(), "cannot start the hunt"),
+            }
+        }
+        loop {
+            written.mark_unchanged();
+            let is_running = self.scheduler().jobs.get(&id).is_some_and(|job| job.state == JobState::Running);
+            if !is_running {
+                return self.job(&id).await;
+            }
+            tokio::select! {
+                _ = written.changed() => {}
+                reason = self.stopped() => return Err(Status::unavailable(reason)),
+            }
+        }
+    }
+
+    /// Starts an analysis of the batch's stored results, leaving out the recordings that are not in `touchable`.
+    async fn analyze(&self, row: &v1::BatchRow, touchable: &Touchable) -> Result<Analysis, Status> {
+        let mut replays = match &row.plan {
+            Some(plan) if plan.kind == JobKind::Replay => self.stored_replays(&plan.id, touchable).await?,
+            _ => vec![],
+        };
+        let diverged = replays.iter().enumerate().filter(|(_, replay)| !replay.divergences.is_empty());
+        let diverged = diverged.map(|(index, replay)| (index, replay.recording)).collect();
+        self.read_recordings(diverged, |index: usize, recording| {
+            if let Some((row, manifest)) = recording {
+                (replays[index].name, replays[index].instructions) = (manifest.name, row.committed_icount);
+            }
+            Ok(())
+        })
+        .await?;
+        // Accepted findings belong to all recordings, so they do not apply to the batch of a label-scoped user.
+        let baseline = if row.only.is_empty() { self.baseline().await? } else { Baseline::default() };
+        Ok(Analysis::new(replays, &baseline))
+    }
+
+    /// Returns the batch's replays that diverged, and one match for each pair of builds that has one.
+    async fn stored_replays(&self, batch: &str, touchable: &Touchable) -> Result<Vec<Replay>, Status> {
+        let (mut replays, mut matched_builds, mut next_row) = (vec![], HashSet::new(), 0);
+        loop {
+            let rows = self.stored_results(batch, next_row).await?;
+            let Some((last, _)) = rows.last() else { return Ok(replays) };
+            next_row = last + 1;
+            let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
+            for job in jobs.filter(|job| job.state == JobState::Done && may(touchable, job.recording)) {
+                if job.outcome == JobOutcome::Match
+                    && !matched_builds.insert((job.build.clone(), job.against.clone()))
+                {
+                    continue;
+                }
+                let Ok(report) = ReplayReport::of_job(&job_row(&job), 0.0) else { continue };
+                replays.push(Replay {
+                    job: job.id,
+                    recording: job.recording,
+                    // These two values remain if the recording has been deleted.
+                    name: job.recording.short(),
+                    instructions: 0,
+                    build: job.build,
+                    against: job.against,
+                    divergences: Replay::divergences_in(&report),
+                });
+            }
+        }
+    }
+
+    /// Reads the accepted findings. A note that cannot be parsed is skipped, so that it does not block every batch.
+    async fn baseline(&self) -> Result<Baseline, Status> {
+        let rows = self.store.meta_scan(&row_key(notes::ACCEPTED)).await.map_err(away)?;
+        Ok(Baseline::new(rows.iter().flat_map(|row| {
+            serde_json::from_slice::<Vec<Finding>>(&row.value).unwrap_or_else(|error| {
+                tracing::warn!(key = row.key, %error, "ignoring accepted findings that cannot be parsed");
+                vec![]
+            })
+        })))
+    }
+
+    /// Computes findings from the results and hunts that a batch has so far. Starts no hunt and stores nothing.
+    async fn compute_findings(
+        &self,
+        row: &v1::BatchRow,
+        touchable: &Touchable,
+    ) -> Result<Vec<Finding>, Status> {
+        let mut analysis = self.analyze(row, touchable).await?;
+        let options = row.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default();
+        for hunt in analysis.hunts(options.hunts) {
+            let job = self.job(&hunt_id(&hunt)).await?;
+            apply(&mut analysis, &hunt, job);
+        }
+        Ok(analysis.findings())
+    }
+
+    /// Returns the findings of a batch as the caller may see them, and whether the batch has ended.
+    async fn findings_for(&self, caller: &Caller, batch: &str) -> Result<(Vec<Finding>, bool), Status> {
+        let row = self.batch_row(batch).await?.filter(|row| may_see(caller, row));
+        let is_final = row.as_ref().is_none_or(|row| row.state != BatchState::Running);
+        // The note can outlive the batch's row. A label-scoped caller must not read the note, because it may name
+        // recordings that have left the caller's scope.
+        if is_final && caller.only().is_none() {
+            let key = row_key(&notes::findings(batch));
+            let rows = self.store.meta_page(&key, "").await.map_err(away)?.0;
+            if let Some(note) = rows.first().filter(|note| note.key == key) {
+                let findings = serde_json::from_slice(&note.value).map_err(|error| {
+                    Status::data_loss(format!("cannot parse the findings of {batch}: {error}"))
+                })?;
+                return Ok((findings, true));
+            }
+        }
+        let row = row.ok_or_else(|| {
+            Status::not_found(format!("no batch {batch:?}; `heddle get batches` lists them"))
+        })?;
+        if is_final && row.diverged == 0 {
+            return Ok((vec![], true));
+        }
+        Ok((self.compute_findings(&row, &self.touchable(caller).await?).await?, is_final))
+    }
+
+    /// Handles `Findings`.
+    pub(super) async fn read_findings(
+        &self,
+        caller: &Caller,
+        batch: &str,
+    ) -> Result<v1::FindingsReply, Status> {
+        let (mut findings, is_final) = self.findings_for(caller, batch).await?;
+        let ignores_accepted = caller.only().is_some();
+        if !ignores_accepted {
+            self.baseline().await?.mark_known(&mut findings);
+        }
+        Ok(v1::FindingsReply { findings: to_json(&findings).into(), is_final, ignores_accepted })
+    }
+
+    /// Handles `AcceptFindings`.
+    pub(super) async fn write_acceptance(
+        &self,
+        caller: &Caller,
+        request: v1::AcceptFindingsRequest,
+    ) -> Result<v1::AcceptFindingsReply, Status> {
+        if caller.only().is_some() {
+            return Err(out_of_scope(caller));
+        }
+        let batch = &request.batch;
+        let (findings, is_final) = self.findings_for(caller, batch).await?;
+        if !is_final {
+            return Err(Status::failed_precondition(format!("{batch} has not ended: heddle wait {batch}")));
+        }
+        let key = row_key(&notes::accepted(batch));
+        if request.undo {
+            self.put_row(key, None).await?;
+        } else if !findings.is_empty() {
+            let note = to_note(&findings).ok_or_else(|| {
+                Status::invalid_argument(format!(
+                    "cannot accept the findings of {batch}: they exceed {NOTE_BYTES_MAX} bytes; replay fewer recordings"
+                ))
+            })?;
+            self.put_row(key, Some(note)).await?;
+        }
+        Ok(v1::AcceptFindingsReply { findings: findings.len() as u32 })
+    }
+
+    /// Waits until a cancelled batch has stored its findings and ended, so that the client's next request sees it as
+    /// ended. Gives up after a few seconds, because the batch ends whether or not the client waits.
+    pub(super) async fn wait_until_ended(&self, batch: &str) {
+        let mut written = self.commits.subscribe();
+        let ended = async {
+            while let Ok(true) = self.look(|scheduler| scheduler.batches.contains_key(batch)).await {
+                if written.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _timed_out = tokio::time::timeout(Duration::from_secs(5), ended).await;
+    }
+}

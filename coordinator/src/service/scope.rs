@@ -1,0 +1,58 @@
+//! Checks a caller's role and label scope against recordings and batches.
+
+use heddle_link::access::Role;
+use heddle_link::caller::Caller;
+use heddle_proto::archive::ArchiveStep;
+use heddle_proto::manifest::{EMULATOR, HOLD};
+use heddle_proto::run::{GuestPlan, TEMPLATE};
+use heddle_proto::wire::JobKind;
+use heddle_proto::{RecordingId, v1};
+use std::collections::HashSet;
+use tonic::Status;
+
+/// Recordings that a caller may touch, if it is limited to some.
+pub(super) type Touchable = Option<HashSet<RecordingId>>;
+
+pub(super) fn may(touchable: &Touchable, recording: RecordingId) -> bool {
+    touchable.as_ref().is_none_or(|known| known.contains(&recording))
+}
+
+/// Whether a caller's role and labels allow such a batch.
+pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
+    let plan = told.first().and_then(|part| part.plan.as_ref());
+    let guest =
+        plan.and_then(|plan| serde_json::from_slice::<GuestPlan>(&plan.guest).ok()).unwrap_or_default();
+    let needed: &[Role] = match plan {
+        Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
+        // A rerun of existing recordings.
+        Some(plan) if plan.kind == JobKind::Record => &[Role::Replayer, Role::Recorder],
+        Some(plan) if plan.kind == JobKind::Archive => match serde_json::from_slice(&plan.guest) {
+            // An audit verifies the archived copies of its sample.
+            Ok(ArchiveStep::Verify) => &[Role::Replayer],
+            // Setting a legal hold updates the recording's entry. This evicts nothing.
+            Ok(ArchiveStep::Push { keeps_here: true }) => &[Role::Recorder],
+            _ => &[Role::Operator],
+        },
+        _ => &[Role::Replayer],
+    };
+    if !needed.iter().any(|role| caller.has(*role)) {
+        return Err(Status::permission_denied(format!("this needs the role {}", needed[0])));
+    }
+    // These labels change how the cluster treats a recording.
+    let reserved = [HOLD, EMULATOR, TEMPLATE].into_iter().find(|key| guest.labels.contains_key(*key));
+    if let Some(key) = reserved.filter(|_| !caller.has(Role::Recorder)) {
+        return Err(Status::permission_denied(format!("the label {key} needs the role {}", Role::Recorder)));
+    }
+    let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
+    match caller.only().into_iter().flatten().all(is_within) {
+        true => Ok(()),
+        false => {
+            Err(Status::permission_denied("its recordings would have labels that are not for this caller"))
+        }
+    }
+}
+
+/// Whether a caller may see a batch: one that is limited to some labels sees those of others who are.
+pub(super) fn may_see(caller: &Caller, row: &v1::BatchRow) -> bool {
+    caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
+}

@@ -1,0 +1,191 @@
+//! The coordinator computes the findings of a batch, whether or not a client waits for it.
+
+use super::{countdown, lines, recorded};
+use heddle_proto::finding::{Finding, ReplayOptions};
+use heddle_proto::v1;
+use heddle_proto::wire::{BatchState, JobKind, JobState};
+use heddle_tests::{Processes, until};
+use serde_json::{Value, json};
+
+/// The recordings from shortest to longest: name, loop count in units of 4096, and the injected fault's instruction
+/// count and register. The first two faults follow the same instruction of the loop, so they are one finding.
+const RECORDINGS: [(&str, u32, u64, &str); 3] = [
+    ("short", 0x600, 3_000_000, "x10"),
+    ("medium", 0x700, 5_000_000, "x10"),
+    ("long", 0x800, 7_000_001, "x11"),
+];
+
+/// Starts a cluster with one node and records [`RECORDINGS`].
+async fn start() -> Processes {
+    let processes = Processes::start(1, 3000).await;
+    for (name, steps, ..) in RECORDINGS {
+        let guest = processes.cluster.dir().join(name);
+        std::fs::write(&guest, countdown(steps)).unwrap();
+        let guest = guest.to_str().unwrap();
+        let record =
+            ["record", "builtin", "--bios", guest, "--memory", "4M", "--sleep", "off", "--name", name];
+        processes.heddle(&record).await.expect(0);
+    }
+    processes
+}
+
+/// Submits a batch that replays each recording with its fault, and does not wait for it.
+async fn submit(processes: &Processes, id: &str, options: Option<ReplayOptions>) {
+    let mut plan = v1::BatchPlan { id: id.into(), kind: JobKind::Replay.into(), ..Default::default() };
+    if let Some(options) = options {
+        options.write_to(&mut plan);
+    }
+    let mut request = v1::BatchRequest { plan: Some(plan), ..Default::default() };
+    for (recording, manifest, instructions) in recorded(processes).await {
+        let (.., icount, register) = RECORDINGS.iter().find(|(name, ..)| *name == manifest.name).unwrap();
+        let build = request.builds.len() as u32;
+        request
+            .builds
+            .extend([manifest.build.clone(), format!("{}+flip:{icount}:{register}:7", manifest.build)]);
+        let recording = recording.to_vec().into();
+        request.entries.push(v1::BatchEntry {
+            recording,
+            build,
+            against: build + 1,
+            instructions,
+            ..Default::default()
+        });
+    }
+    processes.client.coordinator.clone().submit_batch(tokio_stream::iter([request])).await.unwrap();
+}
+
+/// Polls the list of batches until the batch has ended.
+async fn ended(processes: &Processes, id: &str) -> v1::BatchRow {
+    until("the batch to end", async || {
+        let reply = processes.client.coordinator.clone().batches(v1::BatchesRequest { id: id.into() }).await;
+        reply.ok()?.into_inner().batches.pop().filter(|row| row.state != BatchState::Running)
+    })
+    .await
+}
+
+async fn hunts(processes: &Processes, batch: &str) -> Vec<v1::JobRow> {
+    let reply = processes.client.coordinator.clone().jobs(v1::JobsRequest::default()).await.unwrap();
+    reply
+        .into_inner()
+        .jobs
+        .into_iter()
+        .filter(|job| job.kind == JobKind::Hunt && job.batch == batch)
+        .collect()
+}
+
+/// Kills the only node while the batch is hunting, so that the batch stays in that phase.
+async fn stall_hunts(processes: &mut Processes, batch: &str) {
+    until("the hunts to start", async || (hunts(processes, batch).await.len() == 3).then_some(())).await;
+    processes.cluster.kill("node-1").await.unwrap();
+    let hunts = hunts(processes, batch).await;
+    assert!(
+        hunts.iter().any(|job| job.state == JobState::Running),
+        "the hunts ended before the node was killed"
+    );
+}
+
+/// Reads the findings directly from the store.
+async fn stored(processes: &Processes, batch: &str) -> Vec<Finding> {
+    let rows = processes.client.store.meta_scan(&format!("note/findings/{batch}")).await.unwrap();
+    serde_json::from_slice(&rows[0].value).unwrap()
+}
+
+/// Runs `heddle wait`, checks its exit code, and returns the summary line.
+async fn wait(processes: &Processes, args: &[&str], code: i32) -> Value {
+    let output = processes.heddle(&[&["wait", "-o", "json"], args].concat()).await.expect(code);
+    lines(&output).pop().unwrap()
+}
+
+fn assert_all_hunted(findings: &[Finding]) {
+    let summary =
+        |finding: &Finding| (finding.recordings.join(" "), finding.icount, finding.cause.differs.join(" "));
+    assert_eq!(
+        findings.iter().map(summary).collect::<Vec<_>>(),
+        [("short medium".into(), 3_000_000, "a0".into()), ("long".into(), 7_000_001, "a1".into())]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn findings_exist_although_no_client_waited() {
+    let processes = start().await;
+    submit(&processes, "first", None).await;
+    assert!(ended(&processes, "first").await.state == BatchState::Done);
+    let findings = stored(&processes, "first").await;
+    assert_all_hunted(&findings);
+    assert!(findings.iter().all(|finding| finding.next.is_none()), "{findings:?}");
+
+    // Clients of release 0.5.0, archives and backups read the note, and need the hint in it.
+    let request = v1::NotesRequest { prefix: "findings/".into(), ..Default::default() };
+    let note =
+        processes.client.coordinator.clone().notes(request).await.unwrap().into_inner().notes.remove(0);
+    let note: Value = serde_json::from_slice(&note.value).unwrap();
+    let next = note[0]["next"].as_str().unwrap();
+    assert!(next.starts_with("heddle hunt ") && next.ends_with("+flip:3000000:x10:7"), "{next}");
+
+    processes.heddle(&["accept", "batch", "first"]).await.expect(0);
+    submit(&processes, "second", None).await;
+    let summary = wait(&processes, &["second"], 0).await;
+    assert_eq!((&summary["known"], &summary["diverged"]), (&json!(3), &json!(0)), "{summary}");
+    assert_eq!(hunts(&processes, "second").await.len(), 0, "accepted divergences are not hunted again");
+    processes.heddle(&["diff", "batch", "first", "second"]).await.expect(0);
+    processes.heddle(&["accept", "batch", "first", "--undo"]).await.expect(0);
+    assert_eq!(wait(&processes, &["first"], 3).await["findings"], note);
+    processes.heddle(&["accept", "batch", "missing"]).await.expect(4);
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn findings_do_not_depend_on_who_waits_first() {
+    let processes = start().await;
+    let mut results = vec![];
+    for (batch, first_client_hunts) in [("a", "0"), ("b", "1"), ("c", "20")] {
+        submit(&processes, batch, None).await;
+        wait(&processes, &[batch, "--hunts", first_client_hunts], 3).await;
+        results.push(wait(&processes, &[batch], 3).await["findings"].clone());
+        assert_all_hunted(&stored(&processes, batch).await);
+    }
+    assert!(results.iter().all(|findings| *findings == results[0]), "{results:?}");
+
+    // Only the submitter sets the number of hunts.
+    submit(&processes, "limited", Some(ReplayOptions { hunts: 1 })).await;
+    wait(&processes, &["limited"], 3).await;
+    let mut hunted = stored(&processes, "limited").await;
+    hunted.retain(|finding| finding.cause.instruction.is_some());
+    assert_eq!((hunted.len(), hunted[0].recordings.join(" ")), (1, "short".into()));
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hunting_survives_a_coordinator_restart() {
+    let mut processes = start().await;
+    submit(&processes, "b", None).await;
+    stall_hunts(&mut processes, "b").await;
+    processes.heddle(&["accept", "batch", "b"]).await.expect(4);
+    let early = processes.heddle(&["wait", "b", "--hunts", "0"]).await.expect(3);
+    assert!(early.err.contains("preliminary"), "{}", early.err);
+
+    processes.cluster.kill("coordinator").await.unwrap();
+    for component in ["coordinator", "node-1"] {
+        processes.cluster.start_part(component).unwrap();
+    }
+    assert_eq!(ended(&processes, "b").await.diverged, 3);
+    assert_all_hunted(&stored(&processes, "b").await);
+    assert_eq!(hunts(&processes, "b").await.len(), 3, "no hunt is started twice");
+    assert_eq!(processes.client.store.meta_scan("hunting/").await.unwrap(), []);
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelling_a_batch_stops_its_hunts_and_keeps_its_findings() {
+    let mut processes = start().await;
+    submit(&processes, "b", None).await;
+    stall_hunts(&mut processes, "b").await;
+    processes.heddle(&["cancel", "b"]).await.expect(0);
+    ended(&processes, "b").await;
+    assert!(hunts(&processes, "b").await.iter().all(|job| job.state != JobState::Running));
+    assert_eq!(
+        stored(&processes, "b").await.iter().map(|finding| finding.recordings.len()).sum::<usize>(),
+        3
+    );
+    processes.cluster.stop().await;
+}
