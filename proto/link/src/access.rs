@@ -144,7 +144,7 @@ pub fn needed(path: &str) -> &'static [Role] {
         ("Coordinator", "Jobs" | "Watch" | "Nodes" | "Info" | "Batches" | "Results" | "Notes") => {
             &[Role::Reader]
         }
-        ("Node", "Status") => &[Role::Reader],
+        ("Coordinator", "Findings") | ("Node", "Status") => &[Role::Reader],
         ("LogStore", "Open" | "Append" | "Seal" | "Adopt" | "AddSnapshot" | "Label") => &[Role::Recorder],
         // A hunt has other files stored, too.
         ("LogStore", "PinBlocks" | "PutBlocks" | "FindBlocks" | "PutPack") => {
@@ -152,7 +152,7 @@ pub fn needed(path: &str) -> &'static [Role] {
         }
         // Signs of life while it records.
         ("Coordinator", "Recording") => &[Role::Recorder],
-        ("Coordinator", "Submit" | "Cancel" | "Note") => &[Role::Replayer],
+        ("Coordinator", "Submit" | "Cancel" | "Note" | "AcceptFindings") => &[Role::Replayer],
         // Nodes run guests, too; what kind of batch it is, the handler sees.
         ("Coordinator", "SubmitBatch" | "Console") => &[Role::Replayer, Role::Recorder],
         // Whoever has just made a recording may take it back: the handler sees to that.

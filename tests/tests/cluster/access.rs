@@ -201,9 +201,10 @@ fn every_command(users: &Users) {
     // A label-scoped user sees only the batches of users with the same scope.
     let passed = users.batch("scoped", "replay -l name=guest", 0);
     let diverged = users.batch("scoped", "replay -l name=guest --against +flip:9000000:x10:3 --hunts 0", 3);
-    for (user, warning) in [("scoped", "accepted findings are not applied"), ("reader", "are not hunted")] {
+    for (user, has_warning) in [("scoped", true), ("reader", false)] {
         let said = users.run(user, &format!("wait {diverged}")).expect(3);
-        assert!(said.err.contains(warning) && said.err.contains("are not saved"), "{}", said.err);
+        assert_eq!(said.err.contains("accepted findings are not applied"), has_warning, "{}", said.err);
+        assert!(said.out.contains("1 recording diverged"), "{}", said.out);
     }
     users.run("admin", &format!("wait {diverged} --hunts 0")).expect(3);
     // These users cannot make the recording that they will try to delete.

@@ -245,10 +245,10 @@ const ALLOWED: [(&str, &[&str], &str); 9] = [
     (
         "Coordinator",
         &["reader", "recorder", "replayer", "operator", "admin"],
-        "Jobs Watch Nodes Info Batches Results Notes",
+        "Jobs Watch Nodes Info Batches Results Notes Findings",
     ),
     ("Coordinator", &["recorder", "operator", "admin"], "Recording"),
-    ("Coordinator", &["replayer", "operator", "admin"], "Submit Cancel Note"),
+    ("Coordinator", &["replayer", "operator", "admin"], "Submit Cancel Note AcceptFindings"),
     ("Coordinator", &["recorder", "replayer", "operator", "admin"], "SubmitBatch Console"),
 ];
 
