@@ -1,0 +1,92 @@
+//! The errors of the coordinator client.
+
+use heddle_link::channel::is_certificate_error;
+use heddle_proto::id::IdError;
+use heddle_proto::manifest::ManifestError;
+use heddle_proto::report::JobResult;
+use heddle_proto::{ChunkError, RecordingId, v1};
+use heddle_store::StoreError;
+use tonic::{Code, Status};
+
+/// The result of a client operation.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The reason why a client operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The coordinator rejected a request or could not be reached.
+    #[error("{}", describe(.0))]
+    Coordinator(Status),
+    /// The coordinator stayed unreachable while the client was waiting for the job or batch with this id.
+    #[error("lost the connection to the coordinator; {0} is stored and continues when a coordinator is back")]
+    Disconnected(String),
+    /// A job ended with an error instead of a result. A divergence is a result, not an error.
+    #[error("job {id}: {message}")]
+    JobFailed {
+        /// The id of the job.
+        id: String,
+        /// The error that the node or the coordinator reported.
+        message: String,
+        /// Whether the job failed because no node has a suitable emulator.
+        is_incompatible: bool,
+    },
+    /// No batch has this id.
+    #[error("no batch {0:?}; run `heddle get batches` to list them")]
+    BatchNotFound(String),
+    /// No recording has this name or id prefix.
+    #[error("no recording {0:?}; run `heddle get recordings` to list them")]
+    RecordingNotFound(String),
+    /// The manifest of a recording is corrupt or was written by a newer release.
+    #[error("cannot read recording {}: {error}", id.short())]
+    Manifest {
+        /// The id of the recording.
+        id: RecordingId,
+        /// The reason why the manifest cannot be decoded.
+        error: ManifestError,
+    },
+    /// A chunk of a recording's log is corrupt or does not continue the previous chunk.
+    #[error("the chunk at event {event} of recording {id} is corrupt: {error}")]
+    CorruptChunk {
+        /// The id of the recording.
+        id: RecordingId,
+        /// The index of the chunk's first event.
+        event: u64,
+        /// The check that failed.
+        error: ChunkError,
+    },
+    /// The store did not return events that it reports as committed.
+    #[error("the events of recording {id} are missing from event {from} onward")]
+    MissingEvents {
+        /// The id of the recording.
+        id: RecordingId,
+        /// The index of the first missing event.
+        from: u64,
+    },
+    /// A reply contains an id or a hash of the wrong length.
+    #[error(transparent)]
+    InvalidId(#[from] IdError),
+    /// A request to the store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl Error {
+    /// Returns the error that a failed job reports.
+    pub fn from_failed_job(job: &v1::JobRow) -> Error {
+        let (message, is_incompatible) = match serde_json::from_slice(&job.result) {
+            Ok(JobResult::Failed { error, incompatible }) => (error, incompatible),
+            _ => ("failed".to_string(), false),
+        };
+        Error::JobFailed { id: job.id.clone(), message, is_incompatible }
+    }
+}
+
+/// Formats a gRPC status. A transport error does not name the server, so it gets a prefix that does.
+fn describe(status: &Status) -> String {
+    let is_unreachable = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled);
+    if is_unreachable && !is_certificate_error(status) {
+        format!("the coordinator does not answer: {}", status.message())
+    } else {
+        status.message().into()
+    }
+}

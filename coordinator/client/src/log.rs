@@ -1,0 +1,76 @@
+//! Reads a recording's event log in pieces, because a log can be larger than memory.
+
+use crate::{Error, Result};
+use heddle_proto::{ChunkHeader, Event, Hash, RecordingId};
+use heddle_store::StoreClient;
+
+/// The number of events to request at once. The store rounds the range up to whole chunks.
+const EVENTS_PER_READ: u64 = 1 << 16;
+
+/// A reader that returns a recording's events in order and verifies the hash chain of its chunks.
+pub struct Log {
+    store: StoreClient,
+    id: RecordingId,
+    /// The hash that the first chunk must name as its predecessor.
+    anchor: Hash,
+    previous_chunk: Option<ChunkHeader>,
+    next_event: u64,
+    /// The number of events that were committed when the log was opened. The reader stops there.
+    pub end: u64,
+}
+
+impl Log {
+    /// Opens the log of a recording at its first event.
+    pub async fn open(store: &StoreClient, id: RecordingId) -> Result<Log> {
+        let row = store.get(id).await?;
+        let anchor = Hash::from_slice(&row.rewritten_from).unwrap_or(Hash::ZERO);
+        let end = row.committed_events;
+        Ok(Log { store: store.clone(), id, anchor, previous_chunk: None, next_event: 0, end })
+    }
+
+    /// Returns the index of the next event and the events that start there, or `None` at the end of the log.
+    pub async fn next(&mut self) -> Result<Option<(u64, Vec<Event>)>> {
+        if self.next_event >= self.end {
+            return Ok(None);
+        }
+        let (id, first) = (self.id, self.next_event);
+        let chunks = self.store.read(id, first, self.end.min(first + EVENTS_PER_READ)).await?;
+        let mut events: Vec<Event> = vec![];
+        for chunk in &chunks {
+            let chunk_start = chunk.header.first_event;
+            let corrupt = |error| Error::CorruptChunk { id, event: chunk_start, error };
+            if let Err(error) = chunk.check_follows(self.previous_chunk.as_ref(), self.anchor) {
+                // The log may have been rewritten since the last read. The new chunks then have different
+                // boundaries, and form a new hash chain with a new anchor.
+                let anchor = Hash::from_slice(&self.store.get(id).await?.rewritten_from)?;
+                if anchor == self.anchor || chunk_start > self.next_event {
+                    return Err(corrupt(error));
+                }
+                self.anchor = anchor;
+                if chunk_start == 0 {
+                    chunk.check_follows(None, anchor).map_err(corrupt)?;
+                }
+            }
+            let already_read = self.next_event.saturating_sub(chunk_start) as usize;
+            events.extend(chunk.events().map_err(corrupt)?.into_iter().skip(already_read));
+            self.next_event = self.next_event.max(chunk.header.end_event());
+            self.previous_chunk = Some(chunk.header.clone());
+        }
+        if self.next_event == first {
+            return Err(Error::MissingEvents { id, from: first });
+        }
+        // The last chunk may contain events that were committed after the log was opened.
+        events.truncate((self.end - first) as usize);
+        Ok(Some((first, events)))
+    }
+}
+
+/// Reads all events of a recording into memory, and verifies the hash chain of its chunks.
+pub async fn read_all(store: &StoreClient, id: RecordingId) -> Result<Vec<Event>> {
+    let mut log = Log::open(store, id).await?;
+    let mut all = vec![];
+    while let Some((_, events)) = log.next().await? {
+        all.extend(events);
+    }
+    Ok(all)
+}

@@ -1,0 +1,130 @@
+//! Lists recordings and finds them by name or id.
+
+use crate::{Error, Result};
+use heddle_proto::{Manifest, RecordingId, v1};
+use heddle_store::StoreClient;
+use serde_json::Value;
+
+/// The minimum number of hex digits that select a recording by its id. Shorter text is only compared with names.
+const ID_PREFIX_MIN: usize = 4;
+
+/// A recording in the store, with its decoded manifest.
+#[derive(Clone)]
+pub struct Recording {
+    /// The store's row, which has the state, size and snapshots of the recording.
+    pub row: v1::RecordingRow,
+    /// The manifest, which describes the guest and the emulator.
+    pub manifest: Manifest,
+}
+
+impl Recording {
+    /// Decodes the manifest in a row of the store.
+    pub fn from_row(row: v1::RecordingRow) -> Result<Recording> {
+        match Manifest::decode(&row.manifest) {
+            Ok(manifest) => Ok(Recording { row, manifest }),
+            Err(error) => Err(Error::Manifest { id: RecordingId::from_slice(&row.recording)?, error }),
+        }
+    }
+
+    /// Decodes the manifest in a row of the store.
+    // TEMPORARY: callers should use `from_row`.
+    pub fn of(row: v1::RecordingRow) -> anyhow::Result<Recording> {
+        Ok(Recording::from_row(row)?)
+    }
+
+    /// Returns the id of the recording.
+    pub fn id(&self) -> RecordingId {
+        self.manifest.id
+    }
+
+    /// Returns the full name of the build that a user specified. A name that starts with `+`, such as `+flip:...`,
+    /// means the recorded build with that fault injected.
+    pub fn resolve_build(&self, name: Option<&str>) -> Option<String> {
+        let name = name?;
+        Some(if name.starts_with('+') { format!("{}{name}", self.manifest.build) } else { name.into() })
+    }
+
+    /// Returns the full name of the build that a user specified.
+    // TEMPORARY: callers should use `resolve_build`.
+    pub fn build(&self, name: Option<&str>) -> Option<String> {
+        self.resolve_build(name)
+    }
+}
+
+/// A recording whose manifest cannot be decoded.
+pub struct Unreadable {
+    /// The id of the recording.
+    pub id: RecordingId,
+    /// The reason why the manifest cannot be decoded.
+    pub error: Error,
+    /// Whether the request specified this recording's name or id, or no name at all.
+    is_requested: bool,
+}
+
+/// The recordings that the store returned for a request.
+pub struct Listing {
+    /// The readable recordings, oldest first.
+    pub recordings: Vec<Recording>,
+    /// The recordings with unreadable manifests. Those that match the requested name come first.
+    pub unreadable: Vec<Unreadable>,
+}
+
+impl Listing {
+    /// Lists the recordings that match a request.
+    ///
+    /// Stores of older releases ignore the filters and return all recordings, so the caller must check the result.
+    pub async fn fetch(store: &StoreClient, request: v1::ListRequest) -> Result<Listing> {
+        let (mut recordings, mut unreadable) = (vec![], vec![]);
+        let name = request.name.clone();
+        for row in store.find(request).await? {
+            let id = RecordingId::from_slice(&row.recording)?;
+            let manifest = row.manifest.clone();
+            match Recording::from_row(row) {
+                Ok(recording) => recordings.push(recording),
+                Err(error) => {
+                    // A manifest from a newer release is still JSON with a name.
+                    let has_name =
+                        || serde_json::from_slice::<Value>(&manifest).is_ok_and(|json| json["name"] == name);
+                    let is_requested = name.is_empty() || is_id_prefix(&name, id) || has_name();
+                    unreadable.push(Unreadable { id, error, is_requested });
+                }
+            }
+        }
+        recordings.sort_by_key(|recording| (recording.manifest.created_unix_ms, recording.id()));
+        unreadable.sort_by_key(|recording| !recording.is_requested);
+        Ok(Listing { recordings, unreadable })
+    }
+
+    /// Lists the recordings that have `name` as their name or as a prefix of their id.
+    pub async fn fetch_named(store: &StoreClient, name: &str) -> Result<Listing> {
+        Listing::fetch(store, v1::ListRequest { name: name.into(), ..Default::default() }).await
+    }
+
+    /// Returns an error if the only recordings that match the request are unreadable. Otherwise returns the listing,
+    /// so that one unreadable recording does not hide the others.
+    pub fn require_readable(mut self) -> Result<Listing> {
+        if self.recordings.is_empty() && self.unreadable.first().is_some_and(|first| first.is_requested) {
+            return Err(self.unreadable.swap_remove(0).error);
+        }
+        Ok(self)
+    }
+
+    /// Returns the newest recording with this name. If there is none, returns the oldest recording whose id starts
+    /// with `name`.
+    pub fn into_named(mut self, name: &str) -> Result<Recording> {
+        let by_name = self.recordings.iter().rposition(|recording| recording.manifest.name == name);
+        let by_id = || self.recordings.iter().position(|recording| is_id_prefix(name, recording.id()));
+        let index = by_name.or_else(by_id).ok_or_else(|| Error::RecordingNotFound(name.into()))?;
+        Ok(self.recordings.swap_remove(index))
+    }
+
+    /// Returns the id of an unreadable recording whose id starts with `prefix`.
+    pub fn unreadable_id(&self, prefix: &str) -> Option<RecordingId> {
+        self.unreadable.iter().map(|recording| recording.id).find(|id| is_id_prefix(prefix, *id))
+    }
+}
+
+/// Returns whether `text` is a prefix of `id` and is long enough to select a recording.
+fn is_id_prefix(text: &str, id: RecordingId) -> bool {
+    text.len() >= ID_PREFIX_MIN && id.to_string().starts_with(text)
+}
