@@ -1,5 +1,9 @@
 //! Which cluster: a directory, a URL, or an embedded one.
 
+mod jobs;
+
+pub use jobs::user_work;
+
 use crate::cold;
 use crate::exit::{NO_QUORUM, USAGE, coded};
 use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};

@@ -1,9 +1,12 @@
 //! Exit codes: what a script can tell apart.
 
+use heddle_coordinator_client::Error as ClientError;
 use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
 use heddle_node::given::BadFile;
 use heddle_node::worker::needs_another_build;
+use heddle_proto::manifest::ManifestError;
+use heddle_qemu::command::Refusals;
 use heddle_store::StoreError;
 
 /// All went well.
@@ -61,6 +64,41 @@ fn code_of_status(status: &tonic::Status) -> u8 {
     }
 }
 
+fn code_of_store_error(error: &StoreError) -> u8 {
+    match error {
+        StoreError::NotFound(_) => NOTHING,
+        StoreError::Corrupt(_) => CORRUPT,
+        StoreError::Unavailable(_) => NO_QUORUM,
+        _ => UNEXPECTED,
+    }
+}
+
+fn code_of_client_error(error: &ClientError) -> u8 {
+    match error {
+        ClientError::Coordinator(status) => code_of_status(status),
+        ClientError::Store(error) => code_of_store_error(error),
+        ClientError::Disconnected(_) => NO_QUORUM,
+        ClientError::BatchNotFound(_) | ClientError::RecordingNotFound(_) => NOTHING,
+        ClientError::JobFailed { is_incompatible: true, .. }
+        | ClientError::Manifest { error: ManifestError::Version(_), .. } => INCOMPATIBLE,
+        ClientError::Manifest { .. }
+        | ClientError::CorruptChunk { .. }
+        | ClientError::MissingEvents { .. } => CORRUPT,
+        ClientError::JobFailed { .. } | ClientError::InvalidId(_) => UNEXPECTED,
+    }
+}
+
+/// Converts the status of a failed call to the coordinator into an error with the matching exit code.
+pub fn coordinator_error(status: tonic::Status) -> anyhow::Error {
+    ClientError::Coordinator(status).into()
+}
+
+/// Adds an exit code to an error that explains why a QEMU command line cannot be recorded.
+pub fn qemu_plan_error(error: &anyhow::Error) -> anyhow::Error {
+    let code = if error.is::<Refusals>() || error.is::<BadFile>() { USAGE } else { INCOMPATIBLE };
+    coded(code, format!("{error:#}"))
+}
+
 /// What a server refused, in its own words.
 pub fn refused(who: &str, status: &tonic::Status) -> anyhow::Error {
     if channel::is_denied(status) {
@@ -79,9 +117,11 @@ struct Denied(String);
 
 /// Returns whether the caller's credentials, role or label scope caused the error.
 pub fn is_denied(error: &anyhow::Error) -> bool {
-    error
-        .chain()
-        .any(|cause| cause.is::<Denied>() || matches!(cause.downcast_ref(), Some(StoreError::Denied(_))))
+    error.chain().any(|cause| match cause.downcast_ref() {
+        Some(ClientError::Coordinator(status)) => channel::is_denied(status),
+        Some(ClientError::Store(StoreError::Denied(_))) => true,
+        _ => cause.is::<Denied>() || matches!(cause.downcast_ref(), Some(StoreError::Denied(_))),
+    })
 }
 
 /// The exit code of an error, from the first cause that has one.
@@ -90,13 +130,11 @@ pub fn code_of(error: &anyhow::Error) -> u8 {
         if let Some(coded) = cause.downcast_ref::<Coded>() {
             return coded.code;
         }
-        if let Some(store) = cause.downcast_ref::<StoreError>() {
-            return match store {
-                StoreError::NotFound(_) => NOTHING,
-                StoreError::Corrupt(_) => CORRUPT,
-                StoreError::Unavailable(_) => NO_QUORUM,
-                _ => UNEXPECTED,
-            };
+        if let Some(error) = cause.downcast_ref::<ClientError>() {
+            return code_of_client_error(error);
+        }
+        if let Some(error) = cause.downcast_ref::<StoreError>() {
+            return code_of_store_error(error);
         }
         if let Some(status) = cause.downcast_ref::<tonic::Status>() {
             return code_of_status(status);
@@ -115,7 +153,6 @@ pub fn code_of(error: &anyhow::Error) -> u8 {
 mod tests {
     use super::*;
     use heddle_node::qemu::doctor::Unable;
-    use heddle_proto::manifest::ManifestError;
     use heddle_replay_engine::machine::loader::LoadError;
 
     #[test]
@@ -133,5 +170,34 @@ mod tests {
         assert_eq!(code_of(&anyhow::Error::new(BadRequest::from(LoadError::Nothing))), USAGE);
         assert_eq!(code_of(&anyhow::Error::new(bound())), UNEXPECTED);
         assert_eq!(code_of(&anyhow::Error::new(Unable("restore is off".into()))), INCOMPATIBLE);
+    }
+
+    #[test]
+    fn maps_client_errors_to_exit_codes() {
+        let id = heddle_proto::RecordingId::default();
+        let failed =
+            |is_incompatible| ClientError::JobFailed { id: "j".into(), message: "m".into(), is_incompatible };
+        let invalid = ManifestError::Bound { what: "shift", value: 11, rule: "at most 10" };
+        for (error, code) in [
+            (ClientError::Coordinator(tonic::Status::unavailable("")), NO_QUORUM),
+            (ClientError::Coordinator(tonic::Status::unimplemented("")), INCOMPATIBLE),
+            (ClientError::Disconnected("j".into()), NO_QUORUM),
+            (failed(true), INCOMPATIBLE),
+            (failed(false), UNEXPECTED),
+            (ClientError::BatchNotFound("b".into()), NOTHING),
+            (ClientError::RecordingNotFound("r".into()), NOTHING),
+            (ClientError::Manifest { id, error: ManifestError::Version(99) }, INCOMPATIBLE),
+            (ClientError::Manifest { id, error: invalid }, CORRUPT),
+            (ClientError::MissingEvents { id, from: 0 }, CORRUPT),
+            (ClientError::Store(StoreError::Corrupt(String::new())), CORRUPT),
+        ] {
+            let error = anyhow::Error::new(error).context("context");
+            assert_eq!((code_of(&error), is_denied(&error)), (code, false), "{error:#}");
+        }
+        let denied = [
+            coordinator_error(tonic::Status::permission_denied("")),
+            ClientError::Store(StoreError::Denied(String::new())).into(),
+        ];
+        assert!(denied.iter().all(|error| is_denied(error) && code_of(error) == UNEXPECTED));
     }
 }

@@ -1,27 +1,18 @@
 //! This terminal as a guest's console.
 
 use super::typed::{KEYS, Keys, Lines};
+use crate::args::{Format, RecordCommon};
+use crate::output;
 use anyhow::{Context, Result};
 use heddle_node::console::Console;
 use std::io::{IsTerminal, Read, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 
 /// Exit code of a recording that Ctrl-C ended, as shells have it.
 const INTERRUPTED: u16 = 130;
-
-/// What the terminal is to look for, and say.
-pub struct TerminalOptions {
-    /// End once this was printed.
-    pub until: Option<String>,
-    /// Type a line only once this was printed.
-    pub prompt: Option<String>,
-    /// Print nothing of the console.
-    pub is_quiet: bool,
-    /// Where the rest of the recording lies if the user leaves at once.
-    pub outbox: String,
-}
 
 /// The terminal while it is a console.
 pub struct Terminal {
@@ -33,18 +24,18 @@ pub struct Terminal {
 
 impl Terminal {
     /// Connects standard input and output.
-    pub fn open(options: TerminalOptions) -> Result<(Terminal, Console)> {
+    pub fn open(options: &RecordCommon, outbox_dir: &Path, format: Format) -> Result<(Terminal, Console)> {
         let (stop_sender, stop) = mpsc::unbounded_channel();
         let (input_sender, input) = mpsc::channel(16);
         let (prompt_sender, prompts) = std::sync::mpsc::channel();
         let waits = options.prompt.is_some();
         let mut watcher = Watcher {
-            until: options.until.unwrap_or_default().into_bytes(),
-            prompt: options.prompt.unwrap_or_default().into_bytes(),
+            until: options.until.clone().unwrap_or_default().into_bytes(),
+            prompt: options.prompt.clone().unwrap_or_default().into_bytes(),
             recent: vec![],
             stop: stop_sender.clone(),
             prompts: prompt_sender,
-            is_quiet: options.is_quiet,
+            is_quiet: output::is_for_programs(format),
             is_in_line: Arc::default(),
         };
         let raw = Arc::new(std::io::stdin().is_terminal().then(RawTerminal::enter).flatten());
@@ -57,7 +48,8 @@ impl Terminal {
             .name("console".into())
             .spawn(move || read_console(&input_sender, &interrupt_sender, waits.then_some(prompts)))
             .context("start the console thread")?;
-        let ending = end_on_interrupts(interrupted, stop_sender, options.outbox, raw.clone());
+        let ending =
+            end_on_interrupts(interrupted, stop_sender, outbox_dir.display().to_string(), raw.clone());
         let interrupt = tokio::spawn(ending);
         let console = Console { input, output: Box::new(move |bytes| watcher.print(bytes)), stop };
         Ok((Terminal { raw, interrupt, is_in_line }, console))

@@ -1,5 +1,6 @@
 //! `--against FILE`: an emulator of the user's own, which the nodes fetch.
 
+use super::recordings::parse_labels;
 use crate::cluster::Cluster;
 use crate::exit::{USAGE, coded};
 use anyhow::Result;
@@ -16,7 +17,7 @@ pub async fn resolve(
     let Some(path) = against.as_ref().filter(|against| against.contains('/')).map(PathBuf::from) else {
         return Ok(against);
     };
-    let labels: BTreeMap<String, String> = super::record::labels(labels)?;
+    let labels: BTreeMap<String, String> = parse_labels(labels)?;
     let shown = path.display().to_string();
     let packed = tokio::task::spawn_blocking(move || pack(&path)).await?;
     let packed = packed.map_err(|error| coded(USAGE, format!("--against {shown}: {error:#}")))?;

@@ -1,12 +1,12 @@
 //! `heddle events`: a recording's events, readable.
 
-use super::log::Log;
 use super::{place, recordings};
 use crate::args::{Events, Format};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output;
 use anyhow::Result;
+use heddle_coordinator_client::log::Log;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::{Chunk, Event, RecordingId};
 use serde_json::{Value, json};

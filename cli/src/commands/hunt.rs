@@ -2,18 +2,18 @@
 
 use super::batch;
 use super::recordings::{self, Recording};
-use super::replay::{new_job_id, run_job};
 use crate::args::{Format, Hunt};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, OK, USAGE, coded};
 use crate::output::{self, grouped, quoted};
 use anyhow::Result;
+use heddle_coordinator_client::{JobSpec, log};
 use heddle_node::blocks::put_image;
 use heddle_node::given;
+use heddle_proto::Event;
 use heddle_proto::report::{Card, EventLine, Hunted, Interval, Repeated};
 use heddle_proto::verdict::{Masked, SideB, on_hart};
-use heddle_proto::wire::{JobKind, JobOutcome};
-use heddle_proto::{Event, v1};
+use heddle_proto::wire::JobOutcome;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -22,27 +22,22 @@ const LISTED: usize = 20;
 
 /// Hunts; exit 0 if nothing diverges, 3 if something does.
 pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8> {
+    let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.many.share);
+    let against = command.against.as_deref();
     if let Some(selector) = &command.many.selector {
-        let plan = batch::plan(JobKind::Hunt, selector.to_string(), &command.many.share);
-        let (selected, against) = ((selector, command.many.dry_run), command.against.as_deref());
+        let plan = work(SideB::default()).batch_plan(selector.to_string());
+        let selected = (selector, command.many.dry_run);
         return batch::of_selected(cluster, plan, selected, against, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
-    let request = v1::SubmitRequest {
-        id: new_job_id("hunt"),
-        kind: JobKind::Hunt.into(),
-        recording: recording.id().to_vec().into(),
-        spans: 0,
-        against: recording.build(command.against.as_deref()).unwrap_or_default(),
-        side_b: side_b(cluster, &recording, &command).await?,
-        ..Default::default()
-    };
+    let request =
+        work(store_overrides(cluster, &recording, &command).await?).for_recording(&recording, against);
     let began = Instant::now();
-    let job = run_job(cluster, request, command.timeout, format).await?;
+    let job = cluster.run_job(request, command.timeout, format).await?;
     let mut card = Card::new(&job, began.elapsed().as_secs_f64())?;
     // What happened between the last good check and the first bad one.
     if let Some(Interval { from, to, .. }) = &card.hunted.interval {
-        let events = recordings::events(&cluster.store, recording.id()).await?;
+        let events = log::read_all(&cluster.store, recording.id()).await?;
         let inside = events.iter().zip(0..).skip(from.event as usize);
         let inside = inside.take((to.event + 1).saturating_sub(from.event) as usize);
         let line = |(event, index): (&Event, u64)| EventLine {
@@ -61,7 +56,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
 }
 
 /// What the user puts in on the other side.
-async fn side_b(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Result<bytes::Bytes> {
+async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Result<SideB> {
     let mut side = SideB::default();
     for given in &command.with {
         let spec = recording.manifest.qemu();
@@ -91,7 +86,7 @@ async fn side_b(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Res
         }
         side.log = Some(recordings::find(&cluster.store, log).await?.id());
     }
-    Ok(if side.is_empty() { bytes::Bytes::new() } else { serde_json::to_vec(&side)?.into() })
+    Ok(side)
 }
 
 /// The options that say what is put in on the other side.

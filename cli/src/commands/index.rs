@@ -1,64 +1,57 @@
-//! `heddle index`: snapshots of a recording, made afterwards by a replay.
+//! `heddle index`: adds snapshots to finished recordings by replaying them.
 
-use super::replay::{new_job_id, run_job};
 use super::{batch, recordings};
 use crate::args::{Format, Index};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, user_work};
 use crate::exit::OK;
-use crate::output;
+use crate::output::{self, counted, grouped};
 use anyhow::Result;
-use heddle_proto::v1;
-use heddle_proto::wire::JobKind;
-use serde_json::{Value, json};
+use heddle_coordinator_client::JobSpec;
+use heddle_proto::report::JobResult;
+use serde::Serialize;
 use std::time::Instant;
 
-/// Indexes a recording.
+/// The result of indexing one recording, as printed by `-o json`.
+#[derive(Serialize)]
+struct IndexSummary {
+    recording: String,
+    /// The icounts of the new snapshots.
+    snapshots: Vec<u64>,
+    seconds: f64,
+    job: String,
+}
+
+/// Indexes one recording, or all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Index, format: Format) -> Result<u8> {
+    let work = user_work(JobSpec::Index { snapshots: command.snapshots }, &command.many.share);
     if let Some(selector) = &command.many.selector {
-        let plan = batch::plan(JobKind::Index, selector.to_string(), &command.many.share);
-        let plan = v1::BatchPlan { snapshots: command.snapshots, ..plan };
-        let selected = (selector, command.many.dry_run);
+        let (plan, selected) = (work.batch_plan(selector.to_string()), (selector, command.many.dry_run));
         return batch::of_selected(cluster, plan, selected, None, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
-    let request = v1::SubmitRequest {
-        id: new_job_id("index"),
-        kind: JobKind::Index.into(),
-        recording: recording.id().to_vec().into(),
-        snapshots: command.snapshots,
-        ..Default::default()
+    let started = Instant::now();
+    let job = cluster.run_job(work.for_recording(&recording, None), command.timeout, format).await?;
+    let snapshots = match serde_json::from_slice(&job.result) {
+        Ok(JobResult::Index { snapshots }) => snapshots,
+        _ => vec![],
     };
-    let began = Instant::now();
-    let job = run_job(cluster, request, command.timeout, format).await?;
-    let result: Value = serde_json::from_slice(&job.result).unwrap_or_default();
-    let value = json!({
-        "recording": command.recording,
-        "snapshots": result["snapshots"],
-        "seconds": began.elapsed().as_secs_f64(),
-        "job": job.id,
-    });
+    let seconds = started.elapsed().as_secs_f64();
+    let summary = IndexSummary { recording: command.recording, snapshots, seconds, job: job.id };
     match format {
-        Format::Json | Format::Yaml => output::value(format, &value)?,
-        _ => {
-            let places: Vec<String> = result["snapshots"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map(|icount| output::grouped(icount.as_u64().unwrap_or(0)))
-                .collect();
-            let seconds = began.elapsed().as_secs_f64();
-            let count = places.len();
-            if places.is_empty() {
-                let why = "it has those already, or is too short for any";
-                output::line(format!("{}: no new snapshots: {why}", command.recording))?;
-                return Ok(OK);
-            }
-            output::line(format!(
-                "{}: {count} snapshots in {seconds:.1} s, at {}",
-                command.recording,
-                places.join(" ")
-            ))?;
-        }
+        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
+        _ => output::line(text(&summary))?,
     }
     Ok(OK)
+}
+
+fn text(IndexSummary { recording, snapshots, seconds, .. }: &IndexSummary) -> String {
+    if snapshots.is_empty() {
+        return format!("{recording}: no new snapshots; the recording already has them or is too short");
+    }
+    let icounts: Vec<String> = snapshots.iter().map(|icount| grouped(*icount)).collect();
+    format!(
+        "{recording}: {} in {seconds:.1} s, at {}",
+        counted(snapshots.len(), "snapshot"),
+        icounts.join(" ")
+    )
 }

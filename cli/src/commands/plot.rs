@@ -9,6 +9,7 @@ use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::picture::{Anchor, Picture, Point};
 use crate::process::write_for_user;
 use anyhow::Result;
+use heddle_coordinator_client::log;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::{Body, ClockKind, Event, Role};
 use std::collections::BTreeMap;
@@ -30,7 +31,7 @@ pub async fn run(cluster: &Cluster, command: Plot) -> Result<u8> {
         return Err(coded(USAGE, format!("{}: .svg or .png can be drawn", command.out.display())));
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
-    let events = recordings::events(&cluster.store, recording.id()).await?;
+    let events = log::read_all(&cluster.store, recording.id()).await?;
     if events.is_empty() {
         return Err(coded(NOTHING, "the recording has no events"));
     }

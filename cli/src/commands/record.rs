@@ -1,6 +1,7 @@
 //! `heddle record builtin`: this process is the node that runs the guest.
 
-use super::console::{Terminal, TerminalOptions};
+use super::console::Terminal;
+use super::recordings::parse_labels;
 use super::{kernel, record_cluster, repeat};
 use crate::args::{Format, RecordBuiltin, RecordCommon};
 use crate::cluster::Cluster;
@@ -11,7 +12,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_link::private::private_dir;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
-use heddle_node::console::{Console, Watermarks};
+use heddle_node::console::Watermarks;
 use heddle_node::given;
 use heddle_proto::Position;
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
@@ -19,7 +20,6 @@ use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::SECTOR;
 use heddle_replay_engine::machine::loader::{self, Images};
 use serde_json::json;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -60,7 +60,7 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
     }
     let outbox_dir = outbox_of(cluster, &command.common).await?;
     let request = request(&command, outbox_dir.clone())?;
-    let (terminal, console) = open_terminal(&command.common, &outbox_dir, format)?;
+    let (terminal, console) = Terminal::open(&command.common, &outbox_dir, format)?;
     let watermarks = Watermarks::default();
     let began = Instant::now();
     let coordinator = Some(cluster.file.coordinator.clone());
@@ -115,20 +115,6 @@ pub async fn outbox_of(cluster: &Cluster, common: &RecordCommon) -> Result<PathB
     Ok(dir)
 }
 
-/// This terminal as the guest's console.
-pub fn open_terminal(
-    common: &RecordCommon,
-    outbox_dir: &Path,
-    format: Format,
-) -> Result<(Terminal, Console)> {
-    Terminal::open(TerminalOptions {
-        until: common.until.clone(),
-        prompt: common.prompt.clone(),
-        is_quiet: output::is_for_programs(format),
-        outbox: outbox_dir.display().to_string(),
-    })
-}
-
 /// Where a recording with such snapshots has its checks and digests: as many of these as there
 /// may be at most, and one at each snapshot.
 pub fn positions(snapshot_every: u64) -> Positions {
@@ -163,7 +149,7 @@ fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest
     }
     Ok(RecordRequest {
         name: command.common.name.clone(),
-        labels: labels(&command.common.labels)?,
+        labels: parse_labels(&command.common.labels)?,
         harts: command.harts,
         memory_bytes: memory(command, is_bundled),
         shift: command.shift,
@@ -276,15 +262,6 @@ pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
         loader::device_tree(command.machine.unwrap_or_default(), &spec, &images).map_err(BadRequest::from)?;
     write_for_user(to, blob)?;
     Ok(OK)
-}
-
-/// Labels as typed, KEY=VALUE each.
-pub fn labels(given: &[String]) -> Result<BTreeMap<String, String>> {
-    let labels = given.iter().map(|label| {
-        let pair = label.split_once('=').map(|(k, v)| (k.to_string(), v.to_string()));
-        pair.ok_or_else(|| coded(USAGE, format!("--label {label}: expected KEY=VALUE")))
-    });
-    labels.collect()
 }
 
 /// A disk's bytes. The guest would take those of another format for the disk's own.

@@ -1,20 +1,16 @@
 //! `heddle record --on-cluster`: a node runs the guest, or many do, again and again.
 
-use super::batch::client::{self, Entry, Following};
-use super::batch::result::{Done, What};
 use super::batch::{self, Wanted};
-use super::record::open_terminal;
-use super::recordings::Recording;
-use super::rerun;
+use super::console::Terminal;
 use crate::args::{Format, RecordCommon, Share};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, USAGE, coded, of_guest};
 use crate::output;
 use anyhow::{Context, Result};
-use heddle_link::channel::Channel;
+use heddle_coordinator_client::{Connection, Entry, JobSpec, Recording, Request, Work, batches, submit};
 use heddle_node::console::Console;
 use heddle_proto::run::{GuestPlan, Keep, Typed};
-use heddle_proto::v1::coordinator_client::CoordinatorClient;
+use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, v1};
 use serde_json::json;
 use std::io::{IsTerminal, Read};
@@ -30,7 +26,7 @@ pub async fn run(
     snapshot_every: Option<u64>,
     format: Format,
 ) -> Result<u8> {
-    let guest = Recording::of(cluster.store.get(template).await?)?;
+    let guest = Recording::from_row(cluster.store.get(template).await?)?;
     let repeat = &common.repeat;
     if common.prompt.is_some() && repeat.repeat.is_some() {
         return Err(coded(
@@ -44,8 +40,9 @@ pub async fn run(
         "first-good" => Keep::FirstGood,
         _ => Keep::Fail,
     };
+    let name = common.name.clone().unwrap_or_else(|| "run".into());
     let plan = GuestPlan {
-        name: Some(common.name.clone().unwrap_or_else(|| "run".into())),
+        name: Some(name.clone()),
         is_template: true,
         is_repeated: repeat.repeat.is_some(),
         fail_on: repeat.fail_on.clone(),
@@ -57,51 +54,43 @@ pub async fn run(
         ..GuestPlan::default()
     };
     let share = Share { slots: repeat.jobs.unwrap_or(0), ..Share::default() };
-    let Some(count) = repeat.repeat else { return one(cluster, common, &plan, &share, &guest, format).await };
+    let work = |input| {
+        let spec = JobSpec::Record(Box::new(GuestPlan { typed: Typed::Text(input), ..plan }));
+        Work { max_failures: repeat.until_fail.into(), ..user_work(spec, &share) }
+    };
+    let Some(count) = repeat.repeat else {
+        // The input comes from the terminal while the guest runs, so the plan contains none.
+        return run_interactive(cluster, common, work(vec![]).batch_plan(name), &guest, format).await;
+    };
     let mut typed = vec![];
     if !std::io::stdin().is_terminal() {
         std::io::stdin().read_to_end(&mut typed).context("read what is to be typed")?;
     }
-    let plan = GuestPlan { typed: Typed::Text(typed), ..plan };
-    let plan = v1::BatchPlan {
-        failures: repeat.until_fail.into(),
-        ..rerun::plan(&plan, plan.name.clone().unwrap_or_default(), &share)?
-    };
+    let plan = work(typed).batch_plan(name);
     let entries = (0..count).map(|_| Entry::new(&guest, None)).collect();
     batch::run(cluster, plan, entries, vec![], &Wanted { is_ours: true, ..Wanted::default() }, format).await
 }
 
 /// One guest, with this terminal as its console. Its exit code is ours.
-async fn one(
+async fn run_interactive(
     cluster: &Cluster,
     common: &RecordCommon,
-    plan: &GuestPlan,
-    share: &Share,
+    plan: v1::BatchPlan,
     guest: &Recording,
     format: Format,
 ) -> Result<u8> {
     let began = Instant::now();
-    // What is typed comes from the terminal.
-    let plan = GuestPlan { typed: Typed::Text(vec![]), ..plan.clone() };
-    let plan = rerun::plan(&plan, plan.name.clone().unwrap_or_default(), share)?;
     let id = plan.id.clone();
-    client::submit(&cluster.coordinator, plan, vec![Entry::new(guest, None)]).await?;
-    let (terminal, console) = open_terminal(common, &cluster.outbox_dir, format)?;
-    // Numbered from 0, as all of a batch.
-    let job = format!("{id}.000000");
-    let shown = tokio::spawn(show(cluster.coordinator.clone(), job, console));
-    let mut following = Following::new(&cluster.coordinator, &id);
-    let mut done = None;
-    while let Some((jobs, _)) = following.next().await? {
-        done = jobs.first().map(|job| Done::new(job, Some(guest))).or(done);
-    }
+    let follower = submit(&cluster.coordinator, Request::Batch(plan, vec![Entry::new(guest, None)])).await?;
+    let (terminal, console) = Terminal::open(common, &cluster.outbox_dir, format)?;
+    let shown = tokio::spawn(show(cluster.coordinator.clone(), batches::job_id(&id, 0), console));
+    let job = follower.finish(|_| {}).await;
     // What the guest has printed last may still be on its way.
     let _shown = tokio::time::timeout(std::time::Duration::from_secs(5), shown).await;
     terminal.close();
-    let run = match done.map(|done| done.what) {
-        Some(Ok(What::Ran(run))) => run,
-        Some(Err(error)) => return Err(error),
-        _ => return Err(coded(UNEXPECTED, format!("{id} has ended without a recording"))),
+    let run = job?.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
+    let Some(TaskResult::Recorded(run)) = run else {
+        return Err(coded(UNEXPECTED, format!("{id} ended without making a recording")));
     };
     let seconds = began.elapsed().as_secs_f64();
     match format {
@@ -125,7 +114,7 @@ async fn one(
 }
 
 /// Connects the terminal with the guest, wherever that runs.
-async fn show(mut coordinator: CoordinatorClient<Channel>, job: String, console: Console) {
+async fn show(mut coordinator: Connection, job: String, console: Console) {
     let Console { mut input, mut output, mut stop } = console;
     let (sender, typed) = mpsc::channel(16);
     let first = v1::ConsoleRequest { job, ..Default::default() };

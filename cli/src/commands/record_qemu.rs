@@ -1,25 +1,20 @@
 //! `heddle record qemu`: this process is the node that runs the user's QEMU.
 
-use super::record::{instructions, labels, open_terminal, outbox_of};
+use super::console::Terminal;
+use super::record::{instructions, outbox_of};
+use super::recordings::parse_labels;
 use super::{record_cluster, repeat};
 use crate::args::{Format, RecordQemu};
 use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, USAGE, coded, of_guest};
+use crate::exit::{USAGE, coded, of_guest, qemu_plan_error};
 use crate::output;
 use anyhow::Result;
 use heddle_node::console::Watermarks;
-use heddle_node::given::BadFile;
 use heddle_node::qemu::record::{QemuRequest, record, store_guest};
-use heddle_qemu::command::{Manner, Refusals};
+use heddle_qemu::command::Manner;
 use serde_json::json;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-/// Why a command line can't be recorded, with its exit code.
-pub(super) fn of_plan(error: &anyhow::Error) -> anyhow::Error {
-    let code = if error.is::<Refusals>() || error.is::<BadFile>() { USAGE } else { INCOMPATIBLE };
-    coded(code, format!("{error:#}"))
-}
 
 /// Records, with this terminal as the guest's console. QEMU's exit code is ours.
 pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
@@ -34,7 +29,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     let by_rule = command.roles == "by-rule";
     let manner = if command.strict { Manner::Strict } else { Manner::Adapted };
     let plan = move || heddle_node::qemu::record::plan(&given, by_rule, manner);
-    let planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| of_plan(&error))?;
+    let planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
     let has_e1000 = planned.plan.arguments.iter().any(|argument| argument.contains("e1000"));
     if !is_quiet && command.snapshot_every > 0 && has_e1000 {
         eprintln!(
@@ -52,7 +47,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     }
     let request = QemuRequest {
         name: command.common.name.clone(),
-        labels: labels(&command.common.labels)?,
+        labels: parse_labels(&command.common.labels)?,
         planned,
         snapshot_every: command.snapshot_every,
         last_snapshot: !command.no_last_snapshot,
@@ -71,7 +66,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         let every = Some(command.snapshot_every);
         return record_cluster::run(cluster, &command.common, template, every, format).await;
     }
-    let (terminal, console) = open_terminal(&command.common, &outbox_dir, format)?;
+    let (terminal, console) = Terminal::open(&command.common, &outbox_dir, format)?;
     let watermarks = Watermarks::default();
     let began = Instant::now();
     let coordinator = Some(cluster.file.coordinator.clone());

@@ -2,13 +2,13 @@
 //! its own, as the same command without the repetition would be.
 
 use super::recordings::{self, Recording};
-use super::replay::new_job_id;
 use crate::args::{Format, Repeat};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, UNEXPECTED, coded};
 use crate::output;
 use crate::progress::Progress;
 use anyhow::{Context, Result};
+use heddle_coordinator_client::new_job_id;
 use heddle_proto::run::failure_in;
 use heddle_proto::v1;
 use rustix::process::{Pid, Signal, kill_process};

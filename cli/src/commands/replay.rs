@@ -1,26 +1,26 @@
 //! `heddle replay`: a job on the cluster, or whole in this process for its console.
 
 use super::batch;
-use super::get::away;
 use super::place;
 use super::recordings::{self, Recording};
 use super::replay_range;
 use crate::args::{Format, Replay};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded};
 use crate::output::{self, grouped};
 use crate::progress::Progress;
 use anyhow::Result;
-use heddle_link::channel::{Channel, is_denied, is_transient};
+// TEMPORARY: callers should import this from `heddle_coordinator_client`.
+pub use heddle_coordinator_client::new_job_id;
+use heddle_coordinator_client::{Connection, JobSpec, Request, submit};
 use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::replay::Span;
 use heddle_node::control::{Control, Replayed};
 use heddle_node::qemu::span::QemuSpan;
 use heddle_proto::report::ReplayReport;
 use heddle_proto::v1;
-use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::verdict::{TaskResult, on_hart};
-use heddle_proto::wire::{JobKind, JobOutcome, JobState, TaskState};
+use heddle_proto::wire::JobOutcome;
 use std::io::Write;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -42,16 +42,10 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     if command.console {
         return with_console(cluster, &recording, &command, format).await;
     }
-    let request = v1::SubmitRequest {
-        id: new_job_id("replay"),
-        kind: JobKind::Replay.into(),
-        recording: recording.id().to_vec().into(),
-        spans: command.spans.unwrap_or(1),
-        against: recording.build(command.against.as_deref()).unwrap_or_default(),
-        ..Default::default()
-    };
+    let work = user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.share);
+    let request = work.for_recording(&recording, command.against.as_deref());
     let began = Instant::now();
-    let job = run_job(cluster, request, command.timeout, format).await?;
+    let job = cluster.run_job(request, command.timeout, format).await?;
     let report = ReplayReport::of_job(&job, began.elapsed().as_secs_f64())?;
     let faults =
         Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
@@ -67,82 +61,25 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     Ok(if report.verdict == JobOutcome::Match { OK } else { DIVERGED })
 }
 
-/// A job id that is made by its client, so that a retry is the same job.
-pub fn new_job_id(kind: &str) -> String {
-    format!("{kind}-{:010x}", rand::random::<u64>() >> 24)
-}
-
-/// Submits a job and waits for its end.
+/// Submits a job and waits until it ends or the timeout expires.
+// TEMPORARY: callers should use `Cluster::run_job`.
 pub async fn run_job(
     cluster: &Cluster,
     request: v1::SubmitRequest,
     timeout: Option<u64>,
     format: Format,
 ) -> Result<v1::JobRow> {
-    let limit = Duration::from_secs(timeout.unwrap_or(u64::from(u32::MAX)));
-    let id = request.id.clone();
-    let goes_on = match cluster.is_embedded() {
-        true => "it goes on while a heddle runs here",
-        false => "it goes on",
-    };
-    let shows = format == Format::Table || format == Format::Wide;
-    let progress = shows.then(|| Progress::new(&request.kind, 0));
-    match tokio::time::timeout(limit, wait_job(cluster.coordinator.clone(), request, progress)).await {
-        Ok(done) => done,
-        Err(_) => Err(coded(TIMEOUT, format!("job {id} has not ended in {} s; {goes_on}", limit.as_secs()))),
-    }
+    cluster.run_job(Request::Job(request), timeout, format).await
 }
 
-/// Submits a job and waits for its end, however long that takes.
+/// Submits a job and waits until it ends.
+// TEMPORARY: callers should use `heddle_coordinator_client::submit`.
 pub async fn wait_job(
-    mut coordinator: CoordinatorClient<Channel>,
+    coordinator: Connection,
     request: v1::SubmitRequest,
-    mut progress: Option<Progress>,
+    _progress: Option<Progress>,
 ) -> Result<v1::JobRow> {
-    let patience = Instant::now() + Duration::from_secs(30);
-    // A coordinator that is being replaced is waited for; the job's id makes that safe.
-    loop {
-        match coordinator.submit(request.clone()).await {
-            Ok(_) => break,
-            Err(status) if is_transient(&status) && Instant::now() < patience => {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            Err(status) => return Err(away(status)),
-        }
-    }
-    let mut patience = Instant::now() + Duration::from_secs(60);
-    loop {
-        let watched = coordinator.watch(v1::WatchRequest { id: request.id.clone() }).await;
-        if let Some(stream) = unless_refused(watched)? {
-            let mut rows = stream.into_inner();
-            while let Some(row) = unless_refused(rows.message().await)?.flatten() {
-                let done = row.tasks.iter().filter(|t| t.state == TaskState::Done).count();
-                if let Some(progress) = &mut progress {
-                    progress.at(done as u64, &format!("{}: {done} of {} spans", row.phase, row.tasks.len()));
-                }
-                if row.state == JobState::Failed {
-                    return Err(batch::result::failure(&row));
-                }
-                if row.state != JobState::Running {
-                    return Ok(row);
-                }
-            }
-            // A long span says nothing for long: patience begins when the stream breaks.
-            patience = Instant::now() + Duration::from_secs(60);
-        }
-        if Instant::now() > patience {
-            return Err(coded(crate::exit::NO_QUORUM, "the coordinator has gone; the job is kept"));
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Returns `None` for an error that is worth retrying. A job outside the caller's label scope is "not found".
-fn unless_refused<T>(result: Result<T, tonic::Status>) -> Result<Option<T>> {
-    match result {
-        Err(status) if is_denied(&status) || status.code() == tonic::Code::NotFound => Err(away(status)),
-        result => Ok(result.ok()),
-    }
+    Ok(submit(&coordinator, Request::Job(request)).await?.finish(|_| {}).await?)
 }
 
 /// Prints what a replay came to.

@@ -1,21 +1,18 @@
 //! `heddle rerun`: the guests of recordings, run again on the nodes.
 
-use super::batch::client::Entry;
 use super::batch::{self, Wanted};
 use super::kernel;
-use super::record::labels;
-use super::recordings::{self, Recording};
-use crate::args::{Format, Rerun, Share};
-use crate::cluster::Cluster;
+use super::recordings::{self, Recording, parse_labels};
+use crate::args::{Format, Rerun};
+use crate::cluster::{Cluster, user_work};
 use crate::exit::{USAGE, coded};
 use crate::output::plain;
 use anyhow::Result;
+use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::blocks::put_image;
 use heddle_node::given;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
-use heddle_proto::v1;
-use heddle_proto::wire::JobKind;
 use heddle_store::StoreClient;
 
 /// Runs them; exit 3 if one has failed.
@@ -28,7 +25,7 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
         return recordings::would(&selected, "run again", format);
     }
     let guest = GuestPlan {
-        labels: labels(&command.labels)?,
+        labels: parse_labels(&command.labels)?,
         with: replaced(&cluster.store, &selected, &command.with).await?,
         typed: Typed::AsRecorded,
         fail_on: command.fail_on.clone(),
@@ -38,16 +35,10 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
         ..GuestPlan::default()
     };
     let selected_by = command.many.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
-    let plan = plan(&guest, selected_by, &command.many.share)?;
+    let plan = user_work(JobSpec::Record(Box::new(guest)), &command.many.share).batch_plan(selected_by);
     let entries = selected.iter().map(|recording| Entry::new(recording, None)).collect();
     let wanted = Wanted { junit: command.junit.clone(), is_ours: true, ..Wanted::default() };
     batch::run(cluster, plan, entries, selected, &wanted, format).await
-}
-
-/// The batch that runs such guests.
-pub fn plan(guest: &GuestPlan, selected_by: String, share: &Share) -> Result<v1::BatchPlan> {
-    let plan = batch::plan(JobKind::Record, selected_by, share);
-    Ok(v1::BatchPlan { guest: serde_json::to_vec(guest)?.into(), ..plan })
 }
 
 /// Stores the files that take the place of others.

@@ -1,15 +1,14 @@
 //! `heddle export` and `heddle import`: a recording in one file.
 
-use super::record::labels;
-use super::record_qemu::of_plan;
-use super::recordings::{self, Recording};
+use super::recordings::{self, Recording, parse_labels};
 use crate::args::{Export, Format, Import};
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied};
+use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied, qemu_plan_error};
 use crate::output::{self, grouped, plain, quoted};
 use crate::process::write_for_user;
 use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::Result;
+use heddle_coordinator_client::log;
 use heddle_node::container::Container;
 use heddle_node::given;
 use heddle_node::qemu::log_file::{self, LogImport};
@@ -74,7 +73,7 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
     let Some(spec) = recording.manifest.qemu() else {
         return Err(coded(USAGE, "--qemu-log is for recordings of QEMU"));
     };
-    let log = log_file::log_of(&recordings::events(&cluster.store, recording.id()).await?, spec)?;
+    let log = log_file::log_of(&log::read_all(&cluster.store, recording.id()).await?, spec)?;
     write_for_user(to, log)?;
     let words: Vec<String> = log_file::line_of(spec, to).iter().map(|word| quoted(word)).collect();
     output::line(words.join(" "))?;
@@ -90,8 +89,8 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
     let given = command.command;
     let planned = tokio::task::spawn_blocking(move || plan(&given, true, Manner::Recorded))
         .await?
-        .map_err(|error| of_plan(&error))?;
-    let import = LogImport { name: command.name, labels: labels(&command.labels)?, planned, log };
+        .map_err(|error| qemu_plan_error(&error))?;
+    let import = LogImport { name: command.name, labels: parse_labels(&command.labels)?, planned, log };
     let done =
         log_file::import(&cluster.store, import, &cluster.outbox_dir).await.map_err(
             |error| match is_denied(&error) {

@@ -1,0 +1,48 @@
+//! Runs a single job on the cluster for a command, with a timeout and a progress display.
+
+use super::Cluster;
+use crate::args::{Format, Share};
+use crate::exit::{TIMEOUT, coded};
+use crate::output::{self, counted};
+use crate::progress::Progress;
+use anyhow::Result;
+use heddle_coordinator_client::{JobSpec, Request, Work, submit};
+use heddle_proto::v1;
+use heddle_proto::wire::TaskState;
+use std::time::Duration;
+
+/// Describes work for the current user, with the `--priority` and `--slots` from the command line.
+pub fn user_work(spec: JobSpec, share: &Share) -> Work {
+    let user = std::env::var("USER").unwrap_or_default();
+    Work { user, priority: share.priority, slots: share.slots, ..Work::new(spec) }
+}
+
+impl Cluster {
+    /// Submits a job, waits until it ends, and returns its final state. Shows progress unless `format` is
+    /// machine-readable. After a timeout the job keeps running on the cluster.
+    pub async fn run_job(
+        &self,
+        request: Request,
+        timeout_seconds: Option<u64>,
+        format: Format,
+    ) -> Result<v1::JobRow> {
+        let id = request.id().to_string();
+        let mut progress = (!output::is_for_programs(format)).then(|| Progress::new(request.kind(), 0));
+        let show_progress = |job: &v1::JobRow| {
+            let Some(progress) = &mut progress else { return };
+            let done = job.tasks.iter().filter(|task| task.state == TaskState::Done).count();
+            progress
+                .at(done as u64, &format!("{}: {done} of {}", job.phase, counted(job.tasks.len(), "span")));
+        };
+        let job = async { submit(&self.coordinator, request).await?.finish(show_progress).await };
+        let Some(seconds) = timeout_seconds else { return Ok(job.await?) };
+        if let Ok(result) = tokio::time::timeout(Duration::from_secs(seconds), job).await {
+            return Ok(result?);
+        }
+        let hint = match self.is_embedded() {
+            true => "it continues whenever a heddle command is running on this machine",
+            false => "it is still running on the cluster",
+        };
+        Err(coded(TIMEOUT, format!("job {id} did not finish within {seconds} s; {hint}")))
+    }
+}
