@@ -19,17 +19,43 @@ pub const FAILURES: [&str; 7] = [
 /// The label of a recording that is nothing but a guest, for a batch to run.
 pub const TEMPLATE: &str = "template";
 
-/// Which recordings stay.
+/// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keep {
-    /// Those of runs that failed, and of the first few that did not.
+    /// Keeps as many passing runs as failed runs, but at least two, because `heddle diff` compares a failed run with
+    /// two passing runs.
     #[default]
     Fail,
-    /// All.
+    /// Keeps every run.
     All,
-    /// Those of runs that failed, and of the first run.
+    /// Keeps the first passing run.
     FirstGood,
+}
+
+impl Keep {
+    /// Returns the policy with this name, as `--keep` spells it.
+    pub fn from_name(name: &str) -> Option<Keep> {
+        match name {
+            "fail" => Some(Keep::Fail),
+            "all" => Some(Keep::All),
+            "first-good" => Some(Keep::FirstGood),
+            _ => None,
+        }
+    }
+
+    /// Returns whether to keep a run that has just passed, given how many runs have failed so far and how many passing
+    /// runs were already kept.
+    ///
+    /// The decision is final, so that a long series never stores more than it keeps. A failure at the very end of a
+    /// series may therefore have no passing run of its own.
+    pub fn keeps_passing_run(self, failed: u32, passing_kept: u32) -> bool {
+        match self {
+            Keep::Fail => passing_kept < failed.max(2),
+            Keep::All => true,
+            Keep::FirstGood => passing_kept == 0,
+        }
+    }
 }
 
 /// What is typed at a guest.
@@ -105,16 +131,11 @@ impl GuestPlan {
         if self.is_watched && self.fail_on.is_empty() { None } else { failure_in(printed, &self.fail_on) }
     }
 
-    /// Whether the recording of a run stays.
+    /// Returns whether a node keeps the recording of run `number`, counted from 0.
+    ///
+    /// A node does not see the other runs, so it applies [`Keep::keeps_passing_run`] as if all earlier runs had passed.
     pub fn keeps(&self, number: u32, has_failed: bool) -> bool {
-        /// Good ones, to compare with those that failed.
-        const GOOD: u32 = 3;
-        match self.keep {
-            _ if has_failed => true,
-            Keep::All => true,
-            Keep::Fail => number < GOOD,
-            Keep::FirstGood => number == 0,
-        }
+        has_failed || self.keep.keeps_passing_run(0, number)
     }
 }
 
@@ -184,4 +205,38 @@ pub fn slots(manifest: &Manifest) -> Vec<Slot> {
 pub fn files_key(manifest: &Manifest) -> u64 {
     let hashes: Vec<u8> = slots(manifest).iter().flat_map(|slot| slot.image.hash.0).collect();
     u64::from_le_bytes(*Hash::of(&hashes).0.first_chunk().expect("a hash is longer"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies a policy to runs that fail (`F`) or pass (`p`), and replaces each deleted run by `-`.
+    fn kept(keep: &str, runs: &str) -> String {
+        let keep = Keep::from_name(keep).unwrap();
+        let (mut failed, mut passing_kept) = (0, 0);
+        let decide = |run| {
+            match run {
+                'F' => failed += 1,
+                _ if keep.keeps_passing_run(failed, passing_kept) => passing_kept += 1,
+                _ => return '-',
+            }
+            run
+        };
+        runs.chars().map(decide).collect()
+    }
+
+    #[test]
+    fn keep_policies_select_passing_runs() {
+        for (keep, runs, expected) in [
+            ("fail", "pppp", "pp--"),
+            ("fail", "pppF", "pp-F"),
+            ("fail", "FFFFppppp", "FFFFpppp-"),
+            ("fail", "pppFFpFpp", "pp-FF-Fp-"),
+            ("first-good", "FpFpp", "FpF--"),
+            ("all", "pFppp", "pFppp"),
+        ] {
+            assert_eq!(kept(keep, runs), expected, "--keep {keep}");
+        }
+    }
 }

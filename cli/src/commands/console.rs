@@ -68,6 +68,17 @@ impl Terminal {
     }
 }
 
+/// Reads all of standard input, which each run of a repeated guest then receives. Returns nothing for a terminal.
+pub fn read_piped_input() -> Result<Vec<u8>> {
+    let mut input = vec![];
+    if !std::io::stdin().is_terminal() {
+        std::io::stdin()
+            .read_to_end(&mut input)
+            .context("cannot read the guest's input from standard input")?;
+    }
+    Ok(input)
+}
+
 /// Signals that come this close together are one.
 const SAME_WISH: std::time::Duration = std::time::Duration::from_millis(500);
 

@@ -1,19 +1,18 @@
 //! `heddle record --on-cluster`: a node runs the guest, or many do, again and again.
 
 use super::batch::{self, Wanted};
-use super::console::Terminal;
+use super::console::{Terminal, read_piped_input};
 use crate::args::{Format, RecordCommon, Share};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, USAGE, coded, of_guest};
 use crate::output;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use heddle_coordinator_client::{Connection, Entry, JobSpec, Recording, Request, Work, batches, submit};
 use heddle_node::console::Console;
 use heddle_proto::run::{GuestPlan, Keep, Typed};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, v1};
 use serde_json::json;
-use std::io::{IsTerminal, Read};
 use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,11 +33,9 @@ pub async fn run(
             "--prompt is for a guest at this terminal: leave out --repeat, or --on-cluster",
         ));
     }
-    let keep = match repeat.keep.as_str() {
-        _ if repeat.repeat.is_none() => Keep::All,
-        "all" => Keep::All,
-        "first-good" => Keep::FirstGood,
-        _ => Keep::Fail,
+    let keep = match repeat.repeat {
+        Some(_) => Keep::from_name(&repeat.keep).unwrap_or_default(),
+        None => Keep::All,
     };
     let name = common.name.clone().unwrap_or_else(|| "run".into());
     let plan = GuestPlan {
@@ -62,11 +59,7 @@ pub async fn run(
         // The input comes from the terminal while the guest runs, so the plan contains none.
         return run_interactive(cluster, common, work(vec![]).batch_plan(name), &guest, format).await;
     };
-    let mut typed = vec![];
-    if !std::io::stdin().is_terminal() {
-        std::io::stdin().read_to_end(&mut typed).context("read what is to be typed")?;
-    }
-    let plan = work(typed).batch_plan(name);
+    let plan = work(read_piped_input()?).batch_plan(name);
     let entries = (0..count).map(|_| Entry::new(&guest, None)).collect();
     batch::run(cluster, plan, entries, vec![], &Wanted { is_ours: true, ..Wanted::default() }, format).await
 }

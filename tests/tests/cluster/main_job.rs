@@ -1,6 +1,9 @@
 //! The main job under kill -9: of the leader, a follower, the recorder, the
 //! coordinator, a node; and without a store for a while.
 
+mod keep;
+mod scheduling;
+
 use heddle_proto::{Manifest, v1};
 use heddle_tests::{Processes, until};
 use serde_json::Value;
