@@ -8,9 +8,21 @@ use crate::output;
 use anyhow::Result;
 use heddle_coordinator_client::log::Log;
 use heddle_proto::event::KIND_NAMES;
-use heddle_proto::{Chunk, Event, RecordingId};
-use serde_json::{Value, json};
+use heddle_proto::{Body, Chunk, Event, RecordingId, Role};
+use serde::Serialize;
+use serde_json::Value;
 use std::io::Write;
+
+/// An event, as printed by `-o json`.
+#[derive(Serialize)]
+struct EventRow<'a> {
+    /// The index of the event in the log.
+    event: u64,
+    icount: u64,
+    role: Role,
+    kind: &'static str,
+    body: &'a Body,
+}
 
 /// Prints events, filtered.
 pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u8> {
@@ -56,9 +68,9 @@ async fn print(
         for (index, event) in (first..).zip(&events).filter(|(_, event)| is_selected(event)) {
             match format {
                 Format::Table | Format::Wide | Format::Name => writeln!(out, "{index:>8} {event}")?,
-                Format::Yaml => write!(out, "{}", serde_norway::to_string(&[row(index, event)])?)?,
+                Format::Yaml => write!(out, "{}", serde_norway::to_string(&[to_json(index, event)?])?)?,
                 Format::Json => {
-                    let text = serde_json::to_string_pretty(&row(index, event))?.replace('\n', "\n  ");
+                    let text = serde_json::to_string_pretty(&to_json(index, event)?)?.replace('\n', "\n  ");
                     write!(out, "{}\n  {text}", if is_empty { "[" } else { "," })?;
                 }
             }
@@ -73,13 +85,14 @@ async fn print(
     Ok(())
 }
 
-fn row(index: u64, event: &Event) -> Value {
-    json!({
-        "event": index,
-        "icount": event.icount,
-        "role": event.role,
-        "kind": KIND_NAMES[usize::from(event.body.code())],
-        "body": event.body,
+fn to_json(index: u64, event: &Event) -> serde_json::Result<Value> {
+    let kind = KIND_NAMES[usize::from(event.body.code())];
+    serde_json::to_value(EventRow {
+        event: index,
+        icount: event.icount,
+        role: event.role,
+        kind,
+        body: &event.body,
     })
 }
 
@@ -97,7 +110,7 @@ async fn follow(
             let mut out = std::io::stdout().lock();
             for (index, event) in (chunk.header.first_event..).zip(&events).filter(|(_, e)| is_selected(e)) {
                 match format {
-                    Format::Json | Format::Yaml => writeln!(out, "{}", row(index, event))?,
+                    Format::Json | Format::Yaml => writeln!(out, "{}", to_json(index, event)?)?,
                     _ => writeln!(out, "{index:>8} {event}")?,
                 }
             }

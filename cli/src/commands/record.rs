@@ -14,12 +14,12 @@ use heddle_link::private::private_dir;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
 use heddle_node::console::Watermarks;
 use heddle_node::given;
-use heddle_proto::Position;
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
+use heddle_proto::{Hash, Position, RecordingId};
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::SECTOR;
 use heddle_replay_engine::machine::loader::{self, Images};
-use serde_json::json;
+use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -43,6 +43,30 @@ const OPENSBI: [&str; 3] = [
 ];
 /// What an image of QEMU's own format begins with.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
+
+/// A finished recording, as printed by `-o json`. Each way of recording adds its own keys to these.
+#[derive(Serialize)]
+pub(super) struct Summary<Extra> {
+    /// The name of the recording.
+    pub recording: String,
+    pub id: RecordingId,
+    pub instructions: u64,
+    pub events: u64,
+    pub committed_events: u64,
+    /// The digest of the guest's final state, if it could be taken.
+    pub digest: Option<Hash>,
+    pub exit_code: u16,
+    pub seconds: f64,
+    #[serde(flatten)]
+    pub extra: Extra,
+}
+
+/// The additional summary keys of a recording of the built-in machine.
+#[derive(Serialize)]
+struct BuiltinKeys {
+    /// The icount at which the recording starts. It is 0 unless `--keep-last` dropped the beginning.
+    begins_at: u64,
+}
 
 /// Records, with this terminal as the guest's console. The guest's exit code is ours.
 pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> Result<u8> {
@@ -68,26 +92,26 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         record(&cluster.store, coordinator, request, console, watermarks.clone(), &mut |_| {}).await;
     terminal.close();
     let recorded = recorded?;
-    let summary = json!({
-        "recording": recorded.name,
-        "id": recorded.id,
-        "instructions": recorded.end.icount,
-        "begins_at": recorded.from.icount,
-        "events": recorded.end.event,
-        "committed_events": watermarks.committed.load(Ordering::Relaxed),
-        "digest": recorded.digest,
-        "exit_code": recorded.exit_code,
-        "seconds": began.elapsed().as_secs_f64(),
-    });
+    let summary = Summary {
+        recording: recorded.name.clone(),
+        id: recorded.id,
+        instructions: recorded.end.icount,
+        events: recorded.end.event,
+        committed_events: watermarks.committed.load(Ordering::Relaxed),
+        digest: Some(recorded.digest),
+        exit_code: recorded.exit_code,
+        seconds: began.elapsed().as_secs_f64(),
+        extra: BuiltinKeys { begins_at: recorded.from.icount },
+    };
     match format {
-        Format::Json | Format::Yaml => output::value(format, &summary)?,
+        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
         Format::Name => output::line(recorded.name)?,
         Format::Table | Format::Wide => eprintln!(
             "recorded {}: {}, {} events, {:.1} s",
             recorded.name,
             instructions(recorded.from, recorded.end),
             output::grouped(recorded.end.event),
-            began.elapsed().as_secs_f64()
+            summary.seconds
         ),
     }
     Ok(of_guest(recorded.exit_code))

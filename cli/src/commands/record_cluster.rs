@@ -2,6 +2,7 @@
 
 use super::batch::{self, Wanted};
 use super::console::{Terminal, read_piped_input};
+use super::record::Summary;
 use crate::args::{Format, RecordCommon, Share};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, USAGE, coded, of_guest};
@@ -12,10 +13,17 @@ use heddle_node::console::Console;
 use heddle_proto::run::{GuestPlan, Keep, Typed};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, v1};
-use serde_json::json;
+use serde::Serialize;
 use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+
+/// The additional summary keys of a recording that a node made.
+#[derive(Serialize)]
+struct ClusterKeys {
+    /// The id of the batch that ran the guest.
+    batch: String,
+}
 
 /// Has the guest run that is stored as `template`.
 pub async fn run(
@@ -88,12 +96,18 @@ async fn run_interactive(
     let seconds = began.elapsed().as_secs_f64();
     match format {
         Format::Json | Format::Yaml => {
-            let value = json!({
-                "recording": run.name, "id": run.recording, "instructions": run.instructions, "events": run.events,
-                "committed_events": run.events, "digest": run.digest, "exit_code": run.exit_code,
-                "seconds": seconds, "batch": id,
-            });
-            output::value(format, &value)?;
+            let summary = Summary {
+                recording: run.name,
+                id: run.recording,
+                instructions: run.instructions,
+                events: run.events,
+                committed_events: run.events,
+                digest: run.digest,
+                exit_code: run.exit_code,
+                seconds,
+                extra: ClusterKeys { batch: id },
+            };
+            output::value(format, &serde_json::to_value(&summary)?)?;
         }
         Format::Name => output::line(run.name)?,
         Format::Table | Format::Wide => eprintln!(

@@ -1,7 +1,7 @@
 //! `heddle record qemu`: this process is the node that runs the user's QEMU.
 
 use super::console::Terminal;
-use super::record::{instructions, outbox_of};
+use super::record::{Summary, instructions, outbox_of};
 use super::recordings::parse_labels;
 use super::{record_cluster, repeat};
 use crate::args::{Format, RecordQemu};
@@ -12,9 +12,22 @@ use anyhow::Result;
 use heddle_node::console::Watermarks;
 use heddle_node::qemu::record::{QemuRequest, record, store_guest};
 use heddle_qemu::command::Manner;
-use serde_json::json;
+use serde::Serialize;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
+
+/// The additional summary keys of a QEMU recording.
+#[derive(Serialize)]
+struct QemuKeys {
+    /// The icount at which the recording starts. It is 0 unless `--keep-last` dropped the beginning.
+    begins_at: u64,
+    snapshots: u64,
+    /// Whether QEMU did not exit cleanly, so that the recording was truncated.
+    cut: bool,
+    qemu_cpu_seconds: f64,
+    /// False if `--keep-if fail` deleted the recording.
+    kept: bool,
+}
 
 /// Records, with this terminal as the guest's console. QEMU's exit code is ours.
 pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
@@ -77,26 +90,28 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     if !is_kept {
         cluster.store.delete_as(recorded.id, &recorded.token).await?;
     }
-    let summary = json!({
-        "recording": recorded.name,
-        "id": recorded.id,
-        "instructions": recorded.end.icount,
-        "begins_at": recorded.from.icount,
-        "events": recorded.end.event,
-        "committed_events": watermarks.committed.load(Ordering::Relaxed),
-        "digest": recorded.digest,
-        "snapshots": recorded.snapshots,
-        "exit_code": recorded.exit_code,
-        "cut": recorded.is_cut,
-        "qemu_cpu_seconds": recorded.qemu_cpu_seconds,
-        "kept": is_kept,
-        "seconds": began.elapsed().as_secs_f64(),
-    });
+    let summary = Summary {
+        recording: recorded.name.clone(),
+        id: recorded.id,
+        instructions: recorded.end.icount,
+        events: recorded.end.event,
+        committed_events: watermarks.committed.load(Ordering::Relaxed),
+        digest: recorded.digest,
+        exit_code: recorded.exit_code,
+        seconds: began.elapsed().as_secs_f64(),
+        extra: QemuKeys {
+            begins_at: recorded.from.icount,
+            snapshots: recorded.snapshots,
+            cut: recorded.is_cut,
+            qemu_cpu_seconds: recorded.qemu_cpu_seconds,
+            kept: is_kept,
+        },
+    };
     if !recorded.said.is_empty() {
         eprintln!("{}", recorded.said);
     }
     match format {
-        Format::Json | Format::Yaml => output::value(format, &summary)?,
+        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
         Format::Name => output::line(recorded.name)?,
         Format::Table | Format::Wide => eprintln!(
             "recorded {}: {}, {} events, {} snapshots, {:.1} s{}",
@@ -104,7 +119,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
             instructions(recorded.from, recorded.end),
             output::grouped(recorded.end.event),
             recorded.snapshots,
-            began.elapsed().as_secs_f64(),
+            summary.seconds,
             if !is_kept {
                 "; not kept, as it went well"
             } else if recorded.is_cut {
