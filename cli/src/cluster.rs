@@ -1,4 +1,9 @@
-//! Which cluster: a directory, a URL, or an embedded one.
+//! Connects to the cluster that a command uses: one at a URL, one that `heddle up` runs in a directory, or
+//! the embedded cluster.
+//!
+//! The embedded cluster runs inside the first `heddle` process that needs it. That process holds an exclusive
+//! lock on the file `lock`. Other processes connect to its Unix socket and hold a shared lock on the file
+//! `users`.
 
 mod jobs;
 
@@ -11,6 +16,7 @@ use crate::serve::offered;
 use anyhow::{Context, Result};
 use heddle_archive::Catalog;
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
+use heddle_link::backoff::Backoff;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
 use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
@@ -28,39 +34,40 @@ use std::error::Error as _;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-/// The file in a cluster's directory that clients read.
+/// The name of the file in a cluster's directory that contains its [`ClusterFile`].
 pub const FILE: &str = "cluster.json";
-/// A coordinator that stands by leads within this time, if the other one has gone.
-const TAKES_OVER: Duration = Duration::from_secs(10);
-/// One replica has no leaders to spread.
+/// The time within which a standby coordinator, or a successor of the embedded cluster's process, takes over.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of shards of the embedded cluster. More shards only help to spread leaders over several
+/// replicas.
 const EMBEDDED_SHARDS: u32 = 1;
 
-/// Where a cluster's parts are.
+/// The addresses of a cluster's servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClusterFile {
-    /// The store's replicas.
+    /// The addresses of the store's replicas.
     pub replicas: Vec<String>,
-    /// The coordinator.
+    /// The address of the coordinator.
     pub coordinator: String,
 }
 
-/// A cluster to talk to.
+/// A connection to a cluster.
 pub struct Cluster {
-    /// The store.
+    /// The client of the store.
     pub store: StoreClient,
-    /// The coordinator.
+    /// The client of the coordinator.
     pub coordinator: CoordinatorClient<Channel>,
-    /// Where its parts are.
+    /// The addresses of the cluster's servers.
     pub file: ClusterFile,
-    /// Where a recorder keeps its outbox.
+    /// The directory in which a recorder buffers events until the store has committed them.
     pub outbox_dir: PathBuf,
     /// The embedded cluster, if this process serves it.
     embedded: Option<Embedded>,
-    /// Keeps the process that serves the embedded cluster from ending.
+    /// A shared lock that keeps the embedded cluster running while another process serves it for this one.
     _users: Option<File>,
 }
 
@@ -72,7 +79,8 @@ struct Embedded {
 }
 
 impl Cluster {
-    /// The cluster that the user named, or the embedded one.
+    /// Connects to the cluster at the given URL or directory, or to the embedded cluster if `named` is
+    /// `None`.
     pub async fn open(named: Option<&str>) -> Result<Cluster> {
         match named {
             Some(url) if is_url(url) => Cluster::at_url(url).await,
@@ -81,11 +89,11 @@ impl Cluster {
         }
     }
 
-    fn of(file: ClusterFile, outbox_dir: PathBuf, embedded: Option<Embedded>) -> Result<Cluster> {
+    fn new(file: ClusterFile, outbox_dir: PathBuf, embedded: Option<Embedded>) -> Result<Cluster> {
         if file.replicas.is_empty() {
-            return Err(coded(USAGE, "the cluster names no replicas"));
+            return Err(coded(USAGE, "the cluster's configuration lists no store replicas"));
         }
-        let channel = connect(&file.coordinator).context("the coordinator's address")?;
+        let channel = connect(&file.coordinator).context("invalid coordinator address")?;
         Ok(Cluster {
             store: StoreClient::new(file.replicas.clone()),
             coordinator: CoordinatorClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX),
@@ -101,15 +109,17 @@ impl Cluster {
         Catalog { store: self.store.clone(), coordinator: self.coordinator.clone() }
     }
 
-    /// Whether it ends with the last process that uses it.
+    /// Returns whether this is an embedded cluster, which stops when the last process that uses it exits.
     pub fn is_embedded(&self) -> bool {
         self.file.coordinator.starts_with("unix:")
     }
 
-    /// The cluster that `heddle up` runs in `dir`.
+    /// Connects to the cluster that `heddle up` runs in `dir`.
     pub fn in_dir(dir: &Path) -> Result<Cluster> {
-        // QEMU runs elsewhere, and is told where its ring is.
-        let dir = &std::path::absolute(dir).with_context(|| format!("find {}", dir.display()))?;
+        // The path must be absolute, because QEMU has another working directory and opens its ring buffer
+        // below this one.
+        let dir = &std::path::absolute(dir)
+            .with_context(|| format!("cannot resolve the path {}", dir.display()))?;
         let path = dir.join(FILE);
         let bytes = std::fs::read(&path).map_err(|error| {
             coded(
@@ -118,84 +128,87 @@ impl Cluster {
             )
         })?;
         let file: ClusterFile =
-            serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display()))?;
+            serde_json::from_slice(&bytes).with_context(|| format!("cannot parse {}", path.display()))?;
         let tls = dir.join(TLS_DIR);
         if file.coordinator.starts_with("https://") && Credentials::ours().is_none() && tls.exists() {
             Credentials::load(&tls)?.adopt();
         }
-        Cluster::of(file, dir.join("outbox"), None)
+        Cluster::new(file, dir.join("outbox"), None)
     }
 
     async fn at_url(url: &str) -> Result<Cluster> {
         let mut coordinator = CoordinatorClient::new(connect(url).map_err(|e| coded(USAGE, e.to_string()))?);
-        let patience = Instant::now() + TAKES_OVER;
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(100))
+            .with_timeout(TAKEOVER_TIMEOUT);
         let info = loop {
             let info = coordinator.info(v1::InfoRequest {}).await;
-            // One that answers so is about to take over; where nobody answers, the address may be wrong.
+            // Retry if a standby answered, because it is about to take over. Do not retry if the only address
+            // is unreachable, because that address is probably wrong.
             let is_one_of_several = each(url).count() > 1;
-            let is_soon = |status: &Status| {
+            let is_taking_over = |status: &Status| {
                 status.code() == Code::Unavailable
                     && (status.source().is_none() || is_one_of_several)
                     && !is_certificate_error(status)
             };
-            if !info.as_ref().is_err_and(is_soon) || Instant::now() > patience {
+            if !info.as_ref().is_err_and(is_taking_over) || !backoff.wait().await {
                 break info;
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
         };
-        // What answers a plain caller of a TLS port is noise to HTTP/2.
-        let hint = if url.starts_with("http://") {
-            "; is it one with mutual TLS? name it by https:// then"
-        } else {
-            ""
-        };
+        // A plaintext client that connects to a TLS port gets only an obscure HTTP/2 error, so add a hint.
+        let hint =
+            if url.starts_with("http://") { "; if the cluster uses TLS, use an https:// URL" } else { "" };
         let info = info.map_err(|status| {
-            let why = status.message();
+            let reason = status.message();
             let text = if is_certificate_error(&status) {
-                why.to_string()
+                reason.to_string()
             } else if is_denied(&status) {
-                format!("the coordinator at {url} denies access: {why}")
+                format!("the coordinator at {url} denies access: {reason}")
             } else {
-                format!("no coordinator answers at {url}: {why}{hint}")
+                format!("no coordinator answers at {url}: {reason}{hint}")
             };
             coded(NO_QUORUM, text)
         })?;
         let file = ClusterFile { replicas: info.into_inner().replicas, coordinator: url.into() };
-        // What waits for one cluster is nothing to another.
+        // Each cluster has its own outbox, so that buffered events are never delivered to the wrong cluster.
         let name = format!("outbox-{}", heddle_proto::Hash::of(url.as_bytes()).short());
-        Cluster::of(file, data_dir()?.join(name), None)
+        Cluster::new(file, data_dir()?.join(name), None)
     }
 
-    /// One replica, coordinator and node in this process, over a Unix socket in
-    /// `dir`; if another process serves that already, that one.
+    /// Starts a replica, a coordinator and a node in this process, on a Unix socket in `dir`. If another
+    /// process already serves that socket, connects to it instead.
     async fn embedded(dir: &Path) -> Result<Cluster> {
         private_dir(dir, true)?;
         let socket = dir.join("heddle.sock");
         let address = format!("unix:{}", socket.display());
         let file = ClusterFile { replicas: vec![address.clone()], coordinator: address.clone() };
         let outbox_dir = dir.join("outbox");
-        let lock = File::create(dir.join("lock")).with_context(|| format!("lock {}", dir.display()))?;
-        let users = File::create(dir.join("users")).with_context(|| format!("lock {}", dir.display()))?;
+        let lock = File::create(dir.join("lock"))
+            .with_context(|| format!("cannot create the lock file in {}", dir.display()))?;
+        let users = File::create(dir.join("users"))
+            .with_context(|| format!("cannot create the lock file in {}", dir.display()))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            // Who serves waits for its users before it ends; who is ending lets none in.
+            // The shared lock keeps the serving process from stopping the cluster. If that process is already
+            // stopping, this call blocks until it has finished, so check again afterwards whether the cluster
+            // is still served.
             let users = tokio::task::spawn_blocking(move || {
                 flock(&users, FlockOperation::LockShared).map(|()| users)
             });
-            let users = users.await?.context("join the cluster")?;
+            let users = users.await?.context("cannot join the embedded cluster")?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-                let cluster = Cluster::of(file, outbox_dir, None)?;
+                let cluster = Cluster::new(file, outbox_dir, None)?;
                 return Ok(Cluster { _users: Some(users), ..cluster });
             }
         }
         let _ = std::fs::remove_file(&socket);
-        let listener = tokio::net::UnixListener::bind(&socket)
-            .with_context(|| format!("listen on {}; is the path too long for a socket?", socket.display()))?;
+        let listener = tokio::net::UnixListener::bind(&socket).with_context(|| {
+            format!("cannot listen on {}; is the path too long for a socket?", socket.display())
+        })?;
         let peers = BTreeMap::from([(1, address.clone())]);
-        let dir_1 = dir.join("replica-1");
+        let replica_dir = dir.join("replica-1");
         let config = ReplicaConfig {
             id: 1,
             cluster: 1,
-            dir: dir_1,
+            dir: replica_dir,
             peers,
             shards: EMBEDDED_SHARDS,
             joins: false,
@@ -203,16 +216,17 @@ impl Cluster {
             archive: cold::archive(),
         };
         let replica = Replica::start(config)?;
-        // The coordinator needs the store, and both answer on one socket: so the store's
-        // services are reached in process until the coordinator has read its jobs.
-        let early = dir.join("store.sock");
-        let _ = std::fs::remove_file(&early);
-        let early_listener = tokio::net::UnixListener::bind(&early).context("listen for the coordinator")?;
-        let early_address = format!("unix:{}", early.display());
-        tokio::spawn(serve(Listener::Unix(early_listener), replica.add_to(Routes::default())));
+        // The coordinator must read its jobs from the store before it can be served, but both share the main
+        // socket. The coordinator therefore reaches the store through a second socket.
+        let store_socket = dir.join("store.sock");
+        let _ = std::fs::remove_file(&store_socket);
+        let store_listener = tokio::net::UnixListener::bind(&store_socket)
+            .context("cannot listen on the embedded store's socket")?;
+        let store_address = format!("unix:{}", store_socket.display());
+        tokio::spawn(serve(Listener::Unix(store_listener), replica.add_to(Routes::default())));
         let coordinator = Coordinator::start(CoordinatorConfig {
             name: "embedded".into(),
-            replicas: vec![early_address],
+            replicas: vec![store_address],
             lease_ms: DEFAULT_LEASE_MS,
             address: None,
             keeps: Keeps::default(),
@@ -235,21 +249,22 @@ impl Cluster {
         let running = worker.clone();
         tokio::spawn(async move { running.run().await });
         wait_ready(&file, 1, Duration::from_secs(20)).await?;
-        let cluster = Cluster::of(
+        let cluster = Cluster::new(
             file,
             outbox_dir,
             Some(Embedded { replica, worker, users: dir.join("users"), _lock: lock }),
         )?;
-        for said in
+        for message in
             heddle_node::delivery::recover::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir)
                 .await
         {
-            eprintln!("heddle: {said}");
+            eprintln!("heddle: {message}");
         }
         Ok(cluster)
     }
 
-    /// Leaves the cluster; an embedded one is stopped cleanly. If others use it, a process of its own goes on with it.
+    /// Closes the connection. If this process serves the embedded cluster, stops the cluster cleanly, and
+    /// starts a background process to take it over if other commands still use it.
     pub async fn close(self) {
         let Some(Embedded { replica, worker, users, _lock }) = self.embedded else { return };
         let waiting = tokio::task::spawn_blocking(move || {
@@ -257,34 +272,38 @@ impl Cluster {
             if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
                 return Some(file);
             }
-            if let Err(error) = leave_to_another() {
-                eprintln!("heddle: waiting for others that use this embedded cluster: {error}");
+            if let Err(error) = spawn_successor() {
+                eprintln!(
+                    "heddle: cannot hand over the embedded cluster: {error}; waiting for the other commands \
+                     that use it"
+                );
                 flock(&file, FlockOperation::LockExclusive).ok()?;
                 return Some(file);
             }
             None
         });
-        let nobody_else = waiting.await;
-        if !matches!(nobody_else, Ok(Some(_))) {
-            // Their replays go on where they are.
+        let sole_user_lock = waiting.await;
+        if !matches!(sole_user_lock, Ok(Some(_))) {
+            // Hand off the running replays, so that the next process resumes them instead of starting again.
             worker.leave().await;
         }
         replica.leave(false, Duration::from_secs(10)).await;
         replica.stop();
     }
 
-    /// Serves the embedded cluster that another process has left, until nobody uses it. There may be another that does.
+    /// Takes over the embedded cluster from a process that is exiting, and serves it until no command uses
+    /// it. Returns early if another process has taken it over first.
     pub async fn take_over() -> Result<()> {
-        // The terminal's Ctrl-C and its end are not for us.
+        // Start a new session, so that Ctrl-C or closing the terminal does not stop this process.
         let _is_leader = setsid();
         let dir = data_dir()?;
         let lock = File::create(dir.join("lock"))?;
-        let until = Instant::now() + TAKES_OVER;
+        let mut backoff =
+            Backoff::new(Duration::from_millis(2), Duration::from_millis(5)).with_timeout(TAKEOVER_TIMEOUT);
         while flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            if Instant::now() > until {
+            if !backoff.wait().await {
                 return Ok(());
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         drop(lock);
         let cluster = Cluster::embedded(&dir).await?;
@@ -298,10 +317,11 @@ impl Cluster {
     }
 }
 
-/// Starts the process that goes on with the embedded cluster as soon as this one has ended.
-fn leave_to_another() -> std::io::Result<()> {
+/// Starts the background process that takes over the embedded cluster when this process exits.
+fn spawn_successor() -> std::io::Result<()> {
     let mut command = std::process::Command::new("/proc/self/exe");
-    // Whoever reads what we print waits for its end.
+    // Do not inherit the standard streams, because a program that reads this command's output waits until
+    // they are closed.
     command.arg("take-over").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().map(drop)
 }
@@ -310,19 +330,20 @@ fn is_url(text: &str) -> bool {
     ["http://", "https://", "unix:"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-/// The user's data directory, as the XDG base directories have it.
+/// Returns Heddle's directory in the user's XDG data directory.
 fn data_dir() -> Result<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
     if let Some(dir) = set("XDG_DATA_HOME") {
         return Ok(dir.join("heddle"));
     }
-    let home = set("HOME").context("neither XDG_DATA_HOME nor HOME is set: name a cluster")?;
+    let home =
+        set("HOME").context("cannot find a data directory, because neither XDG_DATA_HOME nor HOME is set")?;
     Ok(home.join(".local/share/heddle"))
 }
 
-/// Waits until the cluster has a leader and a coordinator answers.
-pub async fn wait_ready(file: &ClusterFile, nodes: usize, patience: Duration) -> Result<()> {
-    let until = tokio::time::Instant::now() + patience;
+/// Waits until the coordinator answers and reports at least `nodes` ready nodes.
+pub async fn wait_ready(file: &ClusterFile, nodes: usize, timeout: Duration) -> Result<()> {
+    let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(10)).with_timeout(timeout);
     let channel = connect(&file.coordinator)?;
     let mut client = CoordinatorClient::new(channel);
     loop {
@@ -331,9 +352,11 @@ pub async fn wait_ready(file: &ClusterFile, nodes: usize, patience: Duration) ->
         {
             return Ok(());
         }
-        if tokio::time::Instant::now() > until {
-            return Err(coded(crate::exit::TIMEOUT, "the cluster did not come up in time"));
+        if !backoff.wait().await {
+            return Err(coded(
+                crate::exit::TIMEOUT,
+                format!("the cluster was not ready within {} s", timeout.as_secs()),
+            ));
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Exit codes: what a script can tell apart.
+//! The exit codes of `heddle`, and the mapping from errors to exit codes. Scripts depend on these values.
 
 use heddle_coordinator_client::Error as ClientError;
 use heddle_link::channel::{self, is_certificate_error};
@@ -9,45 +9,45 @@ use heddle_proto::manifest::ManifestError;
 use heddle_qemu::command::Refusals;
 use heddle_store::StoreError;
 
-/// All went well.
+/// The command succeeded.
 pub const OK: u8 = 0;
-/// Something unexpected.
+/// The command failed with an error that has no more specific code.
 pub const UNEXPECTED: u8 = 1;
-/// The command line is wrong (clap exits with this itself).
+/// The command line is invalid. Clap also exits with this code.
 pub const USAGE: u8 = 2;
-/// A replay or comparison diverged.
+/// A replay or comparison diverged, or a guest of `rerun` or `record --repeat` failed.
 pub const DIVERGED: u8 = 3;
 /// Nothing matches the name or selector.
 pub const NOTHING: u8 = 4;
-/// Stored bytes are damaged.
+/// Stored data is corrupt.
 pub const CORRUPT: u8 = 5;
-/// Another build or version is needed.
+/// The operation needs a different emulator build or a different release of Heddle.
 pub const INCOMPATIBLE: u8 = 6;
-/// No majority, or no coordinator, answers.
+/// The coordinator or a majority of the store's replicas is unreachable.
 pub const NO_QUORUM: u8 = 7;
-/// Not done in time.
+/// The operation did not finish before its timeout.
 pub const TIMEOUT: u8 = 8;
 
-/// Ctrl-C, as shells have it.
+/// The user pressed Ctrl-C. Shells use the same code for SIGINT.
 pub const INTERRUPTED: u8 = 130;
 
-/// A guest's exit code as ours: its low byte, as a process's exit status has no more. What is
-/// not 0 there must not be 0 here.
-pub fn of_guest(code: u16) -> u8 {
+/// Converts a guest's exit code to a process exit code, which has only 8 bits. Returns the low byte, or 1 if
+/// that would turn a failure into 0.
+pub fn from_guest_code(code: u16) -> u8 {
     if code == 0 { OK } else { code.to_le_bytes()[0].max(UNEXPECTED) }
 }
 
-/// An error with a code of its own.
+/// An error that carries its own exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Coded {
     /// The exit code.
     pub code: u8,
-    /// What went wrong.
+    /// The error message.
     pub text: String,
 }
 
-/// An error that ends with `code`.
+/// Creates an error that makes the command exit with `code`.
 pub fn coded(code: u8, text: impl Into<String>) -> anyhow::Error {
     anyhow::Error::new(Coded { code, text: text.into() })
 }
@@ -99,14 +99,15 @@ pub fn qemu_plan_error(error: &anyhow::Error) -> anyhow::Error {
     coded(code, format!("{error:#}"))
 }
 
-/// What a server refused, in its own words.
-pub fn refused(who: &str, status: &tonic::Status) -> anyhow::Error {
+/// Converts the status of a failed gRPC call into an error with the matching exit code. `server` names the
+/// server in the message if it was unreachable.
+pub fn refused(server: &str, status: &tonic::Status) -> anyhow::Error {
     if channel::is_denied(status) {
         return Denied(status.message().into()).into();
     }
     let code = code_of_status(status);
-    let is_silent = code == NO_QUORUM && !is_certificate_error(status);
-    let prefix = if is_silent { format!("{who} does not answer: ") } else { String::new() };
+    let is_unreachable = code == NO_QUORUM && !is_certificate_error(status);
+    let prefix = if is_unreachable { format!("{server} does not answer: ") } else { String::new() };
     coded(code, format!("{prefix}{}", status.message()))
 }
 
@@ -124,7 +125,7 @@ pub fn is_denied(error: &anyhow::Error) -> bool {
     })
 }
 
-/// The exit code of an error, from the first cause that has one.
+/// Returns the exit code for an error. The outermost cause with a known type decides.
 pub fn code_of(error: &anyhow::Error) -> u8 {
     for cause in error.chain() {
         if let Some(coded) = cause.downcast_ref::<Coded>() {
@@ -156,17 +157,17 @@ mod tests {
     use heddle_replay_engine::machine::loader::LoadError;
 
     #[test]
-    fn a_guests_exit_code_is_ours_by_its_low_byte_and_no_failure_is_lost() {
-        for (code, ours) in [(0, 0), (5, 5), (255, 255), (256, 1), (300, 44), (u16::MAX, 255)] {
-            assert_eq!(of_guest(code), ours, "{code}");
+    fn guest_exit_code_keeps_its_low_byte_and_stays_nonzero() {
+        for (code, expected) in [(0, 0), (5, 5), (255, 255), (256, 1), (300, 44), (u16::MAX, 255)] {
+            assert_eq!(from_guest_code(code), expected, "{code}");
         }
     }
 
     #[test]
-    fn a_guest_that_cannot_be_is_the_command_lines_fault_and_a_stored_manifest_is_not() {
+    fn invalid_guest_is_a_usage_error_but_invalid_stored_manifest_is_not() {
         let bound = || ManifestError::Bound { what: "shift", value: 11, rule: "at most 10" };
-        let asked = anyhow::Error::new(BadRequest::from(bound()));
-        assert_eq!(code_of(&asked.context("record")), USAGE);
+        let requested = anyhow::Error::new(BadRequest::from(bound()));
+        assert_eq!(code_of(&requested.context("record")), USAGE);
         assert_eq!(code_of(&anyhow::Error::new(BadRequest::from(LoadError::Nothing))), USAGE);
         assert_eq!(code_of(&anyhow::Error::new(bound())), UNEXPECTED);
         assert_eq!(code_of(&anyhow::Error::new(Unable("restore is off".into()))), INCOMPATIBLE);

@@ -1,11 +1,12 @@
-//! A guest that nodes run and record: what is asked of them, and how a run went.
+//! Describes a guest that the cluster's nodes run and record, and the result of such a run.
 
 use crate::manifest::Image;
 use crate::{EmulatorSpec, Hash, Manifest, RecordingId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What a kernel that has failed prints: it may exit as one that has not.
+/// Messages that Linux prints when it has failed. The exit code is not enough, because a failed kernel can
+/// still exit with 0.
 pub const FAILURES: [&str; 7] = [
     "Kernel panic",
     "BUG: ",
@@ -16,7 +17,8 @@ pub const FAILURES: [&str; 7] = [
     "Internal error: ",
 ];
 
-/// The label of a recording that is nothing but a guest, for a batch to run.
+/// The label key that marks a template: a recording without events that only stores a guest for a batch to
+/// run.
 pub const TEMPLATE: &str = "template";
 
 /// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
@@ -58,75 +60,78 @@ impl Keep {
     }
 }
 
-/// What is typed at a guest.
+/// The input that a guest receives on its console.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Typed {
-    /// What was typed when it was recorded, when the guest is as far as it was then.
+    /// Sends the input of the original recording, each piece when the guest reaches the icount at which it
+    /// was recorded.
     #[default]
     AsRecorded,
-    /// This, from the beginning.
+    /// Sends these bytes as soon as the guest starts.
     Text(Vec<u8>),
 }
 
-/// What nodes are to run. The guest is that of a recording.
+/// Instructions for a node that runs a guest and records it. The guest's machine and files come from an
+/// existing recording, the source recording.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct GuestPlan {
-    /// What the recordings are called, with their numbers behind it; without it, as the guest's recording.
+    /// The name of the new recordings, followed by the run number if the guest is repeated. Defaults to the
+    /// name of the source recording.
     pub name: Option<String>,
-    /// Their labels, beside those of the guest's recording.
+    /// Labels to add to the labels of the source recording.
     pub labels: BTreeMap<String, String>,
-    /// The guest's recording is nothing but the guest: nobody has run it, and it goes with the batch.
+    /// Whether the source recording is a template, which has no events and is deleted when the batch ends.
     pub is_template: bool,
-    /// There are many runs of one guest: they are numbered, and differ in seed and clock speed.
+    /// Whether the same guest runs many times. The runs are then numbered, and differ in seed and CPU speed.
     pub is_repeated: bool,
-    /// Files that take the place of those with these names.
+    /// Replacement files, each with the name of the file that it replaces. See [`slot_of`] for the names.
     pub with: Vec<(String, Image)>,
-    /// Somebody sits at its console, and sees whether it has failed.
+    /// Whether a user is watching the console. The node then does not search the output for [`FAILURES`].
     pub is_watched: bool,
-    /// It ends, well, once it has printed this.
+    /// Console text that stops the guest with exit code 0.
     pub until: Option<String>,
-    /// What is typed.
+    /// The input to send to the guest's console.
     pub typed: Typed,
-    /// The run has failed if its console has one of these; without any, [`FAILURES`].
+    /// Console messages that make the run fail. Defaults to [`FAILURES`] if empty.
     pub fail_on: Vec<String>,
-    /// It has failed if it prints nothing for so many seconds.
+    /// The run fails if the guest prints nothing for this many seconds.
     pub stall_seconds: Option<u32>,
-    /// It has failed if it takes longer.
+    /// The run fails if it takes longer than this many seconds.
     pub timeout_seconds: Option<u32>,
-    /// Which recordings stay.
+    /// The policy that decides which of the new recordings are kept.
     pub keep: Keep,
-    /// Instructions between snapshots; without it, as the guest's recording.
+    /// The number of instructions between snapshots. Defaults to the interval of the source recording.
     pub snapshot_every: Option<u64>,
 }
 
-/// How a run went.
+/// The result of running and recording a guest on a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Recorded {
-    /// Its recording.
+    /// The id of the new recording.
     pub recording: RecordingId,
-    /// What that is called.
+    /// The name of the new recording.
     pub name: String,
-    /// Whether it stays.
+    /// Whether the recording was kept. If false, it was deleted after the run.
     pub is_kept: bool,
     /// The guest's exit code.
     pub exit_code: u16,
-    /// Why it counts as a failure, if it does.
+    /// The reason why the run failed, or `None` if it passed.
     pub failure: Option<String>,
-    /// Instructions executed.
+    /// The number of instructions that the guest executed.
     pub instructions: u64,
-    /// Events recorded.
+    /// The number of events that were recorded.
     pub events: u64,
-    /// Digest of the last state, if there is one.
+    /// The digest of the guest's final state, if it could be taken.
     pub digest: Option<Hash>,
-    /// The end of what it printed.
+    /// The end of the guest's console output.
     pub console: String,
-    /// How long it took.
+    /// The duration of the run in seconds.
     pub seconds: f64,
 }
 
 impl GuestPlan {
-    /// The text that says so, if what was printed shows a failure.
+    /// Returns the failure message that the console output contains, if any.
     pub fn failure_in<'a>(&'a self, printed: &str) -> Option<&'a str> {
         if self.is_watched && self.fail_on.is_empty() { None } else { failure_in(printed, &self.fail_on) }
     }
@@ -139,7 +144,8 @@ impl GuestPlan {
     }
 }
 
-/// The first of these texts that was printed; without any, of [`FAILURES`].
+/// Returns the first message of `fail_on` that occurs in the console output. If `fail_on` is empty, searches
+/// for [`FAILURES`].
 pub fn failure_in<'a>(printed: &str, fail_on: &'a [String]) -> Option<&'a str> {
     let found = |text: &&str| printed.contains(*text);
     match fail_on.is_empty() {
@@ -148,26 +154,27 @@ pub fn failure_in<'a>(printed: &str, fail_on: &'a [String]) -> Option<&'a str> {
     }
 }
 
-/// Which of a guest's files a user means: by what it is (`kernel`, `initrd`, `drive0`), or by its own name.
+/// Returns the id of the slot that a user means by `name`. The name is a slot id (`drive0`), a role
+/// (`kernel`, `initrd`), or the name of the file in the slot.
 pub fn slot_of(manifest: &Manifest, name: &str) -> Option<String> {
     let slots = slots(manifest);
-    let by =
-        |is_it: &dyn Fn(&Slot) -> bool| slots.iter().find(|slot| is_it(slot)).map(|slot| slot.id.clone());
-    by(&|slot| slot.id == name || slot.role == name).or_else(|| by(&|slot| slot.image.name == name))
+    let find =
+        |matches: &dyn Fn(&Slot) -> bool| slots.iter().find(|slot| matches(slot)).map(|slot| slot.id.clone());
+    find(&|slot| slot.id == name || slot.role == name).or_else(|| find(&|slot| slot.image.name == name))
 }
 
-/// A file that a guest is given.
+/// One of the files that a guest starts with, such as its kernel or a disk image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// Which.
+    /// The id of the slot, unique within the guest: `kernel`, `drive0` or `file1`, for example.
     pub id: String,
-    /// What for.
+    /// The purpose of the file, such as `kernel`, `initrd` or `drive`.
     pub role: String,
-    /// What is there.
+    /// The name and contents of the file.
     pub image: Image,
 }
 
-/// The files that a guest is given.
+/// Returns all files that the guest of a recording starts with.
 pub fn slots(manifest: &Manifest) -> Vec<Slot> {
     let slot = |id: String, role: &str, image: &Image| Slot { id, role: role.into(), image: image.clone() };
     match &manifest.emulator {
@@ -185,10 +192,10 @@ pub fn slots(manifest: &Manifest) -> Vec<Slot> {
             files.chain(drives).collect()
         }
         EmulatorSpec::Qemu(spec) => {
-            // `-kernel {file:0}` says what a file is for.
+            // The option before a file gives the file's role: `-kernel {file:0}` makes file 0 the kernel.
             let role = |number: usize| {
-                let mark = format!("{{file:{number}}}");
-                let at = spec.arguments.iter().position(|argument| *argument == mark)?;
+                let placeholder = format!("{{file:{number}}}");
+                let at = spec.arguments.iter().position(|argument| *argument == placeholder)?;
                 spec.arguments.get(at.checked_sub(1)?)?.strip_prefix('-')
             };
             let files = spec.files.iter().enumerate();
@@ -201,10 +208,10 @@ pub fn slots(manifest: &Manifest) -> Vec<Slot> {
     }
 }
 
-/// The same for guests that have the same files.
+/// Returns a hash of the contents of a guest's files. Guests with the same files have the same key.
 pub fn files_key(manifest: &Manifest) -> u64 {
     let hashes: Vec<u8> = slots(manifest).iter().flat_map(|slot| slot.image.hash.0).collect();
-    u64::from_le_bytes(*Hash::of(&hashes).0.first_chunk().expect("a hash is longer"))
+    u64::from_le_bytes(*Hash::of(&hashes).0.first_chunk().expect("a hash has at least 8 bytes"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! This terminal as a guest's console.
+//! Connects this process's terminal to a guest's console.
 
-use super::typed::{KEYS, Keys, Lines};
+use super::typed::{KEY_HELP, Keys, Lines};
 use crate::args::{Format, RecordCommon};
 use crate::output;
 use anyhow::{Context, Result};
@@ -11,24 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 
-/// Exit code of a recording that Ctrl-C ended, as shells have it.
+/// The exit code of a recording that was stopped with Ctrl-C. Shells use the same code for SIGINT.
 const INTERRUPTED: u16 = 130;
 
-/// The terminal while it is a console.
+/// The terminal while it is connected to a guest's console.
 pub struct Terminal {
     raw: Arc<Option<RawTerminal>>,
     interrupt: tokio::task::JoinHandle<()>,
-    /// The console has printed the beginning of a line.
-    is_in_line: Arc<AtomicBool>,
+    /// Whether the guest's output so far ends in the middle of a line.
+    is_mid_line: Arc<AtomicBool>,
 }
 
 impl Terminal {
-    /// Connects standard input and output.
+    /// Connects standard input and output to a new console. Puts standard input into raw mode if it is a
+    /// terminal.
     pub fn open(options: &RecordCommon, outbox_dir: &Path, format: Format) -> Result<(Terminal, Console)> {
         let (stop_sender, stop) = mpsc::unbounded_channel();
         let (input_sender, input) = mpsc::channel(16);
         let (prompt_sender, prompts) = std::sync::mpsc::channel();
-        let waits = options.prompt.is_some();
+        let waits_for_prompt = options.prompt.is_some();
         let mut watcher = Watcher {
             until: options.until.clone().unwrap_or_default().into_bytes(),
             prompt: options.prompt.clone().unwrap_or_default().into_bytes(),
@@ -36,33 +37,35 @@ impl Terminal {
             stop: stop_sender.clone(),
             prompts: prompt_sender,
             is_quiet: output::is_for_programs(format),
-            is_in_line: Arc::default(),
+            is_mid_line: Arc::default(),
         };
         let raw = Arc::new(std::io::stdin().is_terminal().then(RawTerminal::enter).flatten());
         if raw.is_some() && !watcher.is_quiet {
-            eprintln!("heddle: {KEYS}");
+            eprintln!("heddle: {KEY_HELP}");
         }
-        let is_in_line = watcher.is_in_line.clone();
+        let is_mid_line = watcher.is_mid_line.clone();
         let (interrupt_sender, interrupted) = mpsc::unbounded_channel();
         std::thread::Builder::new()
             .name("console".into())
-            .spawn(move || read_console(&input_sender, &interrupt_sender, waits.then_some(prompts)))
-            .context("start the console thread")?;
-        let ending =
-            end_on_interrupts(interrupted, stop_sender, outbox_dir.display().to_string(), raw.clone());
-        let interrupt = tokio::spawn(ending);
+            .spawn(move || {
+                read_console(&input_sender, &interrupt_sender, waits_for_prompt.then_some(prompts))
+            })
+            .context("cannot start the console thread")?;
+        let stopping =
+            stop_on_interrupt(interrupted, stop_sender, outbox_dir.display().to_string(), raw.clone());
+        let interrupt = tokio::spawn(stopping);
         let console = Console { input, output: Box::new(move |bytes| watcher.print(bytes)), stop };
-        Ok((Terminal { raw, interrupt, is_in_line }, console))
+        Ok((Terminal { raw, interrupt, is_mid_line }, console))
     }
 
-    /// Gives the terminal back.
+    /// Restores the terminal's settings.
     pub fn close(self) {
         self.interrupt.abort();
         if let Some(raw) = &*self.raw {
-            raw.leave();
+            raw.restore();
         }
-        // What is said next begins a line of its own.
-        if self.is_in_line.load(Ordering::Relaxed) {
+        // Make the next message start on a new line.
+        if self.is_mid_line.load(Ordering::Relaxed) {
             eprintln!();
         }
     }
@@ -79,12 +82,12 @@ pub fn read_piped_input() -> Result<Vec<u8>> {
     Ok(input)
 }
 
-/// Signals that come this close together are one.
-const SAME_WISH: std::time::Duration = std::time::Duration::from_millis(500);
+/// Signals that arrive within this interval count as one interrupt.
+const INTERRUPT_DEBOUNCE: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// The first Ctrl-C ends the guest, and what it did is still delivered. The second
-/// leaves at once: the store may be away for long.
-async fn end_on_interrupts(
+/// Handles Ctrl-C. The first interrupt stops the guest and lets the recorder deliver its remaining events.
+/// The second interrupt exits immediately, because the store may be unreachable for a long time.
+async fn stop_on_interrupt(
     mut keys: mpsc::UnboundedReceiver<()>,
     stop: mpsc::UnboundedSender<u16>,
     outbox: String,
@@ -97,19 +100,20 @@ async fn end_on_interrupts(
         }
         if !is_second {
             let _ = stop.send(INTERRUPTED);
-            // `timeout` signals its child and then the child's group: that is one wish.
-            tokio::time::sleep(SAME_WISH).await;
+            // `timeout` signals its child and then the child's process group. That must not count as two
+            // interrupts.
+            tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
             continue;
         }
         if let Some(raw) = &*raw {
-            raw.leave();
+            raw.restore();
         }
-        eprintln!("heddle: left; what the store has not taken is in {outbox}");
+        eprintln!("heddle: interrupted; events that the store has not committed remain in {outbox}");
         std::process::exit(i32::from(INTERRUPTED));
     }
 }
 
-/// Prints the console, and looks for the texts that were asked for.
+/// Prints the guest's output, and searches it for the texts of `--until` and `--prompt`.
 struct Watcher {
     until: Vec<u8>,
     prompt: Vec<u8>,
@@ -117,7 +121,7 @@ struct Watcher {
     stop: mpsc::UnboundedSender<u16>,
     prompts: std::sync::mpsc::Sender<()>,
     is_quiet: bool,
-    is_in_line: Arc<AtomicBool>,
+    is_mid_line: Arc<AtomicBool>,
 }
 
 impl Watcher {
@@ -126,7 +130,7 @@ impl Watcher {
             let mut out = std::io::stdout().lock();
             let _ = out.write_all(bytes).and_then(|()| out.flush());
             if let Some(last) = bytes.last() {
-                self.is_in_line.store(*last != b'\n', Ordering::Relaxed);
+                self.is_mid_line.store(*last != b'\n', Ordering::Relaxed);
             }
         }
         for byte in bytes {
@@ -144,7 +148,8 @@ impl Watcher {
     }
 }
 
-/// Standard input to the guest: as it comes, or line by line, each after a prompt.
+/// Sends standard input to the guest. With `prompts`, sends one line after each prompt; otherwise sends bytes
+/// as they arrive.
 fn read_console(
     input: &mpsc::Sender<Vec<u8>>,
     interrupt: &mpsc::UnboundedSender<()>,
@@ -153,7 +158,7 @@ fn read_console(
     let mut keys = std::io::stdin().is_terminal().then(Keys::default);
     let mut buffer = [0; 256];
     let mut lines = Lines::default();
-    // Whether there is still a guest to type at.
+    // Returns false once the guest has stopped.
     let type_lines = |lines: Vec<Vec<u8>>, prompts: &std::sync::mpsc::Receiver<()>| {
         lines.into_iter().all(|line| prompts.recv().is_ok() && input.blocking_send(line).is_ok())
     };
@@ -162,16 +167,16 @@ fn read_console(
         if let Some(keys) = &mut keys {
             let pressed = keys.press(&bytes);
             bytes = pressed.typed;
-            if pressed.ends {
-                // Whoever leaves the console does not hear it.
+            if pressed.stops_recording {
+                // The send fails only if the terminal was already closed.
                 let _ = interrupt.send(());
             }
         }
-        let goes_on = match &prompts {
+        let is_running = match &prompts {
             Some(prompts) => type_lines(lines.push(&bytes), prompts),
             None => bytes.is_empty() || input.blocking_send(bytes).is_ok(),
         };
-        if !goes_on {
+        if !is_running {
             return;
         }
     }
@@ -180,7 +185,8 @@ fn read_console(
     }
 }
 
-/// The terminal passes keys as they are typed, and gets its ways back at the end.
+/// Keeps the terminal in raw mode, in which it passes on each key immediately. Restores the saved settings
+/// when dropped.
 struct RawTerminal(rustix::termios::Termios);
 
 impl RawTerminal {
@@ -192,10 +198,8 @@ impl RawTerminal {
         rustix::termios::tcsetattr(std::io::stdin(), rustix::termios::OptionalActions::Now, &raw).ok()?;
         Some(RawTerminal(before))
     }
-}
 
-impl RawTerminal {
-    fn leave(&self) {
+    fn restore(&self) {
         let now = rustix::termios::OptionalActions::Now;
         let _ = rustix::termios::tcsetattr(std::io::stdin(), now, &self.0);
     }
@@ -203,6 +207,6 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        self.leave();
+        self.restore();
     }
 }

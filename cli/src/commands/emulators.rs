@@ -1,4 +1,4 @@
-//! `--against FILE`: an emulator of the user's own, which the nodes fetch.
+//! Implements `--against FILE`, which uploads the user's own emulator so that nodes can fetch it.
 
 use super::recordings::parse_labels;
 use crate::cluster::Cluster;
@@ -8,7 +8,8 @@ use heddle_node::qemu::brought::pack;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The build that is meant: one that nodes have, or a program here, which is stored for them then.
+/// Returns the build name for the value of `--against`. A value that contains `/` is the path of an emulator,
+/// which is uploaded with `labels`. Any other value is already a build name.
 pub async fn resolve(
     cluster: &Cluster,
     against: Option<String>,

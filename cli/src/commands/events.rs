@@ -1,4 +1,4 @@
-//! `heddle events`: a recording's events, readable.
+//! `heddle events`: prints the events of a recording.
 
 use super::{place, recordings};
 use crate::args::{Events, Format};
@@ -24,14 +24,17 @@ struct EventRow<'a> {
     body: &'a Body,
 }
 
-/// Prints events, filtered.
+/// Prints the events that match the command's kind, role and icount range.
 pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u8> {
     let code = match &command.kind {
         None => None,
         Some(kind) => {
             let at = KIND_NAMES.iter().position(|name| name == kind);
             Some(at.ok_or_else(|| {
-                coded(USAGE, format!("no kind {kind:?}; kinds are {}", KIND_NAMES.join(", ")))
+                coded(
+                    USAGE,
+                    format!("unknown event kind {kind:?}; valid kinds are {}", KIND_NAMES.join(", ")),
+                )
             })?)
         }
     };
@@ -56,7 +59,8 @@ pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u
     Ok(OK)
 }
 
-/// Prints a log as it is read: one list, which nobody has whole.
+/// Prints the selected events while it reads the log. JSON and YAML form one list, which is never held in
+/// memory as a whole.
 async fn print(
     log: &mut Log,
     is_selected: impl Fn(&Event) -> bool,
@@ -96,7 +100,7 @@ fn to_json(index: u64, event: &Event) -> serde_json::Result<Value> {
     })
 }
 
-/// Prints events as they are committed; as JSON, one a line.
+/// Prints events as the store commits them. JSON and YAML formats both print one JSON object per line.
 async fn follow(
     cluster: &Cluster,
     id: RecordingId,

@@ -1,11 +1,11 @@
-//! `heddle hunt`: the first divergence, and the card that says all about it.
+//! `heddle hunt`: finds the first instruction at which a replay diverges, and prints a divergence report.
 
 use super::batch;
 use super::recordings::{self, Recording};
 use crate::args::{Format, Hunt};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, OK, USAGE, coded};
-use crate::output::{self, grouped, quoted};
+use crate::output::{self, counted, grouped, quoted};
 use anyhow::Result;
 use heddle_coordinator_client::{JobSpec, log};
 use heddle_node::blocks::put_image;
@@ -17,10 +17,10 @@ use heddle_proto::wire::JobOutcome;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// Most events that a card for people lists.
-const LISTED: usize = 20;
+/// The maximum number of events that the text report lists.
+const LISTED_EVENTS_MAX: usize = 20;
 
-/// Hunts; exit 0 if nothing diverges, 3 if something does.
+/// Runs `heddle hunt`. Returns exit code 0 if nothing diverges and 3 otherwise.
 pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8> {
     let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.many.share);
     let against = command.against.as_deref();
@@ -32,10 +32,10 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     let request =
         work(store_overrides(cluster, &recording, &command).await?).for_recording(&recording, against);
-    let began = Instant::now();
+    let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;
-    let mut card = Card::new(&job, began.elapsed().as_secs_f64())?;
-    // What happened between the last good check and the first bad one.
+    let mut card = Card::new(&job, started.elapsed().as_secs_f64())?;
+    // Add the events between the last check that matched and the first check that failed.
     if let Some(Interval { from, to, .. }) = &card.hunted.interval {
         let events = log::read_all(&cluster.store, recording.id()).await?;
         let inside = events.iter().zip(0..).skip(from.event as usize);
@@ -50,54 +50,59 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     }
     match format {
         Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&card)?)?,
-        _ => output::line(text(&card, &command.recording, &other_side(&command)))?,
+        _ => output::line(text(&card, &command.recording, &override_options(&command)))?,
     }
     Ok(if card.outcome == JobOutcome::Match { OK } else { DIVERGED })
 }
 
-/// What the user puts in on the other side.
+/// Uploads the files of `--with`, looks up the recording of `--log`, and returns them as overrides for the
+/// hunt.
 async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Result<SideB> {
-    let mut side = SideB::default();
-    for given in &command.with {
+    let mut overrides = SideB::default();
+    for argument in &command.with {
         let spec = recording.manifest.qemu();
-        let spec = spec.ok_or_else(|| coded(USAGE, "--with is for recordings of QEMU"))?;
-        let (name, path) = given
+        let spec = spec.ok_or_else(|| coded(USAGE, "--with applies only to QEMU recordings"))?;
+        let (name, path) = argument
             .split_once('=')
-            .ok_or_else(|| coded(USAGE, format!("--with {given}: expected NAME=FILE")))?;
+            .ok_or_else(|| coded(USAGE, format!("--with {argument}: expected NAME=FILE")))?;
         let bytes = given::read(path.as_ref())?;
         let image = put_image(&cluster.store, recording.manifest.id, name, &bytes.into()).await?;
         if let Some(number) = spec.files.iter().position(|file| file.name == name) {
-            side.files.push((number, image));
+            overrides.files.push((number, image));
         } else if let Some(number) = spec.disks.iter().position(|disk| disk.image.name == name) {
-            side.disks.push((number, image));
+            overrides.disks.push((number, image));
         } else {
             let names = spec.files.iter().chain(spec.disks.iter().map(|disk| &disk.image));
             let names: Vec<&str> = names.map(|image| image.name.as_str()).collect();
             return Err(coded(
                 USAGE,
-                format!("--with {given}: the recording's files are {}", names.join(", ")),
+                format!(
+                    "--with {argument}: the recording has no such file; its files are {}",
+                    names.join(", ")
+                ),
             ));
         }
     }
     if let Some(log) = &command.log {
         if recording.manifest.qemu().is_none() {
-            let text = "--log is for recordings of QEMU; `heddle diff` compares the logs of others";
+            let text = "--log applies only to QEMU recordings; compare other logs with `heddle diff`";
             return Err(coded(USAGE, text));
         }
-        side.log = Some(recordings::find(&cluster.store, log).await?.id());
+        overrides.log = Some(recordings::find(&cluster.store, log).await?.id());
     }
-    Ok(side)
+    Ok(overrides)
 }
 
-/// The options that say what is put in on the other side.
-fn other_side(command: &Hunt) -> String {
-    let with = command.with.iter().map(|given| format!(" --with {given}"));
+/// Formats the `--with` and `--log` options for the command line that repeats the hunt.
+fn override_options(command: &Hunt) -> String {
+    let with = command.with.iter().map(|argument| format!(" --with {argument}"));
     with.chain(command.log.iter().map(|log| format!(" --log {log}"))).collect()
 }
 
-/// The card, for people; `others` are the hunt's options but for the build.
-pub fn text(card: &Card, name: &str, others: &str) -> String {
-    let marks: Vec<&str> = card
+/// Formats a divergence report as text. `options` is appended to the suggested command line that repeats the
+/// hunt.
+pub fn text(card: &Card, name: &str, options: &str) -> String {
+    let span_verdicts: Vec<&str> = card
         .spans
         .iter()
         .map(|span| match span.verdict {
@@ -110,18 +115,19 @@ pub fn text(card: &Card, name: &str, others: &str) -> String {
         card.spans.iter().map(|span| span.node.as_str()).filter(|node| !node.is_empty()).collect();
     let Hunted { finding, interval, repeated, .. } = &card.hunted;
     let mut out = format!(
-        " spans           {} on {} node{}   {}   {:.1} s in all, {} instructions replayed\n",
+        " spans           {} on {}   {}   {:.1} s total, {} instructions replayed\n",
         card.spans.len(),
-        nodes.len(),
-        if nodes.len() == 1 { "" } else { "s" },
-        marks.join(" "),
+        counted(nodes.len(), "node"),
+        span_verdicts.join(" "),
         card.seconds,
         grouped(card.hunted.replayed_instructions)
     );
     if let Some(Repeated { node, same, .. }) = repeated {
         out.push_str(&match same {
-            true => format!(" repeated on     {node}: wrong in the same way, so a defect, not chance\n"),
-            false => format!(" repeated on     {node}: different, so non-determinism or a bad host\n"),
+            true => format!(" repeated on     {node}: same divergence, so the defect is reproducible\n"),
+            false => format!(
+                " repeated on     {node}: different result; suspect non-determinism or a faulty host\n"
+            ),
         });
     }
     if card.outcome == JobOutcome::Match {
@@ -150,7 +156,7 @@ pub fn text(card: &Card, name: &str, others: &str) -> String {
         out.push_str(&format!("   expected  {expected}\n   found     {found}\n"));
     }
     let Some(finding) = finding else {
-        for event in card.events.iter().flatten().take(LISTED) {
+        for event in card.events.iter().flatten().take(LISTED_EVENTS_MAX) {
             out.push_str(&format!(
                 "   event     {} at icount {} on {}: {}\n",
                 event.event,
@@ -174,7 +180,7 @@ pub fn text(card: &Card, name: &str, others: &str) -> String {
     }
     if let Some(Masked { from, to }) = finding.masked {
         out.push_str(&format!(
-            "   masked    equal again from icount {} on ({} instructions)\n",
+            "   masked    the states are equal again from icount {} (after {} instructions)\n",
             grouped(to),
             to.saturating_sub(from)
         ));
@@ -182,6 +188,6 @@ pub fn text(card: &Card, name: &str, others: &str) -> String {
     if let Some(snapshot) = card.hunted.last_good_snapshot {
         out.push_str(&format!("   last good snapshot at {}\n", grouped(snapshot)));
     }
-    out.push_str(&format!("   again     heddle hunt {} --against {}{others}", quoted(name), card.against));
+    out.push_str(&format!("   again     heddle hunt {} --against {}{options}", quoted(name), card.against));
     out
 }

@@ -1,4 +1,4 @@
-//! `heddle label`: labels of recordings that have ended.
+//! `heddle label`: changes the labels of finished recordings.
 
 use super::{archive, recordings};
 use crate::args::{Format, Label};
@@ -9,16 +9,16 @@ use anyhow::Result;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::v1;
 
-/// Sets and takes away labels.
+/// Sets and removes labels on one recording or on all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8> {
     let (selected, changes) = match &command.selector {
         Some(selector) => (recordings::selected(cluster, selector).await?, &command.given[..]),
         None => {
-            let (name, changes) = command.given.split_first().expect("clap asks for one");
+            let (name, changes) = command.given.split_first().expect("clap requires at least one argument");
             (vec![recordings::find(&cluster.store, name).await?], changes)
         }
     };
-    let change = changes_of(changes)?;
+    let change = parse_changes(changes)?;
     if command.dry_run {
         return recordings::would(&selected, "labelled", format);
     }
@@ -31,7 +31,7 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
         }
         labelled.push(recording.id());
     }
-    // The recordings that were labelled before an error need their entries, too.
+    // Update the archive entries even after an error, because some recordings may already have the new label.
     if (change.set.contains_key(HOLD) || change.remove.iter().any(|key| key == HOLD))
         && let Err(error) = archive::holds::update_entries(cluster, &labelled).await
     {
@@ -49,23 +49,25 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
     Ok(OK)
 }
 
-/// KEY=VALUE sets, KEY- takes away.
-fn changes_of(given: &[String]) -> Result<v1::LabelRequest> {
+/// Parses label changes: `KEY=VALUE` sets a label and `KEY-` removes one.
+fn parse_changes(arguments: &[String]) -> Result<v1::LabelRequest> {
     let mut change = v1::LabelRequest::default();
-    for text in given {
+    for text in arguments {
         match (text.split_once('='), text.strip_suffix('-')) {
             (Some((key, value)), _) if !key.is_empty() => drop(change.set.insert(key.into(), value.into())),
             (None, Some(key)) if !key.is_empty() => change.remove.push(key.into()),
             _ => {
                 return Err(coded(
                     USAGE,
-                    format!("{text:?} is no label: expected KEY=VALUE, or KEY- to take it away"),
+                    format!(
+                        "invalid label {text:?}: expected KEY=VALUE to set a label, or KEY- to remove one"
+                    ),
                 ));
             }
         }
     }
     if change.set.is_empty() && change.remove.is_empty() {
-        return Err(coded(USAGE, "no label is given: KEY=VALUE sets one, KEY- takes it away"));
+        return Err(coded(USAGE, "no label was given: use KEY=VALUE to set a label, or KEY- to remove one"));
     }
     Ok(change)
 }
@@ -75,17 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_set_and_taken_away() -> Result<()> {
-        let given =
-            |labels: &[&str]| changes_of(&labels.iter().map(|label| label.to_string()).collect::<Vec<_>>());
-        let change = given(&["result=fail", "a=b=c-", "old-"])?;
+    fn parses_labels_to_set_and_remove() -> Result<()> {
+        let parse = |labels: &[&str]| {
+            parse_changes(&labels.iter().map(|label| label.to_string()).collect::<Vec<_>>())
+        };
+        let change = parse(&["result=fail", "a=b=c-", "old-"])?;
         assert_eq!(change.set["result"], "fail");
         assert_eq!((change.set["a"].as_str(), &change.remove[..]), ("b=c-", &["old".to_string()][..]));
         assert!(
-            given(&[]).is_err()
-                && given(&["x"]).is_err()
-                && given(&["=x"]).is_err()
-                && given(&["-"]).is_err()
+            parse(&[]).is_err()
+                && parse(&["x"]).is_err()
+                && parse(&["=x"]).is_err()
+                && parse(&["-"]).is_err()
         );
         Ok(())
     }

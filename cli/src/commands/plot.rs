@@ -1,11 +1,14 @@
-//! `heddle plot`: a recording as a picture. icount against host time, in which a warp is
-//! a plateau, and below it the events as lanes by kind, coloured by role. Where the log does not
-//! say the host's time, the lanes are along the instructions.
+//! `heddle plot`: draws a recording as an SVG or PNG image.
+//!
+//! The upper chart plots the icount against host time, so a clock warp appears as a plateau. Below it is one
+//! row of events for each event kind, coloured by thread role. If the log has too few host clock readings,
+//! the horizontal axis is the icount instead.
 
 use super::recordings;
 use crate::args::Plot;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
+use crate::output::counted;
 use crate::picture::{Anchor, Picture, Point};
 use crate::process::write_for_user;
 use anyhow::Result;
@@ -18,17 +21,20 @@ const WIDTH: f64 = 1100.0;
 const LEFT: f64 = 190.0;
 const RIGHT: f64 = 30.0;
 const TOP: f64 = 60.0;
-const CURVE: f64 = 300.0;
-const LANE: f64 = 18.0;
-/// Columns of the lanes: finer than this nobody sees.
+const CURVE_HEIGHT: f64 = 300.0;
+const ROW_HEIGHT: f64 = 18.0;
+/// The number of columns in a row of events. Each column is one pixel wide.
 const COLUMNS: usize = 880;
 const COLOURS: [(&str, &str); 2] = [("vcpu", "#1f6feb"), ("iothread", "#d1602a")];
 
-/// Draws a recording.
+/// Runs `heddle plot`. The extension of the output file selects the image format.
 pub async fn run(cluster: &Cluster, command: Plot) -> Result<u8> {
     let extension = command.out.extension().and_then(|e| e.to_str()).unwrap_or_default();
     if !["svg", "png"].contains(&extension) {
-        return Err(coded(USAGE, format!("{}: .svg or .png can be drawn", command.out.display())));
+        return Err(coded(
+            USAGE,
+            format!("cannot write {}: the file name must end in .svg or .png", command.out.display()),
+        ));
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     let events = log::read_all(&cluster.store, recording.id()).await?;
@@ -39,13 +45,15 @@ pub async fn run(cluster: &Cluster, command: Plot) -> Result<u8> {
     let picture = draw(&recording.manifest.name, &events, &snapshots);
     let bytes = if extension == "png" { picture.png()? } else { picture.svg().into_bytes() };
     write_for_user(&command.out, bytes)?;
-    eprintln!("drew {} events to {}", events.len(), command.out.display());
+    eprintln!("plotted {} in {}", counted(events.len(), "event"), command.out.display());
     Ok(OK)
 }
 
-/// Host time of every event, in nanoseconds from the first: reads of the host's clock, and
-/// between two of them as the instructions pass. None, if they are no more than a part's: a guest
-/// may read that clock only as it starts.
+/// Returns the host time of each event, in nanoseconds since the first reading of the host clock. Times
+/// between two readings are interpolated by icount.
+///
+/// Returns `None` if the readings cover less than half of the instructions, as for a guest that reads the
+/// clock only while it boots.
 fn times(events: &[Event]) -> Option<Vec<f64>> {
     let mut known: Vec<(usize, f64)> = vec![];
     for (at, event) in events.iter().enumerate() {
@@ -78,20 +86,20 @@ fn draw(name: &str, events: &[Event], snapshots: &[u64]) -> Picture {
     let known = times(events);
     let has_times = known.is_some();
     let times = known.unwrap_or_else(|| events.iter().map(|event| event.icount as f64).collect());
-    let (span, most) = (
+    let (span, max_icount) = (
         times.last().copied().unwrap_or(0.0).max(1.0),
         events.last().map_or(0, |event| event.icount).max(1) as f64,
     );
     let x = |time: f64| LEFT + time / span * (WIDTH - LEFT - RIGHT);
-    let y = |icount: u64| TOP + CURVE - icount as f64 / most * CURVE;
-    let mut lanes: BTreeMap<u8, [Vec<u32>; 2]> = BTreeMap::new();
+    let y = |icount: u64| TOP + CURVE_HEIGHT - icount as f64 / max_icount * CURVE_HEIGHT;
+    let mut rows: BTreeMap<u8, [Vec<u32>; 2]> = BTreeMap::new();
     for (event, time) in events.iter().zip(&times) {
         let column = ((time / span * COLUMNS as f64) as usize).min(COLUMNS - 1);
-        let lane = lanes.entry(event.body.code()).or_insert_with(|| [vec![0; COLUMNS], vec![0; COLUMNS]]);
-        lane[usize::from(event.role == Role::Iothread)][column] += 1;
+        let row = rows.entry(event.body.code()).or_insert_with(|| [vec![0; COLUMNS], vec![0; COLUMNS]]);
+        row[usize::from(event.role == Role::Iothread)][column] += 1;
     }
-    let mut picture = Picture::new(WIDTH, TOP + CURVE + 60.0 + lanes.len() as f64 * LANE + 20.0);
-    let title = if has_times { "instructions against host time" } else { "events along the instructions" };
+    let mut picture = Picture::new(WIDTH, TOP + CURVE_HEIGHT + 60.0 + rows.len() as f64 * ROW_HEIGHT + 20.0);
+    let title = if has_times { "instructions against host time" } else { "events by instruction count" };
     picture.text((LEFT, 24.0), Anchor::Start, format!("{name}: {title}"));
     for (at, (role, colour)) in COLOURS.iter().enumerate() {
         let left = WIDTH - RIGHT - 180.0 + at as f64 * 90.0;
@@ -99,11 +107,11 @@ fn draw(name: &str, events: &[Event], snapshots: &[u64]) -> Picture {
         picture.text((left + 17.0, 24.0), Anchor::Start, *role);
     }
     for part in 0..=4 {
-        let (at, level) = (f64::from(part) / 4.0, TOP + CURVE * (1.0 - f64::from(part) / 4.0));
-        let (end, down, across) = (WIDTH - RIGHT, TOP + CURVE, x(at * span));
+        let (at, level) = (f64::from(part) / 4.0, TOP + CURVE_HEIGHT * (1.0 - f64::from(part) / 4.0));
+        let (end, down, across) = (WIDTH - RIGHT, TOP + CURVE_HEIGHT, x(at * span));
         let grid = vec![vec![(LEFT, level), (end, level)], vec![(across, TOP), (across, down)]];
         picture.lines(grid, "#d8dee4", 1.0);
-        picture.text((LEFT - 8.0, level + 4.0), Anchor::End, format!("{:.1} M", at * most / 1e6));
+        picture.text((LEFT - 8.0, level + 4.0), Anchor::End, format!("{:.1} M", at * max_icount / 1e6));
         let below = match has_times {
             true => format!("{:.2} s", at * span / 1e9),
             false => format!("{:.1} M", at * span / 1e6),
@@ -118,11 +126,11 @@ fn draw(name: &str, events: &[Event], snapshots: &[u64]) -> Picture {
     let caption = if has_times {
         "events, by kind (a plateau above is a warp: every vCPU sleeps; green: snapshots)"
     } else {
-        "events, by kind (green: snapshots; the log does not say the host's time)"
+        "events, by kind (green: snapshots; the log has too few host clock readings to show time)"
     };
-    picture.text((LEFT, TOP + CURVE + 42.0), Anchor::Start, caption);
-    for (row, (code, roles)) in lanes.iter().enumerate() {
-        let level = TOP + CURVE + 58.0 + row as f64 * LANE;
+    picture.text((LEFT, TOP + CURVE_HEIGHT + 42.0), Anchor::Start, caption);
+    for (row, (code, roles)) in rows.iter().enumerate() {
+        let level = TOP + CURVE_HEIGHT + 58.0 + row as f64 * ROW_HEIGHT;
         let count: u64 = roles.iter().flatten().map(|count| u64::from(*count)).sum();
         let name = KIND_NAMES.get(usize::from(*code)).unwrap_or(&"unknown");
         picture.text((LEFT - 8.0, level + 11.0), Anchor::End, format!("{name}  {count}"));
@@ -139,7 +147,8 @@ fn draw(name: &str, events: &[Event], snapshots: &[u64]) -> Picture {
     picture
 }
 
-/// The curve's points: one a column and height, not one an event.
+/// Returns the points of the icount curve. Skips events that fall on the same half pixel as the previous
+/// point.
 fn curve(events: &[Event], times: &[f64], x: impl Fn(f64) -> f64, y: impl Fn(u64) -> f64) -> Vec<Point> {
     let mut points = vec![];
     let mut last = (i64::MIN, i64::MIN);

@@ -1,12 +1,12 @@
-//! `heddle record builtin`: this process is the node that runs the guest.
+//! `heddle record builtin`: runs a guest on the built-in machine in this process and records it.
 
 use super::console::Terminal;
 use super::recordings::parse_labels;
 use super::{kernel, record_cluster, repeat};
 use crate::args::{Format, RecordBuiltin, RecordCommon};
 use crate::cluster::Cluster;
-use crate::exit::{OK, USAGE, coded, of_guest};
-use crate::output;
+use crate::exit::{OK, USAGE, coded, from_guest_code};
+use crate::output::{self, counted};
 use crate::process::write_for_user;
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -24,24 +24,25 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Instructions between checks.
+/// The number of instructions between two check events.
 const CHECK_EVERY: u64 = 1_000_000;
-/// Instructions between digests, at most: a tenth of a second of replaying. Each hashes what was
-/// written since the last one, and a guest writes to the same pages again and again.
+/// The maximum number of instructions between two digests, which is about 0.1 s of replay. Each digest hashes
+/// the pages written since the previous one. Guests write the same pages repeatedly, so fewer digests are
+/// cheaper.
 const DIGEST_EVERY: u64 = 100_000_000;
-/// Instructions between snapshots are a multiple of so many, and so are those between digests.
-const POSITION_GRAIN: u64 = 10_000_000;
-/// RAM of the bundled guest.
+/// The snapshot interval and the digest interval are multiples of this number of instructions.
+const INTERVAL_UNIT: u64 = 10_000_000;
+/// The RAM size of the bundled guest in bytes.
 const BUNDLED_MEMORY: u64 = 16 << 20;
-/// RAM of other guests, unless told otherwise.
+/// The default RAM size of other guests in bytes.
 const DEFAULT_MEMORY: u64 = 128 << 20;
-/// Where OpenSBI is, as Debian and QEMU install it.
+/// The paths at which Debian and QEMU install the OpenSBI firmware.
 const OPENSBI: [&str; 3] = [
     "/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_dynamic.bin",
     "/usr/share/qemu/opensbi-riscv64-generic-fw_dynamic.bin",
     "/usr/local/share/qemu/opensbi-riscv64-generic-fw_dynamic.bin",
 ];
-/// What an image of QEMU's own format begins with.
+/// The first bytes of a qcow2 disk image.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
 /// A finished recording, as printed by `-o json`. Each way of recording adds its own keys to these.
@@ -68,12 +69,15 @@ struct BuiltinKeys {
     begins_at: u64,
 }
 
-/// Records, with this terminal as the guest's console. The guest's exit code is ours.
+/// Records a guest with this terminal as its console, and returns the guest's exit code.
 pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> Result<u8> {
     let command = with_firmware(command)?;
     if command.common.on_cluster {
         if command.netdev.is_some() {
-            return Err(coded(USAGE, "--netdev is a socket of this machine, and the guest runs on another"));
+            return Err(coded(
+                USAGE,
+                "--netdev cannot be used with --on-cluster, because the socket is on this machine",
+            ));
         }
         let template = store_guest(&cluster.store, request(&command, PathBuf::new())?).await?;
         return record_cluster::run(cluster, &command.common, template, None, format).await;
@@ -82,11 +86,11 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         let name = command.common.name.as_deref().unwrap_or("run");
         return repeat::run(cluster, &command.common.repeat, name, format).await;
     }
-    let outbox_dir = outbox_of(cluster, &command.common).await?;
+    let outbox_dir = prepare_outbox(cluster, &command.common).await?;
     let request = request(&command, outbox_dir.clone())?;
     let (terminal, console) = Terminal::open(&command.common, &outbox_dir, format)?;
     let watermarks = Watermarks::default();
-    let began = Instant::now();
+    let started = Instant::now();
     let coordinator = Some(cluster.file.coordinator.clone());
     let recorded =
         record(&cluster.store, coordinator, request, console, watermarks.clone(), &mut |_| {}).await;
@@ -100,56 +104,57 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         committed_events: watermarks.committed.load(Ordering::Relaxed),
         digest: Some(recorded.digest),
         exit_code: recorded.exit_code,
-        seconds: began.elapsed().as_secs_f64(),
+        seconds: started.elapsed().as_secs_f64(),
         extra: BuiltinKeys { begins_at: recorded.from.icount },
     };
     match format {
         Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
         Format::Name => output::line(recorded.name)?,
         Format::Table | Format::Wide => eprintln!(
-            "recorded {}: {}, {} events, {:.1} s",
+            "recorded {}: {}, {}, {:.1} s",
             recorded.name,
             instructions(recorded.from, recorded.end),
-            output::grouped(recorded.end.event),
+            counted(output::grouped(recorded.end.event), "event"),
             summary.seconds
         ),
     }
-    Ok(of_guest(recorded.exit_code))
+    Ok(from_guest_code(recorded.exit_code))
 }
 
-/// How many there are, for people.
+/// Formats the number of recorded instructions, and the total if the recording does not start at power-on.
 pub fn instructions(from: Position, end: Position) -> String {
     let all = output::grouped(end.icount);
     match from.icount {
         0 => format!("{all} instructions"),
-        begin => format!("the last {} of {all} instructions", output::grouped(end.icount - begin)),
+        start => format!("the last {} of {all} instructions", output::grouped(end.icount - start)),
     }
 }
 
-/// The outbox's directory, with what a dead recorder left there delivered.
-pub async fn outbox_of(cluster: &Cluster, common: &RecordCommon) -> Result<PathBuf> {
+/// Returns the outbox directory, after delivering any events that a crashed recorder left in it.
+pub async fn prepare_outbox(cluster: &Cluster, common: &RecordCommon) -> Result<PathBuf> {
     let dir = common.outbox.clone().unwrap_or_else(|| cluster.outbox_dir.clone());
     if common.outbox.is_none() {
         private_dir(&dir, true)?;
     }
-    let dir = std::path::absolute(&dir).with_context(|| format!("find {}", dir.display()))?;
-    for said in heddle_node::delivery::recover::recover(&cluster.store, &cluster.coordinator, &dir).await {
-        eprintln!("heddle: {said}");
+    let dir =
+        std::path::absolute(&dir).with_context(|| format!("cannot resolve the path {}", dir.display()))?;
+    for message in heddle_node::delivery::recover::recover(&cluster.store, &cluster.coordinator, &dir).await {
+        eprintln!("heddle: {message}");
     }
     Ok(dir)
 }
 
-/// Where a recording with such snapshots has its checks and digests: as many of these as there
-/// may be at most, and one at each snapshot.
+/// Returns the check, digest and snapshot intervals of a recording. The digest interval is the longest
+/// allowed one that puts a digest at every snapshot.
 pub fn positions(snapshot_every: u64) -> Positions {
     let divides = |every: u64| snapshot_every % every == 0;
-    let digest_every = (1..=DIGEST_EVERY / POSITION_GRAIN)
+    let digest_every = (1..=DIGEST_EVERY / INTERVAL_UNIT)
         .rev()
-        .map(|grains| grains * POSITION_GRAIN)
+        .map(|units| units * INTERVAL_UNIT)
         .find(|every| divides(*every));
     Positions {
         check_every: CHECK_EVERY,
-        digest_every: digest_every.unwrap_or(POSITION_GRAIN),
+        digest_every: digest_every.unwrap_or(INTERVAL_UNIT),
         snapshot_every,
         snapshots_at: vec![],
     }
@@ -163,13 +168,16 @@ fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest
         drives.insert(0, ("loom.disk".into(), Bytes::from(guest::disk())));
         Some(("loom.elf".into(), Bytes::from_static(guest::LOOM_ELF)))
     } else {
-        kernel_of(command)?
+        read_kernel(command)?
     };
-    if command.snapshot_every % POSITION_GRAIN != 0 {
-        return Err(coded(USAGE, format!("--snapshot-every must be a multiple of {POSITION_GRAIN}")));
+    if command.snapshot_every % INTERVAL_UNIT != 0 {
+        return Err(coded(USAGE, format!("--snapshot-every must be a multiple of {INTERVAL_UNIT}")));
     }
     if command.snapshot_every == 0 && command.common.keep_last.is_some() {
-        return Err(coded(USAGE, "--keep-last begins at a snapshot: leave out --snapshot-every 0"));
+        return Err(coded(
+            USAGE,
+            "--keep-last needs snapshots, so it cannot be used with --snapshot-every 0",
+        ));
     }
     Ok(RecordRequest {
         name: command.common.name.clone(),
@@ -197,21 +205,24 @@ fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest
     })
 }
 
-fn kernel_of(command: &RecordBuiltin) -> Result<Option<NamedFile>> {
+fn read_kernel(command: &RecordBuiltin) -> Result<Option<NamedFile>> {
     let Some(path) = &command.kernel else { return Ok(None) };
     let (name, bytes) = read_file(path)?;
     let bytes = kernel::unpacked(&path.display().to_string(), bytes)?;
     Ok(Some((name, bytes)))
 }
 
-/// Its firmware, as QEMU has that: `none`, or `default`, which is OpenSBI.
+/// Resolves `--bios` as QEMU does: `none` means no firmware, and `default` means the installed OpenSBI.
 fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
     match command.bios.as_deref().and_then(Path::to_str) {
         Some("none") => command.bios = None,
         Some("default") => {
             let found = OPENSBI.iter().map(PathBuf::from).find(|path| path.is_file());
             let missing = || {
-                coded(USAGE, "--bios default is OpenSBI, which is not here; on Debian: apt install opensbi")
+                coded(
+                    USAGE,
+                    "--bios default needs OpenSBI, which is not installed; on Debian, run `apt install opensbi`",
+                )
             };
             command.bios = Some(found.ok_or_else(missing)?);
         }
@@ -221,34 +232,37 @@ fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
     Ok(command)
 }
 
-/// Whether the bundled guest is meant, which has one hart, its own memory and no other files.
+/// Returns whether the command runs the bundled guest. Fails if it also has options that the bundled guest
+/// does not support.
 fn is_bundled(command: &RecordBuiltin) -> Result<bool> {
     let is_bundled = command.bios.is_none() && command.kernel.is_none();
-    let own = [
-        ("harts", command.harts > 1, "one"),
-        ("memory", command.memory.is_some(), "16M"),
-        ("initrd", command.initrd.is_some(), "none"),
-        ("append", !command.append.is_empty(), "none"),
+    let unsupported = [
+        ("harts", command.harts > 1, "one hart"),
+        ("memory", command.memory.is_some(), "16M of RAM"),
+        ("initrd", command.initrd.is_some(), "no initial RAM disk"),
+        ("append", !command.append.is_empty(), "no kernel command line"),
     ];
-    if is_bundled && let Some((name, _, has)) = own.iter().find(|(_, is_given, _)| *is_given) {
-        let text = format!("--{name}: the bundled guest has {has}; give a --kernel or a --bios");
+    if is_bundled && let Some((name, _, has)) = unsupported.iter().find(|(_, is_given, _)| *is_given) {
+        let text =
+            format!("--{name}: the bundled guest has {has}; use --kernel or --bios to run another guest");
         return Err(coded(USAGE, text));
     }
     Ok(is_bundled)
 }
 
-/// The guest's RAM.
+/// Returns the guest's RAM size in bytes.
 fn memory(command: &RecordBuiltin, is_bundled: bool) -> u64 {
-    let otherwise = if is_bundled { BUNDLED_MEMORY } else { DEFAULT_MEMORY };
-    command.memory.unwrap_or(otherwise)
+    let default = if is_bundled { BUNDLED_MEMORY } else { DEFAULT_MEMORY };
+    command.memory.unwrap_or(default)
 }
 
-/// The seed of the machine's own device tree; one that is given is taken as it is.
+/// Returns the seed for the generated device tree. Fails with `--dtb`, because Heddle does not modify the
+/// user's device tree.
 fn seed(command: &RecordBuiltin) -> Result<Option<u64>> {
     if let (Some(seed), Some(dtb)) = (command.seed, &command.dtb) {
         let text = format!(
-            "--seed {seed}: the device tree of --dtb {} is taken as it is; give it an rng-seed of its own, \
-             under /chosen, or leave out one of the two",
+            "--seed {seed} cannot be used with --dtb {}, because that device tree is not modified; \
+             add an rng-seed property to its /chosen node instead",
             dtb.display()
         );
         return Err(coded(USAGE, text));
@@ -256,7 +270,7 @@ fn seed(command: &RecordBuiltin) -> Result<Option<u64>> {
     Ok(command.seed)
 }
 
-/// Writes the device tree that the guest would get.
+/// Writes the device tree that the guest would receive to the file `to`, without running the guest.
 pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
     let command = &with_firmware(command.clone())?;
     let file = |path: &Option<PathBuf>| -> Result<Option<Bytes>> {
@@ -276,7 +290,7 @@ pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
         kernel: if is_bundled {
             Some(Bytes::from(guest::LOOM_ELF))
         } else {
-            kernel_of(command)?.map(|(_, bytes)| bytes)
+            read_kernel(command)?.map(|(_, bytes)| bytes)
         },
         initrd: file(&command.initrd)?,
         dtb: file(&command.dtb)?,
@@ -288,21 +302,22 @@ pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
     Ok(OK)
 }
 
-/// A disk's bytes. The guest would take those of another format for the disk's own.
+/// Reads a raw disk image. Rejects qcow2, because the guest would see the qcow2 file itself as the disk's
+/// contents.
 fn read_drive(path: &Path) -> Result<NamedFile> {
     let (name, mut bytes) = read_file(path)?;
     if bytes.starts_with(QCOW2_MAGIC) {
         let text = format!(
-            "{} is a qcow2 image, and --drive takes raw ones; `qemu-img convert -O raw` makes one",
+            "{} is a qcow2 image, but --drive needs a raw image; convert it with `qemu-img convert -O raw`",
             path.display()
         );
         return Err(coded(USAGE, text));
     }
-    // A disk has whole sectors; what QEMU shows behind the end of an image is zeros, too.
-    let whole = bytes.len().next_multiple_of(SECTOR as usize);
-    if bytes.len() < whole {
+    // Pad the image with zeros to a whole number of sectors, as QEMU does.
+    let padded_len = bytes.len().next_multiple_of(SECTOR as usize);
+    if bytes.len() < padded_len {
         let mut padded = Vec::from(bytes);
-        padded.resize(whole, 0);
+        padded.resize(padded_len, 0);
         bytes = padded.into();
     }
     Ok((name, bytes))
@@ -321,34 +336,34 @@ mod tests {
     use heddle_node::blocks::IMAGE_BYTES_MAX;
 
     #[test]
-    fn a_drive_is_a_raw_image() -> Result<()> {
+    fn drive_must_be_a_raw_image() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("disk");
         std::fs::write(&path, b"QFI raw")?;
-        // One sector, of which the file has the beginning.
+        // A short file is padded to one sector.
         let (_, drive) = read_drive(&path)?;
         assert_eq!((drive.len() as u64, &drive[..7]), (SECTOR, &b"QFI raw"[..]));
         assert!(drive[7..].iter().all(|byte| *byte == 0));
         std::fs::write(&path, [7; 1024])?;
         assert_eq!(read_drive(&path)?.1, [7; 1024][..]);
         std::fs::write(&path, b"QFI\xfb\0\0\0\x03")?;
-        let refusal = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
+        let error = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
         let text = format!(
-            "{} is a qcow2 image, and --drive takes raw ones; `qemu-img convert -O raw` makes one",
+            "{} is a qcow2 image, but --drive needs a raw image; convert it with `qemu-img convert -O raw`",
             path.display()
         );
-        assert_eq!(refusal, Err((USAGE, text)));
-        // Of holes alone.
+        assert_eq!(error, Err((USAGE, text)));
+        // The file is sparse, so it uses no disk space.
         std::fs::File::create(&path)?.set_len(IMAGE_BYTES_MAX + 1)?;
-        let refusal = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
+        let error = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
         let text = format!("read {}: a guest's file may have at most 4 GiB", path.display());
-        assert_eq!(refusal, Err((USAGE, text)));
+        assert_eq!(error, Err((USAGE, text)));
         Ok(())
     }
 
     #[test]
-    fn digests_are_at_checks_and_one_is_at_each_snapshot() {
-        for snapshot_every in (0..=60).map(|grains| grains * POSITION_GRAIN) {
+    fn digests_align_with_checks_and_snapshots() {
+        for snapshot_every in (0..=60).map(|units| units * INTERVAL_UNIT) {
             let positions = positions(snapshot_every);
             let Positions { check_every, digest_every, .. } = positions;
             assert_eq!(positions.snapshot_every, snapshot_every);

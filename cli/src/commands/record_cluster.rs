@@ -1,11 +1,11 @@
-//! `heddle record --on-cluster`: a node runs the guest, or many do, again and again.
+//! `heddle record --on-cluster`: records a guest on one of the cluster's nodes, or repeatedly on many nodes.
 
 use super::batch::{self, Wanted};
 use super::console::{Terminal, read_piped_input};
 use super::record::Summary;
 use crate::args::{Format, RecordCommon, Share};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{UNEXPECTED, USAGE, coded, of_guest};
+use crate::exit::{UNEXPECTED, USAGE, coded, from_guest_code};
 use crate::output;
 use anyhow::Result;
 use heddle_coordinator_client::{Connection, Entry, JobSpec, Recording, Request, Work, batches, submit};
@@ -25,7 +25,7 @@ struct ClusterKeys {
     batch: String,
 }
 
-/// Has the guest run that is stored as `template`.
+/// Runs and records the guest that is stored in the recording `template`.
 pub async fn run(
     cluster: &Cluster,
     common: &RecordCommon,
@@ -36,10 +36,7 @@ pub async fn run(
     let guest = Recording::from_row(cluster.store.get(template).await?)?;
     let repeat = &common.repeat;
     if common.prompt.is_some() && repeat.repeat.is_some() {
-        return Err(coded(
-            USAGE,
-            "--prompt is for a guest at this terminal: leave out --repeat, or --on-cluster",
-        ));
+        return Err(coded(USAGE, "--prompt cannot be used with both --repeat and --on-cluster"));
     }
     let keep = match repeat.repeat {
         Some(_) => Keep::from_name(&repeat.keep).unwrap_or_default(),
@@ -72,7 +69,7 @@ pub async fn run(
     batch::run(cluster, plan, entries, vec![], &Wanted { is_ours: true, ..Wanted::default() }, format).await
 }
 
-/// One guest, with this terminal as its console. Its exit code is ours.
+/// Runs the guest once with this terminal as its console, and returns the guest's exit code.
 async fn run_interactive(
     cluster: &Cluster,
     common: &RecordCommon,
@@ -80,20 +77,21 @@ async fn run_interactive(
     guest: &Recording,
     format: Format,
 ) -> Result<u8> {
-    let began = Instant::now();
+    let started = Instant::now();
     let id = plan.id.clone();
     let follower = submit(&cluster.coordinator, Request::Batch(plan, vec![Entry::new(guest, None)])).await?;
     let (terminal, console) = Terminal::open(common, &cluster.outbox_dir, format)?;
-    let shown = tokio::spawn(show(cluster.coordinator.clone(), batches::job_id(&id, 0), console));
+    let forwarding =
+        tokio::spawn(forward_console(cluster.coordinator.clone(), batches::job_id(&id, 0), console));
     let job = follower.finish(|_| {}).await;
-    // What the guest has printed last may still be on its way.
-    let _shown = tokio::time::timeout(std::time::Duration::from_secs(5), shown).await;
+    // The guest's last output may still be in flight.
+    let _drained = tokio::time::timeout(std::time::Duration::from_secs(5), forwarding).await;
     terminal.close();
     let run = job?.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
     let Some(TaskResult::Recorded(run)) = run else {
         return Err(coded(UNEXPECTED, format!("{id} ended without making a recording")));
     };
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     match format {
         Format::Json | Format::Yaml => {
             let summary = Summary {
@@ -111,24 +109,25 @@ async fn run_interactive(
         }
         Format::Name => output::line(run.name)?,
         Format::Table | Format::Wide => eprintln!(
-            "recorded {}: {} instructions, {} events, {seconds:.1} s",
+            "recorded {}: {} instructions, {}, {seconds:.1} s",
             run.name,
             output::grouped(run.instructions),
-            output::grouped(run.events),
+            output::counted(output::grouped(run.events), "event"),
         ),
     }
-    Ok(of_guest(run.exit_code))
+    Ok(from_guest_code(run.exit_code))
 }
 
-/// Connects the terminal with the guest, wherever that runs.
-async fn show(mut coordinator: Connection, job: String, console: Console) {
+/// Forwards input and output between this terminal and the console of the job's guest, through the
+/// coordinator.
+async fn forward_console(mut coordinator: Connection, job: String, console: Console) {
     let Console { mut input, mut output, mut stop } = console;
     let (sender, typed) = mpsc::channel(16);
     let first = v1::ConsoleRequest { job, ..Default::default() };
     if sender.send(first).await.is_err() {
         return;
     }
-    let typing = tokio::spawn(async move {
+    let sending = tokio::spawn(async move {
         loop {
             let request = tokio::select! {
                 Some(typed) = input.recv() => v1::ConsoleRequest { typed: typed.into(), ..Default::default() },
@@ -147,7 +146,7 @@ async fn show(mut coordinator: Connection, job: String, console: Console) {
                 output(&reply.printed);
             }
         }
-        Err(status) => eprintln!("heddle: the guest's console can't be reached: {}", status.message()),
+        Err(status) => eprintln!("heddle: cannot connect to the guest's console: {}", status.message()),
     }
-    typing.abort();
+    sending.abort();
 }

@@ -1,13 +1,13 @@
-//! `heddle record qemu`: this process is the node that runs the user's QEMU.
+//! `heddle record qemu`: runs the user's QEMU as a child process and records its guest.
 
 use super::console::Terminal;
-use super::record::{Summary, instructions, outbox_of};
+use super::record::{Summary, instructions, prepare_outbox};
 use super::recordings::parse_labels;
 use super::{record_cluster, repeat};
 use crate::args::{Format, RecordQemu};
 use crate::cluster::Cluster;
-use crate::exit::{USAGE, coded, of_guest, qemu_plan_error};
-use crate::output;
+use crate::exit::{USAGE, coded, from_guest_code, qemu_plan_error};
+use crate::output::{self, counted};
 use anyhow::Result;
 use heddle_node::console::Watermarks;
 use heddle_node::qemu::record::{QemuRequest, record, store_guest};
@@ -29,25 +29,25 @@ struct QemuKeys {
     kept: bool,
 }
 
-/// Records, with this terminal as the guest's console. QEMU's exit code is ours.
+/// Records a guest with this terminal as its console, and returns QEMU's exit code.
 pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
     if command.common.repeat.repeat.is_some() && !command.common.on_cluster {
         let name = command.common.name.as_deref().unwrap_or("run");
         return repeat::run(cluster, &command.common.repeat, name, format).await;
     }
-    let outbox_dir = outbox_of(cluster, &command.common).await?;
+    let outbox_dir = prepare_outbox(cluster, &command.common).await?;
     let is_quiet = output::is_for_programs(format);
-    // Refused before the terminal changes hands or anything is stored.
-    let given = command.command.clone();
+    // Validate the QEMU command line before switching the terminal to raw mode or storing anything.
+    let arguments = command.command.clone();
     let by_rule = command.roles == "by-rule";
     let manner = if command.strict { Manner::Strict } else { Manner::Adapted };
-    let plan = move || heddle_node::qemu::record::plan(&given, by_rule, manner);
+    let plan = move || heddle_node::qemu::record::plan(&arguments, by_rule, manner);
     let planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
     let has_e1000 = planned.plan.arguments.iter().any(|argument| argument.contains("e1000"));
     if !is_quiet && command.snapshot_every > 0 && has_e1000 {
         eprintln!(
-            "heddle: with an e1000, snapshots taken while recording can make a replay from power-on \
-             stall; with a virtio-net-pci that was not seen"
+            "heddle: with an e1000 network card, snapshots taken while recording can make a replay from power-on \
+             stall; this has not been observed with virtio-net-pci"
         );
     }
     if !is_quiet {
@@ -56,7 +56,9 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     let has = |part: &str| command.command.iter().any(|argument| argument.contains(part));
     let is_on_terminal = has("stdio") || (has("-nographic") && !has("-serial"));
     if !is_on_terminal && (command.common.until.is_some() || command.common.prompt.is_some()) {
-        eprintln!("heddle: --until and --prompt see only what is printed here: give QEMU -serial stdio");
+        eprintln!(
+            "heddle: --until and --prompt see only the output on this terminal; give QEMU -serial stdio"
+        );
     }
     let request = QemuRequest {
         name: command.common.name.clone(),
@@ -70,10 +72,10 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         is_foreign: false,
     };
     if command.common.on_cluster {
-        let left_out =
+        let local_only =
             [("--keep-if", command.keep_if != "always"), ("--no-last-snapshot", command.no_last_snapshot)];
-        if let Some((option, _)) = left_out.iter().find(|(_, is_given)| *is_given) {
-            return Err(coded(USAGE, format!("{option} is for a guest that runs here, not --on-cluster")));
+        if let Some((option, _)) = local_only.iter().find(|(_, is_given)| *is_given) {
+            return Err(coded(USAGE, format!("{option} cannot be used with --on-cluster")));
         }
         let template = store_guest(&cluster.store, &request).await?;
         let every = Some(command.snapshot_every);
@@ -81,7 +83,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     }
     let (terminal, console) = Terminal::open(&command.common, &outbox_dir, format)?;
     let watermarks = Watermarks::default();
-    let began = Instant::now();
+    let started = Instant::now();
     let coordinator = Some(cluster.file.coordinator.clone());
     let recorded = record(&cluster.store, coordinator, request, console, watermarks.clone()).await;
     terminal.close();
@@ -98,7 +100,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         committed_events: watermarks.committed.load(Ordering::Relaxed),
         digest: recorded.digest,
         exit_code: recorded.exit_code,
-        seconds: began.elapsed().as_secs_f64(),
+        seconds: started.elapsed().as_secs_f64(),
         extra: QemuKeys {
             begins_at: recorded.from.icount,
             snapshots: recorded.snapshots,
@@ -114,20 +116,20 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
         Format::Name => output::line(recorded.name)?,
         Format::Table | Format::Wide => eprintln!(
-            "recorded {}: {}, {} events, {} snapshots, {:.1} s{}",
+            "recorded {}: {}, {}, {}, {:.1} s{}",
             recorded.name,
             instructions(recorded.from, recorded.end),
-            output::grouped(recorded.end.event),
-            recorded.snapshots,
+            counted(output::grouped(recorded.end.event), "event"),
+            counted(recorded.snapshots, "snapshot"),
             summary.seconds,
             if !is_kept {
-                "; not kept, as it went well"
+                "; deleted, because the guest passed (--keep-if fail)"
             } else if recorded.is_cut {
-                "; QEMU did not end cleanly, so it is sealed as cut"
+                "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)"
             } else {
                 ""
             },
         ),
     }
-    Ok(of_guest(recorded.exit_code))
+    Ok(from_guest_code(recorded.exit_code))
 }

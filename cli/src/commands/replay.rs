@@ -1,4 +1,5 @@
-//! `heddle replay`: a job on the cluster, or whole in this process for its console.
+//! `heddle replay`: replays recordings on the cluster, or replays one recording in this process to print its
+//! console.
 
 use super::batch;
 use super::place;
@@ -7,7 +8,7 @@ use super::replay_range;
 use crate::args::{Format, Replay};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded};
-use crate::output::{self, grouped};
+use crate::output::{self, counted, grouped};
 use crate::progress::Progress;
 use anyhow::Result;
 // TEMPORARY: callers should import this from `heddle_coordinator_client`.
@@ -25,12 +26,12 @@ use std::io::Write;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Room for an icount before a line of the console.
-const MARK_WIDTH: usize = 16;
-/// How long a replay that is given up has to end what it began.
-const LEAVING: Duration = Duration::from_secs(5);
+/// The width of the icount column that `--marks` prints before each console line.
+const ICOUNT_WIDTH: usize = 16;
+/// How long a cancelled replay may take to clean up.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replays; exit 0 on match, 3 on divergence.
+/// Runs `heddle replay`. Returns exit code 0 if the replay matches and 3 if it diverges.
 pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u8> {
     if let Some(selector) = &command.selector {
         return batch::replay(cluster, &command, selector, format).await;
@@ -40,19 +41,19 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         return replay_range::run(cluster, &recording, &command, format).await;
     }
     if command.console {
-        return with_console(cluster, &recording, &command, format).await;
+        return replay_with_console(cluster, &recording, &command, format).await;
     }
     let work = user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.share);
     let request = work.for_recording(&recording, command.against.as_deref());
-    let began = Instant::now();
+    let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;
-    let report = ReplayReport::of_job(&job, began.elapsed().as_secs_f64())?;
+    let report = ReplayReport::of_job(&job, started.elapsed().as_secs_f64())?;
     let faults =
         Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
     if let Some(first) = faults.first() {
         eprintln!(
-            "heddle: {} of {} spans failed behind their snapshots and were replayed from power-on: QEMU saves some \
-             devices only in part. The first failure: {first}",
+            "heddle: {} of {} spans diverged when started from a snapshot and were replayed from power-on, because \
+             QEMU does not save the full state of some devices. First divergence: {first}",
             faults.len(),
             job.tasks.len(),
         );
@@ -82,23 +83,24 @@ pub async fn wait_job(
     Ok(submit(&coordinator, Request::Job(request)).await?.finish(|_| {}).await?)
 }
 
-/// Prints what a replay came to.
+/// Prints the report of a replay.
 pub(super) fn print(report: &ReplayReport, name: &str, format: Format) -> Result<()> {
     match format {
         Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(report)?),
         Format::Name => output::line(report.verdict.into()),
         Format::Table | Format::Wide => {
             let mut text = format!(
-                "{name}: {}  {} instructions, {} events, {} roles checked, {} mismatches, {:.2} s",
+                "{name}: {}  {} instructions, {}, {} checked, {} {}, {:.2} s",
                 report.verdict,
                 grouped(report.instructions),
-                grouped(report.events),
-                grouped(report.role_checked),
+                counted(grouped(report.events), "event"),
+                counted(grouped(report.role_checked), "role"),
                 grouped(report.role_mismatches),
+                if report.role_mismatches == 1 { "mismatch" } else { "mismatches" },
                 report.seconds,
             );
             if report.divergence.is_none() && report.spans.last().is_some_and(|span| span.digest.is_none()) {
-                text.push_str("\n only events were compared at the end: the recording has no state there");
+                text.push_str("\n only events were compared at the end: the recording has no final digest");
             }
             if let Some(divergence) = &report.divergence {
                 text.push_str(&format!(
@@ -117,7 +119,7 @@ pub(super) fn print(report: &ReplayReport, name: &str, format: Format) -> Result
     }
 }
 
-/// Replays whole in this process, for so many seconds at most.
+/// Replays the whole recording in this process, and cancels the replay if it takes longer than `seconds`.
 async fn replay_within(
     seconds: Option<u64>,
     cluster: &Cluster,
@@ -132,12 +134,12 @@ async fn replay_within(
         return done;
     }
     cancel.store(true, Ordering::Relaxed);
-    // A QEMU is ended by the thread that follows it, so that thread must hear of it first.
-    let _ = tokio::time::timeout(LEAVING, replay.as_mut()).await;
-    Err(coded(TIMEOUT, format!("the replay has not ended in {} s", limit.as_secs())))
+    // The thread that monitors QEMU must see the cancellation and stop QEMU before this process exits.
+    let _ = tokio::time::timeout(CANCEL_TIMEOUT, replay.as_mut()).await;
+    Err(coded(TIMEOUT, format!("the replay did not finish within {} s", limit.as_secs())))
 }
 
-/// Replays whole in this process.
+/// Replays the whole recording in this process.
 pub(super) async fn replay_here(
     cluster: &Cluster,
     recording: &Recording,
@@ -166,20 +168,20 @@ pub(super) async fn replay_here(
     }
 }
 
-/// The console with the icount before each line at which it began.
-fn marked(console: &[u8], printed_at: &[u64]) -> Vec<u8> {
+/// Prefixes each console line with the icount at which the guest printed the line's first byte.
+fn with_icounts(console: &[u8], printed_at: &[u64]) -> Vec<u8> {
     let (mut out, mut at) = (vec![], 0);
     for line in console.split_inclusive(|byte| *byte == b'\n') {
         let icount = printed_at.get(at).map_or_else(String::new, |icount| grouped(*icount));
-        out.extend_from_slice(format!("{icount:>MARK_WIDTH$}  ").as_bytes());
+        out.extend_from_slice(format!("{icount:>ICOUNT_WIDTH$}  ").as_bytes());
         out.extend_from_slice(line);
         at += line.len();
     }
     out
 }
 
-/// Replays whole in this process and prints the console.
-async fn with_console(
+/// Replays the whole recording in this process and prints its console output.
+async fn replay_with_console(
     cluster: &Cluster,
     recording: &Recording,
     command: &Replay,
@@ -188,11 +190,11 @@ async fn with_console(
     if recording.manifest.builtin().is_some() {
         recordings::refuse_qemu(&command.qemu, &command.recording)?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let mut replayed = replay_within(command.timeout, cluster, recording, command).await?;
     if command.marks {
         let printed_at = place::printed_at(cluster, recording, &replayed).await?;
-        replayed.console = marked(&replayed.console, &printed_at);
+        replayed.console = with_icounts(&replayed.console, &printed_at);
     }
     match format {
         Format::Json | Format::Yaml => std::io::stderr().lock().write_all(&replayed.console)?,
@@ -200,7 +202,7 @@ async fn with_console(
     }
     let TaskResult::Replay(verdict) = &replayed.result else { return Ok(UNEXPECTED) };
     match format {
-        // The console has standard output; the verdict must not be mixed into it.
+        // The verdict goes to standard error so that it does not mix with the guest's console output.
         Format::Table | Format::Wide | Format::Name => eprintln!(
             "{}: {}",
             command.recording,
@@ -208,7 +210,7 @@ async fn with_console(
         ),
         Format::Json | Format::Yaml => {
             print(
-                &ReplayReport::of_verdict(verdict, began.elapsed().as_secs_f64()),
+                &ReplayReport::of_verdict(verdict, started.elapsed().as_secs_f64()),
                 &command.recording,
                 format,
             )?;

@@ -1,4 +1,4 @@
-//! `heddle rerun`: the guests of recordings, run again on the nodes.
+//! `heddle rerun`: runs the guests of existing recordings again on the cluster, and records the new runs.
 
 use super::batch::{self, Wanted};
 use super::kernel;
@@ -15,7 +15,7 @@ use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
 use heddle_store::StoreClient;
 
-/// Runs them; exit 3 if one has failed.
+/// Runs `heddle rerun`. Returns exit code 3 if any guest fails.
 pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8> {
     let selected = match &command.many.selector {
         Some(selector) => batch::with_events(recordings::selected(cluster, selector).await?, selector)?,
@@ -26,7 +26,7 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
     }
     let guest = GuestPlan {
         labels: parse_labels(&command.labels)?,
-        with: replaced(&cluster.store, &selected, &command.with).await?,
+        with: store_replacements(&cluster.store, &selected, &command.with).await?,
         typed: Typed::AsRecorded,
         fail_on: command.fail_on.clone(),
         stall_seconds: command.stall,
@@ -41,24 +41,27 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
     batch::run(cluster, plan, entries, selected, &wanted, format).await
 }
 
-/// Stores the files that take the place of others.
-async fn replaced(
+/// Uploads the files of `--with`, and returns each with the name of the file that it replaces.
+async fn store_replacements(
     store: &StoreClient,
     selected: &[Recording],
-    given: &[String],
+    arguments: &[String],
 ) -> Result<Vec<(String, Image)>> {
     let mut with = vec![];
-    for given in given {
-        let (name, path) = given
+    for argument in arguments {
+        let (name, path) = argument
             .split_once('=')
-            .ok_or_else(|| coded(USAGE, format!("--with {given}: expected NAME=FILE")))?;
+            .ok_or_else(|| coded(USAGE, format!("--with {argument}: expected NAME=FILE")))?;
         for recording in selected {
             if slot_of(&recording.manifest, name).is_none() {
                 let slots = slots(&recording.manifest);
                 let names: Vec<String> =
                     slots.iter().map(|slot| format!("{} ({})", slot.role, slot.image.name)).collect();
-                let has = plain(&names.join(", ")).to_string();
-                let text = format!("--with {given}: {} has {has}", plain(&recording.manifest.name));
+                let names = plain(&names.join(", ")).to_string();
+                let text = format!(
+                    "--with {argument}: {} has no such file; its files are {names}",
+                    plain(&recording.manifest.name)
+                );
                 return Err(coded(USAGE, text));
             }
         }
@@ -72,7 +75,8 @@ async fn replaced(
             bytes = kernel::unpacked(path, bytes)?;
         }
         let file = std::path::Path::new(path).file_name().unwrap_or_default().to_string_lossy();
-        // Each guest's node reads what its own recording refers to.
+        // Store the file for every recording, because a node reads only files that belong to its job's
+        // recording.
         let mut image = None;
         for recording in selected {
             image = Some(put_image(store, recording.id(), &file, &bytes).await?);

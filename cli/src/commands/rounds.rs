@@ -1,4 +1,4 @@
-//! Doing something once, or again and again until Ctrl-C.
+//! Runs a command once, or periodically until it is interrupted.
 
 use crate::exit::{INTERRUPTED, OK, code_of};
 use crate::output;
@@ -7,33 +7,36 @@ use anyhow::Result;
 use std::pin::pin;
 use std::time::Duration;
 
-/// Runs `once`, repeatedly if `every` is set, and returns the exit code of the first round that failed.
+/// Runs `once`. If `every` is set, repeats it with that pause in between, and returns the exit code of the
+/// first iteration that failed.
 ///
-/// SIGINT and SIGTERM also stop a round that is running.
+/// SIGINT and SIGTERM also stop an iteration that is running.
 pub async fn rounds(every: Option<Duration>, mut once: impl AsyncFnMut() -> Result<u8>) -> Result<u8> {
-    // One listener covers all rounds: a signal that arrives while nothing listens is lost.
+    // Use one listener for all iterations, because a signal is lost if it arrives while no listener exists.
     let mut stop = pin!(asked_to_stop());
-    let mut all = OK;
+    let mut first_failure = OK;
     loop {
         let result = tokio::select! {
-            // A round that waits for a batch handles the signal itself, and prints how to resume.
+            // Poll `once` first: if it is waiting for a batch, it handles the signal itself and prints how to
+            // resume.
             biased;
             result = once() => result,
             () = &mut stop => Ok(INTERRUPTED),
         };
         let Some(every) = every else { return result };
-        // The cluster or the archive may be back by the next round.
+        // Continue after an error, because the cluster or the archive may be available again in the next
+        // iteration.
         let code = result.unwrap_or_else(|error| {
             output::say(format_args!("heddle: {error:#}"));
             code_of(&error)
         });
-        all = if all == OK { code } else { all };
+        first_failure = if first_failure == OK { code } else { first_failure };
         if code == INTERRUPTED {
-            return Ok(all);
+            return Ok(first_failure);
         }
         tokio::select! {
             biased;
-            () = &mut stop => return Ok(if all == OK { INTERRUPTED } else { all }),
+            () = &mut stop => return Ok(if first_failure == OK { INTERRUPTED } else { first_failure }),
             () = tokio::time::sleep(every) => {}
         }
     }
@@ -45,7 +48,7 @@ mod tests {
     use rustix::process::{Signal, getpid, kill_process};
 
     #[tokio::test]
-    async fn a_signal_stops_a_running_round() {
+    async fn signal_stops_a_running_iteration() {
         for signal in [Signal::TERM, Signal::INT] {
             let mut count = 0;
             let running = rounds(Some(Duration::from_millis(1)), async || {

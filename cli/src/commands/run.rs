@@ -1,9 +1,9 @@
-//! `heddle run`: a bare-metal ELF on the built-in machine, and nothing else.
+//! `heddle run`: runs a bare-metal ELF file on the built-in machine, without recording it.
 
 mod signature;
 
 use crate::args::Run;
-use crate::exit::{OK, TIMEOUT, UNEXPECTED, USAGE, coded, of_guest};
+use crate::exit::{OK, TIMEOUT, UNEXPECTED, USAGE, coded, from_guest_code};
 use crate::process::write_for_user;
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -20,59 +20,60 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Nanoseconds an instruction, as a power of two: what recordings have unless told otherwise.
+/// Each instruction takes 2^SHIFT nanoseconds of guest time. Recordings use the same default.
 const SHIFT: u32 = 3;
-/// Instructions between two looks at the console: a few milliseconds.
+/// The number of instructions between two polls of the console, which takes a few milliseconds.
 const SLICE: u64 = 1_000_000;
-/// Pieces of input that wait for the guest; beyond it standard input waits.
-const INPUT_PIECES: usize = 16;
+/// The maximum number of input chunks that are queued for the guest. Reading standard input pauses while the
+/// queue is full.
+const INPUT_CHUNKS: usize = 16;
 const INPUT_BYTES: usize = 256;
 
-/// Runs the guest; its exit code is ours.
+/// Runs the guest and returns its exit code.
 pub async fn run(command: Run) -> Result<u8> {
-    tokio::task::spawn_blocking(move || run_here(&command)).await.context("run the guest")?
+    tokio::task::spawn_blocking(move || run_blocking(&command)).await.context("cannot run the guest")?
 }
 
-fn run_here(command: &Run) -> Result<u8> {
+fn run_blocking(command: &Run) -> Result<u8> {
     let elf = read(&command.elf)?;
     let results = match &command.signature {
-        Some(file) => Some((file, signature_of(&command.elf, &elf)?)),
+        Some(file) => Some((file, signature_range(&command.elf, &elf)?)),
         None => None,
     };
     let machine = load(command, elf)?;
     let epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut guest = Bare::new(machine, epoch.as_nanos() as i64);
-    let mut input = if command.console { Some(standard_input()?) } else { None };
+    let mut input = if command.console { Some(spawn_stdin_reader()?) } else { None };
     let limit = command.max_instructions.unwrap_or(u64::MAX);
     loop {
         let pause = guest.run(guest.machine().icount().saturating_add(SLICE).min(limit));
         print(&guest.machine_mut().take_console())?;
         match pause {
             Pause::Off => {
-                if let Some((file, place)) = &results {
-                    let lines = signature::lines(guest.machine(), place, command.signature_granularity);
-                    let lines = lines.context("find the signature in RAM")?;
+                if let Some((file, range)) = &results {
+                    let lines = signature::lines(guest.machine(), range, command.signature_granularity);
+                    let lines = lines.context("the signature is not entirely in RAM")?;
                     write_for_user(file, lines)?;
                 }
-                return ending(guest.machine_mut());
+                return guest_exit_code(guest.machine_mut());
             }
             Pause::Budget => {
-                if let Some(error) = why_to_stop(guest.machine(), limit) {
+                if let Some(error) = stop_reason(guest.machine(), limit) {
                     guest.machine_mut().take_rest();
                     print(&guest.machine_mut().take_console())?;
                     if guest.machine().shutdown().is_none() {
                         return Err(error);
                     }
                 }
-                type_some(&mut guest, &mut input);
+                forward_input(&mut guest, &mut input);
             }
-            // Only input can wake it, if anything can.
+            // All harts are waiting and no timer is set, so only console input can wake the guest.
             Pause::Stuck => match input.as_ref().and_then(|input| input.recv().ok()) {
                 Some(data) => guest.type_in(data),
                 None => {
                     let text = format!(
-                        "the guest waits for ever, at {}: no timer is set, and nothing else can wake it",
-                        place(guest.machine())
+                        "the guest is waiting forever at {}: no timer is set and nothing else can wake it",
+                        location(guest.machine())
                     );
                     return Err(coded(UNEXPECTED, text));
                 }
@@ -81,34 +82,50 @@ fn run_here(command: &Run) -> Result<u8> {
     }
 }
 
-/// Why there is no point in running the guest any further, if it is still on.
-fn why_to_stop(machine: &Machine, limit: u64) -> Option<anyhow::Error> {
+/// Returns an error if the guest is stuck in a trap loop or has reached the instruction limit.
+fn stop_reason(machine: &Machine, limit: u64) -> Option<anyhow::Error> {
     if let Some(astray) = machine.astray() {
-        return Some(coded(UNEXPECTED, format!("the guest traps for ever: {astray}")));
+        return Some(coded(UNEXPECTED, format!("the guest is stuck in a trap loop: {astray}")));
     }
-    let is_over = machine.icount() >= limit;
-    is_over.then(|| coded(TIMEOUT, format!("not done after {limit} instructions, at {}", place(machine))))
+    let is_at_limit = machine.icount() >= limit;
+    is_at_limit.then(|| {
+        coded(
+            TIMEOUT,
+            format!(
+                "the guest did not finish within {limit} instructions; it stopped at {}",
+                location(machine)
+            ),
+        )
+    })
 }
 
-fn refused(path: &Path, why: &str) -> anyhow::Error {
-    coded(USAGE, format!("{}: {why}", path.display()))
+fn invalid_file(path: &Path, reason: &str) -> anyhow::Error {
+    coded(USAGE, format!("{}: {reason}", path.display()))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
     let bytes = given::read(path)?;
     if !bytes.starts_with(b"\x7fELF") {
-        let head: Vec<String> = bytes.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let head: Vec<String> = bytes.chunks(1).take(4).map(hex::encode).collect();
         let found: String =
             if head.is_empty() { "it is empty".into() } else { format!("it begins with {}", head.join(" ")) };
-        return Err(refused(path, &format!("not an ELF: at offset 0, {found}, not 7f 45 4c 46")));
+        return Err(invalid_file(
+            path,
+            &format!("not an ELF file: expected 7f 45 4c 46 at offset 0, but {found}"),
+        ));
     }
     Ok(bytes)
 }
 
-/// Where the guest's signature will be.
-fn signature_of(path: &Path, elf: &[u8]) -> Result<Range<u64>> {
-    let place = loader::signature(elf);
-    place.ok_or_else(|| refused(path, "it has no signature: from begin_signature to end_signature"))
+/// Returns the address range in which the guest will write its test signature.
+fn signature_range(path: &Path, elf: &[u8]) -> Result<Range<u64>> {
+    let range = loader::signature(elf);
+    range.ok_or_else(|| {
+        invalid_file(
+            path,
+            "no signature found: the symbols begin_signature and end_signature must mark its start and end",
+        )
+    })
 }
 
 fn load(command: &Run, elf: Vec<u8>) -> Result<Machine> {
@@ -129,13 +146,13 @@ fn load(command: &Run, elf: Vec<u8>) -> Result<Machine> {
     let images = Images { kernel: Some(Bytes::from(elf)), ..Images::default() };
     loader::build(MachineVersion::NEWEST, &spec, &images).map_err(|error| match error {
         LoadError::Memory(_) => BadRequest::from(error).into(),
-        _ => refused(&command.elf, &error.to_string()),
+        _ => invalid_file(&command.elf, &error.to_string()),
     })
 }
 
-/// Standard input, piece by piece, from a thread that waits for it.
-fn standard_input() -> Result<Receiver<Vec<u8>>> {
-    let (sender, receiver) = sync_channel(INPUT_PIECES);
+/// Starts a thread that reads standard input, and returns the channel on which it sends the chunks.
+fn spawn_stdin_reader() -> Result<Receiver<Vec<u8>>> {
+    let (sender, receiver) = sync_channel(INPUT_CHUNKS);
     let read = move || {
         let mut buffer = [0; INPUT_BYTES];
         while let Ok(count @ 1..) = std::io::stdin().read(&mut buffer) {
@@ -144,12 +161,15 @@ fn standard_input() -> Result<Receiver<Vec<u8>>> {
             }
         }
     };
-    std::thread::Builder::new().name("console".into()).spawn(read).context("start the console thread")?;
+    std::thread::Builder::new()
+        .name("console".into())
+        .spawn(read)
+        .context("cannot start the console thread")?;
     Ok(receiver)
 }
 
-/// What has been typed so far, as far as the guest has room for it.
-fn type_some(guest: &mut Bare, input: &mut Option<Receiver<Vec<u8>>>) {
+/// Passes pending input to the guest until its input buffer is full.
+fn forward_input(guest: &mut Bare, input: &mut Option<Receiver<Vec<u8>>>) {
     while let Some(typed) = input
         && guest.takes_input()
     {
@@ -161,7 +181,7 @@ fn type_some(guest: &mut Bare, input: &mut Option<Receiver<Vec<u8>>>) {
     }
 }
 
-/// A reader that has gone away ends the run, and is no error.
+/// Prints console output. If standard output was closed, ends the run with exit code 0.
 fn print(bytes: &[u8]) -> Result<()> {
     if bytes.is_empty() {
         return Ok(());
@@ -169,28 +189,31 @@ fn print(bytes: &[u8]) -> Result<()> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(coded(OK, "")),
-        done => done.context("print the console"),
+        done => done.context("cannot print the guest's console output"),
     }
 }
 
-/// The guest has switched itself off: with what code, and whatever is to be said of it.
-fn ending(machine: &mut Machine) -> Result<u8> {
+/// Returns the exit code for a guest that has powered off. Prints a note if the guest requested a reset or
+/// its exit code does not fit.
+fn guest_exit_code(machine: &mut Machine) -> Result<u8> {
     if let Some(complaint) = machine.take_complaint() {
-        return Err(coded(UNEXPECTED, format!("{complaint}; ended at {}", place(machine))));
+        return Err(coded(UNEXPECTED, format!("{complaint}; ended at {}", location(machine))));
     }
     if machine.wants_reset() {
-        eprintln!("heddle: the guest asked for a reset, which ends the run");
+        eprintln!("heddle: the guest requested a reset, which ends the run");
     }
     let code = machine.exit_code().unwrap_or(0);
-    let ours = of_guest(machine.shutdown().unwrap_or(0));
-    if code != u64::from(ours) {
-        eprintln!("heddle: the guest's exit code is {code}; ours is {ours}");
+    let process_code = from_guest_code(machine.shutdown().unwrap_or(0));
+    if code != u64::from(process_code) {
+        eprintln!(
+            "heddle: the guest's exit code is {code}, which does not fit in a process exit code; exiting with {process_code}"
+        );
     }
-    Ok(ours)
+    Ok(process_code)
 }
 
-/// Where the guest is, for people.
-fn place(machine: &Machine) -> String {
+/// Describes the guest's current instruction for an error message.
+fn location(machine: &Machine) -> String {
     let pc = machine.hart().pc;
     format!("pc {pc:#x}{} ({})", on_hart(machine.named_hart()), machine.instruction_at(pc))
 }

@@ -1,10 +1,10 @@
-//! `heddle export` and `heddle import`: a recording in one file.
+//! `heddle export` and `heddle import`: copy a recording to or from a single file.
 
 use super::recordings::{self, Recording, parse_labels};
 use crate::args::{Export, Format, Import};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied, qemu_plan_error};
-use crate::output::{self, grouped, plain, quoted};
+use crate::output::{self, counted, grouped, plain, quoted};
 use crate::process::write_for_user;
 use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::Result;
@@ -19,7 +19,8 @@ use std::fs::File;
 use std::io::{BufWriter, IsTerminal};
 use std::path::Path;
 
-/// Writes a recording to standard output, or some into a directory.
+/// Runs `heddle export`, which writes one recording to standard output or several recordings into a
+/// directory.
 pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Result<u8> {
     if let Some(to) = &command.qemu_log {
         return export_log(cluster, &command.recording, to).await;
@@ -40,38 +41,46 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
     }
     let out = std::io::stdout();
     if out.is_terminal() {
-        return Err(coded(USAGE, "it is binary: heddle export RECORDING > FILE"));
+        return Err(coded(
+            USAGE,
+            "cannot write binary data to a terminal; use `heddle export RECORDING > FILE`",
+        ));
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
-    let moved = transfer::export(&cluster.store, recording.id(), BufWriter::new(out)).await?;
+    let transferred = transfer::export(&cluster.store, recording.id(), BufWriter::new(out)).await?;
     let name = plain(&recording.manifest.name);
-    eprintln!("exported {name}: {} events, {} blocks", moved.events, moved.blocks);
+    eprintln!(
+        "exported {name}: {}, {}",
+        counted(transferred.events, "event"),
+        counted(transferred.blocks, "block")
+    );
     Ok(OK)
 }
 
-/// Writes a recording into a file of its own, which has its name once it is whole.
+/// Exports a recording to a file in `dir`. The file gets its final name only when it is complete.
 async fn export_into(cluster: &Cluster, dir: &Path, recording: &Recording) -> Result<()> {
-    // A name may have anything in it.
+    // A recording's name can contain any character, including `/`.
     let name = &recording.manifest.name;
     let name: String =
         name.chars().map(|c| if c.is_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect();
     let path = dir.join(format!("{name}-{}.heddle", recording.id().short()));
-    let refused = |error: std::io::Error| coded(USAGE, format!("write {}: {error}", path.display()));
-    std::fs::create_dir_all(dir).map_err(refused)?;
-    let replacement = Replacement::by_rename(&path).map_err(refused)?;
-    let file = replacement.file().try_clone().map_err(refused)?;
+    let io_error = |error: std::io::Error| coded(USAGE, format!("cannot write {}: {error}", path.display()));
+    std::fs::create_dir_all(dir).map_err(io_error)?;
+    let replacement = Replacement::by_rename(&path).map_err(io_error)?;
+    let file = replacement.file().try_clone().map_err(io_error)?;
     transfer::export(&cluster.store, recording.id(), BufWriter::new(file)).await?;
-    replacement.inherit_permissions().map_err(refused)?;
-    replacement.commit().map_err(refused)?;
+    replacement.inherit_permissions().map_err(io_error)?;
+    replacement.commit().map_err(io_error)?;
     eprintln!("exported {}", path.display());
     Ok(())
 }
 
-/// Writes QEMU's own log, and prints how QEMU replays it.
+/// Writes a recording's events in QEMU's own replay log format, and prints the QEMU command line that replays
+/// the log.
 async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8> {
     let recording = recordings::find(&cluster.store, recording).await?;
     let Some(spec) = recording.manifest.qemu() else {
-        return Err(coded(USAGE, "--qemu-log is for recordings of QEMU"));
+        return Err(coded(USAGE, "--qemu-log applies only to QEMU recordings"));
     };
     let log = log_file::log_of(&log::read_all(&cluster.store, recording.id()).await?, spec)?;
     write_for_user(to, log)?;
@@ -80,14 +89,14 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
     Ok(OK)
 }
 
-/// Takes in a log that plain QEMU has recorded.
+/// Imports a replay log that QEMU recorded without Heddle.
 async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
     let path = command.qemu_log.unwrap_or_default();
-    let refused = |error: std::io::Error| coded(USAGE, format!("read {}: {error}", path.display()));
+    let io_error = |error: std::io::Error| coded(USAGE, format!("cannot read {}: {error}", path.display()));
     given::finite(&path)?;
-    let log = std::fs::read(&path).map_err(refused)?;
-    let given = command.command;
-    let planned = tokio::task::spawn_blocking(move || plan(&given, true, Manner::Recorded))
+    let log = std::fs::read(&path).map_err(io_error)?;
+    let arguments = command.command;
+    let planned = tokio::task::spawn_blocking(move || plan(&arguments, true, Manner::Recorded))
         .await?
         .map_err(|error| qemu_plan_error(&error))?;
     let import = LogImport { name: command.name, labels: parse_labels(&command.labels)?, planned, log };
@@ -99,22 +108,35 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
             },
         )?;
     let (name, end) = (plain(&done.name), done.end);
-    let how = if done.is_cut { "; its QEMU did not end cleanly, so it is sealed as cut" } else { "" };
-    eprintln!("imported {name}: {} instructions, {} events{how}", grouped(end.icount), grouped(end.event));
+    let note = if done.is_cut {
+        "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)"
+    } else {
+        ""
+    };
+    eprintln!(
+        "imported {name}: {} instructions, {}{note}",
+        grouped(end.icount),
+        counted(grouped(end.event), "event")
+    );
     Ok(OK)
 }
 
-/// Verifies a file as a whole, then stores what it holds.
+/// Runs `heddle import`. Verifies the whole file before it stores anything.
 pub async fn import(cluster: &Cluster, command: Import) -> Result<u8> {
     let Some(from) = &command.file else { return import_log(cluster, command).await };
     let path = from.display().to_string();
-    let file = File::open(from).map_err(|error| coded(USAGE, format!("{path}: {error}")))?;
+    let file = File::open(from).map_err(|error| coded(USAGE, format!("cannot open {path}: {error}")))?;
     let container = tokio::task::spawn_blocking(move || Container::open(file))
         .await?
         .map_err(|error| coded(CORRUPT, format!("{path}: {error:#}; nothing was imported")))?;
     let id = container.id;
-    let moved = transfer::import(&cluster.store, &cluster.coordinator, container).await?;
-    let said = if moved.was_there { "it is there already" } else { "imported" };
-    eprintln!("{said}: {}, {} events, {} blocks", id.short(), moved.events, moved.blocks);
+    let transferred = transfer::import(&cluster.store, &cluster.coordinator, container).await?;
+    let status = if transferred.was_there { "already in the store" } else { "imported" };
+    eprintln!(
+        "{status}: {}, {}, {}",
+        id.short(),
+        counted(transferred.events, "event"),
+        counted(transferred.blocks, "block")
+    );
     Ok(OK)
 }

@@ -1,5 +1,5 @@
-//! The main job under kill -9: of the leader, a follower, the recorder, the
-//! coordinator, a node; and without a store for a while.
+//! Tests that recording and replaying survive `kill -9` of the store's leader, a follower, the recorder, the
+//! coordinator or a node, and an outage of the whole store.
 
 mod keep;
 mod scheduling;
@@ -33,14 +33,14 @@ async fn finished(child: Child) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-async fn replays(p: &Processes, spans: &str) -> Value {
+async fn replay_in_spans(p: &Processes, spans: &str) -> Value {
     p.heddle(&["replay", NAME, "--spans", spans, "-o", "json"]).await.expect(0).json()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_and_a_follower_die_while_recording() {
+async fn recording_survives_loss_of_leader_and_follower() {
     let mut p = Processes::start(2, 3000).await;
-    // The guest is never far ahead of the store, so that it does not end meanwhile.
+    // The small outbox keeps the guest close to the store, so it cannot finish before the replicas are killed.
     let recorder = record(&p, &["--outbox-bytes", "1K"]);
     p.committed(NAME, 10_000_000).await;
     let leader = p.leader().await;
@@ -49,7 +49,7 @@ async fn the_leader_and_a_follower_die_while_recording() {
     let before = p.committed(NAME, 30_000_000).await;
     p.cluster.start_part(follower).unwrap();
     let acknowledged = p.committed(NAME, before.committed_icount + 1).await;
-    assert_eq!(acknowledged.state, "recording", "the leader is to die in the middle of it");
+    assert_eq!(acknowledged.state, "recording", "the leader must be killed while the guest is still running");
     p.cluster.kill(&leader).await.unwrap();
     let done = finished(recorder).await;
     p.cluster.start_part(&leader).unwrap();
@@ -63,7 +63,7 @@ async fn the_leader_and_a_follower_die_while_recording() {
     assert_eq!(row.state, "sealed");
     assert!(row.committed_events >= acknowledged.committed_events);
     assert_eq!(row.committed_events, done["events"].as_u64().unwrap());
-    let replay = replays(&p, "6").await;
+    let replay = replay_in_spans(&p, "6").await;
     assert_eq!(replay["verdict"], "match");
     assert_eq!(replay["digest"], done["digest"]);
     assert_eq!(replay["instructions"], done["instructions"]);
@@ -72,7 +72,7 @@ async fn the_leader_and_a_follower_die_while_recording() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_recorder_dies_and_the_durable_prefix_replays() {
+async fn committed_prefix_replays_after_recorder_is_killed() {
     let p = Processes::start(2, 800).await;
     let mut recorder = record(&p, &["--outbox-bytes", "1K"]);
     let acknowledged = p.committed(NAME, 60_000_000).await;
@@ -82,12 +82,12 @@ async fn the_recorder_dies_and_the_durable_prefix_replays() {
         until("the recording to be cut", async || p.row(NAME).await.filter(|row| row.state == "cut")).await;
     assert!(cut.committed_events >= acknowledged.committed_events && !cut.snapshots.is_empty());
     for spans in ["1", "3"] {
-        let replay = replays(&p, spans).await;
+        let replay = replay_in_spans(&p, spans).await;
         assert_eq!(replay["verdict"], "match", "{replay}");
         assert_eq!(replay["events"], cut.committed_events);
         assert_eq!(replay["instructions"], cut.committed_icount);
     }
-    // The outbox that was left behind comes too late: it is refused, and kept aside.
+    // The recording is already sealed, so the store rejects the dead recorder's outbox. The file is renamed and kept.
     let more = p.heddle(&["record", "builtin", "--name", "second", "-o", "json"]).await.expect(0);
     assert!(more.err.contains(".refused is kept"), "{}", more.err);
     assert_eq!(p.row(NAME).await.unwrap().committed_events, cut.committed_events);
@@ -95,15 +95,15 @@ async fn the_recorder_dies_and_the_durable_prefix_replays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_is_away_and_the_guest_pauses_rather_than_lose_an_event() {
+async fn guest_pauses_while_the_store_is_unavailable() {
     let mut p = Processes::start(1, 60_000).await;
-    // Room for one chunk: the guest has to pause as soon as the store is away.
+    // The outbox holds only one chunk, so the guest must pause as soon as the store is unavailable.
     let recorder = record(&p, &["--outbox-bytes", "1K"]);
     p.committed(NAME, 20_000_000).await;
     for replica in 1..=3 {
         p.cluster.kill(&format!("replica-{replica}")).await.unwrap();
     }
-    // Whatever the guest does meanwhile, its outbox stays within its bound and it does not end.
+    // While the store is down, the outbox fills up to its limit and the guest cannot finish.
     let outbox = until("the outbox to be full", async || {
         let entries = std::fs::read_dir(p.cluster.dir().join("outbox")).ok()?;
         entries.filter_map(|e| e.ok()).find(|e| e.metadata().is_ok_and(|m| m.len() > 500)).map(|e| e.path())
@@ -113,17 +113,18 @@ async fn the_store_is_away_and_the_guest_pauses_rather_than_lose_an_event() {
         p.cluster.start_part(&format!("replica-{replica}")).unwrap();
     }
     let done = finished(recorder).await;
-    assert!(!outbox.exists(), "an outbox is removed once all of it is committed and sealed");
-    let replay = replays(&p, "2").await;
+    assert!(!outbox.exists(), "the outbox must be removed after the recording is committed and sealed");
+    let replay = replay_in_spans(&p, "2").await;
     assert_eq!(replay["verdict"], "match");
     assert_eq!(replay["digest"], done["digest"]);
     p.cluster.stop().await;
 }
 
-/// Whether a node died in the middle of a span of this job, and the coordinator with it. The job ends all the same.
-async fn ends_without_its_node(p: &mut Processes, request: &v1::SubmitRequest) -> bool {
+/// Submits a job, kills one of its nodes and the coordinator, and checks that the job still ends with a match.
+/// Returns whether the node was killed in the middle of a span.
+async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitRequest) -> bool {
     let mut coordinator = p.client.coordinator.clone();
-    until("the job to be taken", async || coordinator.submit(request.clone()).await.ok()).await;
+    until("the job to be accepted", async || coordinator.submit(request.clone()).await.ok()).await;
     let job = async || {
         let request = v1::JobsRequest { id: request.id.clone(), ..Default::default() };
         let jobs = p.client.coordinator.clone().jobs(request).await.ok()?;
@@ -132,7 +133,7 @@ async fn ends_without_its_node(p: &mut Processes, request: &v1::SubmitRequest) -
     let leased = async || job().await?.tasks.into_iter().find(|task| task.state == "leased");
     let span = until("a span to be leased", leased).await;
     p.cluster.kill(&span.node).await.unwrap();
-    // It may have been done with the span by then. A dead node reports nothing more.
+    // The node may have finished the span before it was killed. If the task is unchanged, the node had not.
     let in_the_middle = job().await.unwrap().tasks[span.index as usize] == span;
     p.cluster.kill("coordinator").await.unwrap();
     p.cluster.start_part("coordinator").unwrap();
@@ -144,12 +145,12 @@ async fn ends_without_its_node(p: &mut Processes, request: &v1::SubmitRequest) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_coordinator_and_a_node_die_in_the_middle_of_a_job() {
+async fn job_survives_loss_of_coordinator_and_node() {
     let mut p = Processes::start(2, 800).await;
     let done = finished(record(&p, &[])).await;
     let row = p.row(NAME).await.unwrap();
     let id = Manifest::decode(&row.manifest).unwrap().id;
-    let request_of = |job: String| v1::SubmitRequest {
+    let replay_request = |job: String| v1::SubmitRequest {
         id: job,
         kind: "replay".into(),
         recording: id.to_vec().into(),
@@ -157,22 +158,22 @@ async fn the_coordinator_and_a_node_die_in_the_middle_of_a_job() {
         against: String::new(),
         ..Default::default()
     };
-    let mut tried = 0;
+    let mut attempts = 0;
     let request = loop {
-        tried += 1;
-        let request = request_of(format!("j{tried}"));
-        if ends_without_its_node(&mut p, &request).await {
+        attempts += 1;
+        let request = replay_request(format!("j{attempts}"));
+        if kill_node_and_coordinator(&mut p, &request).await {
             break request;
         }
-        assert!(tried < 5, "a node is killed in the middle of a span");
+        assert!(attempts < 5, "no attempt killed a node in the middle of a span");
     };
-    // The same submission again is the same job, with the same verdict.
+    // Submitting the same request again must not create another job or change the verdict.
     until("the coordinator to answer", async || {
         p.client.coordinator.clone().submit(request.clone()).await.ok()
     })
     .await;
     let jobs = p.heddle(&["get", "jobs", "-o", "json"]).await.expect(0).json();
-    assert_eq!(jobs.as_array().unwrap().len(), tried);
+    assert_eq!(jobs.as_array().unwrap().len(), attempts);
     assert_eq!(jobs[0]["outcome"], "match");
     assert!(done["instructions"].as_u64().unwrap() >= 200_000_000);
     p.cluster.stop().await;
