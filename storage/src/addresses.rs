@@ -1,33 +1,33 @@
-//! Where the replicas are, and which of them are members: as far as this one knows.
+//! Tracks the addresses and the membership of all replicas, as far as this replica knows them.
 
 use crate::schema::{MemberRow, Wish};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is known of the others. It changes while the replica runs.
+/// The table of replica addresses, which is updated while the replica runs.
 #[derive(Debug)]
 pub struct Addresses {
-    /// Those that this replica was started with.
+    /// The addresses from this replica's configuration.
     configured: BTreeMap<u64, String>,
     known: RwLock<Known>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// What replicas say of themselves: one may have moved.
-    told: BTreeMap<u64, String>,
-    /// Where each was reached last.
+    /// The address that each replica has announced for itself, which may be new if it has moved.
+    announced: BTreeMap<u64, String>,
+    /// The address at which each replica was last reached.
     reached: BTreeMap<u64, String>,
-    /// All addresses at which each may be, the likeliest first.
+    /// The candidate addresses of each replica, with the most likely one first.
     wanted: BTreeMap<u64, Vec<String>>,
-    /// Those that vote or learn in some group, if that is known.
+    /// The replicas that are voters or learners in any group, if that is known.
     members: Option<BTreeSet<u64>>,
-    /// Those that are out of every group, for good.
+    /// The replicas that have permanently left all groups.
     removed: BTreeSet<u64>,
 }
 
 impl Addresses {
-    /// Those that a replica was started with.
+    /// Creates a table from the configured addresses.
     pub fn new(configured: BTreeMap<u64, String>) -> Addresses {
         let addresses = Addresses { configured, known: RwLock::default() };
         addresses.update(&BTreeMap::new(), None);
@@ -42,65 +42,67 @@ impl Addresses {
         self.known.write()
     }
 
-    /// All replicas but removed ones, each at the address that is likeliest right.
+    /// Returns the most likely address of every replica that has not been removed.
     pub fn all(&self) -> BTreeMap<u64, String> {
         let known = self.read();
-        known.wanted.keys().filter_map(|id| Some((*id, known.now(*id)?))).collect()
+        known.wanted.keys().filter_map(|id| Some((*id, known.best_address(*id)?))).collect()
     }
 
-    /// One replica's.
+    /// Returns the most likely address of a replica.
     pub fn get(&self, id: u64) -> Option<String> {
-        self.read().now(id)
+        self.read().best_address(id)
     }
 
-    /// Those that this replica was started with.
+    /// Returns the addresses from this replica's configuration.
     pub fn configured(&self) -> &BTreeMap<u64, String> {
         &self.configured
     }
 
-    /// All addresses at which each may be.
+    /// Returns the candidate addresses of each replica, with the most likely one first.
     pub(crate) fn wanted(&self) -> BTreeMap<u64, Vec<String>> {
         self.read().wanted.clone()
     }
 
-    /// Whether it is out of every group, for good.
+    /// Returns whether a replica has permanently left all groups.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
         self.read().removed.contains(&id)
     }
 
-    /// Whether it is known to be in no group. A replica that has just come knows of nobody.
+    /// Returns whether a replica is known to be in no group. Returns false while the membership is unknown.
     pub(crate) fn is_stranger(&self, id: u64) -> bool {
         self.read().members.as_ref().is_some_and(|members| !members.contains(&id))
     }
 
-    /// A replica says where it is.
+    /// Records the address that a replica has announced for itself.
     pub(crate) fn tell(&self, id: u64, address: &str) {
-        if !address.is_empty() && self.read().told.get(&id).is_none_or(|told| told != address) {
-            self.write().told.insert(id, address.into());
+        if !address.is_empty() && self.read().announced.get(&id).is_none_or(|announced| announced != address)
+        {
+            self.write().announced.insert(id, address.into());
         }
     }
 
-    /// It was reached there.
+    /// Records that a replica was reached at `address`.
     pub(crate) fn reached(&self, id: u64, address: &str) {
         self.write().reached.insert(id, address.into());
     }
 
-    /// Follows the rows of shard 0, and who is in some group, if that is known. One that is to be removed is
-    /// needed until it is out of all.
+    /// Updates the table from the member rows of shard 0 and the actual members of the groups, if known. A
+    /// replica that is being removed keeps its address until it has left every group.
     pub fn update(&self, rows: &BTreeMap<u64, MemberRow>, members: Option<BTreeSet<u64>>) {
         let is_out = |id: &u64| members.as_ref().is_some_and(|members| !members.contains(id));
         let is_removed = |id: &u64| rows.get(id).is_some_and(|row| row.wish == Wish::Removed) && is_out(id);
         let mut known = self.write();
         let rows_of = rows.iter().map(|(id, row)| (id, &row.address));
         let mut wanted: BTreeMap<u64, Vec<String>> = BTreeMap::new();
-        // What an operator has said comes first: a replica may know itself by a name that others don't.
-        for (id, address) in self.configured.iter().chain(&known.told).chain(rows_of) {
+        // Configured addresses come first, because a replica may announce a name that its peers cannot
+        // resolve.
+        for (id, address) in self.configured.iter().chain(&known.announced).chain(rows_of) {
             if is_removed(id) || address.is_empty() {
                 continue;
             }
-            let of_one = wanted.entry(*id).or_default();
-            if !of_one.contains(address) {
-                of_one.push(address.clone());
+            let candidates = wanted.entry(*id).or_default();
+            if !candidates.contains(address) {
+                candidates.push(address.clone());
             }
         }
         known.wanted = wanted;
@@ -110,7 +112,7 @@ impl Addresses {
 }
 
 impl Known {
-    fn now(&self, id: u64) -> Option<String> {
+    fn best_address(&self, id: u64) -> Option<String> {
         let wanted = self.wanted.get(&id)?;
         let reached = self.reached.get(&id).filter(|reached| wanted.contains(reached));
         reached.or(wanted.first()).cloned()
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_moved_is_where_it_was_reached() {
+    fn moved_replica_is_dialed_at_its_new_address() {
         let text = |text: &str| text.to_string();
         let addresses = Addresses::new(BTreeMap::from([(1, text("a")), (2, text("b"))]));
         addresses.tell(2, "c");
@@ -130,10 +132,10 @@ mod tests {
         let (rows, members) = (BTreeMap::from([(2, row(Wish::Member))]), Some(BTreeSet::from([1, 2])));
         addresses.update(&rows, members.clone());
         assert_eq!(addresses.wanted()[&2], ["b", "c"]);
-        assert_eq!(addresses.get(2), Some(text("b")), "until it is known to be elsewhere");
+        assert_eq!(addresses.get(2), Some(text("b")), "the old address is used until the new one works");
         addresses.reached(2, "c");
         assert_eq!(addresses.all(), BTreeMap::from([(1, text("a")), (2, text("c"))]));
-        // One that is to be removed is needed until it is out of every group.
+        // A replica that is being removed keeps its address until it has left every group.
         let rows = BTreeMap::from([(2, row(Wish::Removed))]);
         for members in [members, None] {
             addresses.update(&rows, members);

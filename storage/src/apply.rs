@@ -1,8 +1,9 @@
-//! Applying a committed command: pure decisions over rows.
+//! Applies committed commands to the catalog.
 //!
-//! Epoch, contiguity and duplicates are judged here and nowhere else, epoch first.
-//! Every replica decides alike: nothing local enters but where bytes lie. A command that
-//! is refused has changed nothing.
+//! This is the only place that checks a writer's epoch, the contiguity of chunks, and duplicates. The epoch
+//! is checked first. Every replica reaches the same outcome, because the only replica-specific input is the
+//! entry's location in the journal. A refused command changes nothing, except that `AppendMany` keeps the
+//! chunks before the refused one.
 
 use crate::catalog::Txn;
 use crate::command::{Command, Proposal};
@@ -16,66 +17,66 @@ use bytes::Bytes;
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::{ChunkHeader, Hash, RecordingId, SnapshotPlace};
 
-/// Longest token of a writer, and longest address of a replica: a row's value must hold them.
+/// The maximum length of a writer's token, in bytes. The token must fit in a row's value.
 pub const TOKEN_BYTES_MAX: usize = 64;
-/// See [`TOKEN_BYTES_MAX`].
+/// The maximum length of a replica's address, in bytes. The address must fit in a row's value.
 pub const ADDRESS_BYTES_MAX: usize = 1024;
 
-/// What an applied command came to.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Opened: the epoch, and where to go on.
+    /// The recording is open, and the writer can continue at the given position.
     Opened {
         /// The writer's epoch.
         epoch: u64,
-        /// The committed watermark.
+        /// The number of events that are already committed.
         events: u64,
-        /// The last chunk.
+        /// The id of the last committed chunk.
         last_chunk: Hash,
     },
-    /// Appended, sealed: the committed watermark.
+    /// Chunks were appended, or the recording was sealed.
     Committed {
-        /// Events committed.
+        /// The number of events that are now committed.
         events: u64,
     },
-    /// A coordinator's epoch.
+    /// The epoch of the coordinator that has just taken over.
     Epoch(u64),
-    /// Which of the blocks are not there.
+    /// For each requested block or pack, whether it is missing from the store.
     Wanted(Vec<bool>),
-    /// The shard of a recording.
+    /// The shard that the recording is assigned to.
     Placed(u32),
-    /// Done.
+    /// The command succeeded and has no result.
     Done,
-    /// Refused.
+    /// The command was refused.
     Refused(Refusal),
 }
 
-/// Why a command changed nothing. Each is another thing to do for the caller.
+/// The reason why a command was refused. Each variant requires a different response from the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// A newer writer or coordinator has taken over: stop.
+    /// A newer writer or coordinator has taken over, so the caller must stop.
     Fenced {
         /// The newest epoch.
         epoch: u64,
     },
-    /// Other bytes are committed there: stop, something is wrong.
+    /// The command contradicts committed data, so retrying will not help.
     Conflict(String),
-    /// Chunks are missing before this one: send from the watermark on.
+    /// Earlier chunks are missing, so the caller must resend from the committed position.
     Gap {
-        /// The committed watermark.
+        /// The number of events that are committed.
         events: u64,
     },
     /// The recording has ended.
     Sealed,
-    /// No such recording.
+    /// The recording does not exist.
     NotFound,
-    /// Its deletion is going on: try again.
+    /// The command raced with the deletion of a recording, so the caller should retry.
     BeingDeleted,
-    /// The request itself is bad.
+    /// The command is malformed or not allowed.
     Invalid(String),
 }
 
-/// Faults that tests plant to see that they are found. None in a shipped store.
+/// A bug that the simulator injects to verify that its checkers detect it. Production code uses `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Planted {
@@ -89,21 +90,21 @@ pub enum Planted {
     DamageTakenForTail,
 }
 
-/// A command with what is needed to apply it.
+/// The context in which one command of a committed entry is applied.
 pub struct Entry<'a, 'b> {
-    /// The group.
+    /// The Raft group that committed the entry.
     pub group: u32,
     /// The entry's index.
     pub index: u64,
-    /// The command's bulk.
+    /// The command's bulk data.
     pub bulk: Bytes,
-    /// Where the entry lies.
+    /// The location of the entry's data in the journal.
     pub entry_at: Location,
-    /// Where in it the bulk begins.
+    /// The offset of the bulk data within the entry's data.
     pub bulk_from: usize,
-    /// The rows.
+    /// The catalog transaction that receives the changes.
     pub rows: &'a mut Txn<'b>,
-    /// For tests.
+    /// The bug to inject, which only the simulator sets.
     pub planted: Planted,
 }
 
@@ -112,11 +113,11 @@ pub(crate) fn refused(refusal: Refusal) -> Result<Outcome, Error> {
 }
 
 impl Entry<'_, '_> {
-    /// Applies it. An error is this replica's own trouble and stops it.
+    /// Applies the command. An error is a local failure, and must stop the replica.
     pub fn apply(mut self, proposal: Proposal) -> Result<Outcome, Error> {
         let level = proposal.command.level();
         if level > 0 && self.rows.get::<u32>(&Key::level(self.group))?.unwrap_or(0) < level {
-            return refused(Refusal::Invalid(format!("not all members of the group read level {level} yet")));
+            return refused(Refusal::Invalid(format!("the shard has not reached feature level {level} yet")));
         }
         match proposal.command {
             Command::Open { recording, token, fence } => self.open(recording, token, fence),
@@ -179,20 +180,20 @@ impl Entry<'_, '_> {
         }
     }
 
-    /// Where a part of the bulk lies.
+    /// Returns the journal location of a range of the bulk data, or `None` if the range is out of bounds.
     pub(crate) fn part(&self, from: usize, bytes: usize) -> Option<Location> {
         let part = self.bulk.get(from..from.checked_add(bytes)?)?;
         Some(self.entry_at.part(self.bulk_from + from, part))
     }
 
-    /// Where the whole bulk lies.
+    /// Returns the journal location of the entire bulk data.
     pub(crate) fn whole(&self) -> Location {
         self.entry_at.part(self.bulk_from, &self.bulk)
     }
 
     fn open(&mut self, id: RecordingId, token: Vec<u8>, fence: bool) -> Result<Outcome, Error> {
         if token.len() > TOKEN_BYTES_MAX {
-            return refused(Refusal::Invalid("the token is too long".into()));
+            return refused(Refusal::Invalid("the writer's token is too long".into()));
         }
         let opened = |row: &RecordingRow| Outcome::Opened {
             epoch: row.epoch,
@@ -204,7 +205,7 @@ impl Entry<'_, '_> {
             Some(row) if row.state == RecordingState::Deleted => {
                 return refused(if fence { Refusal::NotFound } else { Refusal::BeingDeleted });
             }
-            // A retry gets the same answer, even after the end.
+            // A retry gets the same answer, even after the recording has ended.
             Some(row) if row.token == token => return Ok(opened(&row)),
             Some(row) if row.state != RecordingState::Recording => return refused(Refusal::Sealed),
             Some(row) if !fence => return refused(Refusal::Fenced { epoch: row.epoch }),
@@ -228,7 +229,7 @@ impl Entry<'_, '_> {
         Ok(opened(&row))
     }
 
-    /// The row, if `epoch` may write to it.
+    /// Returns the recording's row, or a refusal if the recording does not exist or `epoch` is not current.
     pub(crate) fn writable(
         &self,
         id: RecordingId,
@@ -241,16 +242,16 @@ impl Entry<'_, '_> {
         Ok(if row.epoch == epoch { Ok(row) } else { Err(Refusal::Fenced { epoch: row.epoch }) })
     }
 
-    /// The bulk as a chunk of this recording: its header and id.
+    /// Parses the bulk data as a chunk of recording `id`, and returns the chunk's header and id.
     pub(crate) fn chunk_of(&self, id: RecordingId) -> Result<(ChunkHeader, Hash), Refusal> {
         let header = ChunkHeader::decode(&self.bulk).map_err(|error| Refusal::Invalid(error.to_string()))?;
         if header.recording != id {
-            return Err(Refusal::Invalid("the chunk is of another recording".into()));
+            return Err(Refusal::Invalid("the chunk belongs to another recording".into()));
         }
         Ok((header, Hash::of(&self.bulk[..HEADER_BYTES])))
     }
 
-    /// Adds a chunk behind the last of a chain, to pages of this kind.
+    /// Appends the chunk in the bulk data to `chain`, and adds its row to the pages of the given kind.
     pub(crate) fn push_chunk(
         &mut self,
         kind: u8,
@@ -291,7 +292,7 @@ impl Entry<'_, '_> {
         Ok(outcome)
     }
 
-    /// The row is read and written once for all.
+    /// Appends several chunks, reading and writing the recording's row only once.
     fn append_many(&mut self, id: RecordingId, epoch: u64, lengths: &[u32]) -> Result<Outcome, Error> {
         let mut row = match self.writable(id, epoch)? {
             Ok(row) => row,
@@ -299,7 +300,7 @@ impl Entry<'_, '_> {
         };
         let (all, all_from) = (self.bulk.clone(), self.bulk_from);
         if lengths.iter().map(|length| *length as usize).sum::<usize>() != all.len() {
-            return refused(Refusal::Invalid("the chunks' lengths are not the bulk's".into()));
+            return refused(Refusal::Invalid("the chunk lengths do not match the data size".into()));
         }
         let mut outcome = Outcome::Committed { events: row.chain.events };
         let mut from = 0;
@@ -325,8 +326,8 @@ impl Entry<'_, '_> {
             let from = Key::page(self.group, b'c', id, 0);
             let page = self.rows.last(&from, &Key::page(self.group, b'c', id, header.first_event))?;
             let page = page.map(|(_, page)| page).unwrap_or_default();
-            let there = chunks_of(&page).find(|chunk| chunk.first_event == header.first_event);
-            return Ok(match there {
+            let existing = chunks_of(&page).find(|chunk| chunk.first_event == header.first_event);
+            return Ok(match existing {
                 Some(chunk) if chunk.id == chunk_id => Outcome::Committed { events: row.chain.events },
                 _ => Outcome::Refused(Refusal::Conflict(format!(
                     "another chunk is committed at event {}",
@@ -341,8 +342,8 @@ impl Entry<'_, '_> {
             return refused(Refusal::Gap { events: row.chain.events });
         }
         if !row.chain.is_followed_by(&header) {
-            let what = "the chunk does not follow the last one committed".into();
-            return refused(Refusal::Conflict(what));
+            let message = "the chunk does not follow the last committed chunk".into();
+            return refused(Refusal::Conflict(message));
         }
         self.push_chunk(b'c', id, &mut row.chain, &header, chunk_id)?;
         Ok(Outcome::Committed { events: row.chain.events })
@@ -364,8 +365,8 @@ impl Entry<'_, '_> {
             return refused(Refusal::Gap { events: row.chain.events });
         }
         if events != row.chain.events || (last != row.chain.last_chunk && last != row.rewritten_from) {
-            let what = format!("{} events are committed, not {events}", row.chain.events);
-            return refused(Refusal::Conflict(what));
+            let message = format!("{} events are committed, not {events}", row.chain.events);
+            return refused(Refusal::Conflict(message));
         }
         if row.state == RecordingState::Recording {
             row.state = if cut { RecordingState::Cut } else { RecordingState::Sealed };
@@ -374,8 +375,8 @@ impl Entry<'_, '_> {
         Ok(Outcome::Committed { events })
     }
 
-    /// The root is in another shard: the service has seen that it is stored and owned, and
-    /// what a recording owns stays until the recording is deleted, which is judged here.
+    /// Adds a snapshot row. The root block may be in another shard, so the service has already checked that
+    /// the recording owns it. That remains true until the recording is deleted, which is checked here.
     fn add_snapshot(&mut self, id: RecordingId, epoch: u64, row: SnapshotPlace) -> Result<Outcome, Error> {
         if let Err(refusal) = self.writable(id, epoch)? {
             return refused(refusal);
@@ -390,8 +391,8 @@ impl Entry<'_, '_> {
             return refused(Refusal::NotFound);
         };
         if row.state == RecordingState::Recording {
-            let what = "it is being recorded; end the recording first".into();
-            return refused(Refusal::Conflict(what));
+            let message = "the recording is still in progress; end it first".into();
+            return refused(Refusal::Conflict(message));
         }
         if row.state == RecordingState::Deleted {
             return Ok(Outcome::Done);
@@ -415,7 +416,7 @@ impl Entry<'_, '_> {
             None => refused(Refusal::NotFound),
             Some(row) if row.state == RecordingState::Deleted => refused(Refusal::NotFound),
             Some(row) if row.state == RecordingState::Recording => {
-                refused(Refusal::Conflict("it is being recorded; end the recording first".into()))
+                refused(Refusal::Conflict("the recording is still in progress; end it first".into()))
             }
             Some(mut row) => {
                 self.rows.release(row.manifest);
@@ -431,7 +432,7 @@ impl Entry<'_, '_> {
         let key = Key::recording(self.group, id);
         match self.rows.get::<RecordingRow>(&key)? {
             Some(row) if row.state != RecordingState::Deleted => {
-                return refused(Refusal::Conflict("it is not deleted".into()));
+                return refused(Refusal::Conflict("the recording is not deleted".into()));
             }
             Some(_) => self.rows.remove(key.0),
             None => {}
@@ -442,7 +443,7 @@ impl Entry<'_, '_> {
     fn abandon(&mut self, id: RecordingId) -> Result<Outcome, Error> {
         let key = Key::recording(self.group, id);
         if self.rows.has(&key)? {
-            return refused(Refusal::Conflict("it was opened".into()));
+            return refused(Refusal::Conflict("cannot abandon a recording that was opened".into()));
         }
         let row = RecordingRow {
             state: RecordingState::Deleted,
@@ -469,24 +470,24 @@ impl Entry<'_, '_> {
         }
         let total: usize = puts.iter().map(|(_, bytes)| *bytes as usize).sum();
         if total != self.bulk.len() {
-            return refused(Refusal::Invalid("the rows' lengths are not the bulk's".into()));
+            return refused(Refusal::Invalid("the value lengths do not match the data size".into()));
         }
         let mut from = 0;
         for (key, bytes) in puts {
             let key = Key::meta(&key);
             let Some(at) = self.part(from, bytes as usize) else { continue };
-            self.drop_if_there(&key)?;
+            self.drop_if_present(&key)?;
             self.rows.put(&key, &at);
             self.rows.refer(at);
             from += bytes as usize;
         }
         for key in deletes {
-            self.drop_if_there(&Key::meta(&key))?;
+            self.drop_if_present(&Key::meta(&key))?;
         }
         Ok(Outcome::Done)
     }
 
-    fn drop_if_there(&mut self, key: &Key) -> Result<(), Error> {
+    fn drop_if_present(&mut self, key: &Key) -> Result<(), Error> {
         match self.rows.get_raw(&key.0)? {
             Some(value) => self.rows.drop_row(key.0.clone(), &value),
             None => Ok(()),
@@ -495,14 +496,14 @@ impl Entry<'_, '_> {
 
     fn member(&mut self, id: u64, address: String, wish: Wish) -> Result<Outcome, Error> {
         if address.len() > ADDRESS_BYTES_MAX {
-            return refused(Refusal::Invalid("the address is too long".into()));
+            return refused(Refusal::Invalid("the replica's address is too long".into()));
         }
         let key = Key::member(id);
         let known = self.rows.get::<MemberRow>(&key)?;
         let is_gone = known.as_ref().is_some_and(|row| row.wish == Wish::Removed);
         if is_gone && wish != Wish::Removed {
-            let what = format!("replica {id} was removed; a new one takes a new id");
-            return refused(Refusal::Invalid(what));
+            let message = format!("replica {id} was removed; a new replica needs a new id");
+            return refused(Refusal::Invalid(message));
         }
         let address = match known {
             Some(row) if address.is_empty() => row.address,

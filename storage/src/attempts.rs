@@ -1,9 +1,10 @@
-//! Refuses attempts of a write that their client has abandoned.
+//! Rejects write attempts that the client has already abandoned.
 //!
-//! A client raises its *generation* when it gives up on an attempt, and a leader refuses generations below the
-//! highest that it has seen from that client. This memory is not replicated. Instead, each attempt names the
-//! *leadership stamp* of the replica that it was sent to, which changes with every Raft term and whenever the
-//! replica forgets generations. An attempt is therefore proposed in the term that it was sent for, or never:
+//! A client increments its *generation* when it gives up on an attempt, and a leader rejects generations
+//! below the highest that it has seen from that client. These generations are not replicated. Instead, each
+//! attempt carries the *leadership stamp* of the replica that it was sent to, which changes with every Raft
+//! term and whenever the replica forgets generations. An attempt is therefore proposed either in the term
+//! that it was sent for, or never:
 //!
 //! - If the retry is committed in that same term, the same leader has seen its generation.
 //! - If the retry is committed in a later term, the log orders the attempt before it.
@@ -14,13 +15,14 @@ use heddle_store::wire::Attempt;
 use std::collections::BTreeMap;
 use tonic::Request;
 
-/// The most clients whose generation a replica remembers. Beyond that it forgets all and changes its stamp.
+/// The maximum number of clients whose generation a replica remembers. At the limit, the replica forgets all
+/// of them and changes its stamp.
 const CLIENTS_MAX: usize = 16 << 10;
 
 /// The highest generation of each client that has abandoned an attempt.
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    /// Differs between runs of the replica, and changes when `generations` is cleared.
+    /// A value that differs between runs of the replica, and changes when `generations` is cleared.
     salt: u64,
     generations: BTreeMap<u64, u64>,
 }

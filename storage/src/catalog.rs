@@ -1,9 +1,8 @@
-//! The catalog: rows that say where things lie in the journal, and a layer in memory
-//! for those that are not written yet.
+//! The catalog: an index of the data in the journal, with an in-memory overlay of unwritten changes.
 //!
-//! Never the truth: it can be deleted and is rebuilt from the journal. Applying writes to
-//! memory alone; the rows of many entries, with the applied indexes they follow, go to
-//! disk in one batch, off the path of acknowledgements.
+//! The journal is the source of truth, so the catalog can be deleted and rebuilt at any time. Applying an
+//! entry changes only the overlay. The changes of many entries are later written to disk in one batch,
+//! together with their applied indexes, so that acknowledgements never wait for the catalog.
 
 use crate::error::Error;
 use crate::journal::{Location, object_of};
@@ -20,22 +19,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Rows that are read from disk at a time.
-const STEP: usize = 512;
+/// The number of rows that a scan reads from disk at a time.
+const SCAN_ROWS: usize = 512;
 
-/// Rows by key; `None` is a removed one.
+/// Changed rows by key. A value of `None` means that the row was removed.
 pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 #[derive(Debug, Default)]
 struct Overlay {
     active: Changes,
-    /// On its way to disk.
+    /// The changes that are currently being written to disk.
     frozen: Option<Arc<Changes>>,
-    /// About so many bytes are in `active`.
+    /// The approximate size of `active`, in bytes.
     bytes: usize,
-    /// Bytes that rows point at, by segment.
+    /// The number of bytes that rows point at, by segment.
     live: BTreeMap<u64, u64>,
-    /// Recordings whose rows have changed, by shard, since somebody looked.
+    /// The shard and id of each recording whose row changed since `take_changed_recordings` was last called.
     recordings: BTreeSet<(u32, RecordingId)>,
 }
 
@@ -53,7 +52,7 @@ impl Overlay {
     }
 }
 
-/// The rows. Clones share them.
+/// A shared handle to a replica's catalog.
 #[derive(Clone, Debug)]
 pub struct Catalog {
     rows: Arc<dyn Rows>,
@@ -62,12 +61,12 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// A catalog over stored rows.
+    /// Creates a catalog on top of a key-value store.
     pub fn new(rows: Arc<dyn Rows>) -> Catalog {
         Catalog { rows, overlay: Arc::default(), changed: Arc::default() }
     }
 
-    /// The rows on disk.
+    /// Returns the underlying key-value store, which lacks the changes in the overlay.
     pub fn rows(&self) -> &Arc<dyn Rows> {
         &self.rows
     }
@@ -76,34 +75,34 @@ impl Catalog {
         self.overlay.read()
     }
 
-    /// Begins changes. Readers wait until it is dropped.
+    /// Starts a transaction. Readers are blocked until the transaction is dropped.
     pub fn begin(&self) -> Txn<'_> {
         Txn { rows: &self.rows, overlay: self.overlay.write() }
     }
 
-    /// A row.
+    /// Returns the decoded value of a row.
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, Error> {
         let value = get_in(&*self.rows, &self.read(), &key.0)?;
         let row = value.map(|value| decode(&key.0, &value)).transpose();
         row.inspect_err(|error| self.rows.give_up(error))
     }
 
-    /// A value, as bytes.
+    /// Returns the encoded value of a row.
     pub fn raw(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         get_in(&*self.rows, &self.read(), key)
     }
 
-    /// Wakes who waits for rows to change.
+    /// Returns the notification that is signalled after entries have been applied.
     pub fn changed(&self) -> &Notify {
         &self.changed
     }
 
-    /// The rows from `from` to `to`, both included, at most about `limit`, and where to go on.
+    /// Returns about `limit` rows with keys in `from..=to`, and the key to continue at if more may follow.
     pub fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<(Vec<Row>, Option<Vec<u8>>), Error> {
         range_in(&*self.rows, &self.read(), from, to, limit)
     }
 
-    /// Gives every row of a span to `visit`; those that change meanwhile as they are then.
+    /// Calls `visit` for every row in an inclusive key range. The scan can observe concurrent changes.
     pub fn visit(
         &self,
         (from, to): (Vec<u8>, Vec<u8>),
@@ -111,16 +110,16 @@ impl Catalog {
     ) -> Result<(), Error> {
         let mut next = Some(from);
         while let Some(from) = next {
-            let (rows, then) = self.range(&from, &to, STEP)?;
+            let (rows, resume_at) = self.range(&from, &to, SCAN_ROWS)?;
             for (key, value) in &rows {
                 visit(key, value)?;
             }
-            next = then;
+            next = resume_at;
         }
         Ok(())
     }
 
-    /// Gives the rows of some kinds to `visit`, of all groups. Rows of other kinds stay on disk.
+    /// Calls `visit` for the rows of the given kinds in all groups, without reading rows of other kinds.
     pub fn visit_kinds(
         &self,
         kinds: &[u8],
@@ -133,12 +132,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// How far a group is.
+    /// Returns a group's applied index and membership.
     pub fn group(&self, group: u32) -> Result<GroupRow, Error> {
         Ok(self.get(&Key::group(group))?.unwrap_or_default())
     }
 
-    /// All recordings of a group.
+    /// Returns all recordings of a group.
     pub fn recordings(&self, group: u32) -> Result<Vec<(RecordingId, RecordingRow)>, Error> {
         let mut rows = vec![];
         self.visit(Key::span_of(group, b'r', &[]), |key, value| {
@@ -148,12 +147,12 @@ impl Catalog {
         Ok(rows)
     }
 
-    /// The recordings whose rows have changed since the last call, each with its shard.
+    /// Returns the shard and id of each recording whose row has changed since the last call.
     pub fn take_changed_recordings(&self) -> BTreeSet<(u32, RecordingId)> {
         std::mem::take(&mut self.begin().overlay.recordings)
     }
 
-    /// A recording's snapshots, by icount.
+    /// Returns a recording's snapshots, ordered by icount.
     pub fn snapshots(&self, group: u32, id: RecordingId) -> Result<Vec<SnapshotPlace>, Error> {
         let mut rows = vec![];
         self.visit(Key::span_of(group, b's', &id.0), |key, value| {
@@ -163,8 +162,8 @@ impl Catalog {
         Ok(rows)
     }
 
-    /// The chunks of the page that holds `event`, from that event on, and the page's key;
-    /// none behind the end.
+    /// Returns the key of the page that contains `event`, and that page's chunks from `event` onward. Returns
+    /// no chunks if `event` is past the end of the recording.
     pub fn chunks_at(
         &self,
         group: u32,
@@ -178,9 +177,9 @@ impl Catalog {
         Ok((key, chunks))
     }
 
-    /// The first event of the chunk that holds the last event at or before an icount.
+    /// Returns the first event of the earliest chunk that reaches `icount`, or the event count if none does.
     pub fn event_at(&self, group: u32, id: RecordingId, icount: u64) -> Result<u64, Error> {
-        // Pages are ordered by icount as by event: halve the events until one chunk is left.
+        // Chunks are ordered by icount as well as by event, so a binary search over events finds the chunk.
         let row: Option<RecordingRow> = self.get(&Key::recording(group, id))?;
         let (mut low, mut high) = (0, row.map_or(0, |row| row.chain.events));
         while low < high {
@@ -192,7 +191,7 @@ impl Catalog {
             } else if chunk.first_icount > icount && chunk.first_event > low {
                 high = chunk.first_event;
             } else if chunk.first_event > low {
-                // It has the icount; an earlier one may have it, too.
+                // This chunk contains the icount, but an earlier chunk may contain it too.
                 high = chunk.first_event;
             } else {
                 return Ok(chunk.first_event);
@@ -201,7 +200,7 @@ impl Catalog {
         Ok(low)
     }
 
-    /// The coordinator's rows whose keys begin with `prefix`.
+    /// Returns the key and location of each metadata value whose key starts with `prefix`.
     pub fn meta(&self, prefix: &str) -> Result<Vec<(String, Location)>, Error> {
         let mut rows = vec![];
         self.visit(Key::meta(prefix).span(), |key, value| {
@@ -212,7 +211,7 @@ impl Catalog {
         Ok(rows)
     }
 
-    /// All replicas that the cluster knows of, removed ones included.
+    /// Returns all replicas that the cluster knows of, including removed ones.
     pub fn members(&self) -> Result<BTreeMap<u64, MemberRow>, Error> {
         let mut rows = BTreeMap::new();
         self.visit(Key::span_of(0, b'n', &[]), |key, value| {
@@ -223,17 +222,17 @@ impl Catalog {
         Ok(rows)
     }
 
-    /// Whether somebody refers to a block.
+    /// Returns whether `owner` references the block or pack `hash`.
     pub fn owns(&self, group: u32, hash: Hash, owner: RecordingId) -> Result<bool, Error> {
         Ok(self.owned(group, hash, owner)?.is_some())
     }
 
-    /// Whether this names a pack.
+    /// Returns whether `hash` identifies a pack.
     pub fn is_pack(&self, group: u32, hash: Hash) -> Result<bool, Error> {
         Ok(get_in(&*self.rows, &self.read(), &Key::hints_of(group, hash).0)?.is_some())
     }
 
-    /// A block's row, if somebody refers to it.
+    /// Returns the row of a block or pack, but only if `owner` references it.
     pub fn owned(&self, group: u32, hash: Hash, owner: RecordingId) -> Result<Option<BlockRow>, Error> {
         let Some(row) = self.get::<BlockRow>(&Key::block(group, hash))? else { return Ok(None) };
         let refers = row.owner == owner
@@ -242,12 +241,12 @@ impl Catalog {
         Ok(refers.then_some(row))
     }
 
-    /// The level that all members of a group read.
+    /// Returns a group's feature level.
     pub fn level(&self, group: u32) -> Result<u32, Error> {
         Ok(self.get(&Key::level(group))?.unwrap_or(0))
     }
 
-    /// The packs of a group that a recording refers to.
+    /// Returns the packs in a group that `owner` references.
     pub fn packs_of(&self, group: u32, owner: RecordingId) -> Result<Vec<Hash>, Error> {
         let mut packs = vec![];
         self.visit(Key::span_of(group, OWNED_PACKS, &owner.0), |_, page| {
@@ -257,25 +256,25 @@ impl Catalog {
         Ok(packs)
     }
 
-    /// The pack of a group that is found by a hint.
+    /// Returns the pack in a group that `hint` points at.
     pub fn hinted(&self, group: u32, hint: Hint) -> Result<Option<Hash>, Error> {
         let name = self.raw(&Key::hint(group, hint).0)?;
         Ok(name.and_then(|name| Hash::from_slice(&name).ok()))
     }
 
-    /// Bytes that rows point at, by segment.
+    /// Returns the number of bytes that rows point at in each journal segment.
     pub fn live(&self) -> BTreeMap<u64, u64> {
         let live = &self.read().live;
         live.iter().filter(|(segment, _)| object_of(**segment).is_none()).map(|(at, n)| (*at, *n)).collect()
     }
 
-    /// The objects of the archive that rows point at.
+    /// Returns the archive objects that rows point at.
     pub fn live_objects(&self) -> BTreeSet<u64> {
         let live = &self.read().live;
         live.iter().filter(|(_, bytes)| **bytes > 0).filter_map(|(segment, _)| object_of(*segment)).collect()
     }
 
-    /// Counts the live bytes of all rows anew.
+    /// Recomputes the live bytes of each segment by scanning the rows.
     pub fn count_live(&self) -> Result<(), Error> {
         let mut live: BTreeMap<u64, u64> = BTreeMap::new();
         self.visit_kinds(&PLACING, |key, value| {
@@ -288,13 +287,15 @@ impl Catalog {
         Ok(())
     }
 
-    /// Rows and bytes that wait in memory.
+    /// Returns the number of changed rows that are waiting to be written, and their approximate size in
+    /// bytes.
     pub fn waiting(&self) -> (usize, usize) {
         let overlay = self.read();
         (overlay.active.len(), overlay.bytes)
     }
 
-    /// Takes what waits in memory, to be written; `None` if the last is not written yet.
+    /// Freezes the pending changes and returns them for writing. Returns `None` if the previously frozen
+    /// changes are still being written.
     pub fn freeze(&self) -> Option<Arc<Changes>> {
         let mut overlay = self.overlay.write();
         if overlay.frozen.is_some() {
@@ -306,7 +307,7 @@ impl Catalog {
         Some(frozen)
     }
 
-    /// What was frozen is on disk.
+    /// Drops the frozen changes from the overlay. Call this once they have been written.
     pub fn thaw(&self) {
         self.overlay.write().frozen = None;
     }
@@ -327,15 +328,15 @@ fn range_in(
     limit: usize,
 ) -> Result<(Vec<Row>, Option<Vec<u8>>), Error> {
     let stored = rows.range(from, to, limit)?;
-    let is_cut = stored.len() == limit;
-    let end = if is_cut { stored.last().map_or(to, |(key, _)| &key[..]).to_vec() } else { to.to_vec() };
+    let is_truncated = stored.len() == limit;
+    let end = if is_truncated { stored.last().map_or(to, |(key, _)| &key[..]).to_vec() } else { to.to_vec() };
     let mut merged: Changes = stored.into_iter().map(|(key, value)| (key, Some(value))).collect();
     let layers = overlay.frozen.iter().map(|frozen| &**frozen).chain([&overlay.active]);
     for layer in layers {
         let changed = layer.range(from.to_vec()..=end.clone());
         merged.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
     }
-    let next = is_cut.then(|| [&end[..], &[0]].concat());
+    let next = is_truncated.resume_at(|| [&end[..], &[0]].concat());
     Ok((merged.into_iter().filter_map(|(key, value)| Some((key, value?))).collect(), next))
 }
 
@@ -355,7 +356,7 @@ fn last_in(rows: &dyn Rows, overlay: &Overlay, from: &[u8], to: &[u8]) -> Result
         }
         match newest {
             Some((key, _)) if is_removed => {
-                // The key before this one: nothing lies between.
+                // This row was removed, so continue the search from the preceding key.
                 to = key;
                 match to.pop() {
                     Some(0) | None => {}
@@ -373,34 +374,34 @@ fn last_in(rows: &dyn Rows, overlay: &Overlay, from: &[u8], to: &[u8]) -> Result
     }
 }
 
-/// Changes to the rows, seen at once by whoever reads after it.
+/// A transaction on the catalog. Its changes become visible together when it is dropped.
 pub struct Txn<'a> {
     rows: &'a Arc<dyn Rows>,
     overlay: RwLockWriteGuard<'a, Overlay>,
 }
 
 impl Txn<'_> {
-    /// A value, as bytes.
+    /// Returns the encoded value of a row.
     pub fn get_raw(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         get_in(&**self.rows, &self.overlay, key)
     }
 
-    /// A row.
+    /// Returns the decoded value of a row.
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, Error> {
         self.get_raw(&key.0)?.map(|value| decode(&key.0, &value)).transpose()
     }
 
-    /// Whether there is such a row.
+    /// Returns whether a row exists.
     pub fn has(&self, key: &Key) -> Result<bool, Error> {
         Ok(self.get_raw(&key.0)?.is_some())
     }
 
-    /// Puts a row.
+    /// Encodes `value` and inserts or replaces the row.
     pub fn put<T: Serialize>(&mut self, key: &Key, value: &T) {
         self.put_raw(key.0.clone(), encode(value));
     }
 
-    /// Puts a row.
+    /// Inserts or replaces a row whose value is already encoded.
     pub fn put_raw(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.overlay.put(key, Some(value));
     }
@@ -410,72 +411,72 @@ impl Txn<'_> {
         self.overlay.put(key, None);
     }
 
-    /// Appends to the bytes of a row, which it makes if there is none.
-    pub fn extend(&mut self, key: &Key, with: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
+    /// Lets `append` add bytes to a row's value. Creates the row if it does not exist.
+    pub fn extend(&mut self, key: &Key, append: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
         if !matches!(self.overlay.active.get(&key.0), Some(Some(_))) {
             let value = self.get_raw(&key.0)?.unwrap_or_default();
             self.put_raw(key.0.clone(), value);
         }
         if let Some(Some(value)) = self.overlay.active.get_mut(&key.0) {
             let before = value.len();
-            with(value);
+            append(value);
             let grown = value.len() - before;
             self.overlay.bytes += grown;
         }
         Ok(())
     }
 
-    /// What `look` says of a value, which is not copied if it is in memory.
-    pub fn look<T>(&self, key: &Key, look: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, Error> {
+    /// Calls `inspect` on a row's value and returns the result. This avoids copying a value in the overlay.
+    pub fn look<T>(&self, key: &Key, inspect: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, Error> {
         Ok(match self.overlay.get(&key.0) {
-            Some(value) => value.as_deref().map(look),
-            None => self.rows.get(&key.0)?.as_deref().map(look),
+            Some(value) => value.as_deref().map(inspect),
+            None => self.rows.get(&key.0)?.as_deref().map(inspect),
         })
     }
 
-    /// The first row of a span.
+    /// Returns the first row in an inclusive key range.
     pub fn first(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Option<Row>, Error> {
         let mut next = Some(from);
         while let Some(from) = next {
-            let (rows, then) = range_in(&**self.rows, &self.overlay, &from, &to, 1)?;
+            let (rows, resume_at) = range_in(&**self.rows, &self.overlay, &from, &to, 1)?;
             if let Some(first) = rows.into_iter().next() {
                 return Ok(Some(first));
             }
-            next = then;
+            next = resume_at;
         }
         Ok(None)
     }
 
-    /// All rows of a span.
+    /// Returns all rows in an inclusive key range.
     pub fn scan(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Vec<Row>, Error> {
         let mut found = vec![];
         let mut next = Some(from);
         while let Some(from) = next {
-            let (rows, then) = range_in(&**self.rows, &self.overlay, &from, &to, STEP)?;
+            let (rows, resume_at) = range_in(&**self.rows, &self.overlay, &from, &to, SCAN_ROWS)?;
             found.extend(rows);
-            next = then;
+            next = resume_at;
         }
         Ok(found)
     }
 
-    /// The last row of a span.
+    /// Returns the last row with a key in `from..=to`.
     pub fn last(&self, from: &Key, to: &Key) -> Result<Option<Row>, Error> {
         last_in(&**self.rows, &self.overlay, &from.0, &to.0)
     }
 
-    /// A row now points at these bytes.
+    /// Counts the bytes at `at` as live, because a row now points at them.
     pub fn refer(&mut self, at: Location) {
         *self.overlay.live.entry(at.segment).or_default() += u64::from(at.bytes);
     }
 
-    /// A row points at these bytes no longer.
+    /// Stops counting the bytes at `at` as live, because a row no longer points at them.
     pub fn release(&mut self, at: Location) {
         if let Some(live) = self.overlay.live.get_mut(&at.segment) {
             *live = live.saturating_sub(u64::from(at.bytes));
         }
     }
 
-    /// Removes a row, and lets go what it points at.
+    /// Removes a row and releases the bytes that it points at.
     pub fn drop_row(&mut self, key: Vec<u8>, value: &[u8]) -> Result<(), Error> {
         for at in locations(&key, value)? {
             self.release(at);
@@ -484,7 +485,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Puts the rows of a whole group in the place of those it has.
+    /// Replaces all rows of a group with `rows`.
     pub fn replace_group(&mut self, group: u32, rows: Vec<Row>) -> Result<(), Error> {
         for (key, value) in self.scan(Key::span_of_group(group))? {
             self.drop_row(key, &value)?;
@@ -498,7 +499,8 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Points a row at where its bytes were moved to, if it still points at where they were.
+    /// Updates a row's locations after their bytes were moved. `moved` maps an old (segment, offset) to the
+    /// new location. A location is left unchanged if the row now points at different bytes.
     pub fn relocate(&mut self, key: &[u8], moved: &BTreeMap<(u64, u32), Location>) -> Result<(), Error> {
         let Some(value) = self.get_raw(key)? else { return Ok(()) };
         let mut changes = vec![];

@@ -1,14 +1,15 @@
-//! Commands: what a Raft entry of the store holds, one or many.
+//! The commands that change the store's state, and their encoding in Raft entries.
 //!
 //! ```text
-//! entry data   version u8 | 0 x3 | commands u32, then of each:
+//! entry data   version u8 | 0 x3 | commands u32, then for each command:
 //!              head bytes u32 | bulk bytes u32 | head (postcard) | bulk
 //! ```
-//! Versions 4 and 5 are of the levels 1 and 2 (see `levels`), and of entries that hold commands of them
-//! alone. Version 2 differs in this: `DropOwner` and `Unplace` had no `until`, their last field.
+//! Version 3 is used for entries that hold only commands of feature level 0. Versions 4 and 5 are used for
+//! entries that hold a command of level 1 or 2 (see `levels`). Version 2 is like version 3, except that
+//! `DropOwner` and `Unplace` lack their last field, `until`.
 //!
-//! The bulk (a chunk, a manifest, blocks) is copied once, into the entry, and stays where
-//! the journal puts that: rows point at it.
+//! A command's *bulk data* is its large payload, such as a chunk, a manifest or blocks. It is copied once,
+//! into the entry. Catalog rows then point at it inside the journal.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use heddle_proto::{Hash, RecordingId};
@@ -17,231 +18,231 @@ use serde::{Deserialize, Serialize};
 use crate::levels;
 use crate::schema::{ArchivedRow, Hint, Wish};
 
-/// An entry that has so many bytes takes no further command.
+/// The size, in bytes, up to which commands are batched into one entry.
 pub const ENTRY_BYTES: usize = 256 << 10;
 const VERSION: u8 = 5;
-/// That of entries without commands of a level. Each level has one more.
+/// The version of entries that hold only commands of feature level 0. Each level adds one to it.
 const VERSION_OF_LEVEL_0: u8 = 3;
-/// The oldest that is read.
+/// The oldest entry version that this release reads.
 const VERSION_MIN: u8 = 2;
-/// What a command of version 2 lacks, as postcard has it: the highest index. A command that
-/// lacks nothing ends before it.
-const UNTIL_EVER: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+/// The postcard encoding of `u64::MAX`. It is appended to version 2 commands to supply the missing `until`
+/// field. Commands without that field ignore the extra bytes.
+const UNTIL_MAX: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
 const PREFIX: usize = 8;
 
-/// The small part of a command.
+/// A change to the store's state, without its bulk data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Opens a recording, or fences its writer. Bulk: the manifest.
+    /// Opens a recording, or fences its current writer. The bulk data is the manifest.
     Open {
-        /// Which.
+        /// The recording to open.
         recording: RecordingId,
-        /// The writer.
+        /// The secret that identifies the writer.
         token: Vec<u8>,
-        /// Take over from another token.
+        /// Whether to take over the recording from a writer with a different token.
         fence: bool,
     },
-    /// Bulk: one chunk, header and payload.
+    /// Appends a chunk to a recording. The bulk data is the chunk's header and payload.
     Append {
-        /// Which.
+        /// The recording to append to.
         recording: RecordingId,
         /// The writer's epoch.
         epoch: u64,
     },
-    /// Bulk: chunks of these lengths, one behind the other. If one is refused, those before
-    /// it stand.
+    /// Appends several chunks, which are concatenated in the bulk data. If one chunk is refused, the chunks
+    /// before it remain appended.
     AppendMany {
-        /// Which.
+        /// The recording to append to.
         recording: RecordingId,
         /// The writer's epoch.
         epoch: u64,
-        /// Bytes of each.
+        /// The length of each chunk, in bytes.
         lengths: Vec<u32>,
     },
-    /// Fixes the end.
+    /// Ends a recording, so that it accepts no more chunks.
     Seal {
-        /// Which.
+        /// The recording to seal.
         recording: RecordingId,
         /// The writer's epoch.
         epoch: u64,
-        /// Events in all.
+        /// The total number of events in the recording.
         events: u64,
-        /// The last chunk.
+        /// The id of the recording's last chunk.
         last_chunk: Hash,
-        /// The recorder was lost.
+        /// Whether the recording is truncated because its recorder was lost.
         cut: bool,
     },
-    /// A snapshot whose blocks are all there.
+    /// Adds a snapshot to a recording. The snapshot's blocks must already be stored.
     AddSnapshot {
-        /// Which.
+        /// The recording that the snapshot belongs to.
         recording: RecordingId,
         /// The writer's epoch.
         epoch: u64,
-        /// Position.
+        /// The instruction count at which the snapshot was taken.
         icount: u64,
-        /// Position.
+        /// The position of the snapshot in the event log.
         event: u64,
-        /// The root block.
+        /// The hash of the snapshot's root block.
         root: Hash,
-        /// The state's digest.
+        /// The digest of the machine state in the snapshot.
         digest: Hash,
     },
-    /// Bulk: the blocks' compressed bytes, one after the other.
+    /// Stores individual blocks. The bulk data is the concatenation of the compressed blocks.
     PutBlocks {
-        /// The recording that refers to them.
+        /// The recording that references the blocks.
         owner: RecordingId,
-        /// Name, compressed and raw length of each.
+        /// The hash, compressed length and uncompressed length of each block.
         blocks: Vec<(Hash, u32, u32)>,
     },
-    /// A coordinator takes over.
+    /// Starts a new coordinator epoch, which fences the previous coordinator.
     MetaAcquire {
-        /// Who, for people.
+        /// A human-readable name of the new coordinator.
         holder: String,
     },
-    /// Rows of the coordinator. Bulk: the values, one after the other.
+    /// Writes and removes metadata values. The bulk data is the concatenation of the new values.
     MetaWrite {
         /// The coordinator's epoch.
         epoch: u64,
-        /// Key and length of each value.
+        /// The key and the length of each new value.
         puts: Vec<(String, u32)>,
-        /// Keys to remove.
+        /// The keys to remove.
         deletes: Vec<String>,
     },
-    /// Removes a recording that nobody writes any more.
+    /// Deletes a recording that has ended. Its blocks are released later by `DropOwner`.
     Delete {
-        /// Which.
+        /// The recording to delete.
         recording: RecordingId,
     },
-    /// One chunk of a sealed recording that is written anew. Bulk: the chunk.
+    /// Stages one replacement chunk for a recording that has ended. The bulk data is the chunk.
     Rewrite {
-        /// Which.
+        /// The recording that is being rewritten.
         recording: RecordingId,
         /// The writer's epoch.
         epoch: u64,
     },
-    /// The rewritten chunks take the place of the old.
+    /// Replaces a recording's chunks with those that `Rewrite` has staged.
     Adopt {
-        /// Which.
+        /// The recording that was rewritten.
         recording: RecordingId,
         /// The writer's epoch.
         epoch: u64,
-        /// The last of the old chunks.
+        /// The id of the last original chunk.
         old: Hash,
-        /// The last of the new.
+        /// The id of the last replacement chunk.
         new: Hash,
     },
-    /// Refers to blocks that are there, and says which are not.
+    /// Adds references to the blocks that are already stored, and reports which ones are missing.
     Pin {
-        /// The recording that refers to them.
+        /// The recording that references the blocks.
         owner: RecordingId,
-        /// The blocks.
+        /// The hashes of the blocks.
         hashes: Vec<Hash>,
     },
-    /// A recording that is deleted refers to no block of this shard any more. Refused if it
-    /// was made to by an entry behind `until`: that may be a later recording of this id.
+    /// Releases all of a deleted recording's blocks and packs in this shard. Refused if an entry after
+    /// `until` added a reference, because that reference may belong to a new recording with the same id.
     DropOwner {
-        /// The recording.
+        /// The deleted recording.
         owner: RecordingId,
-        /// An index of this group from before the recording was seen to be deleted.
+        /// An index of this group's log from before the caller saw that the recording was deleted.
         until: u64,
     },
-    /// Removes what is left of a deleted recording, once it refers to no block.
+    /// Removes the row of a deleted recording, after all of its blocks have been released.
     Forget {
-        /// Which.
+        /// The deleted recording.
         recording: RecordingId,
     },
-    /// A recording that owns blocks and was never opened never will be.
+    /// Marks a recording as deleted that owns blocks but was never opened.
     Abandon {
-        /// Which.
+        /// The abandoned recording.
         recording: RecordingId,
     },
-    /// Fixes the shard of a recording; the first wins.
+    /// Assigns a recording to a shard. If it already has a shard, that assignment is kept.
     Place {
-        /// Which.
+        /// The recording to assign.
         recording: RecordingId,
-        /// Where.
+        /// The proposed shard.
         shard: u32,
     },
-    /// Forgets the shard of a recording that is gone. Refused if it was placed again by an
-    /// entry behind `until`.
+    /// Removes the shard assignment of a recording that no longer exists. Refused if an entry after `until`
+    /// placed the recording again.
     Unplace {
-        /// Which.
+        /// The recording whose assignment is removed.
         recording: RecordingId,
-        /// An index of group 0 from before the recording was seen to be gone.
+        /// An index of group 0's log from before the caller saw that the recording no longer exists.
         until: u64,
     },
-    /// What a replica is to be.
+    /// Sets the address and desired state of a replica.
     Member {
-        /// Which.
+        /// The replica's id.
         id: u64,
-        /// Where it listens.
+        /// The address that the replica listens on, or an empty string to keep the current one.
         address: String,
-        /// What.
+        /// The replica's desired state.
         wish: Wish,
     },
-    /// All members read this level: commands of it may follow.
+    /// Raises the group's feature level, which allows the commands of that level from here on.
     Level {
-        /// Which.
+        /// The new level, which all members must support.
         level: u32,
     },
-    /// Blocks that were stored together. Bulk: the pack.
+    /// Stores a pack, which is a set of blocks that are stored together. The bulk data is the pack.
     PutPack {
-        /// The recording that refers to it.
+        /// The recording that references the pack.
         owner: RecordingId,
-        /// Its name.
+        /// The pack's hash.
         pack: Hash,
-        /// By which of its blocks others find it: see [`crate::packs`].
+        /// The block hash prefixes through which other recordings can find the pack.
         hints: Vec<Hint>,
     },
-    /// Refers to packs that are there, and says which are not.
+    /// Adds references to the packs that are already stored, and reports which ones are missing.
     PinPacks {
-        /// The recording that refers to them.
+        /// The recording that references the packs.
         owner: RecordingId,
-        /// The packs.
+        /// The hashes of the packs.
         packs: Vec<Hash>,
     },
-    /// A recording that has ended gets another manifest, which differs in its labels. Bulk: the manifest.
+    /// Changes the labels of a recording that has ended. The bulk data is the new manifest.
     Relabel {
-        /// Which.
+        /// The recording to relabel.
         recording: RecordingId,
     },
-    /// The archive has these packs: name, object, first byte.
+    /// Records where packs are stored in the archive.
     ArchivePacks {
-        /// Them.
+        /// The hash of each pack, with its archive object and its offset in that object.
         packs: Vec<(Hash, u64, u32)>,
     },
-    /// The archive has all of a recording.
+    /// Records that a recording has been archived completely.
     Archive {
-        /// Which.
+        /// The archived recording.
         recording: RecordingId,
-        /// As what.
+        /// The description of the archived copy.
         archived: ArchivedRow,
-        /// The last chunk of its log there.
+        /// The id of the last chunk of the archived event log.
         last_chunk: Hash,
-        /// The log, in parts: object, first byte, chunks.
+        /// The extents of the archived event log, each as (object, offset, number of chunks).
         log: Vec<(u64, u32, u32)>,
     },
-    /// A recording needs what it refers to in this group in the archive alone.
+    /// Evicts a recording's data in this group, so that it is read from the archive.
     Shelve {
-        /// Which.
+        /// The recording to evict.
         recording: RecordingId,
     },
-    /// It needs that here again.
+    /// Marks an evicted recording as local again. `PutPack` and `PutChunks` then restore its data.
     Unshelve {
-        /// Which.
+        /// The recording to restore.
         recording: RecordingId,
     },
-    /// Chunks that lie in the archive alone. Bulk: they, one behind the other.
+    /// Restores evicted chunks to the journal. The bulk data is the concatenation of the chunks.
     PutChunks {
-        /// Of which recording.
+        /// The recording that the chunks belong to.
         recording: RecordingId,
-        /// The first one's first event.
+        /// The first event of the first chunk.
         first_event: u64,
     },
 }
 
 impl Command {
-    /// The level that a group must have to take it.
+    /// Returns the feature level that a group needs in order to accept this command.
     pub fn level(&self) -> u32 {
         match self {
             Command::PutPack { .. } | Command::PinPacks { .. } => levels::PACKS,
@@ -255,41 +256,41 @@ impl Command {
         }
     }
 
-    /// The version of an entry that holds it: those of a lower level don't read it.
+    /// Returns the lowest entry version that can hold this command. Older releases reject that version.
     fn version(&self) -> u8 {
         let level = if matches!(self, Command::Level { .. }) { 1 } else { self.level() };
         VERSION_OF_LEVEL_0 + level as u8
     }
 
-    /// Bytes it takes in an entry, without its bulk.
+    /// Returns the encoded size of the command in bytes, excluding its bulk data.
     pub fn bytes(&self) -> usize {
         postcard::to_stdvec(self).map_or(usize::MAX, |bytes| bytes.len())
     }
 }
 
-/// A command with its bulk.
+/// A command together with its bulk data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The command.
+    /// The command to apply.
     pub command: Command,
-    /// Its bulk.
+    /// The command's bulk data, which may be empty.
     pub bulk: Bytes,
 }
 
 impl Proposal {
-    /// About how many bytes it takes.
+    /// Returns the approximate encoded size of the proposal, in bytes.
     pub fn bytes(&self) -> usize {
         self.bulk.len() + 64
     }
 }
 
-/// The data of an entry that holds these commands.
+/// Encodes proposals as the data of one Raft entry.
 pub fn encode<'a>(proposals: impl IntoIterator<Item = &'a Proposal>) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(&[VERSION_OF_LEVEL_0, 0, 0, 0, 0, 0, 0, 0]);
     let mut count = 0u32;
     for proposal in proposals {
-        let head = postcard::to_stdvec(&proposal.command).expect("plain data encodes to memory");
+        let head = postcard::to_stdvec(&proposal.command).expect("serializing to memory cannot fail");
         out.reserve(8 + head.len() + proposal.bulk.len());
         out.put_u32_le(head.len() as u32);
         out.put_u32_le(proposal.bulk.len() as u32);
@@ -302,14 +303,14 @@ pub fn encode<'a>(proposals: impl IntoIterator<Item = &'a Proposal>) -> Bytes {
     out.freeze()
 }
 
-/// The version of an entry that a release of a higher level than this has written. What it does is not
-/// known here, so it must not count as applied: this replica's rows would differ from the others'.
+/// Returns the entry's version if it is too new for a release that supports feature level `level`. Such an
+/// entry must not be skipped, because this replica's rows would then differ from those of its peers.
 pub fn newer_version(data: &[u8], level: u32) -> Option<u8> {
     let known = u32::from(VERSION_OF_LEVEL_0) + level;
     data.first().copied().filter(|version| u32::from(*version) > known)
 }
 
-/// The commands of an entry, each with where its bulk begins.
+/// Decodes an entry into its proposals, each with the offset of its bulk data in the entry.
 pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, String> {
     let prefix = data.get(..PREFIX).ok_or("entry is shorter than its prefix")?;
     let version = prefix[0];
@@ -327,7 +328,7 @@ pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, String> {
         let bulk_at = at + 8 + head_bytes;
         let head = data.get(at + 8..bulk_at).ok_or("entry is shorter than a head")?;
         let command = match version {
-            VERSION_MIN => postcard::from_bytes(&[head, &UNTIL_EVER[..]].concat()),
+            VERSION_MIN => postcard::from_bytes(&[head, &UNTIL_MAX[..]].concat()),
             _ => postcard::from_bytes(head),
         };
         let command = command.map_err(|e| format!("a head: {e}"))?;
@@ -349,15 +350,15 @@ mod tests {
 
     const ID: RecordingId = RecordingId([7; 16]);
 
-    /// An entry of version 2 that holds one command without bulk.
+    /// Returns a version 2 entry that holds one command without bulk data.
     fn version_2(variant: u8, fields: &[u8]) -> Bytes {
         let head_bytes = 1 + fields.len() as u8;
-        let begin = [2, 0, 0, 0, 1, 0, 0, 0, head_bytes, 0, 0, 0, 0, 0, 0, 0, variant];
-        [&begin[..], fields].concat().into()
+        let prefix = [2, 0, 0, 0, 1, 0, 0, 0, head_bytes, 0, 0, 0, 0, 0, 0, 0, variant];
+        [&prefix[..], fields].concat().into()
     }
 
     #[test]
-    fn entries_of_version_2_are_read() {
+    fn decodes_version_2_entries() {
         let old = [
             (version_2(12, &ID.0), Command::DropOwner { owner: ID, until: u64::MAX }),
             (version_2(13, &ID.0), Command::Forget { recording: ID }),
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_of_level_0_read_what_has_no_command_of_a_later_one() {
+    fn entry_version_follows_its_highest_level_command() {
         let old = Proposal { command: Command::Delete { recording: ID }, bulk: Bytes::new() };
         let new = Proposal { command: Command::Level { level: 1 }, bulk: Bytes::new() };
         assert_eq!(encode([&old, &old])[0], 3);
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_newer_release_is_known_by_its_number() {
+    fn detects_entries_of_newer_releases() {
         let mut newer = encode(&[]).to_vec();
         newer[0] = VERSION;
         assert_eq!(newer_version(&newer, levels::LEVEL), None);
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_comes_out_as_it_went_in() {
+    fn entry_round_trips() {
         let commands = [Command::DropOwner { owner: ID, until: 300 }, Command::Delete { recording: ID }];
         let proposals = commands.map(|command| Proposal { command, bulk: Bytes::from_static(b"bulk") });
         let decoded = decode(&encode(&proposals)).unwrap();

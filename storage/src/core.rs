@@ -1,8 +1,8 @@
-//! A replica without its surroundings: inputs and ticks in, outputs out.
+//! The state machine of a replica.
 //!
-//! No sockets, files, threads or clocks: the shipped replica and the simulated one run this.
-//! Everything goes in by [`Core::take`]; [`Core::work`] then says what is to be sent,
-//! written and kept, for all groups together.
+//! The core has no sockets, threads or clock, so the real replica and the simulator run the same code. The
+//! driver passes inputs to [`Core::take`]. [`Core::work`] then returns the messages to send, the frames to
+//! write and the maintenance jobs to run, for all groups together.
 
 use crate::apply::Planted;
 use crate::attempts::Attempts;
@@ -25,87 +25,87 @@ use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
-/// A message from replica to replica.
+/// A message between two replicas.
 #[derive(Clone, Debug)]
 pub enum Envelope {
-    /// Raft's own.
+    /// A message of the Raft protocol.
     Raft {
-        /// The group.
+        /// The Raft group that the message belongs to.
         group: u32,
-        /// It.
+        /// The raft-rs message.
         message: Box<Message>,
     },
-    /// Asks for rows of a snapshot.
+    /// A request for the next page of a Raft snapshot.
     Pull {
-        /// The group.
+        /// The Raft group that the snapshot belongs to.
         group: u32,
         /// The snapshot's index.
         index: u64,
-        /// The first row wanted.
+        /// The number of the first requested row.
         from: u64,
     },
-    /// Rows of a snapshot.
+    /// A page of a Raft snapshot, in reply to `Pull`.
     Page(Page),
 }
 
-/// What a replica takes in.
+/// An event that the driver passes to the core.
 #[derive(Debug)]
 pub enum Input {
-    /// A command.
+    /// Proposes a command in the given group.
     Propose(u32, Proposal, Reply),
-    /// A command that is refused if its client has abandoned this attempt.
+    /// Proposes a command in the given group, unless the client has abandoned this attempt.
     Attempt(Attempt, u32, Proposal, Reply),
-    /// A message of a peer.
+    /// A message from the peer with the given id.
     Message(u64, Envelope),
-    /// Answered once this replica has applied all that was committed in the group when asked.
+    /// Requests a reply once this replica has applied every entry that the group has committed so far.
     ReadIndex(u32, ReadReply),
-    /// A peer can't be reached.
+    /// The peer with the given id is unreachable.
     Unreachable(u64),
-    /// A peer says which level it reads.
+    /// A peer (first field) has announced the feature level that it supports (second field).
     Reads(u64, u32),
-    /// What was handed out to be written is durable.
+    /// The frames of earlier [`Output::Write`]s are durable, at the given locations.
     Written(Vec<(Mark, Vec<Location>)>),
-    /// The disk has no room for the next segment, or has again.
+    /// The disk has become full (true), or has free space again (false).
     Full(bool),
-    /// What was handed out to be kept is done.
+    /// A maintenance job has finished.
     Kept(Box<Kept>),
-    /// Bytes of a row were mended, and lie here now.
+    /// The data of the row with this key was repaired. The map gives the new location of each old range.
     Mended(Vec<u8>, BTreeMap<(u64, u32), Location>),
-    /// Raft's clock.
+    /// Advances Raft's logical clock by one tick.
     Tick,
-    /// How the replica stands.
+    /// Requests the replica's status.
     Status(oneshot::Sender<Status>),
-    /// A peer refuses this replica, and says why.
+    /// A peer has rejected this replica for the given reason.
     Refused(String),
-    /// Get ready to stop, and say so.
+    /// Asks the replica to prepare for a graceful shutdown.
     Leave(Leaving),
-    /// Stop.
+    /// Stops the replica immediately.
     Stop,
 }
 
-/// A replica that is about to stop.
+/// A request to prepare for a graceful shutdown.
 #[derive(Debug)]
 pub struct Leaving {
-    /// What it leads is handed over to others.
+    /// Whether to transfer the leadership of all groups to other replicas first.
     pub hands_over: bool,
-    /// Told when it may stop.
+    /// Signalled when the replica is ready to stop.
     pub ready: oneshot::Sender<()>,
 }
 
-/// What a replica wants done.
+/// An action that the core asks its driver to perform.
 #[derive(Debug)]
 pub enum Output {
-    /// Send a message.
+    /// Send a message to the peer with the given id.
     Send(u64, Envelope),
-    /// Write frames, with one sync, and say that their marks are durable.
+    /// Write and sync the frames, then return their tokens in [`Input::Written`].
     Write(Vec<Frame>, Vec<(Mark, usize)>),
-    /// Run a job of the keeper.
+    /// Run a maintenance job in the background.
     Keep(Job),
-    /// Read a page and send it.
+    /// Read a page of a Raft snapshot and send it to the peer that requested it.
     Serve(ServePage),
 }
 
-/// How a replica stands.
+/// The status of a replica.
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs)]
 pub struct Status {
@@ -114,13 +114,13 @@ pub struct Status {
     pub journal_bytes: u64,
     pub live_bytes: u64,
     pub is_full: bool,
-    /// Groups that lack this release's level may have it in a moment.
+    /// Whether groups below this release's feature level are expected to reach it shortly.
     pub expects_level: bool,
-    /// The leadership stamp that attempts of writes must carry.
+    /// The leadership stamp that write attempts must carry.
     pub stamp: u64,
 }
 
-/// How a group stands.
+/// The status of one Raft group on a replica.
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs)]
 pub struct GroupStatus {
@@ -136,33 +136,33 @@ pub struct GroupStatus {
     pub is_fetching: bool,
 }
 
-/// When a replica does what.
+/// The settings of a replica's core.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreConfig {
-    /// Its id.
+    /// The replica's id.
     pub id: u64,
-    /// Decides the lengths of waits for elections.
+    /// The seed for the random election timeouts.
     pub seed: u64,
-    /// The level that it reads.
+    /// The highest feature level that the replica supports.
     pub level: u32,
-    /// Rows that wait in memory before they are written.
+    /// The number of changed rows that triggers a flush of the catalog.
     pub flush_rows: usize,
-    /// Ticks after which they are written anyway.
+    /// The number of ticks after which changed rows are flushed, however few there are.
     pub flush_ticks: u64,
-    /// Journal bytes between two checkpoints, at least; more if the rows are many.
+    /// The minimum journal growth between regular checkpoints, in bytes. Large catalogs wait longer.
     pub checkpoint_bytes: u64,
-    /// Bytes of entries that are kept for followers that lag.
+    /// The maximum size of the entries that are retained for lagging followers, in bytes over all groups.
     pub retain_bytes: u64,
-    /// Newest entries in memory, in bytes, over all groups.
+    /// The size of the in-memory cache of recent entries, in bytes over all groups.
     pub cache_bytes: usize,
-    /// Bytes of entries in a message, at most, if it has more than one.
+    /// The maximum size of the entries in one message, in bytes. A single entry may exceed it.
     pub message_bytes: u64,
-    /// For tests.
+    /// The bug to inject, which only the simulator sets.
     pub planted: Planted,
 }
 
 impl CoreConfig {
-    /// Of a real replica.
+    /// Returns the production settings.
     pub fn new(id: u64, seed: u64) -> CoreConfig {
         CoreConfig {
             id,
@@ -179,46 +179,46 @@ impl CoreConfig {
     }
 }
 
-/// The replica.
+/// The state machine of a replica, which drives all of its Raft groups.
 pub struct Core {
     pub(crate) config: CoreConfig,
     pub(crate) groups: Vec<Group>,
     pub(crate) catalog: Catalog,
     pub(crate) segments: Segments,
     pub(crate) rng: ChaCha8Rng,
-    /// Ticks so far.
+    /// The number of ticks since the replica started.
     pub(crate) now: u64,
-    /// Groups that may have something to do.
+    /// The groups that may have work to do.
     pub(crate) touched: BTreeSet<u32>,
     pub(crate) outputs: Vec<Output>,
-    /// Snapshots that were begun to be fetched.
+    /// The number of snapshot fetches started so far.
     pub(crate) fetches: u64,
-    /// The segment of the newest bytes that are known to be durable.
+    /// The newest segment that is known to hold durable data.
     pub(crate) newest_segment: u64,
     pub(crate) is_full: bool,
     pub(crate) views: BTreeMap<u32, View>,
     pub(crate) views_asked: BTreeSet<u32>,
     pub(crate) is_keeping: bool,
     pub(crate) last_flush: u64,
-    /// Journal bytes since the last checkpoint.
+    /// The bytes written to the journal since the last checkpoint.
     pub(crate) since_checkpoint: u64,
     pub(crate) checkpoint_size: u64,
     pub(crate) checkpoint_number: u64,
-    /// Victims have been moved, so the next job is the checkpoint.
+    /// Whether the victim segments have been compacted, so that the next job is the checkpoint.
     pub(crate) is_moved: bool,
     pub(crate) reclaiming: Reclaiming,
-    /// Writes that were handed out and are not durable yet.
+    /// The number of write tokens whose frames are not durable yet.
     unwritten: usize,
     pub(crate) leaving: Option<Leaving>,
-    /// The levels that the others read, as far as they have said it.
+    /// The feature level that each peer has announced.
     pub(crate) levels: BTreeMap<u64, u32>,
-    /// The tick at which they last changed.
+    /// The tick at which `levels` last changed.
     pub(crate) levels_changed: u64,
     pub(crate) attempts: Attempts,
 }
 
 impl Core {
-    /// A replica over what was recovered, behind a checkpoint of this number and size.
+    /// Creates the core from recovered state, given the number and size of the newest checkpoint.
     pub fn new(
         config: CoreConfig,
         groups: Vec<Group>,
@@ -263,12 +263,12 @@ impl Core {
         core
     }
 
-    /// Its rows.
+    /// Returns the replica's catalog.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// Its groups.
+    /// Returns the replica's Raft groups.
     pub fn groups(&self) -> &[Group] {
         &self.groups
     }
@@ -278,13 +278,13 @@ impl Core {
         self.groups.iter().all(|group| group.node.store().last().max(group.applied.0) <= FIRST.0)
     }
 
-    /// Takes an input.
+    /// Processes one input. An error means that the replica must stop.
     pub fn take(&mut self, input: Input) -> Result<(), Error> {
         match input {
             Input::Propose(group, proposal, reply) => {
                 let is_refused = self.is_full && !self.fits_when_full(&proposal);
                 let Some(group) = self.touch(group) else { return Ok(()) };
-                // Who follows names the leader, which may have room.
+                // A full follower still redirects the client, because the leader may have space.
                 if is_refused && group.leads() {
                     let _ = reply.send(Err(NotDone::Full));
                 } else {
@@ -321,11 +321,11 @@ impl Core {
             }
             Input::Full(is_full) => {
                 if is_full != self.is_full {
-                    tracing::warn!(is_full, "the disk's room for another segment has changed");
+                    tracing::warn!(is_full, "the disk has become full or has free space again");
                 }
                 self.is_full = is_full;
             }
-            Input::Kept(kept) => self.take_kept(*kept)?,
+            Input::Kept(result) => self.take_kept(*result)?,
             Input::Mended(key, moved) => self.catalog.begin().relocate(&key, &moved)?,
             Input::Tick => self.tick()?,
             Input::Status(sender) => drop(sender.send(self.status())),
@@ -346,12 +346,12 @@ impl Core {
         Some(found)
     }
 
-    /// Runs `with` on a group, with what draws the lengths of its waits.
-    fn with_group(&mut self, group: u32, with: impl FnOnce(&mut Group, &mut dyn FnMut() -> usize)) {
+    /// Calls `action` with a group and a generator of random election timeouts.
+    fn with_group(&mut self, group: u32, action: impl FnOnce(&mut Group, &mut dyn FnMut() -> usize)) {
         let rng = &mut self.rng;
         if let Some(found) = self.groups.get_mut(group as usize) {
             self.touched.insert(group);
-            with(found, &mut || rng.gen_range(ELECTION_TICKS..2 * ELECTION_TICKS));
+            action(found, &mut || rng.gen_range(ELECTION_TICKS..2 * ELECTION_TICKS));
         }
     }
 
@@ -359,7 +359,7 @@ impl Core {
         match envelope {
             Envelope::Raft { group, message } => {
                 let kind = message.get_msg_type();
-                // A full follower lags rather than take what it can't write.
+                // A follower with a full disk falls behind rather than accept entries that it cannot write.
                 if self.is_full && kind == MessageType::MsgAppend {
                     let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
                     if !self.follows_when_full(group, bytes as u64) {
@@ -369,11 +369,11 @@ impl Core {
                 if kind == MessageType::MsgSnapshot {
                     return self.take_snapshot(group, *message);
                 }
-                self.with_group(group, |group, draw| group.step(*message, draw));
+                self.with_group(group, |group, random_timeout| group.step(*message, random_timeout));
             }
             Envelope::Pull { group, index, from: first } => match self.views.get_mut(&group) {
                 Some(view) if view.index == index => {
-                    // One that asks for the same again and again does not keep it for ever.
+                    // Only progress keeps the snapshot alive, so repeated requests cannot pin it forever.
                     if first >= view.pulled {
                         (view.used, view.pulled) = (self.now, first + 1);
                     }
@@ -407,7 +407,7 @@ impl Core {
         self.outputs.push(Output::Write(frames, marks));
     }
 
-    /// A snapshot is offered: its bytes are fetched before Raft sees it.
+    /// Handles a snapshot offer from the leader. All of its data is fetched before Raft sees the message.
     fn take_snapshot(&mut self, id: u32, message: Message) -> Result<(), Error> {
         let now = self.now;
         let planted = self.config.planted;
@@ -416,11 +416,11 @@ impl Core {
         let is_stale =
             metadata.index <= group.node.raft.raft_log.committed || message.term < group.node.raft.term;
         if is_stale && planted != Planted::SnapshotOverNewerLog {
-            self.with_group(id, |group, draw| group.step(message, draw));
+            self.with_group(id, |group, random_timeout| group.step(message, random_timeout));
             return Ok(());
         }
         let at = (metadata.index, metadata.term);
-        // One that is being installed is not given up: Raft may have seen it.
+        // Never abandon a snapshot that is being installed, because Raft may already have seen it.
         if group.fetch.as_ref().is_some_and(|fetch| fetch.at() == at || fetch.is_installing()) {
             return Ok(());
         }
@@ -473,8 +473,8 @@ impl Core {
                     let rows = fetch.map(|fetch| fetch.rows).unwrap_or_default();
                     return self.catalog.begin().replace_group(id, rows);
                 }
-                self.with_group(id, |group, draw| group.step(message, draw));
-                // What Raft takes is adopted in the next round; what it refuses is let go.
+                self.with_group(id, |group, random_timeout| group.step(message, random_timeout));
+                // If Raft accepted the snapshot, the next round installs it. Otherwise, discard it.
                 let group = &mut self.groups[id as usize];
                 let is_taken = group.node.snap().is_some_and(|s| s.get_metadata().index == at.0);
                 if !is_taken {
@@ -497,7 +497,7 @@ impl Core {
         self.now += 1;
         let now = self.now;
         for id in 0..self.groups.len() as u32 {
-            self.with_group(id, |group, draw| group.tick(now, draw));
+            self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));
             let group = &mut self.groups[id as usize];
             if group.leads() && group.node.store().take_asked() {
                 self.views_asked.insert(id);
@@ -527,7 +527,7 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
-        // The journal also advances by the keeper's writes, and when a segment is closed early.
+        // The journal also advances through maintenance writes, and when a segment is closed early.
         if self.unwritten == 0 {
             self.newest_segment = self.segments.current();
         }
@@ -542,7 +542,7 @@ impl Core {
         Ok(())
     }
 
-    /// What is to be done now.
+    /// Advances all groups that have pending work, and returns the actions for the driver.
     pub fn work(&mut self) -> Result<Vec<Output>, Error> {
         let mut round = Round::default();
         for id in std::mem::take(&mut self.touched) {
@@ -575,7 +575,7 @@ impl Core {
                 committed: raft.raft_log.committed,
                 applied: group.applied.0,
                 first: group.node.store().before().0 + 1,
-                // Until a change is over those that leave are needed, too.
+                // During a joint membership change, the outgoing voters still count.
                 voters: conf
                     .voters
                     .iter()
@@ -599,7 +599,8 @@ impl Core {
         }
     }
 
-    /// The replicas that are in some group. A replica that does not have all groups yet can't say it.
+    /// Returns the replicas that belong to any group, or `None` if the membership of a group is still
+    /// unknown.
     pub fn in_groups(&self) -> Option<BTreeSet<u64>> {
         let confs = self.groups.iter().map(|group| group.node.store().conf_state());
         if confs.clone().any(|conf| conf.voters.is_empty()) {
@@ -610,7 +611,7 @@ impl Core {
         Some(ids.flatten().copied().collect())
     }
 
-    /// The replicas, as the cluster wants them.
+    /// Returns the address and desired state of every replica.
     pub fn members(&self) -> Result<BTreeMap<u64, MemberRow>, Error> {
         self.catalog.members()
     }

@@ -1,7 +1,8 @@
 //! Deletes recordings. Deletions and removed legal holds are recorded, as evidence for sweeps and backups.
 //!
-//! The records are coordinator notes, so they need no new kind of Raft entry. The store writes them itself, because
-//! every client's deletion must leave one. A cluster without an archive or a backup keeps no records.
+//! The records are metadata values, so they need no new kind of Raft entry. The store writes them itself,
+//! because a deletion by any client must leave one. A cluster without an archive or a backup keeps no
+//! records.
 
 use crate::command::Command;
 use crate::schema::{Key, RecordingState};
@@ -16,12 +17,12 @@ use serde::Serialize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 
-/// The rows that exist if the cluster has an archive or a backup start with one of these.
+/// The cluster has an archive or a backup if a metadata key starts with one of these prefixes.
 const SETTINGS: [&str; 2] = [crate::mend::SETTINGS, "note/archive/backup/"];
-/// This is shorter than a client's timeout for one attempt.
+/// The timeout for writing a record. It is shorter than a client's timeout for one attempt.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a deletion waits for its blocks to be released. This too is shorter than a client's timeout; the rest
-/// happens in the background.
+/// How long a deletion waits for its blocks to be released, which then continues in the background. It is
+/// shorter than a client's timeout for one attempt.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl StoreService {
@@ -46,7 +47,7 @@ impl StoreService {
         let service = StoreService { attempt: None, ..self.clone() };
         let releasing = tokio::spawn(async move { service.reconcile(recording).await });
         if let Ok(Ok(Err(status))) = tokio::time::timeout(RELEASE_TIMEOUT, releasing).await {
-            tracing::debug!(%status, %recording, "its blocks will be released later");
+            tracing::debug!(%status, %recording, "the deleted recording's blocks will be released later");
         }
         Ok(())
     }
@@ -64,7 +65,8 @@ impl StoreService {
         let (at_unix_ms, extent) = (now_unix_ms(), Extent::of_row(&row));
         let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
         match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
-            // Deleting is the way out of a full disk. Without the record, sweeps keep the recording and report it.
+            // Deletions must work on a full disk. Without the record, sweeps keep the archived copy and
+            // report it.
             Err(status) if status.code() == Code::ResourceExhausted => {
                 tracing::warn!("{}", status.message());
                 Ok(())
@@ -96,8 +98,8 @@ impl StoreService {
             Err(StoreError::Full(_)) => {
                 Err(Status::resource_exhausted(format!("the store is too full to write {note}")))
             }
-            // This includes a change of coordinator. The client tries again.
-            Err(error) => Err(Status::unavailable(format!("write {note}: {error}"))),
+            // This also happens when the coordinator changes. The client retries.
+            Err(error) => Err(Status::unavailable(format!("cannot write {note}: {error}"))),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Recordings by name, label, state and age: in memory, so that who looks for one need not read them all.
+//! An in-memory index of recordings by name, label, state and age, so that a search need not read every
+//! manifest.
 //!
-//! Made from the rows and the manifests at the first question, and brought up to date from the rows that
-//! have changed since. A manifest that changes lies elsewhere then. The work is done on a thread for it, and to its
-//! end, also if whoever asked goes away.
+//! The first query builds the index from the catalog and the manifests. Later queries update it from the rows
+//! that have changed. A changed manifest is detected by its new location. Updates run on a blocking thread,
+//! and complete even if the client cancels its request.
 
 use crate::catalog::Catalog;
 use crate::error::Error;
@@ -15,25 +16,25 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Shorter beginnings of an id are not taken for one.
+/// The minimum number of hex digits for a name to be treated as a prefix of a recording id.
 const ID_DIGITS_MIN: usize = 4;
-/// More rows than a reply ever holds.
+/// The maximum number of results of an unfiltered search. This is more than fits in one reply.
 const LISTED_MAX: usize = 64 << 10;
 
-/// Which recordings there are. Clones share it.
+/// A shared handle to the index of recordings.
 #[derive(Clone, Default)]
-pub struct Directory(Arc<Mutex<Known>>);
+pub struct Directory(Arc<Mutex<Index>>);
 
 #[derive(Default)]
-struct Known {
-    is_made: bool,
+struct Index {
+    is_built: bool,
     all: BTreeMap<RecordingId, Entry>,
     by_name: BTreeMap<String, BTreeSet<RecordingId>>,
     by_age: BTreeSet<(u64, RecordingId)>,
     open: BTreeSet<RecordingId>,
-    /// Those whose manifests can't be read: they may have any name.
-    nameless: BTreeSet<RecordingId>,
-    /// Those whose blocks are not all let go yet.
+    /// The recordings whose manifests cannot be read. They match any name and any labels.
+    unreadable: BTreeSet<RecordingId>,
+    /// The id and shard of each deleted recording whose blocks have not all been released.
     deleted: BTreeSet<(RecordingId, u32)>,
 }
 
@@ -41,12 +42,12 @@ struct Entry {
     shard: u32,
     state: RecordingState,
     manifest: Location,
-    about: About,
+    fields: ManifestFields,
 }
 
-/// What is looked for in a manifest.
+/// The fields of a manifest that are indexed.
 #[derive(Default, Deserialize)]
-struct About {
+struct ManifestFields {
     name: String,
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -55,42 +56,42 @@ struct About {
 }
 
 impl Directory {
-    /// The recordings that are asked for, behind `after`, each with its shard, in the order of their ids.
+    /// Returns the id and shard of each matching recording with an id greater than `after`, ordered by id.
     pub(crate) async fn find(
         &self,
         reader: &Reader,
         request: v1::ListRequest,
         after: Option<RecordingId>,
     ) -> Result<Vec<(RecordingId, u32)>, Error> {
-        self.with(reader, move |known| known.find(&request, after)).await
+        self.with(reader, move |index| index.find(&request, after)).await
     }
 
-    /// The recordings whose deletion is not finished, each with its shard.
+    /// Returns the id and shard of each recording whose deletion is unfinished.
     pub(crate) async fn deleted(&self, reader: &Reader) -> Result<BTreeSet<(RecordingId, u32)>, Error> {
-        self.with(reader, |known| known.deleted.clone()).await
+        self.with(reader, |index| index.deleted.clone()).await
     }
 
-    /// Looks at what is up to date.
+    /// Updates the index, and then runs `query` on it.
     async fn with<T: Send + 'static>(
         &self,
         reader: &Reader,
-        look: impl FnOnce(&Known) -> T + Send + 'static,
+        query: impl FnOnce(&Index) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (known, catalog, segments) = (self.0.clone(), reader.catalog.clone(), reader.segments.clone());
-        let looked = tokio::task::spawn_blocking(move || {
-            let mut known = known.lock();
-            known.update(&catalog, &segments)?;
-            Ok(look(&known))
+        let (index, catalog, segments) = (self.0.clone(), reader.catalog.clone(), reader.segments.clone());
+        let task = tokio::task::spawn_blocking(move || {
+            let mut index = index.lock();
+            index.update(&catalog, &segments)?;
+            Ok(query(&index))
         });
-        looked.await.map_err(|_| Error::Stopped)?
+        task.await.map_err(|_| Error::Stopped)?
     }
 }
 
-impl Known {
+impl Index {
     fn update(&mut self, catalog: &Catalog, segments: &Segments) -> Result<(), Error> {
-        // Asked first: what changes while all are read is looked at again.
+        // Take the changes before the full scan, so that the next update sees any changes made during it.
         let changed = catalog.take_changed_recordings();
-        if self.is_made {
+        if self.is_built {
             for (shard, id) in changed {
                 self.take(segments, shard, id, catalog.get(&Key::recording(shard, id))?);
             }
@@ -101,26 +102,26 @@ impl Known {
             rows.push((Key::group_of(key), Key::id_of(key), decode::<RecordingRow>(key, value)?));
             Ok(())
         })?;
-        // In the order in which they lie on the disk.
+        // Read the manifests in the order in which they are stored on disk.
         rows.sort_unstable_by_key(|(_, _, row)| (row.manifest.segment, row.manifest.offset));
         for (shard, id, row) in rows {
             self.take(segments, shard, id, Some(row));
         }
-        self.is_made = true;
+        self.is_built = true;
         Ok(())
     }
 
     fn find(&self, request: &v1::ListRequest, after: Option<RecordingId>) -> Vec<(RecordingId, u32)> {
         let is_wanted = |id: &RecordingId| {
             let entry = self.all.get(id)?;
-            let labels = &entry.about.labels;
-            // Who can't be read may have them.
-            let has_labels = self.nameless.contains(id)
+            let labels = &entry.fields.labels;
+            // A recording with an unreadable manifest might have the labels, so include it.
+            let has_labels = self.unreadable.contains(id)
                 || request.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
             let is_in_state = request.state.is_empty() || request.state == word(entry.state);
             (has_labels && is_in_state).then_some((*id, entry.shard))
         };
-        let is_behind = |id: &RecordingId| after.is_none_or(|after| *id > after);
+        let is_after = |id: &RecordingId| after.is_none_or(|after| *id > after);
         let mut found: Vec<(RecordingId, u32)> = if !request.name.is_empty() {
             self.named(&request.name).iter().filter_map(is_wanted).collect()
         } else if request.state == wire::RecordingState::Recording.as_str() {
@@ -129,10 +130,10 @@ impl Known {
             let newest_first = self.by_age.iter().rev().map(|(_, id)| id);
             newest_first.filter_map(is_wanted).take(request.newest as usize).collect()
         } else {
-            let behind = self.all.range(after.unwrap_or_default()..).map(|(id, _)| id);
-            return behind.filter(|id| is_behind(id)).filter_map(is_wanted).take(LISTED_MAX).collect();
+            let remaining = self.all.range(after.unwrap_or_default()..).map(|(id, _)| id);
+            return remaining.filter(|id| is_after(id)).filter_map(is_wanted).take(LISTED_MAX).collect();
         };
-        found.retain(|(id, _)| is_behind(id));
+        found.retain(|(id, _)| is_after(id));
         found.sort_unstable();
         found
     }
@@ -144,7 +145,7 @@ impl Known {
             self.deleted.remove(&(id, shard));
         }
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
-            // An id that is used again may be on another shard.
+            // The id may already have been reused on another shard, whose entry must stay.
             if self.all.get(&id).is_some_and(|entry| entry.shard == shard) {
                 self.forget(id);
             }
@@ -159,38 +160,38 @@ impl Known {
             return;
         }
         self.forget(id);
-        // What has rotted here is mended by who reads it, and then lies elsewhere.
+        // A corrupt manifest is repaired by the next read. That changes its location, so it is indexed again.
         let manifest = segments.read(row.manifest).ok();
-        let about = manifest.and_then(|bytes| serde_json::from_slice::<About>(&bytes).ok());
-        match &about {
-            Some(about) => drop(self.by_name.entry(about.name.clone()).or_default().insert(id)),
-            None => drop(self.nameless.insert(id)),
+        let fields = manifest.and_then(|bytes| serde_json::from_slice::<ManifestFields>(&bytes).ok());
+        match &fields {
+            Some(fields) => drop(self.by_name.entry(fields.name.clone()).or_default().insert(id)),
+            None => drop(self.unreadable.insert(id)),
         }
-        let about = about.unwrap_or_default();
-        self.by_age.insert((about.created_unix_ms, id));
+        let fields = fields.unwrap_or_default();
+        self.by_age.insert((fields.created_unix_ms, id));
         if row.state == RecordingState::Recording {
             self.open.insert(id);
         }
-        self.all.insert(id, Entry { shard, state: row.state, manifest: row.manifest, about });
+        self.all.insert(id, Entry { shard, state: row.state, manifest: row.manifest, fields });
     }
 
     fn forget(&mut self, id: RecordingId) {
-        let Some(Entry { about, .. }) = self.all.remove(&id) else { return };
-        if let Some(of_name) = self.by_name.get_mut(&about.name) {
-            of_name.remove(&id);
-            if of_name.is_empty() {
-                self.by_name.remove(&about.name);
+        let Some(Entry { fields, .. }) = self.all.remove(&id) else { return };
+        if let Some(same_name) = self.by_name.get_mut(&fields.name) {
+            same_name.remove(&id);
+            if same_name.is_empty() {
+                self.by_name.remove(&fields.name);
             }
         }
-        self.by_age.remove(&(about.created_unix_ms, id));
+        self.by_age.remove(&(fields.created_unix_ms, id));
         self.open.remove(&id);
-        self.nameless.remove(&id);
+        self.unreadable.remove(&id);
     }
 
-    /// Those of a name, those whose ids begin with it, and those that may have it.
+    /// Returns the recordings that have this name, have an id that starts with it, or are unreadable.
     fn named(&self, name: &str) -> BTreeSet<RecordingId> {
         let mut found = self.by_name.get(name).cloned().unwrap_or_default();
-        found.extend(&self.nameless);
+        found.extend(&self.unreadable);
         let is_hex =
             name.len() >= ID_DIGITS_MIN && name.len() <= 32 && name.bytes().all(|b| b.is_ascii_hexdigit());
         if is_hex {
@@ -205,7 +206,7 @@ impl Known {
     }
 }
 
-/// A state as it is told.
+/// Returns the name of a recording state in the gRPC API.
 pub(crate) fn word(state: RecordingState) -> String {
     match state {
         RecordingState::Recording => wire::RecordingState::Recording,

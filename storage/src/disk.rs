@@ -1,5 +1,5 @@
-//! The file system as the journal sees it: few operations, so that a simulated one can
-//! take its place and forget, tear and refuse.
+//! The file operations that the journal uses. They are traits so that the simulator can substitute a disk
+//! that loses, tears and rejects writes.
 
 use crate::error::{Error, IoContext};
 use crate::file_system::{keeps_room, write_in_place};
@@ -11,18 +11,18 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-/// Bytes written at a time when a file is filled with zeros.
+/// The size of each write, in bytes, when a file is filled with zeros.
 const ZEROS: usize = 1 << 20;
-/// What direct writes are aligned to, in the file and in memory.
+/// The alignment that direct I/O requires of file offsets, lengths and buffer addresses, in bytes.
 const ALIGNMENT: usize = 4 << 10;
 
 /// A directory of files.
 pub trait Disk: Send + Sync + std::fmt::Debug {
-    /// For messages.
+    /// Returns the full path of a file, for use in error messages.
     fn path(&self, name: &str) -> PathBuf;
-    /// The names of all files.
+    /// Returns the names of all files in the directory.
     fn list(&self) -> Result<Vec<String>, Error>;
-    /// Makes a file of `bytes` zeros, durably.
+    /// Durably creates a file that contains `bytes` zeros.
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error>;
@@ -30,25 +30,25 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn rename(&self, from: &str, to: &str) -> Result<(), Error>;
     /// Removes a file.
     fn remove(&self, name: &str) -> Result<(), Error>;
-    /// Bytes that can still be written.
+    /// Returns the free space of the file system, in bytes.
     fn free_bytes(&self) -> Result<u64, Error>;
 }
 
 /// An open file.
 pub trait DiskFile: Send + Sync + std::fmt::Debug {
-    /// Its length.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it has no bytes.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Fills `into` from `at` on.
+    /// Fills `into` with the bytes that start at offset `at`.
     fn read(&self, into: &mut [u8], at: u64) -> io::Result<()>;
-    /// Writes all parts, one behind the other, from `at` on.
+    /// Writes `parts` contiguously, starting at offset `at`.
     fn write(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<()>;
-    /// Makes what was written durable.
+    /// Makes all previous writes durable.
     fn sync(&self) -> io::Result<()>;
-    /// Whether there will be room for what overwrites it, whatever others write meanwhile.
+    /// Returns whether the file can still be overwritten when other programs have filled the disk.
     fn keeps_room(&self) -> bool {
         true
     }
@@ -59,7 +59,7 @@ pub trait DiskFile: Send + Sync + std::fmt::Debug {
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// Opens the directory, or makes it.
+    /// Opens the directory, creating it if necessary.
     pub fn open(path: &Path) -> Result<Directory, Error> {
         fs::create_dir_all(path).at("create", path)?;
         write_in_place(&File::open(path).at("open", path)?);
@@ -97,9 +97,9 @@ impl Disk for Directory {
         };
         if let Err(error) = fill() {
             let _ = fs::remove_file(&part);
-            return Err(error).at("fill with zeros", &part);
+            return Err(error).at("write zeros to", &part);
         }
-        fs::rename(&part, &path).at("put in place", &path)?;
+        fs::rename(&part, &path).at("rename a file to", &path)?;
         self.sync()
     }
 
@@ -110,7 +110,7 @@ impl Disk for Directory {
 
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
         let path = self.path(to);
-        fs::rename(self.path(from), &path).at("put in place", &path)?;
+        fs::rename(self.path(from), &path).at("rename a file to", &path)?;
         self.sync()
     }
 
@@ -120,24 +120,26 @@ impl Disk for Directory {
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        let stat = rustix::fs::statvfs(&self.0).map_err(io::Error::from).at("look at", &self.0)?;
+        let stat = rustix::fs::statvfs(&self.0).map_err(io::Error::from).at("inspect", &self.0)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 }
 
-/// A file that is written past the page cache, if the file system allows it, and read
-/// through it. A segment that is written once and seldom read needs no copy in memory: the
-/// copying of zeros into fresh pages alone was half of all CPU time under load.
+/// A file that is read through the page cache, but written with direct I/O if the file system supports it.
+///
+/// Segments are written once and rarely read, so caching them is wasteful: under load, copying zeros into
+/// fresh cache pages took half of all CPU time.
 #[derive(Debug)]
 struct RealFile {
     file: File,
     path: PathBuf,
-    /// Opened by the first write; what is only read takes one descriptor.
+    /// The direct I/O descriptor. It is opened by the first write, so read-only use needs only one
+    /// descriptor.
     direct: OnceLock<Option<File>>,
     buffer: Mutex<Aligned>,
 }
 
-/// Bytes whose first lies at a multiple of 4 KiB in memory, as direct writes need it.
+/// A buffer whose start address is a multiple of 4 KiB, as direct I/O requires.
 #[derive(Debug, Default)]
 struct Aligned {
     bytes: Vec<u8>,
@@ -145,7 +147,7 @@ struct Aligned {
 }
 
 impl Aligned {
-    /// The parts one behind the other.
+    /// Concatenates `parts` in the aligned buffer and returns the result.
     fn gather(&mut self, parts: &[IoSlice<'_>]) -> &[u8] {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         if self.bytes.len() < len + ALIGNMENT {
@@ -168,10 +170,10 @@ impl RealFile {
         Ok(RealFile { file, path: path.to_path_buf(), direct: OnceLock::new(), buffer: Mutex::default() })
     }
 
-    /// Writes bytes that lie aligned in memory; directly, if they are in the file, too.
+    /// Writes from an aligned buffer. Uses direct I/O if the file offset and the length are aligned too.
     fn write_aligned(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let is_aligned = bytes.len() % ALIGNMENT == 0 && at % ALIGNMENT as u64 == 0;
-        // Not every file system has it; tmpfs long had not.
+        // Some file systems, such as older versions of tmpfs, do not support direct I/O.
         let open =
             || OpenOptions::new().write(true).custom_flags(OFlags::DIRECT.bits() as i32).open(&self.path);
         match self.direct.get_or_init(|| open().ok()) {

@@ -1,93 +1,93 @@
-//! What can go wrong inside a replica.
+//! The errors that can occur inside a replica.
 
 use std::path::PathBuf;
 
-/// A replica's own trouble. But for [`Error::Full`] all of it stops the replica; none loses
-/// what was acknowledged.
+/// A local failure of a replica. Every variant except [`Error::Full`] stops the replica when one of its
+/// threads encounters it. None of them loses acknowledged data.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file system refused.
-    #[error("{what} {path}: {cause}")]
+    /// A file system operation failed.
+    #[error("cannot {what} {path}: {cause}")]
     Io {
-        /// What was tried.
+        /// The operation, as a verb phrase such as "write to".
         what: &'static str,
-        /// On which file.
+        /// The file or directory that the operation accessed.
         path: PathBuf,
-        /// What the system said. It is part of the message, and so not the `source`.
+        /// The operating system's error. The message includes it, so it is not also the `source`.
         cause: std::io::Error,
     },
-    /// No room for the next segment. Nothing was written; it can be tried again.
+    /// There is not enough disk space for the next segment. Nothing was written, so the write can be retried.
     #[error(
-        "no room for {path}: {needed} bytes are needed. Free some, or delete recordings; appends go on then"
+        "not enough disk space for {path}: {needed} bytes are needed; free some space or delete recordings, and appends will resume"
     )]
     Full {
-        /// The segment.
+        /// The segment file that could not be created or written.
         path: PathBuf,
-        /// Bytes that must be free.
+        /// The number of bytes that must be free.
         needed: u64,
     },
-    /// Bytes below the fsynced mark have changed.
+    /// Data that had been synced to disk has changed.
     #[error(
-        "{path} is corrupt at byte {offset}: {what}. The other replicas go on without this one: replace it by `heddle replica remove` and `heddle replica add` with an empty directory"
+        "{path} is corrupt at byte {offset}: {what}. The other replicas continue without this one; to replace it, run `heddle replica remove`, then `heddle replica add` with an empty directory"
     )]
     Corrupt {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where.
+        /// The byte offset of the damage in the file.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
-    /// A file of another version.
-    #[error("{path} has format version {found}; this build reads {known}")]
+    /// A file has an unsupported format version.
+    #[error("{path} has format version {found}; this release reads version {known}")]
     Version {
-        /// The file.
+        /// The unsupported file.
         path: PathBuf,
-        /// Its version.
+        /// The file's format version.
         found: u32,
-        /// Ours.
+        /// The format version that this release reads.
         known: u32,
     },
-    /// An entry that only a newer release understands.
+    /// A Raft entry was written by a newer release, and this release cannot apply it.
     #[error(
-        "entry {index} of shard {group} is of a newer release (version {version}): start this replica with \
+        "entry {index} of shard {group} was written by a newer release (version {version}): start this replica with \
          that release"
     )]
     Newer {
-        /// The entry's version.
+        /// The entry's format version.
         version: u8,
-        /// Its index.
+        /// The entry's Raft index.
         index: u64,
-        /// Its group.
+        /// The entry's Raft group.
         group: u32,
     },
-    /// The directory belongs to another replica, cluster or version.
+    /// The data directory cannot be used, for example because it belongs to another replica or cluster.
     #[error("{path}: {what}")]
     Identity {
-        /// The directory.
+        /// The directory, or the file in it that was rejected.
         path: PathBuf,
-        /// What does not fit.
+        /// The reason for the rejection.
         what: String,
     },
-    /// Another part can't be reached as it was named, or a directory not be kept from others.
+    /// The address of another component is unusable, or the data directory cannot be made private.
     #[error(transparent)]
     Link(#[from] heddle_link::LinkError),
-    /// sled.
+    /// The sled database that stores the catalog failed.
     #[error("catalog: {0}")]
     Catalog(#[from] sled::Error),
-    /// A row of the catalog that does not decode.
+    /// A catalog row is invalid, or the catalog is unusable for a reason that sled does not report.
     #[error("catalog: {0}")]
     Row(String),
-    /// raft-rs.
+    /// The raft-rs library returned an error.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
-    /// A peer refuses this replica: its directory has forgotten something, or it is no member.
+    /// A peer rejected this replica, because its directory has lost data or because it is not a member.
     #[error("{0}")]
     Refused(String),
     /// Like [`Error::Refused`], for a replica that has never stored a log entry.
     #[error("{0}")]
     RefusedEmpty(String),
-    /// Bytes that lie in the archive alone can't be had from there.
+    /// Evicted data cannot be read from the archive.
     #[error("{0}")]
     Archive(String),
     /// The replica has stopped.
@@ -96,19 +96,19 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether it is of the catalog, which can be made anew.
+    /// Returns whether the error concerns the catalog, which can be rebuilt from the journal.
     pub fn is_of_catalog(&self) -> bool {
         matches!(self, Error::Catalog(_) | Error::Row(_))
     }
 
-    /// Whether this process, or the system, has too many files open.
+    /// Returns whether this process or the system has run out of file descriptors.
     pub fn is_out_of_files(&self) -> bool {
         const EMFILE: i32 = rustix::io::Errno::MFILE.raw_os_error();
         const ENFILE: i32 = rustix::io::Errno::NFILE.raw_os_error();
         matches!(self, Error::Io { cause, .. } if matches!(cause.raw_os_error(), Some(EMFILE | ENFILE)))
     }
 
-    /// Whether the file system has no room.
+    /// Returns whether the disk is full or a disk quota is exceeded.
     pub fn is_no_space(&self) -> bool {
         let full = [std::io::ErrorKind::StorageFull, std::io::ErrorKind::QuotaExceeded];
         match self {
@@ -119,9 +119,9 @@ impl Error {
     }
 }
 
-/// Attaches the file and the attempt to an I/O error.
+/// Adds the operation and the file to an I/O error.
 pub trait IoContext<T> {
-    /// `what` is a verb phrase: "open", "write to".
+    /// Converts an I/O error to [`Error::Io`]. `what` is a verb phrase, such as "open" or "write to".
     fn at(self, what: &'static str, path: &std::path::Path) -> Result<T, Error>;
 }
 

@@ -1,4 +1,5 @@
-//! File systems that write elsewhere what overwrites a file: on them a file of zeros keeps no room.
+//! Detects copy-on-write file systems. Overwriting a file needs new space on them, so a zero-filled segment
+//! does not reserve any.
 
 use rustix::fs::{FsWord, IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 use std::fs::File;
@@ -11,19 +12,19 @@ fn kind(file: &File) -> FsWord {
     fstatfs(file).map_or(0, |stat| stat.f_type)
 }
 
-/// Has files that are made in a directory from now on written in place, where btrfs may do so. It then
-/// keeps no checksums of them; ours are in them.
+/// On btrfs, disables copy-on-write for files that are later created in `dir`. This also disables btrfs's
+/// checksums, which is safe because the journal has its own.
 pub(crate) fn write_in_place(dir: &File) {
     if kind(dir) == BTRFS
         && let Ok(flags) = ioctl_getflags(dir)
         && !flags.contains(IFlags::NOCOW)
         && let Err(error) = ioctl_setflags(dir, flags | IFlags::NOCOW)
     {
-        tracing::warn!(%error, "btrfs writes the journal's files anew each time: room for them is watched");
+        tracing::warn!(%error, "cannot disable copy-on-write for the journal; checking free space before each write");
     }
 }
 
-/// Whether what a file has keeps the room for what will overwrite it.
+/// Returns whether the file is overwritten in place, so that overwriting it cannot run out of space.
 pub(crate) fn keeps_room(file: &File) -> bool {
     match kind(file) {
         BTRFS => ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW)),

@@ -1,16 +1,16 @@
-//! A group's log as a scan of the journal finds it, frame by frame.
+//! Rebuilds a group's Raft log from the frames that a journal scan finds.
 //!
-//! A scan begins where the newest checkpoint needs it to, in the middle of logs, and may meet
-//! an older checkpoint first, whose next entries lie before the scan's beginning. What follows
-//! such a gap is kept aside until a checkpoint within it, or just before it, says that it
-//! counts; without one it does not.
+//! A scan starts at the segment that the newest checkpoint needs, which is usually in the middle of a log. It
+//! may first find an older checkpoint whose following entries are in segments that were not scanned. Entries
+//! after such a gap are set aside. They become the log only if a later checkpoint is at one of them, or
+//! immediately before the first.
 
 use crate::journal::{FrameKind, Location, Segments};
 use crate::raft_log::{Fit, RaftLog};
 
-/// The log, and what was found ahead of it.
+/// A Raft log that is being recovered, together with any entries that were found after a gap.
 pub(crate) struct FoundLog {
-    /// The log so far.
+    /// The contiguous log that has been recovered so far.
     pub kept: RaftLog,
     ahead: Option<RaftLog>,
     segments: Segments,
@@ -18,13 +18,13 @@ pub(crate) struct FoundLog {
 }
 
 impl FoundLog {
-    /// Nothing was found yet.
+    /// Creates an empty log.
     pub fn new(segments: Segments, cache_bytes: usize) -> FoundLog {
         let kept = RaftLog::new(segments.clone(), (0, 0), cache_bytes);
         FoundLog { kept, ahead: None, segments, cache_bytes }
     }
 
-    /// An entry: it replaces what was there, and all behind.
+    /// Adds an entry, replacing any entry at the same index and all later entries.
     pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) {
         match self.kept.found(index, term, kind, at) {
             Fit::Taken => self.ahead = None,
@@ -40,7 +40,7 @@ impl FoundLog {
         }
     }
 
-    /// A checkpoint as of (index, term): what matches it stays, the rest goes.
+    /// Applies a checkpoint at `index` and `term`. Keeps only the entries that follow on from it.
     pub fn begin_behind(&mut self, index: u64, term: u64) {
         if !self.kept.leads_to(index, term) {
             match self.ahead.take() {
@@ -48,7 +48,7 @@ impl FoundLog {
                     ahead.set_hard_state(self.kept.hard_state().clone());
                     self.kept = ahead;
                 }
-                // A later one may still reach it.
+                // Keep the entries after the gap if a later checkpoint could still reach them.
                 other => self.ahead = other.filter(|ahead| ahead.before().0 > index),
             }
         }
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_behind_a_gap_count_once_a_checkpoint_reaches_them() {
+    fn keeps_entries_after_a_gap_once_a_checkpoint_reaches_them() {
         for checkpoint in [177, 180, 190] {
             let mut log = log();
             log.begin_behind(130, 6);
@@ -96,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn entries_behind_a_gap_are_replaced_by_those_of_a_later_leader() {
+    fn later_leader_replaces_entries_after_a_gap() {
         let mut log = log();
         log.begin_behind(130, 6);
         entries(&mut log, 7, 178..=190);
         entries(&mut log, 8, 185..=186);
         log.begin_behind(180, 7);
         assert_eq!(bounds(&log), ((180, 7), 186));
-        // Those ahead were cut off by a leader that begins in the log.
+        // A leader that continues the contiguous log discards the entries after the gap.
         let mut log = self::log();
         log.begin_behind(130, 6);
         entries(&mut log, 7, 178..=190);
@@ -113,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn entries_behind_a_gap_that_nothing_reaches_do_not_count() {
+    fn discards_entries_after_a_gap_that_no_checkpoint_reaches() {
         let mut log = log();
         log.begin_behind(130, 6);
         entries(&mut log, 6, 131..=135);
         entries(&mut log, 7, 178..=190);
         assert_eq!(bounds(&log), ((130, 6), 135));
-        // A fetched snapshot in another term than theirs.
+        // A fetched snapshot has a different term than the entries after the gap.
         log.begin_behind(180, 9);
         assert_eq!(bounds(&log), ((180, 9), 180));
         entries(&mut log, 9, 181..=181);

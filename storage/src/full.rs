@@ -1,7 +1,7 @@
-//! The writes that a replica accepts while its disk is full.
+//! Decides which writes a replica accepts while its disk is full.
 //!
-//! Commands without bulk, such as deletions and evictions, are always accepted. Archiving also needs the coordinator's
-//! rows and labels, which are accepted as long as they leave space for deletions and a checkpoint.
+//! Commands without bulk data, such as deletions and evictions, are always accepted. Archiving also needs to
+//! write metadata and labels, which are accepted as long as they leave space for deletions and a checkpoint.
 
 use crate::command::{Command, Proposal};
 use crate::core::Core;

@@ -1,6 +1,7 @@
-//! One Raft group of a replica: proposals, reads, and what Raft wants done.
+//! One Raft group of a replica. It batches proposals, serves linearizable reads and applies committed
+//! entries.
 
-use crate::apply::{Entry as Applying, Outcome, Planted, Refusal};
+use crate::apply::{Entry as ApplyContext, Outcome, Planted, Refusal};
 use crate::catalog::Catalog;
 use crate::command::{self, ENTRY_BYTES, Proposal};
 use crate::core::CoreConfig;
@@ -16,21 +17,21 @@ use raft::{Config, RawNode, ReadState, StateRole};
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// Elections begin after 10 to 20 ticks without a word of a leader.
+/// The minimum election timeout, in ticks. Each actual timeout is random, up to twice as long.
 pub const ELECTION_TICKS: usize = 10;
-/// A read whose answer was lost is given back after so many ticks.
+/// A read index request that has no answer after this many ticks fails with a retryable error.
 const READ_TICKS: u64 = 10;
 
-/// Why a proposal has no outcome.
+/// The reason why a proposal or a read has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotDone {
-    /// Ask this replica, zero if none is known.
+    /// This replica is not the leader. The value is the leader's id, or zero if it is unknown.
     NotLeader(u64),
-    /// Leadership changed meanwhile; the outcome is unknown, and a retry is safe.
+    /// The leader changed, so the outcome is unknown. Retrying is safe.
     Retry,
     /// The attempt may have been abandoned by its client. A new one must carry this leadership stamp.
     Stale(u64),
-    /// The disk has no room for more.
+    /// The leader's disk is full.
     Full,
     /// The replica has stopped.
     Stopped,
@@ -38,74 +39,74 @@ pub enum NotDone {
 
 /// The answer to a proposal.
 pub type Answer = Result<Outcome, NotDone>;
-/// Who waits for it.
+/// The channel that receives the answer to a proposal.
 pub type Reply = oneshot::Sender<Answer>;
-/// Who waits for a read index.
+/// The channel that receives the answer to a read index request.
 pub type ReadReply = oneshot::Sender<Result<(), NotDone>>;
 
-/// What must be durable before something may go on.
+/// Accompanies a journal write, and tells the core how to continue once the write is durable.
 #[derive(Debug)]
 pub enum Mark {
-    /// Raft's ready of this number: its entries, and messages that may be sent then.
+    /// The write holds the entries and hard state of a raft-rs `Ready`.
     Ready {
-        /// The group.
+        /// The Raft group that produced the `Ready`.
         group: u32,
-        /// The ready.
+        /// The sequence number of the `Ready`.
         number: u64,
-        /// Index and term of each entry, in the order of the frames.
+        /// The index and term of each entry, in the order of the frames.
         entries: Vec<(u64, u64)>,
-        /// What may be said once it is durable.
+        /// The messages that may be sent only after the write is durable.
         after: Vec<Message>,
     },
-    /// A hard state that says what is committed.
+    /// The write holds a hard state that persists the commit index.
     Commit {
-        /// The group.
+        /// The Raft group of the hard state.
         group: u32,
-        /// The index.
+        /// The commit index in the hard state.
         commit: u64,
     },
-    /// A page of a snapshot that was fetched.
+    /// The write holds the data of one page of a fetched snapshot.
     Page {
-        /// The group.
+        /// The Raft group that the snapshot belongs to.
         group: u32,
-        /// Which fetch of it: another may have begun meanwhile.
+        /// The serial number of the fetch, because a newer fetch may have replaced it in the meantime.
         serial: u64,
     },
-    /// All rows of a snapshot, and that it is whole.
+    /// The write holds all rows of a fetched snapshot, and the frame that completes it.
     Installed {
-        /// The group.
+        /// The Raft group that the snapshot belongs to.
         group: u32,
-        /// Which fetch of it.
+        /// The serial number of the fetch.
         serial: u64,
     },
 }
 
-/// What a round of a group came to.
+/// The messages and writes that the groups produce in one round of work.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// Messages that may go out at once.
+    /// The messages that can be sent immediately.
     pub messages: Vec<Message>,
-    /// Frames to write, and what waits for them: so many frames of the list belong to each.
+    /// The frames to write to the journal.
     pub frames: Vec<Frame>,
-    /// The marks, each with how many frames are its own.
+    /// The write tokens in the order of `frames`, each with the number of frames that it covers.
     pub marks: Vec<(Mark, usize)>,
 }
 
-/// A group.
+/// A replica's state for one Raft group.
 pub struct Group {
-    /// Its number.
+    /// The group's number. Group 0 holds the cluster's metadata.
     pub id: u32,
-    /// raft-rs.
+    /// The raft-rs state machine.
     pub node: RawNode<RaftLog>,
-    /// The last entry that rows follow, and its term.
+    /// The index and term of the last applied entry.
     pub applied: (u64, u64),
-    /// A snapshot that is being fetched.
+    /// The snapshot that is being fetched from the leader, if any.
     pub fetch: Option<Fetch>,
-    /// When this replica became its leader, in ticks.
+    /// The tick at which this replica became the leader, if it is the leader.
     pub led_since: Option<u64>,
-    /// Another is to lead it, and has not said yet that it does.
+    /// Whether a leadership transfer has started and the new leader has not announced itself yet.
     pub is_handed_over: bool,
-    /// A leader knows that this replica had entries which it has no more.
+    /// Whether a leader has shown that this replica has lost entries that it once acknowledged.
     pub has_forgotten: bool,
     pub(crate) rise: Rise,
     proposals: Vec<(Proposal, Reply)>,
@@ -114,28 +115,28 @@ pub struct Group {
     reads: BTreeMap<u64, (u64, Vec<ReadReply>)>,
     ready_reads: Vec<(u64, ReadReply)>,
     next_read: u64,
-    /// Readies that are not durable yet.
+    /// The number of raft-rs `Ready` batches that are not durable yet.
     unwritten: usize,
     election_ticks: usize,
-    /// Committed entries from a change of members on, whose commit is not durable yet.
+    /// The committed entries that cannot be applied until the commit of a membership change is durable.
     held: Vec<Entry>,
     durable_commit: u64,
-    /// A snapshot's ready and index, until it is durable.
+    /// The `Ready` number and the index of an installed snapshot, until that `Ready` is durable.
     adopted: Option<(u64, u64)>,
     planted: Planted,
-    /// The level that this replica reads.
+    /// The highest feature level that this replica supports.
     level: u32,
 }
 
 impl Group {
-    /// A group over its log, as it stands after what rows follow.
+    /// Creates a group from its recovered log. `row` holds the applied index and the membership.
     pub fn new(id: u32, config: &CoreConfig, mut log: RaftLog, row: &GroupRow) -> Result<Group, Error> {
         let (me, planted, first_read) = (config.id, config.planted, config.seed >> 1);
         let level = config.level;
         let message_bytes = config.message_bytes;
         let mut conf = raft::eraftpb::ConfState::default();
         conf.merge_from_bytes(&row.conf)
-            .map_err(|error| Error::Row(format!("the members of group {id}: {error}")))?;
+            .map_err(|error| Error::Row(format!("cannot decode the membership of group {id}: {error}")))?;
         log.set_conf_state(conf);
         let mut hard_state = log.hard_state().clone();
         hard_state.commit = hard_state.commit.max(row.applied).min(log.last()).max(log.before().0);
@@ -149,7 +150,7 @@ impl Group {
             applied: row.applied,
             pre_vote: true,
             check_quorum: true,
-            // It would merge a lagging follower's whole window into one message.
+            // Batching would merge all in-flight entries of a lagging follower into one huge message.
             batch_append: false,
             max_size_per_msg: message_bytes,
             max_inflight_msgs: 64,
@@ -173,7 +174,7 @@ impl Group {
             new_reads: vec![],
             reads: BTreeMap::new(),
             ready_reads: vec![],
-            // A context that an earlier life has used must not be taken for this one's.
+            // Start at a random number, so that replies to reads from before a restart do not match.
             next_read: first_read,
             unwritten: 0,
             election_ticks: ELECTION_TICKS,
@@ -185,21 +186,26 @@ impl Group {
         })
     }
 
-    /// Whether this replica leads it.
+    /// Returns whether this replica is the group's leader.
     pub fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Its row as of what is applied.
+    /// Returns the group's catalog row as of the last applied entry.
     pub fn row(&self) -> GroupRow {
         let conf = self.node.store().conf_state().write_to_bytes().unwrap_or_default();
         GroupRow { applied: self.applied.0, term: self.applied.1, conf }
     }
 
-    /// Draws the length of the next wait for an election, so that a seed decides it.
-    fn settle(&mut self, before: (u64, StateRole), draw: &mut dyn FnMut() -> usize) {
+    /// Picks a new election timeout if the term or role has changed. This overrides the random timeout of
+    /// raft-rs, so that elections depend only on the seed.
+    fn reset_election_timeout(
+        &mut self,
+        before: (u64, StateRole),
+        random_timeout: &mut dyn FnMut() -> usize,
+    ) {
         if before != (self.node.raft.term, self.node.raft.state) {
-            self.election_ticks = draw();
+            self.election_ticks = random_timeout();
         }
         self.node.raft.set_randomized_election_timeout(self.election_ticks);
     }
@@ -208,14 +214,14 @@ impl Group {
         (self.node.raft.term, self.node.raft.state)
     }
 
-    /// Raft's clock.
-    pub fn tick(&mut self, now: u64, draw: &mut dyn FnMut() -> usize) {
+    /// Advances Raft's clock by one tick, and fails the reads that have timed out.
+    pub fn tick(&mut self, now: u64, random_timeout: &mut dyn FnMut() -> usize) {
         let before = self.phase();
-        // Until a snapshot is durable raft-rs looks, at an election, for entries before it.
+        // Avoid elections until a new snapshot is durable, because raft-rs would read entries before it.
         if self.adopted.is_none() {
             self.node.tick();
         }
-        self.settle(before, draw);
+        self.reset_election_timeout(before, random_timeout);
         let old = self.reads.iter().filter(|(_, (asked, _))| now.saturating_sub(*asked) > READ_TICKS);
         let old: Vec<u64> = old.map(|(context, _)| *context).collect();
         for (_, senders) in old.into_iter().filter_map(|context| self.reads.remove(&context)) {
@@ -224,7 +230,7 @@ impl Group {
         self.led_since = if self.leads() { self.led_since.or(Some(now)) } else { None };
     }
 
-    /// Asks for votes at once: nobody else could lead.
+    /// Starts an election immediately if this replica is the only voter.
     pub fn campaign_alone(&mut self) {
         let voters = self.node.store().conf_state().voters.clone();
         if voters == [self.node.raft.id] {
@@ -232,11 +238,15 @@ impl Group {
         }
     }
 
-    /// A message of a peer.
-    pub fn step(&mut self, message: Message, draw: &mut dyn FnMut() -> usize) {
+    /// Processes a Raft message from a peer.
+    pub fn step(&mut self, message: Message, random_timeout: &mut dyn FnMut() -> usize) {
         let last = self.node.raft.raft_log.last_index();
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last {
-            tracing::error!(last, commit = message.commit, "a heartbeat commits what this replica never had");
+            tracing::error!(
+                last,
+                commit = message.commit,
+                "the leader's commit index is past the end of this replica's log"
+            );
             self.has_forgotten = true;
             return;
         }
@@ -245,15 +255,15 @@ impl Group {
         }
         let before = self.phase();
         if let Err(error) = self.node.step(message) {
-            tracing::debug!(%error, group = self.id, "a message was not taken");
+            tracing::debug!(%error, group = self.id, "raft rejected a message");
         }
-        self.settle(before, draw);
+        self.reset_election_timeout(before, random_timeout);
         if self.planted == Planted::CommitOfOldTerm && self.leads() {
             self.commit_by_count_alone();
         }
     }
 
-    /// The planted fault: what a majority has is taken for committed, whatever its term.
+    /// Injects a bug: commits any entry that a majority has, even if it is from an earlier term.
     fn commit_by_count_alone(&mut self) {
         let mut matched: Vec<u64> =
             self.node.raft.prs().iter().map(|(_, progress)| progress.matched).collect();
@@ -265,7 +275,7 @@ impl Group {
         }
     }
 
-    /// A proposal; it goes into an entry with others at the end of the round.
+    /// Queues a proposal. The next round batches the queued proposals into entries.
     pub fn propose(&mut self, proposal: Proposal, reply: Reply) {
         if !self.leads() {
             let _ = reply.send(Err(NotDone::NotLeader(self.node.raft.leader_id)));
@@ -274,12 +284,12 @@ impl Group {
         self.proposals.push((proposal, reply));
     }
 
-    /// A read that must see all that is committed now.
+    /// Queues a read, which is answered once all entries committed so far have been applied.
     pub fn read_index(&mut self, reply: ReadReply) {
         self.new_reads.push(reply);
     }
 
-    /// A change of the members.
+    /// Proposes a membership change, and returns whether Raft accepted the proposal.
     pub fn propose_change(&mut self, change: ConfChangeV2) -> bool {
         self.node.propose_conf_change(vec![], change).is_ok()
     }
@@ -289,7 +299,7 @@ impl Group {
             return;
         }
         let proposals = std::mem::take(&mut self.proposals);
-        // It may have stepped down since they came; a follower would hand them on.
+        // This replica may have stepped down since queuing them, and raft-rs would then forward them.
         if !self.leads() {
             let leader = self.node.raft.leader_id;
             proposals.into_iter().for_each(|(_, reply)| drop(reply.send(Err(NotDone::NotLeader(leader)))));
@@ -363,13 +373,13 @@ impl Group {
         }
     }
 
-    /// Does all that Raft wants done now.
+    /// Submits the queued proposals and reads, and handles every `Ready` that raft-rs produces.
     pub fn round(&mut self, now: u64, catalog: &Catalog, round: &mut Round) -> Result<(), Error> {
         self.flush_proposals();
         self.flush_reads(now);
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-            // With an entry that can't be read it would be ready for ever.
+            // Stop if an entry cannot be read, because raft-rs would otherwise stay ready forever.
             if let Some(error) = self.node.store().take_failed() {
                 return Err(error);
             }
@@ -388,7 +398,7 @@ impl Group {
             self.node.mut_store().append(entries);
             if let Some(hard_state) = ready.hs() {
                 self.node.mut_store().set_hard_state(hard_state.clone());
-                // A hard state that only moves commit needs no sync of its own.
+                // A hard state that only advances the commit index does not need to be written.
                 if ready.must_sync() && self.planted != Planted::VoteNotPersisted {
                     round.frames.push(hard_state_frame(self.id, hard_state));
                 }
@@ -413,7 +423,7 @@ impl Group {
                     self.durable(number);
                 }
             }
-            // Only now: what is applied can make Raft append, which it must not before.
+            // Apply after advancing, because applying can make Raft append, which is not allowed earlier.
             self.hold_or_apply(committed, catalog, round)?;
             self.take_reads(reads);
         }
@@ -428,7 +438,7 @@ impl Group {
         Ok(())
     }
 
-    /// Raft's ready of this number is durable, its entries at these places.
+    /// Records that the `Ready` with this number is durable, with its entries at the given locations.
     pub fn persisted(&mut self, number: u64, entries: &[(u64, u64)], places: &[Location]) {
         for ((index, term), at) in entries.iter().zip(places) {
             self.node.mut_store().persisted(*index, *term, *at);
@@ -444,10 +454,10 @@ impl Group {
         }
     }
 
-    /// Applies committed entries; from a change of members on only once their commit is durable.
+    /// Applies committed entries, but holds back a membership change until its commit is durable.
     ///
-    /// A replica that came back with the members before, and without knowing what is
-    /// committed, could win an election among those who are no members any more.
+    /// Otherwise, a replica could restart with the old membership and without knowing that the change was
+    /// committed. It could then win an election with the votes of replicas that are no longer members.
     fn hold_or_apply(
         &mut self,
         committed: Vec<Entry>,
@@ -470,7 +480,7 @@ impl Group {
         self.apply(committed, catalog)
     }
 
-    /// All up to `commit` is durably known to be committed.
+    /// Records that the commit index `commit` is durable, and applies the entries that were waiting for it.
     pub fn commit_is_durable(&mut self, commit: u64, catalog: &Catalog) -> Result<(), Error> {
         self.durable_commit = self.durable_commit.max(commit);
         let waits = |entry: &Entry| {
@@ -481,7 +491,7 @@ impl Group {
         self.apply(ready, catalog)
     }
 
-    /// Applies committed entries, and answers.
+    /// Applies committed entries to the catalog, and replies to their proposers.
     fn apply(&mut self, entries: Vec<Entry>, catalog: &Catalog) -> Result<(), Error> {
         if entries.is_empty() {
             return Ok(());
@@ -498,7 +508,8 @@ impl Group {
                 let mut change = ConfChangeV2::default();
                 if change.merge_from_bytes(&entry.data).is_ok() {
                     let conf_state = self.node.apply_conf_change(&change)?;
-                    // raft-rs would go on leading, and panic at its next commit.
+                    // A removed leader must step down, or raft-rs keeps leading and panics at the next
+                    // commit.
                     let me = self.node.raft.id;
                     let is_voter =
                         conf_state.voters.contains(&me) || conf_state.voters_outgoing.contains(&me);
@@ -548,13 +559,13 @@ impl Group {
         let commands = match command::decode(&entry.data) {
             Ok(commands) => commands,
             Err(error) => {
-                // All replicas refuse it alike.
-                tracing::error!(%error, index = entry.index, "an entry does not decode");
+                // Every replica fails to decode the entry in the same way, so skipping it is safe.
+                tracing::error!(%error, index = entry.index, "cannot decode a committed entry");
                 return Ok(vec![Outcome::Refused(Refusal::Invalid(error))]);
             }
         };
         let at = self.node.store().location(entry.index);
-        // Under the planted fault an entry is applied before it has a place.
+        // With the injected fault, an entry can be applied before it has been written.
         let entry_at = match (at, self.planted) {
             (Some(at), _) => at,
             (None, Planted::AckBeforeFsync) => Location::NONE,
@@ -563,17 +574,18 @@ impl Group {
         let (group, index) = (self.id, entry.index);
         let apply = |(proposal, bulk_from): (Proposal, usize)| {
             let bulk = proposal.bulk.clone();
-            Applying { group, index, bulk, entry_at, bulk_from, rows, planted: self.planted }.apply(proposal)
+            ApplyContext { group, index, bulk, entry_at, bulk_from, rows, planted: self.planted }
+                .apply(proposal)
         };
         commands.into_iter().map(apply).collect()
     }
 
-    /// Takes over the state of a snapshot whose rows are all here.
+    /// Replaces the group's state with a snapshot that has been fetched completely.
     fn adopt(&mut self, metadata: &raft::eraftpb::SnapshotMetadata, catalog: &Catalog) -> Result<(), Error> {
         let (index, term) = (metadata.index, metadata.term);
-        // Raft saw it because its rows are here; no other is begun before they are taken.
+        // Raft sees a snapshot only after its fetch is complete, and no other fetch starts until now.
         let fetch = self.fetch.take().filter(|fetch| fetch.at() == (index, term)).ok_or(Error::Stopped)?;
-        // What was to be applied is in the snapshot.
+        // The snapshot already includes the entries that were held back.
         self.held.clear();
         let log = self.node.mut_store();
         log.begin_behind(index, term);

@@ -1,8 +1,8 @@
-//! Catching up by a logical snapshot: a group's rows, and every byte they name.
+//! Transfers a Raft snapshot, which consists of a group's rows and all journal data that they point at.
 //!
-//! The leader keeps the rows as of one applied index; the follower pulls them page by page
-//! with their bytes, writes those to its own journal, and only when all is durable does it
-//! let Raft see the snapshot: it counts in no majority for bytes that it does not have.
+//! The leader keeps a copy of the rows as of one applied index. The follower pulls the rows and their data
+//! page by page, and writes the data to its own journal. It passes the snapshot to Raft only after everything
+//! is durable, so it never counts toward a majority for data that it does not have.
 
 use crate::core::Envelope;
 use crate::error::Error;
@@ -15,73 +15,73 @@ use raft::eraftpb::{ConfState, Message};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Bytes of a page, about.
+/// The approximate size of a snapshot page, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
-/// A page that does not come is asked for again after so many ticks.
+/// The number of ticks after which an unanswered request for a page is repeated.
 const PULL_TICKS: u64 = 20;
-/// A snapshot that nobody has pulled from for so many ticks is given up.
+/// The leader discards a snapshot after this many ticks in which no follower has made progress on it.
 pub const VIEW_TICKS: u64 = 200;
-/// Bytes of rows in a frame, about.
+/// The approximate size of one frame of checkpoint rows, in bytes.
 const ROWS_BYTES: usize = 256 << 10;
 
-/// The rows of a group at one applied index.
+/// The leader's copy of a group's rows at one applied index.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// The index.
+    /// The index of the last entry that the snapshot includes.
     pub index: u64,
-    /// Its term.
+    /// The term of the entry at `index`.
     pub term: u64,
-    /// The members then.
+    /// The group's membership at `index`.
     pub conf: ConfState,
-    /// Its rows, but the one that says how far it is.
+    /// All rows of the group except its [`GroupRow`].
     pub rows: Arc<Vec<Row>>,
-    /// When rows were last pulled that had not been before, and the first that were not.
+    /// The last tick at which a follower requested a page that had not been requested before.
     pub used: u64,
-    /// See `used`.
+    /// The lowest row number at which a request counts as new.
     pub pulled: u64,
 }
 
-/// A row on its way, with the bytes it names, in their order.
+/// A row in a snapshot page, together with the data that it points at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRow {
-    /// Its key.
+    /// The row's key.
     pub key: Vec<u8>,
-    /// Its value.
+    /// The row's value, with the locations that are valid in the leader's journal.
     pub value: Vec<u8>,
-    /// The bytes.
+    /// The data at each of the row's journal locations, in order.
     pub parts: Vec<Bytes>,
 }
 
-/// Rows from one on.
+/// A consecutive range of the rows of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The group.
+    /// The Raft group that the snapshot belongs to.
     pub group: u32,
     /// The snapshot's index.
     pub index: u64,
-    /// The number of the first row.
+    /// The position of the page's first row in the snapshot.
     pub from: u64,
-    /// The rows.
+    /// The rows in this page.
     pub rows: Vec<PageRow>,
-    /// How many the snapshot has.
+    /// The number of rows in the whole snapshot.
     pub total: u64,
 }
 
-/// What a serving replica reads for a page; done off its main loop.
+/// A request to read and send one snapshot page. The driver runs it outside the core's thread.
 #[derive(Debug)]
 pub struct ServePage {
-    /// Who asked.
+    /// The replica that requested the page.
     pub to: u64,
-    /// The group.
+    /// The Raft group that the snapshot belongs to.
     pub group: u32,
-    /// The snapshot.
+    /// The snapshot to read from.
     pub view: View,
-    /// The first row.
+    /// The position of the first requested row.
     pub from: u64,
 }
 
 impl ServePage {
-    /// Reads the page. `part` reads bytes that the row of a key names.
+    /// Builds the page. `part` reads the data at a location, given the key of the row that points at it.
     pub fn read(&self, mut part: impl FnMut(&[u8], Location) -> Result<Bytes, Error>) -> Result<Page, Error> {
         let mut page = Page {
             group: self.group,
@@ -105,42 +105,42 @@ impl ServePage {
     }
 }
 
-/// A snapshot that is being fetched.
+/// A follower's progress in fetching a snapshot.
 #[derive(Debug)]
 pub struct Fetch {
-    /// Raft's message, which it sees when all is here.
+    /// The leader's snapshot message, which is passed to Raft once the fetch is complete.
     pub message: Message,
-    /// Rows that are here, with our own places.
+    /// The rows fetched so far, with locations in this replica's journal.
     pub rows: Vec<Row>,
-    /// Rows whose bytes are being written.
+    /// The rows whose data is currently being written to the journal.
     pub writing: Vec<PageRow>,
-    /// When the last page was asked for.
+    /// The tick at which the last page was requested.
     asked: u64,
     total: Option<u64>,
     is_installing: bool,
-    /// Its number among this replica's.
+    /// A number that distinguishes this fetch from the replica's other fetches.
     pub serial: u64,
 }
 
 impl Fetch {
-    /// Begins one.
+    /// Starts fetching the snapshot that `message` announces.
     pub fn new(message: Message, serial: u64) -> Fetch {
         let (rows, writing) = (vec![], vec![]);
         Fetch { message, rows, writing, asked: 0, total: None, is_installing: false, serial }
     }
 
-    /// All is here, and on its way to the journal and to Raft.
+    /// Returns whether all pages have arrived and the snapshot is being written and passed to Raft.
     pub fn is_installing(&self) -> bool {
         self.is_installing
     }
 
-    /// Index and term of the snapshot.
+    /// Returns the index and term of the snapshot.
     pub fn at(&self) -> (u64, u64) {
         let metadata = self.message.get_snapshot().get_metadata();
         (metadata.index, metadata.term)
     }
 
-    /// Asks for the next page, if it is time.
+    /// Returns a request for the next page, if `is_due` is set or the last request has timed out.
     pub fn pull(&mut self, group: u32, now: u64, is_due: bool) -> Option<Envelope> {
         let is_busy = !self.writing.is_empty() || self.is_installing;
         if is_busy || !(is_due || now.saturating_sub(self.asked) >= PULL_TICKS) {
@@ -150,7 +150,8 @@ impl Fetch {
         Some(Envelope::Pull { group, index: self.at().0, from: self.rows.len() as u64 })
     }
 
-    /// Takes a page; the frames that hold its bytes. `None` if it is not the one to come.
+    /// Accepts a page and returns the frames that store its data. Returns `None` if the page is not the
+    /// expected one, or is damaged.
     pub fn take(&mut self, page: Page) -> Option<Vec<Frame>> {
         let is_next = page.index == self.at().0 && page.from == self.rows.len() as u64;
         if !is_next
@@ -160,7 +161,7 @@ impl Fetch {
         {
             return None;
         }
-        // Bytes that are not what the row names are refused, and asked for again.
+        // Reject a page whose data does not match the checksums in its rows. It will be requested again.
         let is_sound = page.rows.iter().all(|row| {
             locations_here(&row.key, &row.value).is_ok_and(|named| {
                 named.len() == row.parts.len()
@@ -171,7 +172,7 @@ impl Fetch {
             })
         });
         if !is_sound {
-            tracing::error!("a page of a snapshot has other bytes than its rows name");
+            tracing::error!("the data in a snapshot page does not match its checksums");
             return None;
         }
         self.total = Some(page.total);
@@ -180,11 +181,11 @@ impl Fetch {
         Some(parts.map(|part| bulk_frame(page.group, part.clone())).collect())
     }
 
-    /// The bytes of the page are durable, at these places.
+    /// Points the rows of the current page at `places`, where their data is now durable.
     pub fn placed(&mut self, places: &[Location]) -> Result<(), Error> {
         let parts: usize = self.writing.iter().map(|row| row.parts.len()).sum();
         if places.len() != parts {
-            return Err(Error::Row("a page's bytes were written to another number of places".into()));
+            return Err(Error::Row("a snapshot page was written to the wrong number of locations".into()));
         }
         let mut places = places.iter();
         for row in std::mem::take(&mut self.writing) {
@@ -194,7 +195,8 @@ impl Fetch {
         Ok(())
     }
 
-    /// Once all rows are here: the frames that say so, once.
+    /// Returns the frames that store the snapshot as a checkpoint, once all rows have arrived. Later calls
+    /// return `None`.
     pub fn finish(&mut self, group: u32) -> Option<Vec<Frame>> {
         let is_whole = self.total == Some(self.rows.len() as u64) && self.writing.is_empty();
         if !is_whole || self.is_installing {
@@ -209,23 +211,23 @@ impl Fetch {
     }
 }
 
-/// Bytes that rows will point at.
+/// Returns a frame that stores data for catalog rows to point at.
 pub fn bulk_frame(group: u32, data: Bytes) -> Frame {
     Frame { kind: FrameKind::Bulk, group, term: 0, index: 0, data }
 }
 
-/// What the last frame of a group's checkpoint holds.
+/// The contents of the frame that completes a group's checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointEnd {
-    /// Number of the checkpoint of the whole replica, zero for a snapshot that was fetched.
+    /// The number of the replica-wide checkpoint, or zero for a snapshot that was fetched from the leader.
     pub number: u64,
-    /// Frames of rows before it.
+    /// The number of `Rows` frames that belong to this checkpoint.
     pub frames: u32,
-    /// How far the group was.
+    /// The group's applied index and membership at the checkpoint.
     pub group: GroupRow,
 }
 
-/// Rows as a frame has them: of each, the lengths of key and value (u32), then both.
+/// Encodes rows for a `Rows` frame. Each row is its key length (u32), value length (u32), key and value.
 fn encode_rows(rows: &[Row]) -> Vec<u8> {
     let mut out = Vec::with_capacity(rows.iter().map(|(key, value)| 8 + key.len() + value.len()).sum());
     for (key, value) in rows {
@@ -237,24 +239,24 @@ fn encode_rows(rows: &[Row]) -> Vec<u8> {
     out
 }
 
-/// The rows of a frame.
+/// Decodes the rows in a `Rows` frame.
 pub fn decode_rows(bytes: &[u8]) -> Result<Vec<Row>, Error> {
-    let short = || Error::Row("a checkpoint's rows are cut short".into());
+    let short = || Error::Row("a checkpoint's rows are truncated".into());
     let mut rest = bytes;
     let mut rows = vec![];
     while !rest.is_empty() {
-        let (lengths, behind) = rest.split_first_chunk::<8>().ok_or_else(short)?;
+        let (lengths, tail) = rest.split_first_chunk::<8>().ok_or_else(short)?;
         let length =
             |at: usize| u32::from_le_bytes(lengths[at..at + 4].try_into().expect("4 bytes")) as usize;
         let (key, value) = (length(0), length(4));
-        let bytes = behind.get(..key + value).ok_or_else(short)?;
+        let bytes = tail.get(..key + value).ok_or_else(short)?;
         rows.push((bytes[..key].to_vec(), bytes[key..].to_vec()));
-        rest = &behind[key + value..];
+        rest = &tail[key + value..];
     }
     Ok(rows)
 }
 
-/// The frames of a group's rows, and the one that makes them count.
+/// Returns all frames of a group's checkpoint: the `Rows` frames, followed by the completing frame.
 pub fn checkpoint_frames(
     group: u32,
     number: u64,
@@ -267,7 +269,7 @@ pub fn checkpoint_frames(
     frames
 }
 
-/// Makes the frames of a group's checkpoint, one at a time.
+/// Encodes a group's checkpoint incrementally, so that its rows need not all be in memory.
 pub(crate) struct Dump<'a> {
     group: u32,
     row: &'a GroupRow,
@@ -281,18 +283,18 @@ impl Dump<'_> {
         Dump { group, row, part: vec![], bytes: 0, frames: 0 }
     }
 
-    /// Takes the next row; a frame, once that is full.
+    /// Adds a row, and returns a frame if enough rows have accumulated.
     pub(crate) fn add(&mut self, row: Row) -> Option<Frame> {
         self.bytes += row.0.len() + row.1.len();
         self.part.push(row);
         (self.bytes >= ROWS_BYTES).then(|| self.close())
     }
 
-    /// The last rows, and the checkpoint's end.
+    /// Returns the frame with the remaining rows, if any, and the frame that completes the checkpoint.
     pub(crate) fn end(mut self, number: u64) -> impl Iterator<Item = Frame> {
         let last = (!self.part.is_empty()).then(|| self.close());
         let end = CheckpointEnd { number, frames: self.frames, group: self.row.clone() };
-        let end = postcard::to_stdvec(&end).expect("plain data encodes to memory");
+        let end = postcard::to_stdvec(&end).expect("serializing to memory cannot fail");
         last.into_iter().chain([self.frame(FrameKind::Checkpoint, end)])
     }
 

@@ -1,20 +1,22 @@
-//! The journal: every Raft entry and hard state of this replica, for all its groups, in
-//! pre-zeroed, recycled segment files. One write and one `fdatasync` a group commit.
+//! The journal: a write-ahead log that holds the Raft entries and hard states of all of a replica's groups.
 //!
-//! An entry frame's data *is* the home of the chunks and blocks in it; rows point there.
-//! Writes go past the page cache (O_DIRECT) where the file system allows it: the two measure
-//! alike in a loop of their own (571 and 551 MB/s at 64 KiB), but with three replicas on two
-//! cores the copies into fresh pages were half of the CPU time. What followers and new readers
-//! ask for is in Raft's cache.
+//! The journal consists of segment files that are filled with zeros in advance and later recycled. Each group
+//! commit takes one write and one `fdatasync`. Chunks and blocks are stored only here: catalog rows point at
+//! their bytes inside the entry frames.
 //!
-//! States after a crash, and the way out of each:
-//! - a batch cut or garbled at the end of the last segment, and no later batch that says it
-//!   was synced: a torn tail, never acknowledged. The journal goes on in a fresh segment,
-//!   whose first frame says where this one ends, so what lies behind stays cut;
-//! - the same anywhere else: corruption. A frame whose data alone is damaged is handed on as
-//!   such, since an applied entry can be fetched from peers; anything worse stops the open;
-//! - a segment without a batch: prepared and not used yet, or recycled; made ready again;
-//! - a `.part` file: its making was cut short; removed.
+//! Writes use direct I/O (`O_DIRECT`) where the file system supports it. Throughput is about the same as with
+//! buffered writes (571 and 551 MB/s at 64 KiB), but with three replicas on two cores, copying into the page
+//! cache took half of the CPU time. Followers and new readers are served from the Raft log's cache instead.
+//!
+//! # Recovery after a crash
+//!
+//! - The last segment ends in an incomplete or garbled batch, and no later batch records it as synced. This
+//!   is a torn tail, which was never acknowledged. Writing continues in a new segment whose first frame
+//!   records where the valid data ends, so the tail is ignored from then on.
+//! - Such a batch anywhere else is corruption. If only a frame's data is damaged, the frame is reported as
+//!   damaged, because an applied entry can be fetched from peers. Any other damage makes opening fail.
+//! - A segment has no batch, because it was prepared but not used, or recycled. It is prepared again.
+//! - A `.part` file is a segment whose creation was interrupted. It is removed.
 
 mod files;
 mod frame;
@@ -40,56 +42,56 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Length of a segment of a real store.
+/// The default length of a segment, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
-/// Length of a store's first segment.
+/// The length of a store's first segment, in bytes.
 const FIRST_SEGMENT_BYTES: u64 = 16 << 20;
-/// Without a free descriptor a segment is tried again so often, after so long.
+/// How many times opening a segment is retried when the process has run out of file descriptors.
 const OPEN_TRIES: u32 = 20;
-const OPEN_AGAIN: Duration = Duration::from_millis(50);
-/// Where a file keeps no room for what overwrites it, an append leaves so much free, and the disk counts as
-/// full at eight times that: the rest is for deletions.
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// On a copy-on-write file system, an append must leave this many bytes free. The disk is reported as full at
+/// `SPARE_APPENDS` times this amount, which leaves space for deletions.
 const SPARE_BYTES: u64 = 4 << 20;
 const SPARE_APPENDS: u64 = 8;
-/// Recycled files that are kept for the next segments; the others go back to the file system.
+/// The maximum number of recycled files that are kept for reuse. Any others are removed.
 const POOL_MAX: usize = 12;
 
-/// No segment has so high a number: with it an object of the archive is meant.
+/// This bit is set in a segment number to indicate that it identifies an archive object instead.
 const ARCHIVE: u64 = 1 << 63;
 
-/// The object of the archive that this number means, if it is none of a segment.
+/// Returns the archive object that `segment` refers to, or `None` if it is a journal segment.
 pub fn object_of(segment: u64) -> Option<u64> {
     (segment & ARCHIVE != 0).then_some(segment & !ARCHIVE)
 }
 
-/// Where bytes lie in the journal, or in the archive, and their CRC32C.
+/// A byte range in the journal or in the archive, with its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Location {
-    /// The segment's number.
+    /// The number of the segment, or of the archive object if the highest bit is set.
     pub segment: u64,
-    /// The first byte.
+    /// The offset of the first byte.
     pub offset: u32,
-    /// How many.
+    /// The length in bytes.
     pub bytes: u32,
-    /// Of the bytes, so that a read from a recycled or rotten segment is noticed.
+    /// The CRC32C of the bytes, which detects reads from a recycled or corrupt segment.
     pub crc: u32,
 }
 
 impl Location {
-    /// Of nothing.
+    /// An empty range, for use where there is no data.
     pub const NONE: Location = Location { segment: 0, offset: 0, bytes: 0, crc: 0 };
 
-    /// Bytes of an object in the archive: its number stands where that of a segment does.
+    /// Creates the location of a byte range in an archive object.
     pub fn in_archive(object: u64, offset: u32, bytes: u32, crc: u32) -> Location {
         Location { segment: ARCHIVE | object, offset, bytes, crc }
     }
 
-    /// The object of the archive that the bytes lie in, if they do not lie in the journal.
+    /// Returns the archive object that holds the bytes, or `None` if they are in the journal.
     pub fn object(&self) -> Option<u64> {
         object_of(self.segment)
     }
 
-    /// A part of these bytes, which is `part`.
+    /// Returns the location of the subrange that starts at offset `from` and contains the bytes `part`.
     pub fn part(&self, from: usize, part: &[u8]) -> Location {
         Location {
             segment: self.segment,
@@ -100,14 +102,15 @@ impl Location {
     }
 }
 
-/// How a journal is laid out.
+/// The settings of a journal.
 #[derive(Clone, Copy, Debug)]
 pub struct JournalConfig {
-    /// Length of a segment: a multiple of 4 KiB that holds the largest frame.
+    /// The length of a segment. It must be a multiple of 4 KiB and large enough for the largest frame.
     pub segment_bytes: u64,
-    /// Free bytes below which the disk counts as full. Only writes that help to free space use them.
+    /// The free space, in bytes, below which the disk counts as full. Only writes that help to free space may
+    /// use this reserve.
     pub reserve_bytes: u64,
-    /// The next segment is made by a thread of its own, ahead of time.
+    /// Whether a background thread prepares the next segment in advance.
     pub in_background: bool,
 }
 
@@ -120,51 +123,51 @@ impl Default for JournalConfig {
 /// The first frame of a segment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Opening {
-    /// Where the segment before ends: the end of its last batch.
+    /// The offset in the previous segment at which its last valid batch ends.
     previous_end: u64,
-    /// The segment in which a scan must begin to find all that is needed.
+    /// The oldest segment that recovery must scan.
     scan_from: u64,
-    /// Group, term, vote and commit of every hard state.
+    /// The hard state of every group, as (group, term, vote, commit index).
     hard_states: Vec<(u32, u64, u64, u64)>,
 }
 
 impl Opening {
     fn frame(&self) -> Frame {
-        let data = postcard::to_stdvec(self).expect("plain data encodes to memory");
+        let data = postcard::to_stdvec(self).expect("serializing to memory cannot fail");
         Frame { kind: FrameKind::Opening, group: 0, term: 0, index: 0, data: data.into() }
     }
 }
 
-/// The segments, for readers and for whoever recycles; clones share them.
+/// A shared handle for reading and recycling the journal's segments.
 #[derive(Clone, Debug)]
 pub struct Segments {
     disk: Arc<dyn Disk>,
     files: Arc<Mutex<Files>>,
-    /// Names of files whose content nobody needs.
+    /// The names of recycled files, which can be reused for new segments.
     pool: Arc<Mutex<Vec<String>>>,
-    /// Lengths of all files, those of the pool included.
+    /// The total length of all segment files, including recycled ones.
     bytes: Arc<AtomicU64>,
-    /// The segment that is written.
+    /// The number of the segment that is being written.
     current: Arc<AtomicU64>,
     scan_from: Arc<AtomicU64>,
     segment_bytes: u64,
-    /// Bytes that the current segment still takes.
+    /// The unused capacity of the current segment, in bytes.
     room: Arc<AtomicU64>,
     space: Arc<Space>,
 }
 
 impl Segments {
-    /// The bytes at `location`, checked against its CRC.
+    /// Reads the bytes at `location` and verifies their checksum.
     pub fn read(&self, location: Location) -> Result<Bytes, Error> {
         if location.bytes == 0 {
             return Ok(Bytes::new());
         }
         if location.bytes as usize > DATA_BYTES_MAX {
-            return Err(self.corrupt(location, "more bytes are named than a frame can have"));
+            return Err(self.corrupt(location, "the range is longer than the largest frame"));
         }
         let bytes = self.read_part(location, 0, location.bytes)?;
         if crc32c::crc32c(&bytes) != location.crc {
-            return Err(self.corrupt(location, "the bytes do not have the checksum that their row names"));
+            return Err(self.corrupt(location, "the data does not match its checksum"));
         }
         Ok(bytes)
     }
@@ -174,20 +177,20 @@ impl Segments {
         Error::Corrupt { path, offset: u64::from(at.offset), what: what.into() }
     }
 
-    /// Some of the bytes at `location`, from the given one on. Whoever asks knows their checksum.
+    /// Reads `bytes` bytes, starting `from` bytes into `location`. The caller must verify their checksum.
     pub fn read_part(&self, location: Location, from: u32, bytes: u32) -> Result<Bytes, Error> {
         if from.checked_add(bytes).is_none_or(|end| end > location.bytes) {
-            return Err(self.corrupt(location, "a part is named that lies behind the end"));
+            return Err(self.corrupt(location, "the requested range extends past the end of the data"));
         }
         let file = self.file(location.segment)?;
-        let file = file.ok_or_else(|| self.corrupt(location, "the segment is not there"))?;
+        let file = file.ok_or_else(|| self.corrupt(location, "the segment does not exist"))?;
         let mut part = vec![0; bytes as usize];
         let read = file.read(&mut part, u64::from(location.offset) + u64::from(from));
         read.at("read", &self.disk.path(&segment_name(location.segment)))?;
         Ok(Bytes::from(part))
     }
 
-    /// A segment's file, if the segment is in use.
+    /// Returns a segment's file, or `None` if the segment is not in use.
     fn file(&self, number: u64) -> Result<Option<Arc<dyn DiskFile>>, Error> {
         let mut files = lock(&self.files);
         if !files.has(number) {
@@ -202,60 +205,61 @@ impl Segments {
         Ok(Some(file))
     }
 
-    /// Others of this process may have taken the last descriptor: ours are given back, and theirs are, soon.
+    /// Calls `open`, and retries if the process has run out of file descriptors. Each retry first closes the
+    /// journal's cached files and gives other threads time to close theirs.
     fn with_descriptors<T>(&self, open: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         for _ in 0..OPEN_TRIES {
             match open() {
                 Err(error) if error.is_out_of_files() => lock(&self.files).close_all(),
                 done => return done,
             }
-            std::thread::sleep(OPEN_AGAIN);
+            std::thread::sleep(OPEN_RETRY_DELAY);
         }
         open()
     }
 
-    /// The number of the segment that is written now.
+    /// Returns the number of the segment that is being written.
     pub fn current(&self) -> u64 {
         self.current.load(Ordering::Acquire)
     }
 
-    /// Bytes that the file system has left.
+    /// Returns the free space of the file system, in bytes.
     pub fn free_bytes(&self) -> Result<u64, Error> {
         self.disk.free_bytes()
     }
 
-    /// The numbers of all segments in use.
+    /// Returns the numbers of all segments in use.
     pub fn numbers(&self) -> Vec<u64> {
         lock(&self.files).numbers()
     }
 
-    /// Bytes of all files, recycled ones included.
+    /// Returns the total length of all segment files, including recycled ones.
     pub fn total_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Length of each, but for a store's first ones.
+    /// Returns the regular length of a segment. A store's first segments are shorter.
     pub fn segment_bytes(&self) -> u64 {
         self.segment_bytes
     }
 
-    /// Bytes that the segment which is written still takes.
+    /// Returns the unused capacity of the current segment, in bytes.
     pub fn room(&self) -> u64 {
         self.room.load(Ordering::Relaxed)
     }
 
-    /// From now on a scan begins here: what is needed of older segments is in checkpoints.
-    /// The next segment's first frame says so.
+    /// Records that recovery can start at `segment`, because checkpoints cover all older segments. The first
+    /// frame of the next segment stores this value.
     pub fn set_scan_from(&self, segment: u64) {
         self.scan_from.fetch_max(segment, Ordering::AcqRel);
     }
 
-    /// The first segment that the newest durable opening frame lets a scan begin with.
+    /// Returns the oldest segment that recovery must scan.
     pub fn scan_from(&self) -> u64 {
         self.scan_from.load(Ordering::Acquire)
     }
 
-    /// Gives up segments that no row, no log and no reader needs.
+    /// Recycles segments. The caller must ensure that no row, Raft log or reader needs them.
     pub fn recycle(&self, numbers: &[u64]) -> Result<(), Error> {
         for number in numbers {
             let Some(bytes) = lock(&self.files).remove(*number) else { continue };
@@ -270,7 +274,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Makes segment `number` ready: of a recycled file, or of a new one.
+    /// Prepares segment `number` for writing, by reusing a recycled file or creating a new one.
     fn prepare(&self, number: u64) -> Result<Arc<dyn DiskFile>, Error> {
         self.prepare_sized(number, self.regular_length(number), self.reserve_bytes())
     }
@@ -279,11 +283,12 @@ impl Segments {
     fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
         let name = segment_name(number);
         let mut pool = self.pool.lock();
-        // One that has the name already must not stay in the pool under it.
+        // A pooled file that already has this name must be taken first, or the pool would list a live
+        // segment.
         let same = pool.iter().position(|old| *old == name).map(|at| pool.swap_remove(at));
         let recycled = same.or_else(|| pool.pop());
         drop(pool);
-        let mut made_bytes = 0;
+        let mut created_bytes = 0;
         match recycled {
             Some(old) if old == name => {}
             Some(old) => self.disk.rename(&old, &name)?,
@@ -296,56 +301,57 @@ impl Segments {
                     error if error.is_no_space() => Error::Full { path: self.disk.path(&name), needed },
                     error => error,
                 })?;
-                made_bytes = bytes;
+                created_bytes = bytes;
             }
         }
         let file = self.with_descriptors(|| self.disk.open(&name))?;
         let path = self.disk.path(&name);
         file.write(&[IoSlice::new(&segment_header(number))], 0).at("write to", &path)?;
         file.sync().at("sync", &path)?;
-        self.bytes.fetch_add(made_bytes, Ordering::AcqRel);
+        self.bytes.fetch_add(created_bytes, Ordering::AcqRel);
         Ok(file)
     }
 }
 
-/// The segment after the current one.
+/// The state of the segment that will follow the current one.
 #[derive(Debug)]
 enum Next {
     None,
-    Coming(JoinHandle<Result<Arc<dyn DiskFile>, Error>>),
+    Preparing(JoinHandle<Result<Arc<dyn DiskFile>, Error>>),
     Ready(Arc<dyn DiskFile>),
 }
 
-/// The writer; one a replica.
+/// The writing end of the journal. Each replica has exactly one.
 #[derive(Debug)]
 pub struct Journal {
     segments: Segments,
     config: JournalConfig,
     file: Arc<dyn DiskFile>,
     number: u64,
-    /// Length of the current segment, and how much of it is written.
+    /// The length of the current segment, in bytes.
     capacity: u64,
+    /// The offset in the current segment at which the next batch is written.
     end: u64,
-    /// The current segment takes no more.
+    /// Whether the current segment ends in a torn tail and therefore accepts no more batches.
     is_closed: bool,
-    /// The disk has room for all that the current segment takes.
+    /// Whether the current segment is overwritten in place, so that its space is already allocated.
     keeps_room: bool,
     next: Next,
     next_lsn: u64,
     synced_lsn: u64,
-    /// The highest lsn that some batch says was synced.
+    /// The highest log sequence number (LSN) that a batch header records as synced.
     marked_lsn: u64,
     hard_states: BTreeMap<u32, (u64, u64, u64)>,
-    /// The next segment could not be made.
-    is_refused: bool,
-    /// Something was written since the last sync.
+    /// Whether the last attempt to create the next segment failed.
+    next_failed: bool,
+    /// Whether anything was written since the last sync.
     is_dirty: bool,
     /// The segment that was current when the free space was last measured.
     measured_in: u64,
 }
 
 impl Journal {
-    /// Opens the journal on `disk`, and gives every frame that is needed, in order, to `visit`.
+    /// Opens the journal on `disk`, and calls `visit` for each frame that recovery needs, oldest first.
     pub fn open(
         disk: Arc<dyn Disk>,
         config: JournalConfig,
@@ -354,19 +360,18 @@ impl Journal {
         scan::open(disk, config, visit)
     }
 
-    /// A handle for reading and recycling.
+    /// Returns a handle for reading and recycling segments.
     pub fn segments(&self) -> Segments {
         self.segments.clone()
     }
 
-    /// Writes `frames` with one `fdatasync`; where each one's data lies.
+    /// Writes and syncs `frames`, and returns the location of each frame's data.
     ///
-    /// [`Error::Full`] means that nothing was written and the same can be tried again.
-    /// After any other error the journal must not be written: what a failed sync left
-    /// behind is unknown.
+    /// After [`Error::Full`], nothing was written and the call can be retried. After any other error, the
+    /// journal must not be written again, because the state of a file after a failed sync is unknown.
     pub fn append(&mut self, frames: &[Frame]) -> Result<Vec<Location>, Error> {
         if frames.iter().any(|frame| frame.data.len() > DATA_BYTES_MAX) {
-            return Err(Error::Row(format!("a frame of more than {DATA_BYTES_MAX} bytes was to be written")));
+            return Err(Error::Row(format!("cannot write a frame of more than {DATA_BYTES_MAX} bytes")));
         }
         let mut locations = Vec::with_capacity(frames.len());
         let mut from = 0;
@@ -393,8 +398,8 @@ impl Journal {
         Ok(locations)
     }
 
-    /// Says durably, in a batch of its own, that the last one was synced; without it an idle
-    /// journal's last batch could not be told from a torn tail. Lazy: it is not synced itself.
+    /// Writes an empty batch which records that the previous batch was synced. Without it, recovery could not
+    /// distinguish damage to an idle journal's last batch from a torn tail. The marker itself is not synced.
     pub fn mark(&mut self) -> Result<(), Error> {
         self.measure();
         if self.is_short_of(SPARE_BYTES)? {
@@ -407,60 +412,60 @@ impl Journal {
         self.write_batch(&[], &mut vec![])
     }
 
-    /// Whether the disk has no room for the next segment; appends go on to the end of this
-    /// one, and then in the reserve. Tries again to make it.
+    /// Returns whether the disk is too full for the next segment, and retries creating that segment. While
+    /// the disk is full, appends use the rest of the current segment and then the reserve.
     pub fn is_full(&mut self) -> bool {
-        if let Next::Coming(thread) = &self.next
+        if let Next::Preparing(thread) = &self.next
             && thread.is_finished()
         {
-            let made = self.join_next();
-            self.is_refused = is_refused(&made);
+            let prepared = self.join_next();
+            self.next_failed = counts_as_full(&prepared);
         }
-        if self.is_refused || self.measured_in != self.number {
+        if self.next_failed || self.measured_in != self.number {
             self.measure();
         }
         let is_short = self.capacity < self.segments.regular_length(self.number);
         match &self.next {
-            Next::Ready(_) => self.is_refused = false,
-            Next::Coming(_) => {}
-            // A store that holds little does not fill another segment with zeros.
-            Next::None if self.room() > self.capacity / 2 && !self.is_refused && !is_short => {}
-            Next::None if self.config.in_background => self.begin_next(),
+            Next::Ready(_) => self.next_failed = false,
+            Next::Preparing(_) => {}
+            // Wait until the segment is half used, so that a small store does not zero-fill a second one.
+            Next::None if self.room() > self.capacity / 2 && !self.next_failed && !is_short => {}
+            Next::None if self.config.in_background => self.start_preparing_next(),
             Next::None => {
-                let made = self.segments.prepare(self.number + 1);
-                self.is_refused = is_refused(&made);
-                self.next = made.map_or(Next::None, Next::Ready);
+                let prepared = self.segments.prepare(self.number + 1);
+                self.next_failed = counts_as_full(&prepared);
+                self.next = prepared.map_or(Next::None, Next::Ready);
             }
         }
-        self.is_refused || self.is_short_of(SPARE_BYTES * SPARE_APPENDS).unwrap_or(true)
+        self.next_failed || self.is_short_of(SPARE_BYTES * SPARE_APPENDS).unwrap_or(true)
     }
 
-    /// Whether the current segment keeps no room, and the disk has not so much.
+    /// Returns whether the current segment is copy-on-write and the disk has less than `bytes` bytes free.
     fn is_short_of(&self, bytes: u64) -> Result<bool, Error> {
         Ok(!self.keeps_room && self.segments.disk.free_bytes()? < bytes)
     }
 
-    /// Bytes that the current segment still takes.
+    /// Returns the unused capacity of the current segment, in bytes.
     pub fn room(&self) -> u64 {
         if self.is_closed { 0 } else { self.capacity - self.end }
     }
 
-    /// Whether the current segment takes frames of so many bytes.
+    /// Returns whether frames with a total size of `bytes` fit in the current segment.
     pub fn fits(&self, bytes: usize) -> bool {
         (BATCH_BYTES + bytes) as u64 <= self.room()
     }
 
-    fn begin_next(&mut self) {
+    fn start_preparing_next(&mut self) {
         let (segments, number) = (self.segments.clone(), self.number + 1);
         let thread = std::thread::Builder::new().name("segment".into());
         if let Ok(thread) = thread.spawn(move || segments.prepare(number)) {
-            self.next = Next::Coming(thread);
+            self.next = Next::Preparing(thread);
         }
     }
 
     fn join_next(&mut self) -> Result<(), Error> {
         self.next = match std::mem::replace(&mut self.next, Next::None) {
-            Next::Coming(thread) => {
+            Next::Preparing(thread) => {
                 let died = || Error::Full { path: self.segments.disk.path("next"), needed: 0 };
                 Next::Ready(thread.join().map_err(|_| died())??)
             }
@@ -479,7 +484,7 @@ impl Journal {
         frames.iter().take_while(fits).count()
     }
 
-    /// Goes on in the next segment.
+    /// Switches to the next segment and writes its opening frame.
     fn roll(&mut self) -> Result<(), Error> {
         self.sync()?;
         self.join_next()?;
@@ -492,10 +497,10 @@ impl Journal {
             scan_from: self.segments.scan_from(),
             hard_states: self.hard_states.iter().map(|(group, (t, v, c))| (*group, *t, *v, *c)).collect(),
         };
-        // A file that was written has a second descriptor and a buffer, which readers don't need.
+        // Close the finished segment, because readers do not need its direct I/O descriptor and buffer.
         lock(&self.segments.files).close(self.number);
         self.number += 1;
-        self.capacity = file.len().at("look at", &self.segments.disk.path(&segment_name(self.number)))?;
+        self.capacity = file.len().at("inspect", &self.segments.disk.path(&segment_name(self.number)))?;
         lock(&self.segments.files).insert(self.number, self.capacity, Some(file.clone()));
         self.keeps_room = file.keeps_room();
         (self.file, self.end, self.is_closed) = (file, BLOCK as u64, false);
@@ -526,7 +531,7 @@ impl Journal {
             let bytes = frame.data.len() as u32;
             locations.push(Location { segment: self.number, offset: at as u32, bytes, crc });
             at += frame.data.len();
-            // The next segment's first frame must not say less than what is durable by then.
+            // Update this now, so that the next segment's opening frame does not store an older value.
             if frame.kind == FrameKind::ScanFrom {
                 self.segments.set_scan_from(frame.index);
             }
@@ -548,7 +553,7 @@ impl Journal {
     }
 
     fn sync(&mut self) -> Result<(), Error> {
-        // A mark counts, too: the next segment will say where this one ends.
+        // Sync markers must be synced too, because the next segment will record where this one ends.
         if self.is_dirty {
             self.file.sync().at("sync", &self.segments.disk.path(&segment_name(self.number)))?;
             self.synced_lsn = self.next_lsn - 1;
@@ -558,15 +563,17 @@ impl Journal {
     }
 }
 
-/// Whether the next segment can't be made. What is no want of room is said here: to others the disk
-/// is full. A want of descriptors may pass, and stops the replica only once the segment is needed.
-fn is_refused<T>(made: &Result<T, Error>) -> bool {
-    if let Err(error) = made
+/// Returns whether a failure to create the next segment should make the disk count as full.
+///
+/// Errors other than a lack of space are logged here, because callers see only a full disk. A lack of file
+/// descriptors does not count: it may be temporary, and stops the replica only once the segment is needed.
+fn counts_as_full<T>(prepared: &Result<T, Error>) -> bool {
+    if let Err(error) = prepared
         && !error.is_no_space()
     {
-        tracing::error!(%error, "the next segment can't be made");
+        tracing::error!(%error, "cannot create the next journal segment");
     }
-    made.as_ref().is_err_and(|error| !error.is_out_of_files())
+    prepared.as_ref().is_err_and(|error| !error.is_out_of_files())
 }
 
 fn segment_name(number: u64) -> String {

@@ -1,6 +1,8 @@
-//! The keeper: what is done with rows off the path of acknowledgements. It writes them to
-//! disk in large batches, writes checkpoints to the journal, moves what lives in mostly
-//! dead segments, and recycles those that nobody needs.
+//! Background maintenance, which runs outside the path of acknowledgements.
+//!
+//! A maintenance job writes changed rows to disk in one batch. It may also copy a group's rows for a Raft
+//! snapshot, move live data out of mostly empty segments, write a checkpoint to the journal, and recycle
+//! unused segments.
 
 use crate::catalog::{Catalog, Changes};
 use crate::error::Error;
@@ -12,72 +14,72 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Rows that are read at a time.
-const STEP: usize = 512;
+/// The number of rows that a scan reads at a time.
+const SCAN_ROWS: usize = 512;
 /// One write moves this fraction of a segment, so that it also fits in a short segment.
 const MOVE_FRACTION: u64 = 16;
-/// Small parts that are moved share a frame of about this size.
+/// Small ranges are combined into frames of about this many bytes when they are moved.
 const MOVE_FRAME_BYTES: usize = 256 << 10;
-/// Frames of a checkpoint that are written together.
+/// The number of checkpoint frames that are written in one journal append.
 const DUMP_FRAMES: usize = 16;
 
-/// Writes frames to the journal and returns once they are durable.
+/// A blocking writer of journal frames.
 pub trait Sink {
-    /// Where the frames' data lies.
+    /// Writes frames, waits until they are durable, and returns the location of each frame's data.
     fn write(&mut self, frames: Vec<Frame>) -> Result<Vec<Location>, Error>;
 }
 
 /// A checkpoint to be written.
 #[derive(Debug)]
 pub struct Checkpoint {
-    /// Its number, higher than all before.
+    /// The checkpoint's number, which is higher than that of any earlier checkpoint.
     pub number: u64,
-    /// How far each group is.
+    /// The applied index and membership of each group.
     pub groups: Vec<(u32, GroupRow)>,
-    /// After it a scan may begin at this segment.
+    /// The segment at which recovery can start once this checkpoint is durable.
     pub scan_from: u64,
-    /// Segments below it have no entry that a log needs.
+    /// Segments with lower numbers than this hold no entries that a Raft log still needs.
     pub below: u64,
-    /// No snapshot names bytes by place.
+    /// Whether segments may be recycled. This is false while a Raft snapshot points into the journal.
     pub may_recycle: bool,
-    /// Bytes that rows pointed at, by segment, when the rows were frozen.
+    /// The live bytes of each segment at the moment the rows were frozen.
     pub live: BTreeMap<u64, u64>,
 }
 
-/// What is to be done. The frozen rows are written first.
+/// One unit of maintenance work.
 #[derive(Debug)]
 pub struct Job {
-    /// Rows.
+    /// The frozen row changes, which are written to disk first.
     pub changes: Arc<Changes>,
-    /// Groups of which a copy of all rows is wanted, each with how far it is.
+    /// The groups whose rows are copied for a Raft snapshot, each with its applied index and membership.
     pub views: Vec<(u32, GroupRow)>,
-    /// Segments whose live bytes are to be moved.
+    /// The segments whose live bytes are moved to the end of the journal.
     pub victims: BTreeSet<u64>,
-    /// A checkpoint to write.
+    /// The checkpoint to write, if one is due.
     pub checkpoint: Option<Checkpoint>,
     /// Whether to return recycled segment files to the file system.
     pub releases_pool: bool,
 }
 
-/// What has been done.
+/// The result of a maintenance job.
 #[derive(Debug, Default)]
 pub struct Kept {
-    /// Copies of the rows of groups.
+    /// The copied rows of each group for which a Raft snapshot was requested.
     pub views: Vec<(u32, GroupRow, Vec<Row>)>,
-    /// Rows of which bytes have been moved.
+    /// The keys of the rows whose data was moved.
     pub moved_rows: Vec<Vec<u8>>,
-    /// Where they were (segment, offset), and are.
+    /// The new location of each moved range, by its old segment and offset.
     pub moved: BTreeMap<(u64, u32), Location>,
-    /// How far each group was at the checkpoint that is durable now.
+    /// The state of each group at the checkpoint, if the job wrote one.
     pub checkpoint: Option<Vec<(u32, GroupRow)>>,
-    /// Bytes that were written to the journal.
+    /// The number of bytes that the job wrote to the journal.
     pub bytes: u64,
 }
 
-/// Does a job.
+/// Runs a maintenance job.
 pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sink) -> Result<Kept, Error> {
     let rows = catalog.rows();
-    let mut kept = Kept::default();
+    let mut result = Kept::default();
     if !job.changes.is_empty() {
         rows.apply(&job.changes)?;
         rows.check()?;
@@ -90,33 +92,33 @@ pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sin
             }
             Ok(())
         })?;
-        kept.views.push((*group, row.clone(), copy));
+        result.views.push((*group, row.clone(), copy));
     }
     if !job.victims.is_empty() {
-        let mut mover = Mover { segments, sink, kept: &mut kept, parts: vec![], bytes: 0 };
+        let mut mover = Mover { segments, sink, result: &mut result, parts: vec![], bytes: 0 };
         visit(&**rows, (vec![], vec![0xff; 8]), |key, value| {
             let places = locations(&key, &value)?;
             if places.iter().any(|at| job.victims.contains(&at.segment)) {
                 for at in places.into_iter().filter(|at| job.victims.contains(&at.segment)) {
                     mover.take(at)?;
                 }
-                mover.kept.moved_rows.push(key);
+                mover.result.moved_rows.push(key);
             }
             Ok(())
         })?;
         mover.flush()?;
     }
     if let Some(checkpoint) = &job.checkpoint {
-        write_checkpoint(checkpoint, &**rows, segments, sink, &mut kept)?;
+        write_checkpoint(checkpoint, &**rows, segments, sink, &mut result)?;
     }
     if job.releases_pool {
         segments.release_pool()?;
     }
     catalog.thaw();
-    Ok(kept)
+    Ok(result)
 }
 
-/// Gives every stored row of a span.
+/// Calls `visit` for every stored row in an inclusive key range.
 pub fn visit(
     rows: &dyn Rows,
     (from, to): (Vec<u8>, Vec<u8>),
@@ -124,8 +126,8 @@ pub fn visit(
 ) -> Result<(), Error> {
     let mut from = from;
     loop {
-        let found = rows.range(&from, &to, STEP)?;
-        let is_last = found.len() < STEP;
+        let found = rows.range(&from, &to, SCAN_ROWS)?;
+        let is_last = found.len() < SCAN_ROWS;
         if let Some((key, _)) = found.last() {
             from = [&key[..], &[0]].concat();
         }
@@ -138,7 +140,7 @@ pub fn visit(
     }
 }
 
-/// Says in the rows that they follow this checkpoint.
+/// Stores the checkpoint number and the schema version in the rows.
 pub fn name_checkpoint(rows: &dyn Rows, number: u64) -> Result<(), Error> {
     rows.apply(&Changes::from([
         (Key::checkpoint().0, Some(encode(&number))),
@@ -151,10 +153,10 @@ fn write_checkpoint(
     rows: &dyn Rows,
     segments: &Segments,
     sink: &mut dyn Sink,
-    kept: &mut Kept,
+    result: &mut Kept,
 ) -> Result<(), Error> {
     let mut write = |frames: Vec<Frame>| {
-        kept.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
+        result.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
         sink.write(frames).map(drop)
     };
     for (group, row) in &checkpoint.groups {
@@ -166,7 +168,7 @@ fn write_checkpoint(
         frames.extend(dump.end(checkpoint.number));
         write(frames)?;
     }
-    // The catalog names the checkpoint that it follows: an older copy of it is not used again.
+    // Store the checkpoint number, so that recovery can detect an outdated copy of the catalog.
     name_checkpoint(rows, checkpoint.number)?;
     rows.sync()?;
     let frame = Frame {
@@ -184,15 +186,15 @@ fn write_checkpoint(
             segments.numbers().into_iter().filter(|number| *number < below && is_dead(number)).collect();
         segments.recycle(&dead)?;
     }
-    kept.checkpoint = Some(checkpoint.groups.clone());
+    result.checkpoint = Some(checkpoint.groups.clone());
     Ok(())
 }
 
-/// Copies bytes to the journal's end.
+/// Copies live data to the end of the journal.
 struct Mover<'a> {
     segments: &'a Segments,
     sink: &'a mut dyn Sink,
-    kept: &'a mut Kept,
+    result: &'a mut Kept,
     parts: Vec<(Location, Bytes)>,
     bytes: usize,
 }
@@ -207,9 +209,9 @@ impl Mover<'_> {
                 self.bytes += bytes.len();
                 self.parts.push((at, bytes));
             }
-            // It stays where it is, and its segment with it, until a scrub has mended it.
+            // Leave the range where it is. Its segment is kept until a scrub repairs the data.
             Err(Error::Corrupt { path, offset, .. }) => {
-                tracing::error!(path = %path.display(), offset, "damaged bytes can't be moved");
+                tracing::error!(path = %path.display(), offset, "cannot move corrupt data; run `heddle scrub` to repair it");
             }
             Err(error) => return Err(error),
         }
@@ -235,10 +237,10 @@ impl Mover<'_> {
         if frames.is_empty() {
             return Ok(());
         }
-        self.kept.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
+        self.result.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
         let at = self.sink.write(frames)?;
         for ((old, bytes), (frame, from)) in parts.iter().zip(places) {
-            self.kept.moved.insert((old.segment, old.offset), at[frame].part(from, bytes));
+            self.result.moved.insert((old.segment, old.offset), at[frame].part(from, bytes));
         }
         Ok(())
     }

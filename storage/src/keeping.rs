@@ -1,4 +1,4 @@
-//! When the keeper is given what to do, and what follows from what it has done.
+//! Decides when to flush the catalog, write a checkpoint or compact segments, and applies the results.
 
 use crate::core::{Core, Output};
 use crate::error::Error;
@@ -11,17 +11,17 @@ use protobuf::Message as _;
 use raft::eraftpb::ConfState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A checkpoint is written after so many times its own size, at least.
+/// Between regular checkpoints, the journal must grow by at least this multiple of a checkpoint's size.
 const CHECKPOINT_RATIO: u64 = 8;
 
-/// A replica that stops writes a last checkpoint if so much was written since the one before: the
-/// next start reads it. More, if the rows are many.
+/// A stopping replica writes a final checkpoint to speed up its next start, if the journal has grown by this
+/// many bytes plus `LAST_CHECKPOINT_RATIO` times the size of a checkpoint.
 const LAST_CHECKPOINT_BYTES: u64 = 16 << 20;
 const LAST_CHECKPOINT_RATIO: u64 = 4;
 
 /// The interval, in ticks, between checks for space that can be reclaimed.
 const RECLAIM_TICKS: u64 = 100;
-/// The same on a full disk, where recorders give up after a few seconds.
+/// The interval on a full disk. It is shorter, because recorders give up after a few seconds.
 const RECLAIM_TICKS_WHEN_FULL: u64 = 10;
 
 /// The state that is kept between checks for reclaimable space.
@@ -31,11 +31,12 @@ pub(crate) struct Reclaiming {
     next_check: u64,
     /// The current segment at the last check.
     current_segment: u64,
-    /// Whether the replica stayed in one segment between the last two checks, or is about to stop. A busy replica
-    /// reuses recycled files, which is cheaper than filling new ones with zeros. A quiet one removes them.
+    /// Whether the replica stayed in one segment between the last two checks, or is about to stop. A quiet
+    /// replica removes its recycled files. A busy one keeps them, because reuse is cheaper than zero-filling
+    /// new files.
     is_quiet: bool,
-    /// The live bytes of each victim before it was moved. Damaged bytes cannot be moved, so a victim that still has
-    /// as many does not cause another pass.
+    /// The live bytes of each victim segment before it was compacted. Corrupt data cannot be moved, so a
+    /// victim whose live bytes have not changed does not trigger another pass.
     moved: BTreeMap<u64, u64>,
 }
 
@@ -47,7 +48,7 @@ impl Reclaiming {
 }
 
 impl Core {
-    /// Hands the keeper a job, if one is due.
+    /// Starts a maintenance job, if one is due and none is running.
     pub(crate) fn keep(&mut self) {
         if self.is_keeping {
             return;
@@ -95,8 +96,8 @@ impl Core {
             let rows: Vec<(u32, GroupRow)> =
                 self.groups.iter().map(|group| (group.id, group.row())).collect();
             let current = self.newest_segment;
-            let first_behind = |group: &Group| group.node.store().segment_from(group.applied.0 + 1);
-            let scan_from = self.groups.iter().filter_map(first_behind).fold(current, u64::min);
+            let first_unapplied = |group: &Group| group.node.store().segment_from(group.applied.0 + 1);
+            let scan_from = self.groups.iter().filter_map(first_unapplied).fold(current, u64::min);
             let first_kept = |group: &Group| group.node.store().segment_from(0);
             let below = self.groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
             let live = self.catalog.live();
@@ -118,14 +119,14 @@ impl Core {
         self.outputs.push(Output::Keep(job));
     }
 
-    /// Whether a checkpoint is worth its bytes before the replica stops.
+    /// Returns whether the replica is stopping and should write a final checkpoint first.
     pub(crate) fn wants_last_checkpoint(&self) -> bool {
         let due = LAST_CHECKPOINT_BYTES + LAST_CHECKPOINT_RATIO * self.checkpoint_size;
         self.leaving.is_some() && !self.is_full && self.since_checkpoint >= due
     }
 
-    /// Returns whether deleted or evicted bytes are worth a checkpoint now. If they are in the current segment, it is
-    /// closed for a later pass.
+    /// Returns whether enough space can be freed to justify a checkpoint now. If the reclaimable space is in
+    /// the current segment, closes that segment for a later pass.
     fn should_reclaim(&mut self) -> bool {
         if !self.may_recycle() {
             return false;
@@ -152,8 +153,8 @@ impl Core {
         false
     }
 
-    /// Returns whether rows are all that refers to segments. A snapshot that is being fetched has no rows yet, and
-    /// one that is being sent has its own copy of them.
+    /// Returns whether the catalog holds all references to segments. A snapshot that is being fetched is not
+    /// in the catalog yet, and a snapshot that is being sent has its own copy of the rows.
     fn may_recycle(&self) -> bool {
         self.views.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
     }
@@ -185,7 +186,7 @@ impl Core {
 
     /// Returns the index up to which a group's log can be dropped, given a checkpoint at index `applied`.
     fn truncation_index(&self, group: &Group, applied: u64) -> u64 {
-        // Followers that lag a little are sent entries; the others, a snapshot.
+        // Keep the entries that lagging followers need, unless they are too large. Then they get a snapshot.
         let mut to = applied.min(slowest_follower(group));
         if group.node.store().bytes_behind(to) > self.config.retain_bytes / self.groups.len() as u64 {
             to = applied;
@@ -199,10 +200,10 @@ impl Core {
         self.groups[id as usize].node.mut_store().truncate(to);
     }
 
-    pub(crate) fn take_kept(&mut self, kept: Kept) -> Result<(), Error> {
+    pub(crate) fn take_kept(&mut self, result: Kept) -> Result<(), Error> {
         self.is_keeping = false;
-        self.since_checkpoint += if kept.checkpoint.is_some() { 0 } else { kept.bytes };
-        for (id, row, rows) in kept.views {
+        self.since_checkpoint += if result.checkpoint.is_some() { 0 } else { result.bytes };
+        for (id, row, rows) in result.views {
             let mut conf = ConfState::default();
             let _ = conf.merge_from_bytes(&row.conf);
             let group = &mut self.groups[id as usize];
@@ -217,15 +218,15 @@ impl Core {
             };
             self.views.insert(id, view);
         }
-        if !kept.moved_rows.is_empty() {
+        if !result.moved_rows.is_empty() {
             let mut rows = self.catalog.begin();
-            for key in &kept.moved_rows {
-                rows.relocate(key, &kept.moved)?;
+            for key in &result.moved_rows {
+                rows.relocate(key, &result.moved)?;
             }
         }
-        if let Some(groups) = kept.checkpoint {
-            self.checkpoint_size = kept.bytes;
-            self.segments.set_checkpoint_bytes(kept.bytes);
+        if let Some(groups) = result.checkpoint {
+            self.checkpoint_size = result.bytes;
+            self.segments.set_checkpoint_bytes(result.bytes);
             // Recorders are waiting for a full replica, so its passes follow each other without a pause.
             if self.is_full {
                 self.reclaiming.check_now();
@@ -238,7 +239,7 @@ impl Core {
     }
 }
 
-/// The index that all followers heard of lately have.
+/// Returns the highest index that all recently active followers have, or `u64::MAX` on a follower.
 fn slowest_follower(group: &Group) -> u64 {
     if !group.leads() {
         return u64::MAX;

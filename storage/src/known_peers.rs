@@ -1,6 +1,7 @@
-//! Who the other replicas are: the directory and the life of each, as last met, kept in files.
+//! Durably remembers each peer's data directory (its *incarnation*) and its most recent run.
 //!
-//! A replica that has lost its directory, or got an older copy of it back, would vote on what it forgot.
+//! A peer that lost its directory, or was restored from an older copy, has forgotten votes and
+//! acknowledgements that it gave. Such a peer is rejected.
 
 use crate::error::{Error, IoContext};
 use crate::server::write_synced;
@@ -15,16 +16,17 @@ use tonic::Status;
 
 pub(crate) const INCARNATIONS: &str = "peers.json";
 pub(crate) const LIVES: &str = "lives.json";
-const WAY_BACK: &str = "give it the newest directory back, or start it once with an empty one and --replace";
+const RECOVERY_ADVICE: &str =
+    "restore its most recent directory, or start it once with an empty one and --replace";
 
-/// A life of a peer: its number and its name.
+/// One run of a peer: its sequence number and its random id (`name`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Met {
+struct PeerRun {
     number: u64,
     name: u64,
 }
 
-/// What is known of each peer.
+/// The recorded incarnation and most recent run of each peer.
 #[derive(Debug)]
 pub struct KnownPeers {
     dir: PathBuf,
@@ -34,57 +36,59 @@ pub struct KnownPeers {
 #[derive(Debug)]
 struct Known {
     incarnations: BTreeMap<u64, u64>,
-    lives: BTreeMap<u64, Met>,
-    /// Copies that greeted, and of which nothing was heard since. One that others refuse gets no further.
-    greeted: BTreeMap<u64, Met>,
+    lives: BTreeMap<u64, PeerRun>,
+    /// The runs on copied directories that have greeted but not sent a message yet. They are not persisted,
+    /// because another peer may still reject the copy.
+    greeted: BTreeMap<u64, PeerRun>,
 }
 
 impl KnownPeers {
-    /// Those that this directory remembers.
+    /// Loads the records that are stored in the data directory `dir`.
     pub fn open(dir: &Path) -> Result<KnownPeers, Error> {
         let (incarnations, lives) = (read(&dir.join(INCARNATIONS))?, read(&dir.join(LIVES))?);
         let known = Known { incarnations, lives, greeted: BTreeMap::new() };
         Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
     }
 
-    /// Refuses a message of a peer that has lost its directory, or whose life was not greeted.
+    /// Rejects a message if the peer has a different directory than before, or if its current run has not
+    /// greeted.
     pub(crate) fn check(&self, peer: u64, incarnation: u64, life: u64) -> Result<(), Status> {
         let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
-        // A release of before has no lives.
-        if life == 0 || known.lives.get(&peer).is_some_and(|met| met.name == life) {
+        // Release 0.4.0 does not track runs, and sends 0.
+        if life == 0 || known.lives.get(&peer).is_some_and(|seen| seen.name == life) {
             return Ok(());
         }
         match known.greeted.get(&peer).copied().filter(|greeted| greeted.name == life) {
-            Some(met) => {
-                known.lives.insert(peer, met);
+            Some(seen) => {
+                known.lives.insert(peer, seen);
                 self.write(LIVES, &known.lives)
             }
-            None => Err(Status::unavailable("this life of the replica has not been greeted")),
+            None => Err(Status::unavailable("the sending replica has not greeted since it started")),
         }
     }
 
-    /// Meets a life of a peer.
+    /// Checks a peer's greeting and records its run. Rejects a run that does not follow the last one seen.
     pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
         let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
-        let met = known.lives.get(&peer).copied();
-        if met.is_some_and(|met| met.name == life.name) {
+        let seen = known.lives.get(&peer).copied();
+        if seen.is_some_and(|seen| seen.name == life.name) {
             return Ok(());
         }
-        if met.is_some_and(|met| !follows(life, met)) {
+        if seen.is_some_and(|seen| !follows(life, seen)) {
             tracing::error!(
                 peer = number(peer),
-                "a replica came back with an older copy of its directory: it is refused"
+                "rejecting a replica that restarted with an older copy of its directory"
             );
             return Err(Status::data_loss(older_copy(peer)));
         }
-        let met = Met { number: life.number, name: life.name };
+        let seen = PeerRun { number: life.number, name: life.name };
         if life.name == 0 || !life.copied.is_empty() {
-            known.greeted.insert(peer, met);
+            known.greeted.insert(peer, seen);
             return Ok(());
         }
-        known.lives.insert(peer, met);
+        known.lives.insert(peer, seen);
         self.write(LIVES, &known.lives)
     }
 
@@ -93,9 +97,9 @@ impl KnownPeers {
             Some(first) if *first == incarnation => Ok(()),
             Some(_) => {
                 let peer = number(peer);
-                tracing::error!(peer, "a replica came back with another directory: it is refused");
+                tracing::error!(peer, "rejecting a replica that restarted with a different directory");
                 Err(Status::failed_precondition(format!(
-                    "replica {peer} came back with another directory than it had: {WAY_BACK}"
+                    "replica {peer} restarted with a different directory: {RECOVERY_ADVICE}"
                 )))
             }
             None => {
@@ -112,15 +116,15 @@ impl KnownPeers {
     }
 }
 
-/// Why a replica is refused that has forgotten something.
+/// Returns the message that rejects a replica whose directory is an outdated copy.
 pub(crate) fn older_copy(replica: u64) -> String {
     format!(
-        "the directory of replica {} is an older copy, which lacks what the replica has acknowledged since: {WAY_BACK}",
+        "the directory of replica {} is an older copy, which lacks data that the replica has acknowledged: {RECOVERY_ADVICE}",
         number(replica)
     )
 }
 
-/// Forgets the lives of others: a copy knows them as they were.
+/// Deletes the recorded runs of all peers. In a copied directory, these records may be outdated.
 pub(crate) fn forget_lives(dir: &Path) -> Result<(), Error> {
     let path = dir.join(LIVES);
     match std::fs::remove_file(&path) {
@@ -129,17 +133,17 @@ pub(crate) fn forget_lives(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Whether a life can come after one that was met. One without a name is of the time when the replica was
-/// alone.
-fn follows(life: &v1::Life, met: Met) -> bool {
+/// Returns whether the run `life` is a valid successor of the run `seen`. A run with id 0 never is, because
+/// it dates from when the replica had no peers.
+fn follows(life: &v1::Life, seen: PeerRun) -> bool {
     if life.name == 0 {
         return false;
     }
-    match life.before.iter().rposition(|name| *name == met.name) {
-        // The copy of a directory in use may be older than what was acknowledged in that same life.
+    match life.before.iter().rposition(|name| *name == seen.name) {
+        // A copy taken during the run `seen` may lack data that was acknowledged later in that run.
         Some(at) => life.copied != "running" || at + 1 < life.before.len(),
-        // It was so long ago that it is not named any more.
-        None => life.number.saturating_sub(met.number) > life.before.len() as u64,
+        // Accept the run only if `seen` is so old that it has dropped out of the history.
+        None => life.number.saturating_sub(seen.number) > life.before.len() as u64,
     }
 }
 
@@ -148,8 +152,8 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<u64, T>, Error> {
         return Ok(BTreeMap::new());
     }
     let bytes = std::fs::read(path).at("read", path)?;
-    let what = |e: serde_json::Error| Error::Identity { path: path.to_path_buf(), what: e.to_string() };
-    serde_json::from_slice(&bytes).map_err(what)
+    let invalid = |e: serde_json::Error| Error::Identity { path: path.to_path_buf(), what: e.to_string() };
+    serde_json::from_slice(&bytes).map_err(invalid)
 }
 
 #[cfg(test)]
@@ -162,7 +166,7 @@ mod tests {
 
     const PEER: u64 = 2;
 
-    /// A replica's directory, as far as lives go.
+    /// A data directory with only the files that run tracking needs.
     struct Directory(tempfile::TempDir);
 
     impl Directory {
@@ -176,88 +180,88 @@ mod tests {
             Life::begin(self.0.path(), BTreeSet::from([1, 3]), false).unwrap()
         }
 
-        /// As people make one.
+        /// Copies the directory with `cp -a`, as an operator would.
         fn copy(&self) -> Directory {
             let to = Directory(tempfile::tempdir().unwrap());
             self.copy_over(&to);
             to
         }
 
-        /// The directories and files that are there stay where they lie.
+        /// Copies the directory over `to`. Files and directories that exist there keep their inodes.
         fn copy_over(&self, to: &Directory) {
             let from = self.0.path().join(".");
             assert!(Command::new("cp").arg("-a").arg(from).arg(to.0.path()).status().unwrap().success());
         }
     }
 
-    /// Greets a peer, and sends it something.
-    fn meets(peer: &KnownPeers, life: &Life) -> bool {
+    /// Returns whether `peer` accepts a greeting and a message from this run.
+    fn is_accepted(peer: &KnownPeers, life: &Life) -> bool {
         peer.greet(PEER, 7, &life.greeting()).is_ok() && peer.check(PEER, 7, life.name()).is_ok()
     }
 
     #[test]
-    fn an_older_copy_of_a_directory_is_refused_and_the_newest_is_not() {
+    fn rejects_older_copy_and_accepts_newest_copy() {
         let memory = tempfile::tempdir().unwrap();
         let open = || KnownPeers::open(memory.path()).unwrap();
         let dir = Directory::new();
         let first = dir.begin();
-        assert!(first.takes_part() && meets(&open(), &first) && meets(&open(), &first));
+        assert!(first.takes_part() && is_accepted(&open(), &first) && is_accepted(&open(), &first));
         let in_use = dir.copy();
         first.end();
         let stopped = dir.copy();
-        // What was copied while the replica ran may lack something.
-        assert!(!meets(&open(), &in_use.begin()));
-        // Nothing was written since: it goes on where the first one was.
+        // A copy taken while the replica was running may lack data.
+        assert!(!is_accepted(&open(), &in_use.begin()));
+        // A copy taken after a clean shutdown is complete, so it can continue from the first run.
         let moved = stopped.begin();
         assert!(open().greet(PEER, 7, &moved.greeting()).is_ok());
-        assert!(meets(&open(), &first), "a greeting alone is soon forgotten");
-        assert!(!moved.takes_part() && meets(&open(), &moved));
-        // The first directory is the older one now, however often it is tried.
+        assert!(is_accepted(&open(), &first), "a greeting alone is not persisted");
+        assert!(!moved.takes_part() && is_accepted(&open(), &moved));
+        // The original directory is now outdated, however often it is restarted.
         for _ in 0..4 {
-            assert!(!meets(&open(), &dir.begin()));
+            assert!(!is_accepted(&open(), &dir.begin()));
         }
         for member in [1, 3] {
             moved.let_in_by(member).unwrap();
         }
         let next = stopped.begin();
-        assert!(meets(&open(), &next), "killed, and started again");
+        assert!(is_accepted(&open(), &next), "a restart after a crash is accepted");
         assert!(open().check(PEER, 7, next.name()).is_ok() && open().check(PEER, 7, moved.name()).is_err());
-        assert!(open().check(PEER, 7, 0).is_ok(), "a release without lives");
-        assert!(open().check(PEER, 8, 0).is_err(), "another directory");
+        assert!(open().check(PEER, 7, 0).is_ok(), "a release without run ids is accepted");
+        assert!(open().check(PEER, 8, 0).is_err(), "a different directory is rejected");
     }
 
     #[test]
-    fn a_copy_that_is_put_back_over_the_directory_is_a_copy() {
-        let go_on: [fn(&Life); 2] = [Life::end, Life::renew];
-        for go_on in go_on {
+    fn detects_copy_restored_over_the_original() {
+        let advance: [fn(&Life); 2] = [Life::end, Life::renew];
+        for advance in advance {
             let memory = tempfile::tempdir().unwrap();
             let peer = KnownPeers::open(memory.path()).unwrap();
             let dir = Directory::new();
             dir.begin().renew();
             let life = dir.begin();
-            assert!(life.takes_part() && meets(&peer, &life));
+            assert!(life.takes_part() && is_accepted(&peer, &life));
             let copy = dir.copy();
-            go_on(&life);
+            advance(&life);
             copy.copy_over(&dir);
             let older = dir.begin();
-            assert!(!older.takes_part() && !meets(&peer, &older));
+            assert!(!older.takes_part() && !is_accepted(&peer, &older));
         }
     }
 
     #[test]
-    fn a_copy_takes_part_once_all_others_have_let_it_in() {
+    fn copy_participates_once_all_peers_accept_it() {
         let dir = Directory::new();
         dir.begin().end();
         let copy = dir.copy();
         copy.begin().let_in_by(1).unwrap();
-        // It was killed meanwhile: that is not forgotten.
+        // After a crash, the directory is still known to be an unaccepted copy.
         let life = copy.begin();
         life.let_in_by(1).unwrap();
         assert!(!life.takes_part());
         life.let_in_by(3).unwrap();
         assert!(life.takes_part());
         assert!(copy.begin().takes_part());
-        // Alone, or by its operator's word, it need not ask.
+        // A copy needs no acceptance if the replica has no peers, or if the operator trusts the copy.
         for (others, trusted) in [(BTreeSet::new(), false), (BTreeSet::from([1]), true)] {
             assert!(Life::begin(dir.copy().0.path(), others, trusted).unwrap().takes_part());
         }

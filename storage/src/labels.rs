@@ -1,4 +1,4 @@
-//! Labels that change behind a recording's end. They stand in its manifest, of which the rest never changes.
+//! Changes the labels of a finished recording. Labels are the only part of a manifest that can change.
 
 use crate::command::Command;
 use crate::levels::{LABELS, not_yet};
@@ -11,7 +11,7 @@ use heddle_proto::{Manifest, v1};
 use serde_json::Value;
 use tonic::Status;
 
-/// The manifest with other labels. What a later version has in it stays.
+/// Returns the manifest with the requested label changes. Fields added by later releases are preserved.
 fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, String> {
     let mut manifest: Value = serde_json::from_slice(manifest).map_err(|error| error.to_string())?;
     let labels = manifest.as_object_mut().ok_or("the manifest is no object")?.entry("labels");
@@ -27,7 +27,7 @@ fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, St
         labels.insert(key.clone(), value.clone().into());
     }
     let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
-    // As every reader will.
+    // Check that readers will be able to decode the new manifest.
     Manifest::decode(&manifest).map_err(|error| error.to_string())?;
     match manifest.len() > MANIFEST_BYTES_MAX {
         true => Err("the labels are too long".into()),
@@ -47,11 +47,11 @@ impl StoreService {
         caller.audit_labels(&request);
         self.allow(caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
-        // One change after the other: each begins with what the last has left.
-        let _turn = self.labelling.write().await;
+        // Serialize label changes, because each one reads the manifest that the previous one wrote.
+        let _guard = self.labelling.write().await;
         self.read_index(shard).await?;
         if !self.has_level(shard, LABELS).await? {
-            return Err(not_yet("can't change labels"));
+            return Err(not_yet("cannot change labels"));
         }
         let row = self.catalog.get::<RecordingRow>(&Key::recording(shard, recording)).map_err(internal)?;
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
@@ -65,7 +65,7 @@ impl StoreService {
                 recording.short()
             )));
         }
-        // Nobody labels a recording out of its own reach, or into it.
+        // A label-scoped caller must still have access to the recording with its new labels.
         self.allow_new(caller, &manifest)?;
         self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
         // The hold may be absent here and still be in a backup, so the record does not depend on the old labels.

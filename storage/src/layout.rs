@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-/// Names the replica that owns the directory. It is created first and removed last.
+/// The file that identifies the replica that owns the directory. It is created first and removed last.
 pub(crate) const IDENTITY: &str = "identity.json";
 /// The other files that a replica overwrites or removes.
 const FILES: [&str; 4] = [life::FILE, INCARNATIONS, LIVES, NO_ROOM];
@@ -34,7 +34,8 @@ pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Removes the files of a stopped replica. After a crash in between, the replica still starts as an empty one.
+/// Removes the files of a stopped replica. If a crash interrupts this, the replica can still start as an
+/// empty one.
 pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
     let remove = |path: &Path| ignore_missing(fs::remove_file(path)).at("remove", path);
     let sync = |path: &Path| fs::File::open(path).and_then(|dir| dir.sync_all()).at("sync", path);

@@ -1,12 +1,14 @@
-//! Levels: what all members of a group read, so that a cluster can be upgraded while it runs.
+//! Feature levels, which allow a cluster to be upgraded while it runs.
 //!
-//! A group begins at level 0, which is release 0.4.0's. Once its leader has heard from every member that
-//! it reads a later one, it commits an entry that says so; only behind that entry may the group hold what
-//! the level brings, and until then the older release can come back. Afterwards a replica that reads less
-//! is kept out: it would take an entry that it does not know for one that does nothing. For the same reason a
-//! directory says that it holds such an entry before it does.
+//! Every group starts at level 0, the format of release 0.4.0. Once the leader knows that every member
+//! supports a higher level, it commits an entry that raises the group's level. Commands of that level are
+//! accepted only after this entry. Until then, replicas can be downgraded to the older release.
 //!
-//! What an entry of a level does never changes, since each restart applies it again.
+//! Afterwards, peers reject a replica that supports only a lower level, because release 0.4.0 would skip the
+//! entries that it does not understand. For the same reason, a replica raises the version of its data
+//! directory before it stores the first such entry.
+//!
+//! The effect of a released command must never change, because entries are applied again after a restart.
 
 use crate::catalog::Catalog;
 use crate::command::{Command, Proposal, newer_version};
@@ -23,63 +25,67 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-/// What this release reads.
+/// The highest feature level that this release supports.
 pub const LEVEL: u32 = 2;
-/// From this level on, blocks lie in packs.
+/// The feature level that adds packs of blocks.
 pub const PACKS: u32 = 1;
-/// From this level on, the labels of a recording can be changed.
+/// The feature level that allows changing the labels of a recording.
 pub const LABELS: u32 = 1;
-/// From this level on, bytes may lie in the archive alone.
+/// The feature level that allows evicting data to the archive.
 pub const ARCHIVE: u32 = 2;
-/// An entry that raises a level is proposed again after so many ticks.
-const AGAIN: u64 = 50;
-/// In so many ticks replicas that start together have met, elected leaders and raised the level.
-const RISES_IN: u64 = 80;
+/// The number of ticks after which a proposal to raise the level is repeated.
+const RETRY_TICKS: u64 = 50;
+/// The number of ticks that newly started replicas need to connect, elect leaders and raise the level.
+const UPGRADE_TICKS: u64 = 80;
 
-/// How a replica's group stands with its level.
+/// A leader's progress in raising its group's feature level.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Rise {
     is_over: bool,
-    /// When it is to be looked at again.
+    /// The tick at which the level is checked next.
     next: u64,
 }
 
 impl Core {
-    /// A peer has said which level it reads.
+    /// Records the feature level that a peer supports.
     pub(crate) fn note_level(&mut self, peer: u64, level: u32) {
         if self.levels.insert(peer, level) != Some(level) {
             self.levels_changed = self.now;
         }
     }
 
-    /// Whether this replica has only just started or met a peer, and knows of none that reads less.
+    /// Returns whether the level is likely to be raised soon: this replica has just started or heard from a
+    /// new peer, and no known peer supports only a lower level.
     pub(crate) fn expects_level(&self) -> bool {
-        self.now < self.levels_changed + RISES_IN
-            && self.levels.values().all(|reads| *reads >= self.config.level)
+        self.now < self.levels_changed + UPGRADE_TICKS
+            && self.levels.values().all(|supported| *supported >= self.config.level)
     }
 
-    /// Raises the level of a group that this replica leads, if all its members read more.
+    /// Proposes raising a group's level, if this replica is the leader and all members support the new level.
     pub(crate) fn raise(&mut self, id: u32) -> Result<(), Error> {
-        let (now, reads) = (self.now, self.config.level);
+        let (now, supported) = (self.now, self.config.level);
         let group = &mut self.groups[id as usize];
         if group.rise.is_over || !group.leads() || now < group.rise.next {
             return Ok(());
         }
         group.rise.next = now + 1;
-        if self.catalog.level(id)? >= reads {
+        if self.catalog.level(id)? >= supported {
             group.rise.is_over = true;
-        } else if members_read(group, &self.levels, reads) {
-            group.rise.next = now + AGAIN;
+        } else if all_members_support(group, &self.levels, supported) {
+            group.rise.next = now + RETRY_TICKS;
             let (reply, _) = oneshot::channel();
-            group.propose(Proposal { command: Command::Level { level: reads }, bulk: Bytes::new() }, reply);
+            group.propose(
+                Proposal { command: Command::Level { level: supported }, bulk: Bytes::new() },
+                reply,
+            );
         }
         Ok(())
     }
 }
 
 impl StoreService {
-    /// Whether a group has a level. One that is expected is waited for: else a new cluster would, for a moment,
-    /// answer as if it had a replica of an older release.
+    /// Returns whether a group has reached `level`. Waits if the level is about to be raised, because
+    /// otherwise a new cluster would briefly behave as if one of its replicas ran an older release.
     pub(crate) async fn has_level(&self, group: u32, level: u32) -> Result<bool, Status> {
         while self.catalog.level(group).map_err(internal)? < level {
             if !self.replica.status().await.is_some_and(|status| status.expects_level) {
@@ -91,20 +97,21 @@ impl StoreService {
     }
 }
 
-/// Why something is refused that needs a level: what an older release `lacks`.
-pub(crate) fn not_yet(lacks: &str) -> Status {
-    let why = format!("some replica runs a release that {lacks}, or has not been reached yet");
+/// Returns the error for a request that needs a higher feature level. `limitation` describes what older
+/// releases cannot do, for example "cannot read packs".
+pub(crate) fn not_yet(limitation: &str) -> Status {
+    let why = format!("a replica runs a release that {limitation}, or has not been reached yet");
     Status::unimplemented(format!("{why}: see `heddle get replicas`"))
 }
 
-fn members_read(group: &Group, levels: &BTreeMap<u64, u32>, level: u32) -> bool {
+fn all_members_support(group: &Group, levels: &BTreeMap<u64, u32>, level: u32) -> bool {
     let conf = group.node.store().conf_state();
     let members = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
     let others = members.into_iter().flatten().filter(|id| **id != group.node.raft.id);
-    others.into_iter().all(|id| levels.get(id).is_some_and(|reads| *reads >= level))
+    others.into_iter().all(|id| levels.get(id).is_some_and(|supported| *supported >= level))
 }
 
-/// Whether a release of level 0 would take this frame for something else than it is.
+/// Returns whether a release that supports only feature level 0 would misinterpret this frame.
 pub(crate) fn is_above_0(frame: &Frame) -> bool {
     match frame.kind {
         FrameKind::Entry => newer_version(&frame.data, 0).is_some(),
@@ -115,7 +122,7 @@ pub(crate) fn is_above_0(frame: &Frame) -> bool {
     }
 }
 
-/// The highest level that a group has here.
+/// Returns the highest feature level of any group on this replica.
 pub(crate) fn highest(catalog: &Catalog, groups: u32) -> Result<u32, Error> {
     let mut highest = 0;
     for group in 0..groups {

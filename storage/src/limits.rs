@@ -1,4 +1,4 @@
-//! Callers who may touch recordings with certain labels alone, and writers who take back what they have made.
+//! Authorizes access to individual recordings, based on label scopes, writer tokens and legal holds.
 
 use crate::service::StoreService;
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use tonic::{Code, Status};
 
-/// What a manifest says of who may touch its recording.
+/// The part of a manifest that authorization needs.
 #[derive(Deserialize)]
 struct Labelled {
     #[serde(default)]
@@ -17,21 +17,21 @@ struct Labelled {
 }
 
 impl StoreService {
-    /// Whether a caller may touch this recording.
+    /// Fails unless the caller may access this recording.
     pub(crate) async fn allow(&self, caller: &Caller, id: RecordingId) -> Result<(), Status> {
         caller.touches(id);
         if caller.only().is_none() {
             return Ok(());
         }
-        match self.manifest_now(id).await? {
+        match self.current_manifest(id).await? {
             Some(manifest) => self.allow_new(caller, &manifest),
-            // What is not there is nobody's yet: blocks come before the recording is opened.
+            // Allow a recording that does not exist yet, because blocks are uploaded before it is opened.
             None => Ok(()),
         }
     }
 
-    /// A recording's manifest, with all labels that were acknowledged; none, if there is no such recording.
-    async fn manifest_now(&self, id: RecordingId) -> Result<Option<Bytes>, Status> {
+    /// Returns a recording's manifest with all acknowledged label changes, or `None` if it does not exist.
+    async fn current_manifest(&self, id: RecordingId) -> Result<Option<Bytes>, Status> {
         let manifest = async {
             let shard = self.shard_of(id, false).await?;
             self.read_index(shard).await?;
@@ -43,9 +43,10 @@ impl StoreService {
         }
     }
 
-    /// Refuses to delete what somebody holds. One whose manifest is damaged has no labels.
+    /// Fails if the recording has a legal hold. A recording with a corrupt manifest is treated as having
+    /// none.
     pub(crate) async fn refuse_held(&self, id: RecordingId) -> Result<(), Status> {
-        let manifest = match self.manifest_now(id).await {
+        let manifest = match self.current_manifest(id).await {
             Err(status) if status.code() == Code::DataLoss => None,
             manifest => manifest?,
         };
@@ -53,7 +54,7 @@ impl StoreService {
         let is_held = serde_json::from_slice(&manifest).is_ok_and(|m: Labelled| m.labels.contains_key(HOLD));
         if is_held {
             return Err(Status::permission_denied(format!(
-                "recording {} has the label {HOLD}: take it away first, by `heddle label {} {HOLD}-`",
+                "recording {} has the label {HOLD}: remove the label first with `heddle label {} {HOLD}-`",
                 id.short(),
                 id.short()
             )));
@@ -61,25 +62,24 @@ impl StoreService {
         Ok(())
     }
 
-    /// The same of one that this manifest is to open.
+    /// Fails unless the caller may access a recording that has this manifest.
     pub(crate) fn allow_new(&self, caller: &Caller, manifest: &[u8]) -> Result<(), Status> {
         if caller.only().is_none() {
             return Ok(());
         }
-        // One that can't be read has no labels.
+        // A manifest that cannot be parsed is treated as having no labels.
         let labels =
             serde_json::from_slice(manifest).map_or_else(|_| BTreeMap::new(), |m: Labelled| m.labels);
         caller.may(&labels)
     }
 
-    /// Whether this is the token that the recording's last writer has.
+    /// Fails unless `token` is the token of the recording's most recent writer.
     pub(crate) async fn allow_writer(&self, shard: u32, id: RecordingId, token: &[u8]) -> Result<(), Status> {
         self.read_index(shard).await?;
         if !token.is_empty() && self.recording_row(shard, id)?.token == token {
             return Ok(());
         }
-        let what =
-            "this needs the role operator: a recorder may take over, or take back, only what is its own";
-        Err(Status::permission_denied(what))
+        let message = "this needs the role operator: a recorder may only resume or delete its own recordings";
+        Err(Status::permission_denied(message))
     }
 }

@@ -1,5 +1,4 @@
-//! What a replica tells of itself: how long the journal's syncs and appends take, how its groups stand, and
-//! how much room there is.
+//! The replica's metrics: commit and append latency, the state of its shards, and disk usage.
 
 use crate::core::Status;
 use crate::journal::Segments;
@@ -9,7 +8,7 @@ use opentelemetry::metrics::{Gauge, Histogram};
 use std::sync::LazyLock;
 use std::time::Instant;
 
-/// The instruments; made at their first use, which comes after telemetry has started.
+/// The metric instruments. They are created lazily, because telemetry must be initialized first.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
 pub(crate) struct Metrics {
@@ -31,32 +30,39 @@ impl Metrics {
             meter().u64_gauge(name).with_unit(unit).with_description(description).build()
         };
         Metrics {
-            commits: seconds("heddle.store.commit.duration", "One write and sync of the journal"),
-            appends: seconds("heddle.store.append.duration", "From a chunk's arrival to a majority's disks"),
+            commits: seconds("heddle.store.commit.duration", "Time to write and sync one journal batch"),
+            appends: seconds(
+                "heddle.store.append.duration",
+                "Time from a chunk's arrival until a majority has stored it",
+            ),
             leads: gauge("heddle.store.shard.leader", "", "1 if this replica leads the shard"),
             has_leader: gauge(
                 "heddle.store.shard.led",
                 "",
                 "1 if this replica knows of a leader of the shard",
             ),
-            lag: gauge("heddle.store.shard.lag", "", "Entries that are committed and not applied here"),
-            journal: gauge("heddle.store.journal.size", "By", "The journal's files"),
-            live: gauge("heddle.store.live.size", "By", "Of the journal, what something refers to"),
-            free: gauge("heddle.store.free.size", "By", "What the file system has left"),
+            lag: gauge(
+                "heddle.store.shard.lag",
+                "",
+                "Entries that are committed but not yet applied on this replica",
+            ),
+            journal: gauge("heddle.store.journal.size", "By", "Total size of the journal's files"),
+            live: gauge("heddle.store.live.size", "By", "Size of the journal data that is still referenced"),
+            free: gauge("heddle.store.free.size", "By", "Free space on the journal's file system"),
             segments: gauge("heddle.store.segments", "", "Segments in use"),
-            is_full: gauge("heddle.store.full", "", "1 if the disk has no room for more"),
+            is_full: gauge("heddle.store.full", "", "1 if the disk is full"),
         }
     }
 
-    pub(crate) fn committed(&self, began: Instant) {
-        self.commits.record(began.elapsed().as_secs_f64(), &[]);
+    pub(crate) fn committed(&self, started: Instant) {
+        self.commits.record(started.elapsed().as_secs_f64(), &[]);
     }
 
-    pub(crate) fn appended(&self, began: Instant) {
-        self.appends.record(began.elapsed().as_secs_f64(), &[]);
+    pub(crate) fn appended(&self, started: Instant) {
+        self.appends.record(started.elapsed().as_secs_f64(), &[]);
     }
 
-    /// How the replica stands now.
+    /// Updates the gauges from the replica's current status.
     pub(crate) fn stands(&self, status: &Status, segments: &Segments) {
         for group in &status.groups {
             let shard = [KeyValue::new("shard", i64::from(group.group))];

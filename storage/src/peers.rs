@@ -1,10 +1,9 @@
-//! What replicas ask of each other: where a recording is to be, and that what is left of a
-//! deleted one goes.
+//! Serves the requests between replicas that assign a recording to a shard and clean up after a deletion.
 //!
-//! An id can be used again once its deletion is over, and whoever finishes that may be late:
-//! a second replica, or one that stood still. So each command that takes something away says
-//! up to which entry of its group; the index is older than the look that found the recording
-//! gone, and what counts on it since then is of the next recording, which keeps it.
+//! A recording's id can be reused once its deletion is complete, but a cleanup request can arrive late, for
+//! example from a replica that stalled. Each cleanup command therefore carries a log index, `until`, which is
+//! read before checking that the recording is deleted. Anything that was referenced after that index belongs
+//! to a new recording, and is kept.
 
 use crate::apply::Outcome;
 use crate::command::Command;
@@ -16,29 +15,29 @@ use heddle_store::placement::placement;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// How long shard 0 is asked to place a recording: who opens one waits for it, and must not
-/// lose patience before another replica of shard 0 was asked.
-const PLACE_PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for asking shard 0 to place a recording. It is short, so that another replica is tried before
+/// the client that is opening the recording times out.
+const PLACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl StoreService {
-    /// The shard of a recording. One that is not placed yet is, if `is_new`.
+    /// Returns the shard of a recording. If it has none and `is_new` is set, assigns one.
     pub(crate) async fn shard_of(&self, id: RecordingId, is_new: bool) -> Result<u32, Status> {
-        let look = || self.catalog.get::<u32>(&Key::placed(id)).map_err(internal);
-        if let Some(shard) = look()? {
+        let lookup = || self.catalog.get::<u32>(&Key::placed(id)).map_err(internal);
+        if let Some(shard) = lookup()? {
             return Ok(shard);
         }
         if is_new {
             return self.have_placed(id).await;
         }
-        // It may be committed and not applied here.
+        // The assignment may be committed but not yet applied on this replica.
         self.read_index(0).await?;
-        look()?.ok_or_else(|| Status::not_found(format!("no recording {id}")))
+        lookup()?.ok_or_else(|| Status::not_found(format!("no recording {id}")))
     }
 
-    /// Has shard 0 place a recording, or note that its place is counted on.
+    /// Asks shard 0 to assign the recording to a shard, or to protect its existing assignment from cleanup.
     pub(crate) async fn have_placed(&self, id: RecordingId) -> Result<u32, Status> {
-        let peers = self.peers.with_patience(PLACE_PATIENCE);
-        // It goes on if the caller goes away, and so finds out who does not answer.
+        let peers = self.peers.with_patience(PLACE_TIMEOUT);
+        // Use a separate task, so that the client still detects unresponsive replicas if the caller cancels.
         let placing = tokio::spawn(async move { peers.place(id).await });
         let placed = placing.await.map_err(|error| Status::internal(error.to_string()))?;
         placed.map_err(|error| Status::unavailable(error.to_string()))
@@ -49,7 +48,7 @@ impl StoreService {
         let shard = placement(recording, self.shards);
         match self.propose(0, Command::Place { recording, shard }, Bytes::new()).await? {
             Outcome::Placed(shard) => Ok(v1::PlaceReply { shard }),
-            _ => Err(Status::internal("place has another outcome")),
+            _ => Err(Status::internal("unexpected outcome of a Place command")),
         }
     }
 
@@ -59,7 +58,7 @@ impl StoreService {
     ) -> Result<v1::DropOwnerReply, Status> {
         let (shard, owner) = (self.shard(request.shard)?, recording_id(&request.owner)?);
         let until = self.applied(shard).await?;
-        // Judged by what is committed: who is not deleted keeps what it refers to.
+        // Check the committed state, because only a deleted recording may lose its references.
         let home = self.shard_of(owner, false).await?;
         self.read_index(home).await?;
         let row = self.catalog.get::<RecordingRow>(&Key::recording(home, owner)).map_err(internal)?;
@@ -95,14 +94,14 @@ impl StoreService {
         };
         self.read_index(home).await?;
         let row = self.catalog.raw(&Key::recording(home, recording).0).map_err(internal)?;
-        // One that is there needs its place, deleted or not.
+        // A recording needs its shard assignment as long as it has a row, even a deleted one.
         if row.is_none() {
             self.propose(0, Command::Unplace { recording, until }, Bytes::new()).await?;
         }
         Ok(())
     }
 
-    /// How far a group is: all that was committed in it when asked is applied here.
+    /// Waits until all committed entries of a group are applied here, and returns the applied index.
     async fn applied(&self, group: u32) -> Result<u64, Status> {
         self.read_index(group).await?;
         Ok(self.catalog.group(group).map_err(internal)?.applied)

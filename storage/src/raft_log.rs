@@ -1,4 +1,4 @@
-//! A group's Raft log over the journal: where each entry lies, and the newest in memory.
+//! Implements the `Storage` trait of raft-rs on top of the journal, with a cache of recent entries.
 
 use crate::error::Error;
 use crate::journal::{Frame, FrameKind, Location, Segments};
@@ -8,39 +8,39 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError, util};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
-/// One group's log, from the first entry that is not truncated on.
+/// The entries of one group's Raft log that have not been truncated.
 #[derive(Debug)]
 pub struct RaftLog {
     segments: Segments,
     hard_state: HardState,
     conf_state: ConfState,
-    /// Index and term of the entry before the first.
+    /// The index and term of the entry that precedes the first retained entry.
     before: (u64, u64),
     slots: VecDeque<Slot>,
-    /// While the journal is read: it is not known yet behind what the log begins.
+    /// Whether the start of the log is still unknown, because recovery has not found a checkpoint yet.
     is_floating: bool,
-    /// Entries below it are not in memory.
+    /// The index of the first entry whose data is cached in memory.
     cached_from: u64,
     cached_bytes: usize,
     cache_bytes_max: usize,
-    /// What a snapshot has of it.
+    /// The last applied index. A snapshot can replace the entries up to it.
     applied: u64,
-    /// What a follower that lags too far can be sent: index, term and members.
+    /// The index, term and membership of the snapshot that is available for lagging followers.
     offer: Option<(u64, u64, ConfState)>,
-    /// A follower needs a newer one.
+    /// Whether a follower needs a newer snapshot than `offer`.
     is_asked: Cell<bool>,
-    /// An entry that could not be read.
+    /// The first error that occurred while reading an entry.
     failed: RefCell<Option<Error>>,
 }
 
-/// Where an entry that was found belongs.
+/// The result of adding a recovered entry to a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// In the log.
+    /// The entry was added to the log.
     Taken,
-    /// Before its beginning.
+    /// The entry was ignored because it precedes the start of the log.
     Old,
-    /// Not next to its end.
+    /// The entry was not added because earlier entries are missing.
     Gap,
 }
 
@@ -48,13 +48,13 @@ pub enum Fit {
 struct Slot {
     term: u64,
     kind: FrameKind,
-    /// None until it is durable.
+    /// The location of the entry's data, or `None` until the entry is durable.
     at: Option<Location>,
     data: Option<Bytes>,
 }
 
 impl RaftLog {
-    /// An empty log behind `before`.
+    /// Creates an empty log that starts after `before`, which is an index and a term.
     pub fn new(segments: Segments, before: (u64, u64), cache_bytes_max: usize) -> RaftLog {
         RaftLog {
             segments,
@@ -73,10 +73,10 @@ impl RaftLog {
         }
     }
 
-    /// Takes an entry that was found in the journal; it replaces what was there, and all behind.
+    /// Adds an entry that recovery found, replacing any entry at the same index and all later entries.
     pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) -> Fit {
         if self.is_floating && (self.slots.is_empty() || index <= self.before.0) {
-            // The scan began in the middle of this log.
+            // The journal scan started in the middle of this log.
             self.slots.clear();
             self.before = (index - 1, 0);
         }
@@ -93,12 +93,12 @@ impl RaftLog {
         Fit::Taken
     }
 
-    /// Whether the entry of this index and term is in the log, or just before it.
+    /// Returns whether the entry with this index and term is in the log, or immediately precedes it.
     pub fn leads_to(&self, index: u64, term: u64) -> bool {
         self.term_at(index) == Some(term) || (self.is_floating && index == self.before.0)
     }
 
-    /// The log begins behind (index, term): what matches it stays, the rest goes.
+    /// Makes the log start after `index`. Later entries are kept only if the entry at `index` has this term.
     pub fn begin_behind(&mut self, index: u64, term: u64) {
         if index < self.before.0 && !self.slots.is_empty() {
             return;
@@ -116,7 +116,7 @@ impl RaftLog {
         }
     }
 
-    /// Forgets entries up to `index`.
+    /// Drops the entries up to and including `index`.
     pub fn truncate(&mut self, index: u64) {
         let Some(term) = self.term_at(index) else { return };
         while self.before.0 < index {
@@ -140,74 +140,74 @@ impl RaftLog {
         self.slot(index).map(|slot| slot.term)
     }
 
-    /// The last index.
+    /// Returns the index of the last entry.
     pub fn last(&self) -> u64 {
         self.before.0 + self.slots.len() as u64
     }
 
-    /// Index and term of the entry before the first.
+    /// Returns the index and term of the entry that precedes the first retained entry.
     pub fn before(&self) -> (u64, u64) {
         self.before
     }
 
-    /// Where entry `index`'s data lies, once it is durable.
+    /// Returns the location of an entry's data, if the entry is durable.
     pub fn location(&self, index: u64) -> Option<Location> {
         self.slot(index)?.at
     }
 
-    /// The segment of the first durable entry from `index` on.
+    /// Returns the segment of the first durable entry at or after `index`.
     pub fn segment_from(&self, index: u64) -> Option<u64> {
         let skip = index.saturating_sub(self.before.0 + 1) as usize;
         self.slots.iter().skip(skip).find_map(|slot| slot.at).map(|at| at.segment)
     }
 
-    /// Bytes of the entries behind `index`.
+    /// Returns the total size of the durable entries after `index`, in bytes.
     pub fn bytes_behind(&self, index: u64) -> u64 {
         let skip = index.saturating_sub(self.before.0) as usize;
         self.slots.iter().skip(skip).filter_map(|slot| slot.at).map(|at| u64::from(at.bytes)).sum()
     }
 
-    /// The hard state.
+    /// Returns the current term, vote and commit index.
     pub fn hard_state(&self) -> &HardState {
         &self.hard_state
     }
 
-    /// Follows what Raft wants persisted.
+    /// Updates the hard state in memory. The caller is responsible for writing it to the journal.
     pub fn set_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = hard_state;
     }
 
-    /// The members.
+    /// Returns the group's membership.
     pub fn conf_state(&self) -> &ConfState {
         &self.conf_state
     }
 
-    /// Follows a membership change.
+    /// Updates the group's membership.
     pub fn set_conf_state(&mut self, conf_state: ConfState) {
         self.conf_state = conf_state;
     }
 
-    /// Rows follow the entries up to this one.
+    /// Records that the entries up to `index` have been applied.
     pub fn set_applied(&mut self, index: u64) {
         self.applied = index;
     }
 
-    /// What can be sent to a follower that lags too far.
+    /// Sets the index, term and membership of the snapshot that is available for lagging followers.
     pub fn set_offer(&mut self, offer: Option<(u64, u64, ConfState)>) {
         self.offer = offer;
     }
 
-    /// Whether a follower has asked for a snapshot since the last look.
+    /// Returns whether a follower has needed a new snapshot since the last call.
     pub fn take_asked(&self) -> bool {
         self.is_asked.replace(false)
     }
 
-    /// Why an entry could not be read, if one could not.
+    /// Returns and clears the error of a failed entry read, if there was one.
     pub fn take_failed(&self) -> Option<Error> {
         self.failed.take()
     }
 
-    /// Takes entries that are about to be written.
+    /// Appends entries that are about to be written, replacing any conflicting entries.
     pub fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             let Some(keep) = entry.index.checked_sub(self.before.0 + 1) else { continue };
@@ -223,7 +223,7 @@ impl RaftLog {
         }
     }
 
-    /// An entry is durable.
+    /// Records the location of an entry that has become durable, and shrinks the cache to its limit.
     pub fn persisted(&mut self, index: u64, term: u64, at: Location) {
         let before = self.before.0;
         let slot = index.checked_sub(before + 1).and_then(|i| self.slots.get_mut(i as usize));
@@ -238,7 +238,7 @@ impl RaftLog {
         }
     }
 
-    /// An entry, or why it can't be read.
+    /// Reads an entry. The outer error means that it is not in the log, and the inner that reading failed.
     fn entry(&self, index: u64) -> raft::Result<Result<Entry, Error>> {
         let unavailable = || raft::Error::Store(StorageError::Unavailable);
         let slot = self.slot(index).ok_or_else(unavailable)?;
@@ -262,17 +262,17 @@ fn frame_kind(entry: &Entry) -> FrameKind {
     if entry.get_entry_type() == EntryType::EntryNormal { FrameKind::Entry } else { FrameKind::ConfChange }
 }
 
-/// The frame that makes an entry durable.
+/// Returns the journal frame that stores an entry.
 pub fn entry_frame(group: u32, entry: &Entry) -> Frame {
     Frame { kind: frame_kind(entry), group, term: entry.term, index: entry.index, data: entry.data.clone() }
 }
 
-/// The frame that makes a hard state durable.
+/// Returns the journal frame that stores a hard state.
 pub fn hard_state_frame(group: u32, hard_state: &HardState) -> Frame {
     Frame::of_hard_state(group, (hard_state.term, hard_state.vote, hard_state.commit))
 }
 
-/// The hard state of a frame.
+/// Decodes the hard state in a frame.
 pub fn hard_state_of(frame: &Frame) -> HardState {
     let (term, vote, commit) = frame.hard_state();
     HardState { term, vote, commit, ..HardState::default() }
@@ -302,15 +302,15 @@ impl Storage for RaftLog {
         for index in low..high {
             let entry = match self.entry(index)? {
                 Ok(entry) => entry,
-                // A snapshot has what was applied: a follower gets that instead.
+                // The entry has been applied, so the follower can be sent a snapshot instead.
                 Err(error @ Error::Corrupt { .. }) if context.can_async() && index <= self.applied => {
                     if !entries.is_empty() {
                         break;
                     }
-                    tracing::error!(%error, index, "an entry is damaged: a follower is sent a snapshot");
+                    tracing::error!(%error, index, "a log entry is corrupt; sending the follower a snapshot instead");
                     return Err(raft::Error::Store(StorageError::Compacted));
                 }
-                // raft-rs panics at an error; whoever runs it looks for what failed.
+                // raft-rs panics on storage errors, so save the error for `take_failed`.
                 Err(error) => {
                     self.failed.borrow_mut().get_or_insert(error);
                     break;

@@ -1,4 +1,4 @@
-//! Whether a replica can serve, and why not.
+//! Tracks whether a replica is ready to serve requests, for the readiness probe.
 
 use crate::core::Status;
 use crate::journal::Segments;
@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-const EVERY: Duration = Duration::from_millis(500);
-/// Elections are over in this time; what takes longer is said.
-const PATIENCE: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the replica may be unready before a warning is logged. Elections normally take less time.
+const WARN_AFTER: Duration = Duration::from_secs(3);
 
-/// Looks again and again, until the replica has stopped.
+/// Periodically updates the replica's readiness and metrics, until the replica stops.
 pub(crate) async fn watch(
     replica: Handle,
     segments: Segments,
@@ -23,10 +23,10 @@ pub(crate) async fn watch(
     is_ready: watch::Sender<Ready>,
 ) {
     let mut ready_until = Instant::now();
-    let mut said = None;
+    let mut logged = None;
     while let Some(status) = replica.status().await {
         METRICS.stands(&status, &segments);
-        let why = why_not(&status, life.takes_part());
+        let why = unready_reason(&status, life.takes_part());
         let now = why.clone().map_or(Ok(()), Err);
         is_ready.send_if_modified(|known| {
             let is_new = *known != now;
@@ -35,21 +35,21 @@ pub(crate) async fn watch(
         });
         if why.is_none() {
             ready_until = Instant::now();
-            if said.take().is_some() {
+            if logged.take().is_some() {
                 tracing::info!("the replica is ready");
             }
-        } else if ready_until.elapsed() > PATIENCE && said != why {
+        } else if ready_until.elapsed() > WARN_AFTER && logged != why {
             tracing::warn!("the replica is not ready: {}", why.as_deref().unwrap_or_default());
-            said = why;
+            logged = why;
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let _before = is_ready.send_replace(Err("the replica has stopped".into()));
 }
 
-fn why_not(status: &Status, takes_part: bool) -> Option<String> {
+fn unready_reason(status: &Status, takes_part: bool) -> Option<String> {
     if !takes_part {
-        return Some("its directory is a copy that not all members have let in".into());
+        return Some("its directory is a copy that not all members have accepted yet".into());
     }
     let without: Vec<u32> =
         status.groups.iter().filter(|group| group.leader == 0).map(|group| group.group).collect();

@@ -1,4 +1,5 @@
-//! Decides when deleted and evicted bytes are worth a checkpoint of their own, and which segments to empty for it.
+//! Decides when freeing the space of deleted and evicted data justifies an extra checkpoint, and which
+//! segments to compact for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MOVED_SEGMENTS: u64 = 4;
 /// A pass must free this many times the size of the checkpoint that it writes.
 const GAIN_RATIO: u64 = 4;
-/// The same on a full disk. It is above 1, because the previous checkpoint counts as freed.
+/// The gain ratio on a full disk. It is above 1, because the previous checkpoint counts as freed space.
 const GAIN_RATIO_WHEN_FULL: u64 = 2;
 
 /// How much of a segment is in use.
@@ -28,7 +29,8 @@ pub(crate) struct Budget {
     pub(crate) writable_bytes: u64,
 }
 
-/// One pass: move the live bytes of the victims, write a checkpoint, and recycle the segments without live bytes.
+/// One compaction pass. It moves the live bytes out of the victim segments, writes a checkpoint, and recycles
+/// the segments that have no live bytes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) victims: BTreeSet<u64>,

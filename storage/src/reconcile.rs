@@ -1,9 +1,8 @@
-//! The reconciler: what a deleted recording referred to is let go, in every shard.
+//! Garbage collection: releases the blocks of deleted and abandoned recordings in every shard.
 //!
-//! Deletion is committed first, as the recording's state; only then is an owner dropped from
-//! the blocks of a shard, and only when it is dropped from all is the recording forgotten.
-//! Each step can be made again, so whoever leads goes on where another has stopped; one that
-//! comes late is refused if the id is in use again (see `peers`).
+//! A deletion has three steps. The recording is marked as deleted, then each shard drops its references, and
+//! finally its row is removed. Every step is idempotent, so a new leader can finish what its predecessor
+//! started. A delayed step is refused if the id is in use again (see `placement`).
 
 use crate::group::NotDone;
 use crate::schema::{Key, OWNED_BLOCKS, OWNED_PACKS, RecordingRow};
@@ -14,15 +13,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Deletions that were left unfinished are looked for so often.
-const EVERY: Duration = Duration::from_secs(15);
-/// Owners that were never opened are, so often: all rows of owners are read for that.
-const OWNERS_EVERY: Duration = Duration::from_secs(3600);
-/// A recording that owns blocks and was not opened in this time never will be.
-const ABANDONED: Duration = Duration::from_secs(24 * 3600);
+/// The interval between checks for unfinished deletions.
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval between checks for owners that were never opened. Each check reads all owner rows.
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// A recording that owns blocks is abandoned if it has not been opened after this long.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 impl StoreService {
-    /// Lets go what a deleted recording refers to, and forgets it.
+    /// Releases a deleted recording's blocks in all shards, and then removes its row.
     pub(crate) async fn reconcile(&self, id: RecordingId) -> Result<(), Status> {
         for shard in 1..=self.shards {
             self.peers.drop_owner(shard, id).await.map_err(|e| Status::unavailable(e.to_string()))?;
@@ -30,25 +29,27 @@ impl StoreService {
         self.peers.forget(id).await.map_err(|e| Status::unavailable(e.to_string()))
     }
 
-    /// Finishes what was left unfinished, for ever.
+    /// Periodically finishes deletions and abandons orphans in the shards that this replica leads.
     pub(crate) async fn reconcile_all(self) {
-        let mut strangers: HashMap<RecordingId, Instant> = HashMap::new();
+        let mut orphans: HashMap<RecordingId, Instant> = HashMap::new();
         let mut owners_seen: HashMap<u32, Instant> = HashMap::new();
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(status) = self.replica.status().await else { return };
             let led = status.groups.iter().filter(|group| group.role == "leader" && group.group > 0);
             let led: BTreeSet<u32> = led.map(|group| group.group).collect();
             if let Err(status) = self.finish_deletions(&led).await {
-                tracing::debug!(%status, "the reconciler tries again");
+                tracing::debug!(%status, "cannot finish deletions; will retry");
             }
             for group in led {
-                if owners_seen.get(&group).is_some_and(|seen| seen.elapsed() < OWNERS_EVERY) {
+                if owners_seen.get(&group).is_some_and(|seen| seen.elapsed() < ORPHAN_CHECK_INTERVAL) {
                     continue;
                 }
-                match self.abandon_strangers(group, &mut strangers).await {
+                match self.abandon_orphans(group, &mut orphans).await {
                     Ok(()) => drop(owners_seen.insert(group, Instant::now())),
-                    Err(status) => tracing::debug!(%status, group, "the reconciler tries again"),
+                    Err(status) => {
+                        tracing::debug!(%status, group, "cannot clean up abandoned uploads; will retry")
+                    }
                 }
             }
         }
@@ -62,11 +63,12 @@ impl StoreService {
         Ok(())
     }
 
-    /// Owners that no shard knows: an upload whose recording was never opened.
-    async fn abandon_strangers(
+    /// Abandons the owners that have been orphans for too long. An orphan is a recording that uploaded blocks
+    /// but was never opened.
+    async fn abandon_orphans(
         &self,
         group: u32,
-        strangers: &mut HashMap<RecordingId, Instant>,
+        orphans: &mut HashMap<RecordingId, Instant>,
     ) -> Result<(), Status> {
         let mut owners = BTreeSet::new();
         for kind in [OWNED_BLOCKS, OWNED_PACKS] {
@@ -86,17 +88,17 @@ impl StoreService {
                 None => false,
             };
             if is_known {
-                strangers.remove(&owner);
-            } else if strangers.entry(owner).or_insert_with(Instant::now).elapsed() > ABANDONED {
-                // Committed as deleted first, so that it can't be opened meanwhile.
+                orphans.remove(&owner);
+            } else if orphans.entry(owner).or_insert_with(Instant::now).elapsed() > ORPHAN_TIMEOUT {
+                // Mark the recording as deleted first, so that it cannot be opened during the cleanup.
                 self.peers.abandon(owner).await.map_err(|e| Status::unavailable(e.to_string()))?;
-                strangers.remove(&owner);
+                orphans.remove(&owner);
             }
         }
         Ok(())
     }
 
-    /// Whether a read of any recording or block can be answered here.
+    /// Waits until this replica has applied all committed entries of every data shard.
     pub(crate) async fn read_all(&self) -> Result<(), Status> {
         let mut waiting = tokio::task::JoinSet::new();
         for shard in 1..=self.shards {
@@ -109,13 +111,13 @@ impl StoreService {
         Ok(())
     }
 
-    /// Whether a read of this group can be answered here.
+    /// Waits until this replica has applied all committed entries of a group, which makes reads linearizable.
     pub(crate) async fn read_index(&self, group: u32) -> Result<(), Status> {
-        let patience = Instant::now() + crate::service::READ_PATIENCE;
+        let deadline = Instant::now() + crate::service::READ_PATIENCE;
         loop {
             match self.replica.read_index(group).await {
                 Ok(()) => return Ok(()),
-                Err(NotDone::Retry) if Instant::now() < patience => {}
+                Err(NotDone::Retry) if Instant::now() < deadline => {}
                 Err(other) => return Err(self.not_done(other)),
             }
         }

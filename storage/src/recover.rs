@@ -1,8 +1,8 @@
-//! Opening a replica: the journal, the rows that fit it, and the groups' logs.
+//! Recovers a replica at startup: scans the journal, validates the catalog and rebuilds the Raft logs.
 //!
-//! The newest checkpoint whose end is whole, and the entries behind it, are the truth. Rows
-//! on disk are used only if they name that checkpoint and are not ahead of the logs;
-//! otherwise they are thrown away and made anew.
+//! The source of truth is the newest complete checkpoint together with the entries after it. The catalog on
+//! disk is used only if it records that checkpoint's number and is not ahead of the logs. Otherwise it is
+//! discarded and rebuilt.
 
 use crate::apply::Planted;
 use crate::catalog::{Catalog, Changes};
@@ -24,25 +24,25 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Index and term that every group of a new cluster begins behind, so that a replica that
-/// comes later gets the first members by a snapshot.
+/// The index and term after which every log of a new cluster starts. Because the log does not start at 1, a
+/// replica that joins later receives a snapshot, which contains the initial membership.
 pub(crate) const FIRST: (u64, u64) = (1, 1);
-/// No log gets so far: a higher index is garbage, and nothing that is added overflows.
+/// The highest valid entry index. No real log reaches it, and additions to it cannot overflow.
 const INDEX_MAX: u64 = u64::MAX >> 1;
 
-/// A group as the scan finds it.
-struct Found {
-    /// Frames of rows since the last end: a checkpoint in the making.
+/// The state of one group that the journal scan has found so far.
+struct ScannedGroup {
+    /// The `Rows` frames since the last completed checkpoint, each with whether it is intact.
     rows: Vec<(Location, bool)>,
-    /// The newest state: its end, and its rows.
+    /// The newest completed checkpoint, with the locations of its `Rows` frames.
     base: Option<(CheckpointEnd, Vec<Location>)>,
     log: FoundLog,
-    /// Entries whose data is damaged, or was not read.
-    doubtful: Vec<(u64, Location)>,
+    /// The index and location of each entry whose data is damaged or was not read.
+    unverified: Vec<(u64, Location)>,
 }
 
-/// Opens a replica. `voters` are the first members, if the journal is new; none for a
-/// replica that joins.
+/// Recovers a replica from its journal. `voters` is the initial membership of a new cluster, and is used only
+/// if the journal is empty. It must be empty for a replica that joins an existing cluster.
 pub fn open(
     disk: Arc<dyn Disk>,
     journal_config: JournalConfig,
@@ -54,11 +54,11 @@ pub fn open(
     let mut scanned: Vec<Scanned> = vec![];
     let mut since_checkpoint = 0;
     let mut journal = Journal::open(disk, journal_config, |mut found| {
-        // A checkpoint ends by saying where a scan begins from now on.
+        // Every checkpoint ends with a `ScanFrom` frame.
         let is_end = found.frame.kind == FrameKind::ScanFrom;
         since_checkpoint = if is_end { 0 } else { since_checkpoint + found.frame.bytes() as u64 };
-        // Entries are read again when they are applied. Of the others a copy is kept: a part of
-        // what was read would hold its whole segment in memory.
+        // Entries and rows are read again when they are needed. Other data is copied, because a slice would
+        // keep the scan's whole read buffer in memory.
         found.frame.data = match found.frame.kind {
             FrameKind::Entry | FrameKind::Rows => Bytes::new(),
             FrameKind::Bulk | FrameKind::Opening | FrameKind::ScanFrom => return,
@@ -68,12 +68,16 @@ pub fn open(
     })?;
     let segments = journal.segments();
     let cache = config.cache_bytes / groups as usize;
-    let new =
-        |_| Found { rows: vec![], base: None, log: FoundLog::new(segments.clone(), cache), doubtful: vec![] };
-    let mut found: Vec<Found> = (0..groups).map(new).collect();
+    let new = |_| ScannedGroup {
+        rows: vec![],
+        base: None,
+        log: FoundLog::new(segments.clone(), cache),
+        unverified: vec![],
+    };
+    let mut found: Vec<ScannedGroup> = (0..groups).map(new).collect();
     let mut numbers = BTreeMap::new();
     for scanned in scanned {
-        // The planted fault: the log ends before a damaged entry, as if it had never been synced.
+        // Injected bug: drop a damaged entry as if it had never been synced.
         let is_entry = matches!(scanned.frame.kind, FrameKind::Entry | FrameKind::ConfChange);
         if config.planted == Planted::DamageTakenForTail && is_entry && !scanned.is_whole {
             continue;
@@ -81,20 +85,20 @@ pub fn open(
         take(&mut found, &mut numbers, scanned, groups)?;
     }
     if found.iter().all(|group| group.base.is_none()) && !voters.is_empty() {
-        begin(&mut journal, &mut found, &mut numbers, voters)?;
+        bootstrap(&mut journal, &mut found, &mut numbers, voters)?;
     }
-    // A checkpoint counts once all its groups' ends are there.
+    // A checkpoint is complete only if every group's part of it is complete.
     let number = numbers.iter().rev().find(|(_, count)| **count == groups).map_or(0, |(number, _)| *number);
     let catalog = Catalog::new(rows);
-    if !fits(&catalog, &found, number)? {
+    if !is_catalog_usable(&catalog, &found, number)? {
         rebuild(&catalog, &found, &segments, number)?;
     }
     for (id, group) in found.iter().enumerate() {
         let applied = catalog.group(id as u32)?.applied;
-        // One that was written anew since, or cut off, is not needed.
+        // Damage does not matter in an entry that was applied, replaced or truncated.
         let is_needed =
             |(index, at): &&(u64, Location)| *index > applied && group.log.kept.location(*index) == Some(*at);
-        for (index, at) in group.doubtful.iter().filter(is_needed) {
+        for (index, at) in group.unverified.iter().filter(is_needed) {
             segments.read(*at).map_err(|error| match error {
                 Error::Corrupt { path, offset, .. } => {
                     let what = format!("entry {index} of group {id} is damaged and was not applied yet");
@@ -120,14 +124,17 @@ pub fn open(
 }
 
 fn take(
-    found: &mut [Found],
+    found: &mut [ScannedGroup],
     numbers: &mut BTreeMap<u64, u32>,
     scanned: Scanned,
     groups: u32,
 ) -> Result<(), Error> {
     let Scanned { frame, at, is_whole, is_read } = scanned;
     let Some(group) = found.get_mut(frame.group as usize) else {
-        return Err(Error::Row(format!("group {} of a cluster of {groups}", frame.group)));
+        return Err(Error::Row(format!(
+            "the journal has a frame of group {}, but there are {groups} groups",
+            frame.group
+        )));
     };
     let damaged = |what: &str| Error::Corrupt {
         path: format!("segment {:016x}", at.segment).into(),
@@ -140,7 +147,7 @@ fn take(
                 return Err(damaged("an entry's index"));
             }
             if !is_whole || !is_read {
-                group.doubtful.push((frame.index, at));
+                group.unverified.push((frame.index, at));
             }
             group.log.found(frame.index, frame.term, frame.kind, at);
         }
@@ -161,7 +168,7 @@ fn take(
                 return Err(damaged("the end of a checkpoint"));
             }
             let mut rows = std::mem::take(&mut group.rows);
-            // What a checkpoint that was cut short has left stands before.
+            // Discard the leading frames, which are left over from an interrupted checkpoint.
             let extra = rows.len().saturating_sub(end.frames as usize);
             rows.drain(..extra);
             if rows.len() != end.frames as usize {
@@ -177,7 +184,7 @@ fn take(
             let is_newer =
                 group.base.as_ref().is_none_or(|(base, _)| base.group.applied <= end.group.applied);
             if is_newer {
-                // A fetched snapshot replaces the log that does not lead to it.
+                // If this is a fetched snapshot that the log does not lead to, the log is discarded.
                 group.log.begin_behind(end.group.applied, end.group.term);
                 group.base = Some((end, rows));
             }
@@ -187,10 +194,10 @@ fn take(
     Ok(())
 }
 
-/// The first checkpoint of a new cluster: no rows, and the first members.
-fn begin(
+/// Writes the first checkpoint of a new cluster, which has the initial membership and no rows.
+fn bootstrap(
     journal: &mut Journal,
-    found: &mut [Found],
+    found: &mut [ScannedGroup],
     numbers: &mut BTreeMap<u64, u32>,
     voters: &[u64],
 ) -> Result<(), Error> {
@@ -207,9 +214,9 @@ fn begin(
     Ok(())
 }
 
-/// Whether the rows on disk follow this checkpoint and lie within the logs.
-fn fits(catalog: &Catalog, found: &[Found], number: u64) -> Result<bool, Error> {
-    // What does not decode is made anew here, so nobody else need be told.
+/// Returns whether the stored catalog has this checkpoint's number and applied indexes within the logs.
+fn is_catalog_usable(catalog: &Catalog, found: &[ScannedGroup], number: u64) -> Result<bool, Error> {
+    // Unlike `Catalog::get`, this does not report a decoding error as a fault, because a rebuild fixes it.
     fn row<T: DeserializeOwned>(catalog: &Catalog, key: &Key) -> Option<T> {
         decode(&key.0, &catalog.raw(&key.0).ok()??).ok()
     }
@@ -228,10 +235,10 @@ fn fits(catalog: &Catalog, found: &[Found], number: u64) -> Result<bool, Error> 
     Ok(true)
 }
 
-/// Throws the rows away and makes those of the newest states.
-fn rebuild(catalog: &Catalog, found: &[Found], segments: &Segments, number: u64) -> Result<(), Error> {
+/// Clears the catalog and refills it from each group's newest checkpoint.
+fn rebuild(catalog: &Catalog, found: &[ScannedGroup], segments: &Segments, number: u64) -> Result<(), Error> {
     if catalog.raw(&Key::version().0)?.is_some() {
-        tracing::warn!(number, "the catalog does not follow the journal: rebuilding it from a checkpoint");
+        tracing::warn!(number, "the catalog does not match the journal; rebuilding it from a checkpoint");
     }
     let rows = catalog.rows();
     let mut gone = Changes::new();
@@ -253,7 +260,7 @@ fn rebuild(catalog: &Catalog, found: &[Found], segments: &Segments, number: u64)
         rows.apply(&row)?;
     }
     keeper::name_checkpoint(&**rows, number)?;
-    // If the last rows find no room, that must show while there is another place for them.
+    // Sync now, so that a full disk is noticed while the caller can still fall back to a catalog in memory.
     rows.sync()
 }
 
@@ -282,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_entry_of_a_closed_segment_is_checked_if_it_is_needed() {
+    fn verifies_unapplied_long_entry_in_closed_segment() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         let mut journal =
@@ -303,7 +310,7 @@ mod tests {
         assert!(error.to_string().contains("entry 3 of group 0 is damaged"), "{error}");
     }
 
-    /// Changes a byte of what lies there.
+    /// Corrupts the first byte at a location.
     fn flip(dir: &Path, at: Location) {
         let path = dir.join(format!("{:016x}.seg", at.segment));
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
@@ -313,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_entry_stops_the_open_only_if_the_log_has_it() {
+    fn damaged_entry_is_fatal_only_if_it_is_still_in_the_log() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         let mut journal =
@@ -323,7 +330,7 @@ mod tests {
         let places: Vec<Location> =
             frames.iter().flat_map(|frame| journal.append(std::slice::from_ref(frame)).unwrap()).collect();
         drop(journal);
-        // The new leader's entry took the first one's place, and cut off the second.
+        // The entry of term 2 replaced the first entry of term 1 and truncated the second.
         flip(dir.path(), places[0]);
         flip(dir.path(), places[1]);
         let (core, journal) = open(dir.path()).unwrap();

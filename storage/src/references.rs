@@ -1,7 +1,7 @@
-//! Applying the commands of the block store: content-addressed blocks and packs of them, each with the
-//! set of recordings that refer to it.
+//! Applies the commands that store content-addressed blocks and packs, and tracks their owners.
 //!
-//! A set, never a count: a reference that is made or dropped twice is the same as once.
+//! Each block has a set of owning recordings rather than a reference count, so adding or dropping a reference
+//! is idempotent.
 
 use crate::apply::{Entry, Outcome, Planted, Refusal, refused};
 use crate::error::Error;
@@ -9,10 +9,10 @@ use crate::schema::{BlockRow, HINTS_MAX, Hint, Key, OWNED_BLOCKS, OWNED_PACKS, i
 use heddle_proto::{Hash, RecordingId};
 
 impl Entry<'_, '_> {
-    /// Notes that `owner` refers to a block. Whether that is new.
+    /// Adds `owner` to the owners of a block or pack. Returns false if it already was an owner.
     fn own(&mut self, hash: Hash, row: &BlockRow, owner: RecordingId) -> Result<bool, Error> {
-        let further = Key::owner(self.group, hash, owner);
-        if row.owner == owner || self.rows.has(&further)? {
+        let additional = Key::owner(self.group, hash, owner);
+        if row.owner == owner || self.rows.has(&additional)? {
             return Ok(false);
         }
         if self.rows.has(&Key::shelved_owner(self.group, hash, owner))? {
@@ -21,28 +21,29 @@ impl Entry<'_, '_> {
         if self.rows.has(&Key::shelved(self.group, owner))? {
             self.rows.put(&Key::shelved_owner(self.group, hash, owner), &());
         } else if self.rows.has(&Key::shelved(self.group, row.owner))? {
-            // The first one needs it here, if anybody does.
+            // The primary owner must be a non-evicted owner whenever there is one.
             self.rows.put(&Key::shelved_owner(self.group, hash, row.owner), &());
             self.rows.put(&Key::block(self.group, hash), &BlockRow { owner, ..*row });
         } else {
-            self.rows.put(&further, &());
+            self.rows.put(&additional, &());
         }
         Ok(true)
     }
 
-    /// Notes that a recording's blocks, or its place, are counted on being here from now on.
+    /// Records that this entry relies on the recording's blocks or shard assignment, which protects them from
+    /// a delayed cleanup of an earlier recording with the same id.
     pub(crate) fn count_on(&mut self, id: RecordingId) {
         self.rows.put(&Key::last(self.group, id), &self.index);
     }
 
-    /// Whether an entry behind `until` counts on it.
+    /// Returns whether an entry after index `until` relies on the recording's blocks or shard assignment.
     pub(crate) fn is_counted_on(&self, id: RecordingId, until: u64) -> Result<bool, Error> {
         let last = self.rows.get::<u64>(&Key::last(self.group, id))?;
         Ok(last.is_some_and(|last| last > until))
     }
 
-    /// Notes in the owner's pages what it refers to, so that all can be dropped together.
-    fn note(&mut self, kind: u8, owner: RecordingId, hashes: &[Hash]) -> Result<(), Error> {
+    /// Appends hashes to the owner's list, which is used to release all of its references on deletion.
+    fn add_to_owner_list(&mut self, kind: u8, owner: RecordingId, hashes: &[Hash]) -> Result<(), Error> {
         let from = Key::owned(self.group, kind, owner, 0);
         let last = self.rows.last(&from, &Key::owned(self.group, kind, owner, u32::MAX))?;
         let page_of = |key: &[u8]| key.last_chunk::<4>().map_or(0, |bytes| u32::from_be_bytes(*bytes));
@@ -61,7 +62,7 @@ impl Entry<'_, '_> {
         Ok(())
     }
 
-    /// Blocks or packs, as `kind` says.
+    /// Adds references to stored blocks or packs, depending on `kind`, and reports which hashes are missing.
     pub(crate) fn pin(&mut self, kind: u8, owner: RecordingId, hashes: Vec<Hash>) -> Result<Outcome, Error> {
         let mut wanted = Vec::with_capacity(hashes.len());
         let mut owned = vec![];
@@ -74,7 +75,7 @@ impl Entry<'_, '_> {
             }
             wanted.push(row.is_none());
         }
-        self.note(kind, owner, &owned)?;
+        self.add_to_owner_list(kind, owner, &owned)?;
         if wanted.contains(&false) {
             self.count_on(owner);
         }
@@ -88,7 +89,7 @@ impl Entry<'_, '_> {
     ) -> Result<Outcome, Error> {
         let total: usize = blocks.iter().map(|(_, bytes, _)| *bytes as usize).sum();
         if total != self.bulk.len() {
-            return refused(Refusal::Invalid("the blocks' lengths are not the bulk's".into()));
+            return refused(Refusal::Invalid("the block lengths do not match the data size".into()));
         }
         if !blocks.is_empty() {
             self.count_on(owner);
@@ -98,7 +99,7 @@ impl Entry<'_, '_> {
         for (hash, bytes, raw_bytes) in blocks {
             let key = Key::block(self.group, hash);
             match self.rows.get::<BlockRow>(&key)? {
-                // Each hash is stored once: a second copy is never pointed at.
+                // The block is already stored, so no row will point at this second copy.
                 Some(row) => {
                     if self.own(hash, &row, owner)? {
                         owned.push(hash);
@@ -114,7 +115,7 @@ impl Entry<'_, '_> {
             }
             from += bytes as usize;
         }
-        self.note(OWNED_BLOCKS, owner, &owned)?;
+        self.add_to_owner_list(OWNED_BLOCKS, owner, &owned)?;
         Ok(Outcome::Done)
     }
 
@@ -125,7 +126,10 @@ impl Entry<'_, '_> {
         hints: Vec<Hint>,
     ) -> Result<Outcome, Error> {
         if hints.len() > HINTS_MAX {
-            return refused(Refusal::Invalid(format!("{} hints; at most {HINTS_MAX}", hints.len())));
+            return refused(Refusal::Invalid(format!(
+                "too many hints: {}; the limit is {HINTS_MAX}",
+                hints.len()
+            )));
         }
         self.count_on(owner);
         let key = Key::block(self.group, pack);
@@ -139,7 +143,7 @@ impl Entry<'_, '_> {
                 self.rows.put(&key, &BlockRow { at, raw_bytes: at.bytes, owner });
                 self.rows.refer(at);
                 for hint in &hints {
-                    // The newest pack: what comes next is likeliest to be like it.
+                    // The newest pack wins, because future recordings are most likely to resemble it.
                     self.rows.put_raw(Key::hint(self.group, *hint).0, pack.to_vec());
                 }
                 self.rows.put_raw(Key::hints_of(self.group, pack).0, hints.into_flattened());
@@ -147,7 +151,7 @@ impl Entry<'_, '_> {
             }
         };
         if is_new {
-            self.note(OWNED_PACKS, owner, &[pack])?;
+            self.add_to_owner_list(OWNED_PACKS, owner, &[pack])?;
         }
         Ok(Outcome::Done)
     }
@@ -173,12 +177,12 @@ impl Entry<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// A pack that is gone is found no more.
+    /// Removes the hints that point at a deleted pack.
     fn drop_hints(&mut self, pack: Hash) -> Result<(), Error> {
         let key = Key::hints_of(self.group, pack);
         for hint in self.rows.get_raw(&key.0)?.unwrap_or_default().as_chunks().0 {
             let hint = Key::hint(self.group, *hint);
-            // A later pack may be found by it now.
+            // The hint may have been reassigned to a newer pack.
             if self.rows.get_raw(&hint.0)?.is_some_and(|named| named == pack.0) {
                 self.rows.remove(hint.0);
             }
@@ -187,7 +191,7 @@ impl Entry<'_, '_> {
         Ok(())
     }
 
-    /// Whether nobody refers to it any more, and it is gone.
+    /// Removes `owner` from the owners of a block or pack. Returns whether that deleted the block or pack.
     fn disown(&mut self, hash: Hash, owner: RecordingId) -> Result<bool, Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(false) };
@@ -203,7 +207,7 @@ impl Entry<'_, '_> {
             Some((next, id)) if self.planted != Planted::ReferenceDroppedEarly => {
                 self.rows.put(&key, &BlockRow { owner: id, ..row });
                 self.rows.remove(next);
-                // Those that are left may need it in the archive alone.
+                // If all remaining owners are evicted, the pack can be evicted too.
                 self.cool(hash)?;
                 Ok(false)
             }
@@ -240,30 +244,34 @@ mod tests {
         Outcome::Refused(Refusal::BeingDeleted)
     }
 
-    /// Two replicas finish one deletion; the second is late, and the id is in use again.
+    /// Two replicas finish the same deletion. The second one is delayed until the id is in use again.
     #[test]
-    fn a_late_end_of_a_deletion_does_not_take_the_blocks_of_the_next_recording() {
+    fn delayed_cleanup_keeps_blocks_of_a_new_recording_with_the_same_id() {
         let catalog = Catalog::new(Arc::new(MemRows::default()));
         let hash = Hash::of(b"block");
         let put = || Command::PutBlocks { owner: ID, blocks: vec![(hash, 5, 5)] };
         let drop_owner = |until| Command::DropOwner { owner: ID, until };
         assert_eq!(apply(&catalog, 1, 10, put(), b"block"), Outcome::Done);
-        assert_eq!(apply(&catalog, 1, 11, drop_owner(9), b""), late(), "it has not seen these blocks");
+        assert_eq!(
+            apply(&catalog, 1, 11, drop_owner(9), b""),
+            late(),
+            "`until` is before the blocks were stored"
+        );
         assert_eq!(apply(&catalog, 1, 12, drop_owner(10), b""), Outcome::Done);
         assert!(!catalog.owns(1, hash, ID).unwrap());
-        assert_eq!(catalog.raw(&Key::last(1, ID).0).unwrap(), None, "nothing is left of it");
+        assert_eq!(catalog.raw(&Key::last(1, ID).0).unwrap(), None, "no row of the owner remains");
         assert_eq!(apply(&catalog, 1, 13, put(), b"block"), Outcome::Done);
         assert_eq!(apply(&catalog, 1, 14, drop_owner(10), b""), late());
         assert!(catalog.owns(1, hash, ID).unwrap());
-        // A reference to what it refers to already counts, too.
+        // Pinning a block that the recording already owns also protects it.
         let pin = Command::Pin { owner: ID, hashes: vec![hash] };
         assert_eq!(apply(&catalog, 1, 15, pin, b""), Outcome::Wanted(vec![false]));
         assert_eq!(apply(&catalog, 1, 16, drop_owner(14), b""), late());
     }
 
-    /// A client sends each block once; one that does not does no harm.
+    /// Clients send each block once, but a duplicate must be harmless.
     #[test]
-    fn a_block_that_comes_twice_is_one() {
+    fn duplicate_block_is_stored_once() {
         let catalog = Catalog::new(Arc::new(MemRows::default()));
         let hash = Hash::of(b"block");
         let pin = || Command::Pin { owner: ID, hashes: vec![hash, hash] };
@@ -273,11 +281,11 @@ mod tests {
         assert_eq!(apply(&catalog, 1, 12, pin(), b""), Outcome::Wanted(vec![false, false]));
         let drop_owner = Command::DropOwner { owner: ID, until: 12 };
         assert_eq!(apply(&catalog, 1, 13, drop_owner, b""), Outcome::Done);
-        assert_eq!(catalog.raw(&Key::block(1, hash).0).unwrap(), None, "nothing refers to it any more");
+        assert_eq!(catalog.raw(&Key::block(1, hash).0).unwrap(), None, "the block has no owner left");
     }
 
     #[test]
-    fn a_pack_stays_while_somebody_refers_to_it_and_is_found_no_longer() {
+    fn pack_and_hints_are_removed_with_the_last_owner() {
         let catalog = Catalog::new(Arc::new(MemRows::default()));
         let (other, first, second) = (RecordingId([8; 16]), Hash::of(b"first"), Hash::of(b"second"));
         let hint = |number| [number; 8];
@@ -287,7 +295,7 @@ mod tests {
             hints: hints.iter().map(|number| hint(*number)).collect(),
         };
         let early = apply(&catalog, 1, 9, put(first, &[1, 2]), b"first");
-        assert!(matches!(early, Outcome::Refused(Refusal::Invalid(_))), "the members may not read it");
+        assert!(matches!(early, Outcome::Refused(Refusal::Invalid(_))), "packs need feature level 1");
         assert_eq!(apply(&catalog, 1, 9, Command::Level { level: 1 }, b""), Outcome::Done);
         assert_eq!(apply(&catalog, 1, 10, put(first, &[1, 2]), b"first"), Outcome::Done);
         assert_eq!(apply(&catalog, 1, 11, put(second, &[2, 3]), b"second"), Outcome::Done);
@@ -302,11 +310,11 @@ mod tests {
         assert!(catalog.owns(1, first, other).unwrap() && !catalog.owns(1, second, ID).unwrap());
         assert_eq!(apply(&catalog, 1, 14, drop_owner(other), b""), Outcome::Done);
         let (rows, _) = catalog.range(&[], &[0xff; 8], 100).unwrap();
-        assert_eq!(rows.len(), 1, "but for the level nothing is left: {rows:?}");
+        assert_eq!(rows.len(), 1, "only the level row should remain: {rows:?}");
     }
 
     #[test]
-    fn a_late_end_of_a_deletion_does_not_take_the_place_of_the_next_recording() {
+    fn delayed_cleanup_keeps_the_shard_of_a_new_recording_with_the_same_id() {
         let catalog = Catalog::new(Arc::new(MemRows::default()));
         let place = || Command::Place { recording: ID, shard: 3 };
         let unplace = |until| Command::Unplace { recording: ID, until };

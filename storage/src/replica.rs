@@ -1,5 +1,8 @@
-//! A replica's threads: the core takes inputs and ticks, the writer writes the journal, the
-//! keeper looks after rows. Messages of a leader go out while its own write is under way.
+//! The three threads of a replica.
+//!
+//! The `raft` thread drives the core with inputs and ticks, the `writer` thread writes the journal, and the
+//! `maintenance` thread runs background jobs. A leader therefore sends entries to its followers in parallel
+//! with its own disk write.
 
 use crate::command::Proposal;
 use crate::core::{Core, CoreConfig, Envelope, Input, Output, Status};
@@ -28,34 +31,35 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Raft's clock: elections after 10 to 20 ticks, heartbeats every 2.
+/// The duration of one Raft tick. Heartbeats are sent every 2 ticks, and elections start after 10 to 20.
 pub const TICK: Duration = Duration::from_millis(50);
-/// Inputs taken in one round; bounds it together with the byte budget.
+/// The maximum number of queued inputs that the core processes in one round.
 const INPUTS_MAX: usize = 2048;
-/// A writer that has been idle for so long marks its last batch as synced.
+/// After this much idle time, the writer records that its last batch was synced.
 const IDLE: Duration = Duration::from_secs(1);
-/// A full disk is looked at again after so long.
+/// The interval between checks for free space while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// The thread that the others follow.
+/// The name of the core's thread. The other threads exit when it does.
 const CORE: &str = "raft";
-/// The directory of the rows.
+/// The subdirectory that holds the catalog.
 pub(crate) const CATALOG: &str = "catalog";
-/// The directory of the segments.
+/// The subdirectory that holds the journal's segments.
 pub(crate) const JOURNAL: &str = "journal";
-/// With less room than this the rows are kept in memory: sled does not recover from a write that fails.
-const CATALOG_ROOM: u64 = 16 << 20;
-/// An empty file: the catalog has run out of room.
+/// With fewer free bytes than this, the catalog is kept in memory, because sled cannot survive a failed
+/// write.
+const CATALOG_FREE_BYTES_MIN: u64 = 16 << 20;
+/// An empty marker file which records that the catalog ran out of disk space.
 pub(crate) const NO_ROOM: &str = "no-room";
 
-/// Sends inputs to a replica from anywhere.
+/// A handle for sending inputs to a replica's core from any thread.
 #[derive(Clone)]
 pub struct Handle(Sender<Input>);
 
 impl Handle {
-    /// Hands an input over.
+    /// Sends an input to the core without waiting for it to be processed.
     pub fn send(&self, input: Input) {
-        // A stopped replica drops the answer's sender, which its caller sees.
+        // If the replica has stopped, the input is dropped, and the caller sees its reply channel close.
         let _ = self.0.send(input);
     }
 
@@ -73,14 +77,14 @@ impl Handle {
         answer.await.unwrap_or(Err(NotDone::Stopped))
     }
 
-    /// Waits until all that was committed in a group when asked is applied here.
+    /// Waits until this replica has applied every entry that the group had committed at the time of the call.
     pub async fn read_index(&self, group: u32) -> Result<(), NotDone> {
         let (sender, answer) = oneshot::channel();
         self.send(Input::ReadIndex(group, sender));
         answer.await.unwrap_or(Err(NotDone::Stopped))
     }
 
-    /// How the replica stands.
+    /// Returns the replica's status, or `None` if the replica has stopped.
     pub async fn status(&self) -> Option<Status> {
         let (sender, answer) = oneshot::channel();
         self.send(Input::Status(sender));
@@ -88,26 +92,26 @@ impl Handle {
     }
 }
 
-/// Frames for the writer.
-enum ToWrite {
+/// A request to the journal's writer thread.
+enum WriteRequest {
     Core(Vec<Frame>, Vec<(crate::group::Mark, usize)>),
     Other(Vec<Frame>, Sender<Vec<Location>>),
     Stop,
 }
 
-/// Writes through the writer's thread.
+/// A handle for writing frames through the journal's writer thread.
 #[derive(Clone)]
-pub struct WriterHandle(Sender<ToWrite>);
+pub struct WriterHandle(Sender<WriteRequest>);
 
 impl Sink for WriterHandle {
     fn write(&mut self, frames: Vec<Frame>) -> Result<Vec<Location>, Error> {
         let (sender, places) = channel();
-        self.0.send(ToWrite::Other(frames, sender)).map_err(|_| Error::Stopped)?;
+        self.0.send(WriteRequest::Other(frames, sender)).map_err(|_| Error::Stopped)?;
         places.recv().map_err(|_| Error::Stopped)
     }
 }
 
-/// A replica that was opened and does not run yet.
+/// A replica that has been recovered, but whose threads have not been started.
 pub struct Opened {
     core: Core,
     journal: Journal,
@@ -115,38 +119,38 @@ pub struct Opened {
     handle: Handle,
 }
 
-/// What others share with a replica's threads.
+/// The handles through which the gRPC services access a running replica.
 pub struct Shared {
-    /// Where inputs go.
+    /// The handle for sending inputs to the core.
     pub handle: Handle,
-    /// Rows.
+    /// The replica's catalog.
     pub catalog: crate::catalog::Catalog,
-    /// Bytes.
+    /// The reader of stored data.
     pub reader: Reader,
 }
 
-/// Why a replica's threads have ended.
+/// The reason why a replica has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It was asked to.
+    /// The replica was asked to stop.
     Asked,
-    /// It is out of the cluster, for good.
+    /// The replica was permanently removed from the cluster.
     Removed(String),
-    /// The cluster refuses it, and it has never stored a log entry, so its directory can be discarded.
+    /// The cluster rejected the replica. It has never stored a log entry, so its directory can be discarded.
     RefusedEmpty {
         /// The reason for the refusal.
         why: String,
-        /// Whether the reason is that its id was removed from the cluster.
+        /// Whether the replica was rejected because its id was removed from the cluster.
         is_removed: bool,
     },
-    /// Its catalog can't be used any more. It is made anew at the next start.
+    /// The catalog became unusable. It is rebuilt at the next start.
     Catalog {
-        /// What has failed.
+        /// A description of the failure.
         why: String,
-        /// Others have taken its room. The next start keeps it in memory.
+        /// Whether the disk was full, in which case the next start keeps the catalog in memory.
         wants_room: bool,
     },
-    /// Something else.
+    /// The replica failed for another reason, which the string describes.
     Failed(String),
 }
 
@@ -163,13 +167,13 @@ impl End {
     }
 }
 
-/// Opens the replica in `dir`. `voters` are the first members of a new cluster.
+/// Recovers the replica in `dir`. `voters` is the initial membership of a new cluster.
 ///
-/// All rows can be made anew from the journal: a catalog that is damaged is, and one that finds no room is
-/// kept in memory until the next start, so that there are reads and deletions on a full disk.
+/// A damaged catalog is rebuilt from the journal. If the disk has no space for the catalog, it is kept in
+/// memory until the next start, so that reads and deletions still work.
 pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Result<Opened, Error> {
     let catalog = dir.join(CATALOG);
-    let over = |rows: Result<Arc<dyn Rows>, Error>| -> Result<Opened, Error> {
+    let open_with = |rows: Result<Arc<dyn Rows>, Error>| -> Result<Opened, Error> {
         let disk = Arc::new(Directory::open(&dir.join(JOURNAL))?);
         let rows = rows?;
         let opened = recover::open(disk, JournalConfig::default(), rows.clone(), config, groups, voters);
@@ -180,63 +184,66 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
         let (sender, inputs) = channel();
         Ok(Opened { core, journal, inputs, handle: Handle(sender) })
     };
-    let had_none = fs::remove_file(dir.join(NO_ROOM)).is_ok();
-    let has_room = !had_none && Directory::open(dir)?.free_bytes()? >= CATALOG_ROOM;
-    let stored = || match has_room {
+    let was_full_at_exit = fs::remove_file(dir.join(NO_ROOM)).is_ok();
+    let has_space = !was_full_at_exit && Directory::open(dir)?.free_bytes()? >= CATALOG_FREE_BYTES_MIN;
+    let stored = || match has_space {
         true => SledRows::open(&catalog).map(|rows| Arc::new(rows) as Arc<dyn Rows>),
         false => Err(Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into()))),
     };
-    let anew = match over(stored()) {
+    let on_disk = match open_with(stored()) {
         Err(error) if error.is_of_catalog() && !error.is_no_space() => {
-            tracing::warn!(%error, "the catalog is damaged: it is made anew from the journal");
+            tracing::warn!(%error, "the catalog is damaged; rebuilding it from the journal");
             remove_catalog(dir)?;
-            over(stored())
+            open_with(stored())
         }
         done => done,
     };
-    match anew {
+    match on_disk {
         Err(error) if error.is_of_catalog() && error.is_no_space() => {
-            tracing::warn!(%error, "no room for the catalog: it is in memory until the next start");
-            over(Ok(Arc::<MemRows>::default()))
+            tracing::warn!(%error, "no disk space for the catalog; keeping it in memory until the next start");
+            open_with(Ok(Arc::<MemRows>::default()))
         }
         done => done,
     }
 }
 
-/// Has the next start make the rows anew.
+/// Removes the catalog, so that it is rebuilt when the replica is next opened.
 pub(crate) fn remove_catalog(dir: &Path) -> Result<(), Error> {
     let catalog = dir.join(CATALOG);
     fs::remove_dir_all(&catalog).at("remove", &catalog)
 }
 
-/// Has the next start keep the rows in memory: those of the checkpoint may fit on the disk, but not what came after.
+/// Makes the next start keep the catalog in memory. The checkpoint's rows alone might fit on the disk, but
+/// applying the later entries would fill it again.
 pub(crate) fn note_no_room(dir: &Path) -> Result<(), Error> {
     let path = dir.join(NO_ROOM);
     fs::File::create(&path).map(drop).at("create", &path)
 }
 
 impl Opened {
-    /// Where inputs go.
+    /// Returns the handle for sending inputs to the core.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Its rows.
+    /// Returns the replica's catalog.
     pub fn catalog(&self) -> &crate::catalog::Catalog {
         self.core.catalog()
     }
 
-    /// The replicas that are in some group.
+    /// Returns the replicas that belong to any group, or `None` if that is not known yet.
     pub fn in_groups(&self) -> Option<BTreeSet<u64>> {
         self.core.in_groups()
     }
 
-    /// Starts the threads. `raise` is called before something is written that a release of level 0 can't read,
-    /// `archive` is where bytes may lie that the journal has no more, and `stopped` hears why, once one of them has ended.
+    /// Starts the replica's threads.
+    ///
+    /// `raise_version` is called before the first write that needs a feature level above 0. `archive`
+    /// provides evicted data. `stopped` is called with the reason when a thread ends.
     pub fn start(
         self,
         outbound: Outbound,
-        raise: impl FnMut() -> Result<(), Error> + Send + 'static,
+        raise_version: impl FnMut() -> Result<(), Error> + Send + 'static,
         archive: Option<Arc<dyn Archive>>,
         stopped: impl Fn(End) + Send + Sync + 'static,
     ) -> std::io::Result<(Shared, Vec<JoinHandle<()>>)> {
@@ -245,23 +252,23 @@ impl Opened {
         let segments = journal.segments();
         let catalog = core.catalog().clone();
         let (to_write, writes) = channel();
-        let (to_keep, jobs) = channel::<Job>();
+        let (job_sender, jobs) = channel::<Job>();
         let mut threads = vec![];
         let mut spawn = |name: &str, run: Box<dyn FnOnce() -> Result<(), Error> + Send>| {
             let stopped = stopped.clone();
             let (name, handle) = (name.to_string(), handle.clone());
             let thread = std::thread::Builder::new().name(name.clone()).spawn(move || {
-                // A panic is a fault of ours, and the replica's end: nothing goes on half.
+                // A panic in any thread stops the whole replica, so that it never runs partially.
                 let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
                 let end = match ended {
-                    // The others end with the core, or with the one that has said why.
+                    // The other threads end only because of the core or of a failure that was reported.
                     Ok(Ok(())) => (name == CORE).then_some(End::Asked),
                     Ok(Err(Error::Stopped)) => None,
                     Ok(Err(error)) => {
-                        tracing::error!(%error, thread = name, "the replica stops");
+                        tracing::error!(%error, thread = name, "stopping the replica after an error");
                         Some(End::of(error))
                     }
-                    Err(_) => Some(End::Failed(format!("its thread `{name}` panicked"))),
+                    Err(_) => Some(End::Failed(format!("the replica's thread `{name}` panicked"))),
                 };
                 if let Some(end) = end {
                     stopped(end);
@@ -283,16 +290,15 @@ impl Opened {
             archive,
         };
         let write_inputs = handle.clone();
-        spawn("writer", Box::new(move || write_loop(journal, &writes, &write_inputs, raise)))?;
-        let (sink, kept, keeper_catalog, keeper_segments) =
-            (writer, handle.clone(), catalog.clone(), segments);
+        spawn("writer", Box::new(move || write_loop(journal, &writes, &write_inputs, raise_version)))?;
+        let (sink, results, job_catalog, job_segments) = (writer, handle.clone(), catalog.clone(), segments);
         spawn(
-            "keeper",
+            "maintenance",
             Box::new(move || {
                 let mut sink = sink;
                 for job in jobs {
-                    match keeper::run(&job, &keeper_catalog, &keeper_segments, &mut sink) {
-                        Ok(done) => kept.send(Input::Kept(Box::new(done))),
+                    match keeper::run(&job, &job_catalog, &job_segments, &mut sink) {
+                        Ok(done) => results.send(Input::Kept(Box::new(done))),
                         Err(Error::Stopped) => return Ok(()),
                         Err(error) => return Err(error),
                     }
@@ -300,13 +306,14 @@ impl Opened {
                 Ok(())
             }),
         )?;
-        let pages = Pages { reader: reader.clone(), outbound: outbound.clone(), under_way: Arc::default() };
+        let pages =
+            PageSender { reader: reader.clone(), outbound: outbound.clone(), in_flight: Arc::default() };
         spawn(
             CORE,
             Box::new(move || {
-                let mut loop_ = CoreLoop { core, outbound, writes: to_write, jobs: to_keep, pages };
-                match loop_.run(&inputs) {
-                    Err(Error::Refused(why)) if loop_.core.is_empty() => Err(Error::RefusedEmpty(why)),
+                let mut core_loop = CoreLoop { core, outbound, writes: to_write, jobs: job_sender, pages };
+                match core_loop.run(&inputs) {
+                    Err(Error::Refused(why)) if core_loop.core.is_empty() => Err(Error::RefusedEmpty(why)),
                     ended => ended,
                 }
             }),
@@ -318,15 +325,15 @@ impl Opened {
 struct CoreLoop {
     core: Core,
     outbound: Outbound,
-    writes: Sender<ToWrite>,
+    writes: Sender<WriteRequest>,
     jobs: Sender<Job>,
-    pages: Pages,
+    pages: PageSender,
 }
 
-/// However the core ends, the writer does, too: others hold ways to it.
+/// Stops the writer thread explicitly, because other handles keep its channel open.
 impl Drop for CoreLoop {
     fn drop(&mut self) {
-        let _ = self.writes.send(ToWrite::Stop);
+        let _ = self.writes.send(WriteRequest::Stop);
     }
 }
 
@@ -348,7 +355,7 @@ impl CoreLoop {
                 self.take(input)?;
             }
             if Instant::now() >= next_tick {
-                // Whoever has met the fault may have had no way to say so.
+                // Poll for catalog faults, because the thread that hit one may be unable to stop the replica.
                 if let Some(why) = self.core.catalog().rows().given_up() {
                     return Err(why);
                 }
@@ -363,7 +370,8 @@ impl CoreLoop {
                     self.outbound.update();
                     self.core.propose_members(addresses.configured())?;
                 }
-                // Ticks that a stall has missed are skipped, or they would start elections.
+                // Skip the ticks that were missed during a stall, because a burst of them would start
+                // elections.
                 next_tick = Instant::now() + TICK;
             }
             self.dispatch()?;
@@ -371,10 +379,10 @@ impl CoreLoop {
     }
 
     fn take(&mut self, input: Input) -> Result<(), Error> {
-        // A copy that was not let in yet neither votes nor acknowledges, and serves nobody: whoever asks is
-        // answered by the end of what waits for it.
-        let may_wait = matches!(input, Input::Status(_) | Input::Refused(_) | Input::Reads(..));
-        if !may_wait && !self.outbound.takes_part() {
+        // A replica on a copied directory must not vote, acknowledge or serve until all peers have accepted
+        // it. Dropping the input closes its reply channel, which tells the caller.
+        let is_always_allowed = matches!(input, Input::Status(_) | Input::Refused(_) | Input::Reads(..));
+        if !is_always_allowed && !self.outbound.takes_part() {
             return Ok(());
         }
         self.core.take(input)
@@ -385,7 +393,7 @@ impl CoreLoop {
             match output {
                 Output::Send(to, envelope) => self.outbound.send(to, envelope),
                 Output::Write(frames, marks) => {
-                    self.writes.send(ToWrite::Core(frames, marks)).map_err(|_| Error::Stopped)?;
+                    self.writes.send(WriteRequest::Core(frames, marks)).map_err(|_| Error::Stopped)?;
                 }
                 Output::Keep(job) => self.jobs.send(job).map_err(|_| Error::Stopped)?,
                 Output::Serve(serve) => self.pages.send(serve),
@@ -395,51 +403,51 @@ impl CoreLoop {
     }
 }
 
-/// Reads pages of snapshots and sends them, off the core's thread.
+/// Reads and sends the pages of Raft snapshots outside the core's thread.
 #[derive(Clone)]
-struct Pages {
+struct PageSender {
     reader: Reader,
     outbound: Outbound,
-    /// Who waits for a page of which group. It is asked for again and again, and takes long
-    /// when bytes have rotted: they come from a peer then, and are stored again.
-    under_way: Arc<Mutex<BTreeSet<(u64, u32)>>>,
+    /// The (peer, group) pairs for which a page is being read. Repeated requests are ignored meanwhile,
+    /// because a read can be slow if it has to repair corrupt data.
+    in_flight: Arc<Mutex<BTreeSet<(u64, u32)>>>,
 }
 
-impl Pages {
+impl PageSender {
     fn send(&self, serve: ServePage) {
-        let waits = (serve.to, serve.group);
-        if !self.under_way.lock().insert(waits) {
+        let request = (serve.to, serve.group);
+        if !self.in_flight.lock().insert(request) {
             return;
         }
         let pages = self.clone();
         self.outbound.runtime().spawn_blocking(move || {
-            let _done = UnderWay { pages: &pages, waits };
+            let _done = InFlightGuard { pages: &pages, request };
             let runtime = pages.outbound.runtime();
             match serve.read(|key, at| runtime.block_on(pages.reader.read(key, at))) {
                 Ok(page) => pages.outbound.send(serve.to, Envelope::Page(page)),
-                Err(error) => tracing::error!(%error, "a page of a snapshot can't be read"),
+                Err(error) => tracing::error!(%error, "cannot read a snapshot page"),
             }
         });
     }
 }
 
-/// A page on its way; dropped also by a panic, after which the page is asked for again.
-struct UnderWay<'a> {
-    pages: &'a Pages,
-    waits: (u64, u32),
+/// Marks a page read as finished when dropped, even after a panic, so that the page can be requested again.
+struct InFlightGuard<'a> {
+    pages: &'a PageSender,
+    request: (u64, u32),
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        self.pages.under_way.lock().remove(&self.waits);
+        self.pages.in_flight.lock().remove(&self.request);
     }
 }
 
 fn write_loop(
     journal: Journal,
-    writes: &Receiver<ToWrite>,
+    writes: &Receiver<WriteRequest>,
     inputs: &Handle,
-    mut raise: impl FnMut() -> Result<(), Error>,
+    mut raise_version: impl FnMut() -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut is_raised = false;
     let mut writer: Writer<Sender<Vec<Location>>> = Writer::new(journal);
@@ -457,24 +465,24 @@ fn write_loop(
         }
         while let Some(request) = next {
             match request {
-                ToWrite::Core(frames, marks) => {
+                WriteRequest::Core(frames, marks) => {
                     if !is_raised && frames.iter().any(is_above_0) {
-                        raise()?;
+                        raise_version()?;
                         is_raised = true;
                     }
                     writer.push(frames, Waiter::Core(marks));
                 }
-                ToWrite::Other(frames, sender) => writer.push(frames, Waiter::Other(sender)),
-                ToWrite::Stop => return Ok(()),
+                WriteRequest::Other(frames, sender) => writer.push(frames, Waiter::Other(sender)),
+                WriteRequest::Stop => return Ok(()),
             }
             next = writes.try_recv().ok();
         }
         let mut is_full = writer.journal.is_full();
         while !writer.is_idle() {
-            let began = Instant::now();
+            let started = Instant::now();
             match writer.commit() {
                 Ok(durable) => {
-                    METRICS.committed(began);
+                    METRICS.committed(started);
                     if !durable.marks.is_empty() {
                         inputs.send(Input::Written(durable.marks));
                     }

@@ -1,4 +1,4 @@
-//! Where rows are kept: sled, or memory for simulations.
+//! The key-value stores that hold the catalog: sled on disk, or a map in memory.
 
 use crate::error::{Error, IoContext};
 use parking_lot::Mutex;
@@ -10,70 +10,70 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// Cap of sled's cache.
+/// The maximum size of sled's cache, in bytes.
 const CACHE_BYTES: u64 = 64 << 20;
-/// A flush that takes longer waits for a write that has failed on sled's own thread.
+/// The flush timeout. A flush that takes longer is assumed to be stuck on a failed background write.
 const FLUSH_SECONDS_MAX: u32 = 120;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// Ordered rows. What was applied is durable once `sync` has returned, and may be before.
+/// An ordered key-value store. Changes are guaranteed to be durable only after `sync` returns.
 pub trait Rows: Send + Sync + std::fmt::Debug {
-    /// A value.
+    /// Returns the value of `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
-    /// The first rows from `from` to `to`, both included.
+    /// Returns the first `limit` rows with keys in `from..=to`.
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Row>, Error>;
-    /// The last row from `from` to `to`, both included.
+    /// Returns the last row with a key in `from..=to`.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, Error>;
-    /// Puts and removes, all or none.
+    /// Applies all changes atomically. A value of `None` removes the key.
     fn apply(&self, changes: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Result<(), Error>;
-    /// Makes it durable.
+    /// Makes all applied changes durable.
     fn sync(&self) -> Result<(), Error>;
-    /// Asks the disk, where there is one, whether it has lost a write.
+    /// Fails if the operating system reports that an earlier write to the disk was lost.
     fn check(&self) -> Result<(), Error> {
         Ok(())
     }
-    /// Rows were found to be damaged: they have to be made anew.
+    /// Marks the store as damaged, so that it is rebuilt from the journal.
     fn give_up(&self, why: &Error) {
-        tracing::error!(%why, "rows are damaged");
+        tracing::error!(%why, "the catalog's rows are damaged");
     }
-    /// Why they have to be made anew, if they have.
+    /// Returns the error that made the store unusable, if there was one.
     fn given_up(&self) -> Option<Error> {
         None
     }
 }
 
-/// Rows in sled.
+/// A key-value store on disk, backed by sled.
 #[derive(Debug)]
 pub struct SledRows {
     tree: sled::Db,
-    /// sled's file, open from the start: Linux tells a lost write once to each who has it open, and sled's own
-    /// thread keeps what it is told to itself.
+    /// A separate descriptor for sled's file, open from the start. Linux reports a failed write once per
+    /// descriptor, and sled's background thread does not pass on the errors that it receives.
     file: File,
-    /// What has failed first. sled does not recover from an error, and whoever meets it may have no way
-    /// to say so.
+    /// The first failure. It is kept because sled cannot recover from an error, and the thread that sees the
+    /// error may be unable to stop the replica.
     fault: OnceLock<Fault>,
 }
 
 #[derive(Debug)]
 enum Fault {
-    NoRoom,
+    NoSpace,
     Other(String),
 }
 
 impl SledRows {
-    /// Opens the rows in `dir`; what sled can't read is thrown away, to be rebuilt.
+    /// Opens the store in `dir`. If sled cannot read it, replaces it with an empty store for rebuilding.
     pub fn open(dir: &Path) -> Result<SledRows, Error> {
         fs::create_dir_all(dir).at("create", dir)?;
-        // Its own thread must run: without it, the file grows for ever while rows come and go.
+        // Keep sled's background thread enabled, or the file grows without limit as rows are replaced.
         let open = || sled::Config::default().path(dir).cache_capacity(CACHE_BYTES).open();
         let rows = |tree| {
             let path = dir.join("db");
             let file = File::open(&path).at("open", &path)?;
             Ok(SledRows { tree, file, fault: OnceLock::new() })
         };
-        // sled 0.34 panics at some files that it can't read, and calls others I/O errors.
+        // sled 0.34 panics on some damaged files, and reports others as I/O errors without an OS error code.
         let why = match std::panic::catch_unwind(open) {
             Ok(Ok(tree)) => return rows(tree),
             Ok(Err(sled::Error::Io(error))) if error.raw_os_error().is_some() => {
@@ -82,13 +82,13 @@ impl SledRows {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "sled panicked".to_string(),
         };
-        tracing::warn!(path = %dir.display(), why, "the catalog can't be read: rebuilding it");
+        tracing::warn!(path = %dir.display(), why, "cannot read the catalog; rebuilding it from the journal");
         fs::remove_dir_all(dir).at("remove", dir)?;
         fs::create_dir_all(dir).at("create", dir)?;
         rows(open()?)
     }
 
-    /// Does something with the rows, and notes if it fails.
+    /// Runs an operation on the database, and records any error or panic as a fault.
     fn with<T>(&self, act: impl FnOnce(&sled::Db) -> Result<T, Error>) -> Result<T, Error> {
         let done = std::panic::catch_unwind(AssertUnwindSafe(|| act(&self.tree)));
         let done = done.unwrap_or_else(|_| Err(Error::Row("sled panicked".into())));
@@ -98,8 +98,8 @@ impl SledRows {
         done
     }
 
-    /// Where a large row's own file has failed, sled notes no fault, and waits for that write for ever when it is
-    /// closed.
+    /// Leaks the database if closing it would hang. When writing the separate file of a large value fails,
+    /// sled records no error, and waits forever for that write on close.
     fn never_close(&self) {
         if self.tree.context.global_error().is_ok() {
             std::mem::forget(self.tree.clone());
@@ -136,26 +136,26 @@ impl Rows for SledRows {
         self.with(|tree| Ok(tree.apply_batch(batch)?)).inspect_err(|_| self.never_close())
     }
 
-    /// sled's own flush is not durable: its file is synced too.
+    /// Flushes sled and then syncs its file, because sled's flush alone is not durable.
     fn sync(&self) -> Result<(), Error> {
         let (tree, (flushed, is_flushed)) = (self.tree.clone(), channel());
-        // It may never end.
+        // Flush on another thread, because the flush may hang.
         let flushing = std::thread::spawn(move || drop(flushed.send(tree.flush())));
         let flush = self.with(|tree| {
             for _ in 0..FLUSH_SECONDS_MAX {
                 match is_flushed.recv_timeout(Duration::from_secs(1)) {
                     Ok(flushed) => return Ok(flushed?),
                     Err(RecvTimeoutError::Disconnected) => return Err(Error::Row("sled panicked".into())),
-                    // A flush that waits for a batch is not woken when that fails, but by another flush.
+                    // If the flush is waiting for a batch that has failed, only a second flush wakes it.
                     Err(_) if tree.context.global_error().is_err() => drop(tree.flush()),
                     Err(_) => {}
                 }
             }
-            Err(Error::Row(format!("sled has not written its rows in {FLUSH_SECONDS_MAX} s")))
+            Err(Error::Row(format!("sled did not finish flushing within {FLUSH_SECONDS_MAX} s")))
         });
         flush.inspect_err(|_| self.never_close())?;
-        // Its hold on the file's lock ends with it.
-        let _has_answered = flushing.join();
+        // Wait for the thread, because its database handle holds the file lock.
+        let _ = flushing.join();
         self.check()
     }
 
@@ -165,27 +165,27 @@ impl Rows for SledRows {
 
     fn give_up(&self, why: &Error) {
         let fault = match why {
-            _ if why.is_no_space() => Fault::NoRoom,
+            _ if why.is_no_space() => Fault::NoSpace,
             Error::Catalog(error) => Fault::Other(error.to_string()),
             Error::Row(text) => Fault::Other(text.clone()),
             _ => Fault::Other(why.to_string()),
         };
         if self.fault.set(fault).is_ok() {
-            tracing::error!(%why, "the catalog can't be used any more");
+            tracing::error!(%why, "the catalog has become unusable");
         }
     }
 
     fn given_up(&self) -> Option<Error> {
-        // sled writes on threads of its own, and tells of their faults only at the next write.
-        let _noted = self.with(|tree| Ok(tree.context.global_error()?));
+        // sled writes on background threads, and otherwise reports their errors only at the next write.
+        let _ = self.with(|tree| Ok(tree.context.global_error()?));
         self.fault.get().map(|fault| match fault {
-            Fault::NoRoom => Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into())),
+            Fault::NoSpace => Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into())),
             Fault::Other(why) => Error::Row(why.clone()),
         })
     }
 }
 
-/// Rows in memory. A simulated crash goes back to what was synced, or to what came after.
+/// A key-value store in memory, for simulations and for replicas whose disk is full.
 #[derive(Debug, Default)]
 pub struct MemRows {
     now: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
@@ -193,12 +193,12 @@ pub struct MemRows {
 }
 
 impl MemRows {
-    /// What a power cut leaves: the synced state.
+    /// Simulates a power failure by discarding all changes since the last sync.
     pub fn cut(&self) {
         *self.now.lock() = self.synced.lock().clone();
     }
 
-    /// A copy, as somebody would keep one of the directory.
+    /// Returns an independent copy, which simulates a backup of the directory.
     pub fn copy(&self) -> MemRows {
         let now = self.now.lock().clone();
         MemRows { now: Mutex::new(now.clone()), synced: Mutex::new(now) }
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_whose_large_value_failed_are_given_up_and_dropped() {
+    fn failed_large_write_is_a_fault_and_does_not_block_drop() {
         let dir = tempfile::tempdir().unwrap();
         let rows = SledRows::open(dir.path()).unwrap();
         fs::remove_dir(dir.path().join("blobs")).unwrap();

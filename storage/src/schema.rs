@@ -1,36 +1,39 @@
-//! The catalog's rows: keys, values, and where a value says that bytes lie.
+//! The keys and values of the catalog's rows.
+//!
+//! An *owner* is a recording that references a block or a pack. An *evicted* owner needs its data only in the
+//! archive.
 //!
 //! ```text
 //! key = group u16 (big-endian) | kind | rest          value
-//!   a                                                 GroupRow: applied index and members
+//!   a                                                 GroupRow: applied index and membership
 //!   r recording                                       RecordingRow
-//!   c recording first-event                           a page of chunks, from that event on
-//!   w recording first-event                           the same, written anew and not adopted yet
+//!   c recording first-event                           a page of chunks, starting at that event
+//!   w recording first-event                           a page of rewritten chunks that are not adopted yet
 //!   s recording icount                                SnapshotPlace
-//!   b hash                                            BlockRow, with its first owner
-//!   o hash owner                                      a further owner of the block
-//!   q owner page                                      hashes of the blocks it owns
-//!   l recording                                       the last entry that made it own a block
-//!                                                     or, in group 0, placed it
-//!   x                                                 the level that all members read
-//! and, from level 1 on, of packs, which have rows `b` and `o` like blocks:
-//!   d owner page                                      names of the packs it owns
-//!   h beginning of a block's hash                     name of a pack that has the block
-//!   i name                                            the beginnings whose rows `h` may name it
-//! and, from level 2 on, of the archive:
-//!   y name                                            where it has a pack
-//!   g recording first-event                           the page of chunks as it lies there
+//!   b hash                                            BlockRow, with its primary owner
+//!   o hash owner                                      an additional owner of the block
+//!   q owner page                                      hashes of the owner's blocks
+//!   l recording                                       index of the last entry that gave it a block
+//!                                                     or, in group 0, assigned its shard
+//!   x                                                 the group's feature level
+//! from level 1, for packs (which also have `b` and `o` rows, like blocks):
+//!   d owner page                                      hashes of the owner's packs
+//!   h hint (prefix of a block's hash)                 hash of a pack that contains the block
+//!   i pack                                            the hints whose `h` rows may point at the pack
+//! from level 2, for the archive:
+//!   y pack                                            Location of the pack in the archive
+//!   g recording first-event                           a page of chunks, with their archive locations
 //!   z recording                                       ArchivedRow
-//!   j owner                                           it needs what it refers to in the archive alone
-//!   u hash owner                                      a further owner of the pack that has a row `j`
-//! of group 0 alone:
-//!   m key                                             Location of a coordinator's value
+//!   j owner                                           present if the owner is evicted
+//!   u hash owner                                      an additional owner that is evicted
+//! only in group 0:
+//!   m key                                             Location of a metadata value
 //!   e                                                 the coordinator's epoch
-//!   p recording                                       the shard it was placed on
+//!   p recording                                       the recording's shard
 //!   n replica                                         MemberRow
-//! of no group (0xffff): v version of these rows, k number of the newest checkpoint
+//! in no group (0xffff): v schema version, k number of the newest checkpoint
 //! ```
-//! Values have at most 4 KiB, since larger ones can make sled 0.34 panic when it opens.
+//! Values are limited to 4 KiB, because larger ones can make sled 0.34 panic when it opens the database.
 
 use crate::error::Error;
 use crate::journal::Location;
@@ -38,54 +41,54 @@ use heddle_proto::event::KINDS;
 use heddle_proto::{ChunkHeader, Hash, RecordingId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Rows of another version are thrown away, and made anew from the journal.
+/// The schema version. A catalog with a different version is discarded and rebuilt from the journal.
 pub const VERSION: u32 = 3;
-/// Largest value of a row.
+/// The maximum size of a row's value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 4 << 10;
-/// The group of rows that belong to none.
+/// The group number in the keys of rows that belong to no Raft group.
 pub const NO_GROUP: u32 = 0xffff;
-/// Bytes of a chunk in a page.
+/// The size of one encoded [`ChunkRow`], in bytes.
 const CHUNK_BYTES: usize = 80;
-/// Chunks in a page, at most.
+/// The maximum number of chunks in a page.
 const PAGE_CHUNKS: usize = 50;
-/// Bytes of the chunks of a page, at most one chunk more.
+/// A page is full once its chunks have this many bytes. The last chunk may exceed the limit.
 const PAGE_BYTES: u64 = 4 << 20;
-/// Hashes in a page of an owner, at most.
+/// The maximum number of hashes in a page of an owner's blocks or packs.
 const PAGE_HASHES: usize = 120;
-/// The beginning of a block's hash, by which packs that have the block are found.
+/// A prefix of a block's hash, used to find packs that contain the block.
 pub type Hint = [u8; 8];
-/// Hints of a pack, at most: a row has room for them.
+/// The maximum number of hints for one pack, chosen so that they fit in one row.
 pub const HINTS_MAX: usize = 256;
-/// Kind of the pages that name an owner's blocks.
+/// The key kind of the pages that list an owner's blocks.
 pub const OWNED_BLOCKS: u8 = b'q';
-/// Kind of the pages that name an owner's packs.
+/// The key kind of the pages that list an owner's packs.
 pub const OWNED_PACKS: u8 = b'd';
 
-/// How far a recording is.
+/// The lifecycle state of a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordingState {
-    /// It may grow.
+    /// The recording is open and accepts more chunks.
     Recording,
-    /// Complete.
+    /// The recording is complete.
     Sealed,
-    /// Ended by the loss of its recorder: the durable prefix stands.
+    /// The recording was truncated because its recorder was lost. Its committed chunks remain valid.
     Cut,
-    /// Gone; stays until no block is owned by it any more.
+    /// The recording was deleted. Its row remains until all of its blocks have been released.
     Deleted,
 }
 
-/// How far a group is.
+/// The progress and membership of a Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRow {
-    /// The last entry that the rows follow.
+    /// The index of the last entry that was applied to the rows.
     pub applied: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: u64,
-    /// The members, as raft-rs encodes them.
+    /// The group's membership, as an encoded raft-rs `ConfState`.
     pub conf: Vec<u8>,
 }
 
-/// A recording.
+/// The state of one recording.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct RecordingRow {
@@ -94,13 +97,13 @@ pub struct RecordingRow {
     pub token: Vec<u8>,
     pub manifest: Location,
     pub chain: Chain,
-    /// The last of the chunks that were there before, if they were written anew.
+    /// The id of the last original chunk if the chunks were rewritten, and zero otherwise.
     pub rewritten_from: Hash,
-    /// How far the writing of its chunks anew is.
+    /// The chunks written so far by a rewrite that is in progress.
     pub rewriting: Option<Chain>,
 }
 
-/// Chunks one behind the other: what they hold together.
+/// The totals of a recording's sequence of chunks. Each chunk holds the id of its predecessor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct Chain {
@@ -111,12 +114,12 @@ pub struct Chain {
     pub bytes_raw: u64,
     pub last_chunk: Hash,
     pub counts: Vec<u32>,
-    /// First event of the page that the next chunk goes to.
+    /// The first event of the page that receives the next chunk.
     pub page: u64,
 }
 
 impl Chain {
-    /// An empty one, whose first chunk names `anchor` as the one before.
+    /// Creates an empty chain whose first chunk must have `anchor` as its predecessor.
     pub fn new(anchor: Hash) -> Chain {
         Chain {
             events: 0,
@@ -130,14 +133,14 @@ impl Chain {
         }
     }
 
-    /// Whether a chunk follows the last one.
+    /// Returns whether the chunk with this header directly follows the chain's last chunk.
     pub fn is_followed_by(&self, header: &ChunkHeader) -> bool {
         header.first_event == self.events
             && header.previous == self.last_chunk
             && header.first_icount >= self.icount
     }
 
-    /// Adds a chunk that follows, of so many bytes.
+    /// Appends a chunk of `bytes` bytes. The chunk must directly follow the last one.
     pub fn push(&mut self, header: &ChunkHeader, id: Hash, bytes: usize) {
         self.events = header.end_event();
         self.icount = header.last_icount;
@@ -151,22 +154,22 @@ impl Chain {
     }
 }
 
-/// What the archive has of a recording.
+/// Describes the archived copy of a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchivedRow {
-    /// The number of its manifest there.
+    /// The generation of the recording's manifest in the archive.
     pub generation: u64,
-    /// A hash of what can change behind a recording's end, as it was archived.
+    /// A hash, taken at archiving, of the parts of a recording that can change after it ends.
     pub revision: Hash,
-    /// Milliseconds since 1970.
+    /// The time of archiving, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
-    /// Bytes that it takes there.
+    /// The size of the archived copy, in bytes.
     pub bytes: u64,
-    /// It lies there alone.
+    /// Whether the recording is evicted, so that its data is read from the archive.
     pub is_shelved: bool,
 }
 
-/// A chunk.
+/// The location and the event range of one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct ChunkRow {
@@ -179,12 +182,12 @@ pub struct ChunkRow {
 }
 
 impl ChunkRow {
-    /// The event behind its last one.
+    /// Returns the number of the first event after this chunk.
     pub fn end_event(&self) -> u64 {
         self.first_event.saturating_add(u64::from(self.events))
     }
 
-    /// Appends it to a page.
+    /// Appends the encoded row to a page.
     pub fn encode(&self, page: &mut Vec<u8>) {
         page.extend_from_slice(&self.at.segment.to_le_bytes());
         for word in [self.at.offset, self.at.bytes, self.at.crc, self.events] {
@@ -211,51 +214,51 @@ impl ChunkRow {
     }
 }
 
-/// The chunks of a page.
+/// Decodes the chunk rows of a page.
 pub fn chunks_of(page: &[u8]) -> impl DoubleEndedIterator<Item = ChunkRow> {
     page.chunks_exact(CHUNK_BYTES).map(|bytes| ChunkRow::decode(bytes.try_into().expect("exact chunks")))
 }
 
-/// Whether a page takes no more.
+/// Returns whether a page of chunks is full.
 pub fn is_page_full(page: &[u8]) -> bool {
-    // A page travels whole, with the bytes it names.
+    // The data is limited too, because a page is sent to peers in one message with all of its chunks.
     let length = |chunk: &[u8]| u64::from(u32::from_le_bytes(chunk[12..16].try_into().expect("4 bytes")));
     let bytes: u64 = page.chunks_exact(CHUNK_BYTES).map(length).sum();
     page.len() >= CHUNK_BYTES * PAGE_CHUNKS || bytes >= PAGE_BYTES
 }
 
-/// Whether an owner's page takes no more.
+/// Returns whether a page of an owner's hashes is full.
 pub fn is_hashes_full(page: &[u8]) -> bool {
     page.len() >= 32 * PAGE_HASHES
 }
 
-/// A block: its bytes as they were compressed.
+/// The location of a compressed block, or of a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct BlockRow {
     pub at: Location,
     pub raw_bytes: u32,
-    /// One of those who refer to it; further ones have rows of their own.
+    /// The primary owner. Each additional owner has a separate row.
     pub owner: RecordingId,
 }
 
-/// A replica, as the cluster wants it.
+/// The address and desired state of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRow {
-    /// Where it listens.
+    /// The address that the replica listens on.
     pub address: String,
-    /// What it is to be.
+    /// The replica's desired state.
     pub wish: Wish,
 }
 
-/// What a replica is to be.
+/// The role that the operator wants a replica to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
-    /// It votes in every group.
+    /// The replica votes in every group.
     Member,
-    /// It votes, and leads none.
+    /// The replica votes, but leads no group.
     Drained,
-    /// It is out of every group, for good: its id never comes back.
+    /// The replica permanently leaves every group. Its id is never reused.
     Removed,
 }
 
@@ -271,155 +274,158 @@ impl Key {
         rest.iter().for_each(|part| key.extend_from_slice(part));
         Key(key)
     }
-    /// How far a group is.
+    /// Returns the key of a group's [`GroupRow`].
     pub fn group(group: u32) -> Key {
         Key::of(group, b'a', &[])
     }
-    /// A recording.
+    /// Returns the key of a recording's [`RecordingRow`].
     pub fn recording(group: u32, id: RecordingId) -> Key {
         Key::of(group, b'r', &[&id.0])
     }
-    /// A page of chunks, by its first event. `kind` is `c`, or `w` for those written anew.
+    /// Returns the key of the page of chunks that starts at `first_event`. `kind` is `c` for current chunks,
+    /// `w` for rewritten chunks, or `g` for archived chunks.
     pub fn page(group: u32, kind: u8, id: RecordingId, first_event: u64) -> Key {
         Key::of(group, kind, &[&id.0, &first_event.to_be_bytes()])
     }
-    /// A snapshot, by its icount.
+    /// Returns the key of a recording's snapshot at `icount`.
     pub fn snapshot(group: u32, id: RecordingId, icount: u64) -> Key {
         Key::of(group, b's', &[&id.0, &icount.to_be_bytes()])
     }
-    /// A block.
+    /// Returns the key of the [`BlockRow`] of a block or pack.
     pub fn block(group: u32, hash: Hash) -> Key {
         Key::of(group, b'b', &[&hash.0])
     }
-    /// A further owner of a block.
+    /// Returns the key that records an additional owner of a block or pack.
     pub fn owner(group: u32, hash: Hash, owner: RecordingId) -> Key {
         Key::of(group, b'o', &[&hash.0, &owner.0])
     }
-    /// A further owner of a block that needs it in the archive alone.
+    /// Returns the key that records an additional owner that is evicted.
     pub fn shelved_owner(group: u32, hash: Hash, owner: RecordingId) -> Key {
         Key::of(group, b'u', &[&hash.0, &owner.0])
     }
-    /// Where the archive has a pack.
+    /// Returns the key of a pack's location in the archive.
     pub fn archived_pack(group: u32, pack: Hash) -> Key {
         Key::of(group, b'y', &[&pack.0])
     }
-    /// What the archive has of a recording.
+    /// Returns the key of a recording's [`ArchivedRow`].
     pub fn archived(group: u32, id: RecordingId) -> Key {
         Key::of(group, b'z', &[&id.0])
     }
-    /// There if a recording needs what it refers to in the archive alone.
+    /// Returns the key that exists while a recording is evicted.
     pub fn shelved(group: u32, owner: RecordingId) -> Key {
         Key::of(group, b'j', &[&owner.0])
     }
-    /// A page of the hashes that an owner refers to: of blocks or of packs, as `kind` says.
+    /// Returns the key of a page of an owner's hashes. `kind` is [`OWNED_BLOCKS`] or [`OWNED_PACKS`].
     pub fn owned(group: u32, kind: u8, owner: RecordingId, page: u32) -> Key {
         Key::of(group, kind, &[&owner.0, &page.to_be_bytes()])
     }
-    /// The pack that is found by a hint.
+    /// Returns the key that maps a hint to a pack.
     pub fn hint(group: u32, hint: Hint) -> Key {
         Key::of(group, b'h', &[&hint])
     }
-    /// The hints of a pack.
+    /// Returns the key of a pack's list of hints.
     pub fn hints_of(group: u32, pack: Hash) -> Key {
         Key::of(group, b'i', &[&pack.0])
     }
-    /// The first and the last possible key of the hints of a group's packs.
+    /// Returns the inclusive key range of the hint lists of all packs in a group.
     pub fn all_hints_of(group: u32) -> (Vec<u8>, Vec<u8>) {
         Key::span_of(group, b'i', &[])
     }
-    /// The level that all members of a group read.
+    /// Returns the key of a group's feature level.
     pub fn level(group: u32) -> Key {
         Key::of(group, b'x', &[])
     }
-    /// The last entry that counted on a recording's blocks or place being here.
+    /// Returns the key that holds the index of the last entry that used a recording's blocks or shard
+    /// assignment.
     pub fn last(group: u32, id: RecordingId) -> Key {
         Key::of(group, b'l', &[&id.0])
     }
-    /// A coordinator's value.
+    /// Returns the key of one of the coordinator's metadata values.
     pub fn meta(key: &str) -> Key {
         Key::of(0, b'm', &[key.as_bytes()])
     }
-    /// The coordinator's epoch.
+    /// Returns the key of the coordinator's epoch.
     pub fn epoch() -> Key {
         Key::of(0, b'e', &[])
     }
-    /// The shard of a recording.
+    /// Returns the key of a recording's shard assignment.
     pub fn placed(id: RecordingId) -> Key {
         Key::of(0, b'p', &[&id.0])
     }
-    /// A replica.
+    /// Returns the key of a replica's [`MemberRow`].
     pub fn member(id: u64) -> Key {
         Key::of(0, b'n', &[&id.to_be_bytes()])
     }
-    /// The rows' version.
+    /// Returns the key of the schema version.
     pub fn version() -> Key {
         Key::of(NO_GROUP, b'v', &[])
     }
-    /// The number of the newest checkpoint.
+    /// Returns the key of the newest checkpoint's number.
     pub fn checkpoint() -> Key {
         Key::of(NO_GROUP, b'k', &[])
     }
 
-    /// The first and the last possible key with this one as its beginning.
+    /// Returns the inclusive range of all keys that start with this key.
     pub fn span(&self) -> (Vec<u8>, Vec<u8>) {
         let mut last = self.0.clone();
         last.extend_from_slice(&[0xff; 300]);
         (self.0.clone(), last)
     }
 
-    /// The first and the last possible key of a group.
+    /// Returns the inclusive range of all keys of a group.
     pub fn span_of_group(group: u32) -> (Vec<u8>, Vec<u8>) {
         Key((group as u16).to_be_bytes().to_vec()).span()
     }
 
-    /// All keys of a kind of a group, or those of one id.
+    /// Returns the inclusive range of a group's keys of one kind that continue with the prefix `rest`.
     pub fn span_of(group: u32, kind: u8, rest: &[u8]) -> (Vec<u8>, Vec<u8>) {
         Key::of(group, kind, &[rest]).span()
     }
 
-    /// A key's group.
+    /// Returns the group that a key belongs to.
     pub fn group_of(key: &[u8]) -> u32 {
         key.first_chunk::<2>().map_or(NO_GROUP, |bytes| u32::from(u16::from_be_bytes(*bytes)))
     }
 
-    /// What follows group and kind.
+    /// Returns the part of a key after its group and kind.
     pub fn rest(key: &[u8]) -> &[u8] {
         key.get(3..).unwrap_or_default()
     }
 
-    /// Whether it is a group's level.
+    /// Returns whether `key` is the key of a feature level.
     pub fn is_level(key: &[u8]) -> bool {
         key.get(2) == Some(&b'x')
     }
 
-    /// Whether it is a recording's.
+    /// Returns whether `key` is the key of a [`RecordingRow`].
     pub fn is_recording(key: &[u8]) -> bool {
         key.get(2) == Some(&b'r')
     }
 
-    /// The id that follows group and kind.
+    /// Returns the recording id that follows the key's group and kind.
     pub fn id_of(key: &[u8]) -> RecordingId {
         Key::rest(key).get(..16).and_then(|id| RecordingId::from_slice(id).ok()).unwrap_or_default()
     }
 }
 
-/// A value, decoded.
+/// Decodes a row's value. The key is used only for the error message.
 pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
     let kind = key.get(2).copied().unwrap_or(b'?') as char;
-    postcard::from_bytes(bytes).map_err(|error| Error::Row(format!("a row of kind {kind}: {error}")))
+    postcard::from_bytes(bytes)
+        .map_err(|error| Error::Row(format!("cannot decode a row of kind {kind}: {error}")))
 }
 
-/// A value, encoded.
+/// Encodes a row's value. Panics if the result exceeds [`VALUE_BYTES_MAX`].
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let bytes = postcard::to_stdvec(value).expect("plain data encodes to memory");
-    assert!(bytes.len() <= VALUE_BYTES_MAX, "rows are small");
+    let bytes = postcard::to_stdvec(value).expect("serializing to memory cannot fail");
+    assert!(bytes.len() <= VALUE_BYTES_MAX, "a row's value exceeds the size limit");
     bytes
 }
 
-/// The kinds of rows that say where bytes lie. Most rows are hints, which don't.
+/// The kinds of rows that contain a [`Location`]. Scanning only these skips the hints, which are most rows.
 pub const PLACING: [u8; 7] = *b"bcgmrwy";
 
-/// Where a row says that bytes lie.
+/// Returns the locations that a row points at, in the journal or in the archive.
 pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
     Ok(match key.get(2).filter(|kind| PLACING.contains(kind)) {
         Some(b'r') => {
@@ -433,48 +439,49 @@ pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
     })
 }
 
-/// The same of what lies in the journal.
+/// Returns the journal locations that a row points at.
 pub fn locations_here(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
     let mut all = locations(key, value)?;
     all.retain(|at| at.object().is_none());
     Ok(all)
 }
 
-/// The same row, with its bytes elsewhere in the journal.
+/// Returns a row's value with each journal location replaced by the result of `relocate`.
 pub fn relocated(
     key: &[u8],
     value: &[u8],
-    mut place: impl FnMut(Location) -> Location,
+    mut relocate: impl FnMut(Location) -> Location,
 ) -> Result<Vec<u8>, Error> {
-    let mut place = |at: Location| if at.object().is_some() { at } else { place(at) };
+    let mut relocate = |at: Location| if at.object().is_some() { at } else { relocate(at) };
     Ok(match key.get(2) {
         Some(b'r') => {
             let mut row = decode::<RecordingRow>(key, value)?;
             if row.state != RecordingState::Deleted {
-                row.manifest = place(row.manifest);
+                row.manifest = relocate(row.manifest);
             }
-            encode_again(key, &row)?
+            encode_relocated(key, &row)?
         }
         Some(b'c' | b'w') => {
             let mut page = Vec::with_capacity(value.len());
-            chunks_of(value).for_each(|chunk| ChunkRow { at: place(chunk.at), ..chunk }.encode(&mut page));
+            chunks_of(value).for_each(|chunk| ChunkRow { at: relocate(chunk.at), ..chunk }.encode(&mut page));
             page
         }
         Some(b'b') => {
             let row = decode::<BlockRow>(key, value)?;
-            encode_again(key, &BlockRow { at: place(row.at), ..row })?
+            encode_relocated(key, &BlockRow { at: relocate(row.at), ..row })?
         }
-        Some(b'm') => encode_again(key, &place(decode(key, value)?))?,
+        Some(b'm') => encode_relocated(key, &relocate(decode(key, value)?))?,
         _ => value.to_vec(),
     })
 }
 
-/// A value that came from a peer may grow over the bound when its place gets longer numbers.
-fn encode_again<T: Serialize>(key: &[u8], value: &T) -> Result<Vec<u8>, Error> {
-    let bytes = postcard::to_stdvec(value).expect("plain data encodes to memory");
+/// Encodes a relocated value. Unlike [`encode`], this returns an error for an oversized value, because a row
+/// from a peer can grow past the limit when its new location needs more bytes to encode.
+fn encode_relocated<T: Serialize>(key: &[u8], value: &T) -> Result<Vec<u8>, Error> {
+    let bytes = postcard::to_stdvec(value).expect("serializing to memory cannot fail");
     if bytes.len() > VALUE_BYTES_MAX {
         let kind = key.get(2).copied().unwrap_or(b'?') as char;
-        return Err(Error::Row(format!("a row of kind {kind} has {} bytes", bytes.len())));
+        return Err(Error::Row(format!("a row of kind {kind} is too large ({} bytes)", bytes.len())));
     }
     Ok(bytes)
 }

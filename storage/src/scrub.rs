@@ -1,4 +1,4 @@
-//! Scrub: everything that rows name is read and hashed again, at a bounded rate.
+//! The scrubber, which verifies the checksums of all live journal data at a limited rate and repairs damage.
 
 use crate::error::Error;
 use crate::mend::Reader;
@@ -9,12 +9,12 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Rows that are taken at a time.
-const STEP: usize = 256;
-/// A report is sent after so long.
-const REPORT: Duration = Duration::from_millis(500);
+/// The number of rows that are read from the catalog at a time.
+const SCAN_ROWS: usize = 256;
+/// The interval between progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Scrubs all rows of this replica; reports on the way, and at the end.
+/// Scrubs this replica. Sends periodic progress reports and a final result to `reports`.
 pub async fn scrub(reader: &Reader, bytes_per_second: u64, reports: &Sender<Result<ScrubReply, Status>>) {
     let mut report = ScrubReply::default();
     let last = match run(reader, bytes_per_second, reports, &mut report).await {
@@ -30,18 +30,18 @@ async fn run(
     reports: &Sender<Result<ScrubReply, Status>>,
     report: &mut ScrubReply,
 ) -> Result<(), Error> {
-    let began = Instant::now();
-    let mut reported = began;
+    let started = Instant::now();
+    let mut reported = started;
     let mut next = Some(vec![]);
     while let Some(from) = next {
-        let (rows, then) = reader.catalog.range(&from, &[0xff; 8], STEP)?;
+        let (rows, resume_at) = reader.catalog.range(&from, &[0xff; 8], SCAN_ROWS)?;
         for (key, value) in rows {
             report.rows += 1;
             for at in locations_here(&key, &value)? {
                 report.parts += 1;
                 report.bytes += u64::from(at.bytes);
                 if reader.segments.read(at).is_err() {
-                    // A row that has changed meanwhile names other bytes.
+                    // It is not corruption if the row has changed and no longer points at this location.
                     let is_still = reader.catalog.raw(&key)?.is_some_and(|now| {
                         locations_here(&key, &now).is_ok_and(|places| places.contains(&at))
                     });
@@ -52,17 +52,17 @@ async fn run(
                 }
             }
             if bytes_per_second > 0 {
-                let due = began + Duration::from_secs_f64(report.bytes as f64 / bytes_per_second as f64);
+                let due = started + Duration::from_secs_f64(report.bytes as f64 / bytes_per_second as f64);
                 tokio::time::sleep_until(due).await;
             }
-            if reported.elapsed() >= REPORT {
+            if reported.elapsed() >= REPORT_INTERVAL {
                 reported = Instant::now();
                 if reports.send(Ok(*report)).await.is_err() {
                     return Ok(());
                 }
             }
         }
-        next = then;
+        next = resume_at;
     }
     Ok(())
 }

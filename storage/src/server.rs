@@ -1,4 +1,4 @@
-//! A replica as a server: its directory, its thread, its services.
+//! Runs a replica as a server: opens its data directory, starts its threads and provides its gRPC services.
 
 use crate::addresses::Addresses;
 use crate::core::{CoreConfig, Input, Leaving};
@@ -34,29 +34,29 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tonic::service::Routes;
 
-/// What a replica is told at start.
+/// The configuration for starting a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// Its id, from 1.
+    /// The replica's id, which must be at least 1.
     pub id: u64,
-    /// The cluster's id: replicas of another one are refused.
+    /// The cluster's id. Replicas with a different cluster id are rejected.
     pub cluster: u64,
-    /// Its directory.
+    /// The replica's data directory.
     pub dir: PathBuf,
-    /// The replicas' addresses, its own included: all of a new cluster, and any later.
+    /// The addresses of replicas by id, including this one. For a new cluster, this must list all members.
     pub peers: BTreeMap<u64, String>,
-    /// Shards of a new cluster that hold recordings and blocks.
+    /// The number of shards for recordings and blocks. It is used only when the directory is created.
     pub shards: u32,
-    /// It comes to a cluster that is there: it votes once that has taken it in.
+    /// Whether the replica joins an existing cluster. It votes only after the cluster has added it.
     pub joins: bool,
-    /// If the directory is a copy, nothing was written since it was made.
+    /// Whether the operator guarantees that, if the directory is a copy, nothing was written after copying.
     pub trusts_copy: bool,
-    /// Reads what lies in the archive alone.
+    /// The reader for data that was evicted to the archive.
     pub archive: Option<Arc<dyn Archive>>,
 }
 
 impl ReplicaConfig {
-    /// Takes the cluster's id and shards from the directory, which has a replica.
+    /// Sets the cluster id and the number of shards from the existing replica in the data directory.
     pub fn adopt_cluster(&mut self) -> Result<(), Error> {
         let found = read_identity(&self.dir.join(IDENTITY))?;
         (self.cluster, self.shards) = (found.cluster, found.shards);
@@ -64,27 +64,28 @@ impl ReplicaConfig {
     }
 }
 
-/// 3 and 4: small blocks are compressed in ways that builds of before don't know.
+/// The directory version of a new replica. Versions 3 and 4 added compression formats for small blocks.
 const IDENTITY_VERSION: u32 = 4;
-/// 5: the journal holds what a release of level 0 can't read (see `levels`).
+/// The directory version once the journal holds data above feature level 0, which release 0.4.0 cannot read.
 const IDENTITY_VERSION_MAX: u32 = 5;
-/// The oldest that this build reads.
+/// The oldest directory version that this release reads.
 const IDENTITY_VERSION_MIN: u32 = 2;
-/// Most shards of a cluster.
+/// The maximum number of shards in a cluster.
 pub const SHARDS_MAX: u32 = 1024;
 
-/// What a directory says it is.
+/// The contents of `identity.json`, which ties a data directory to one replica of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     version: u32,
     cluster: u64,
     replica: u64,
-    /// Who votes in a new cluster; none in a replica that joined. Later members are in the groups.
+    /// The initial voters of the cluster, or empty if this replica joined later. The groups hold later
+    /// changes.
     voters: Vec<u64>,
-    /// Shards of the cluster, but for shard 0: fixed when it was created.
+    /// The number of shards, excluding shard 0. It is fixed when the cluster is created.
     shards: u32,
-    /// Minted with the directory. Peers remember it, so that a directory that was
-    /// wiped does not come back under its old id and vote on what it forgot.
+    /// A random number chosen when the directory is created. Peers remember it, so that a wiped replica
+    /// cannot rejoin under its old id and contradict the votes that it has forgotten.
     incarnation: u64,
 }
 
@@ -96,7 +97,7 @@ pub struct Replica {
     handle: Handle,
     threads: Vec<JoinHandle<()>>,
     groups: u32,
-    /// Why it stopped, once it has.
+    /// The reason why the replica stopped, or `None` while it runs.
     stopped: watch::Receiver<Option<End>>,
     known: Arc<KnownPeers>,
     life: Arc<Life>,
@@ -106,14 +107,14 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Opens the directory and starts the replica's thread. Needs a tokio runtime.
+    /// Opens the data directory and starts the replica's threads. Must be called within a tokio runtime.
     pub fn start(config: ReplicaConfig) -> Result<Replica, Error> {
         layout::check_unused(&config.dir)?;
         let lock = lock(&config.dir)?;
-        let mine = check_identity(&config)?;
-        let Identity { replica: id, voters, incarnation, shards, .. } = mine.clone();
+        let stored_identity = check_identity(&config)?;
+        let Identity { replica: id, voters, incarnation, shards, .. } = stored_identity.clone();
         let ReplicaConfig { cluster, dir, mut peers, trusts_copy, archive, .. } = config;
-        // It may have been replaced under its number.
+        // A replacement replica keeps the configured replica number, but has a different id.
         if let Some(address) = peers.remove(&number(id)) {
             peers.insert(id, address);
         }
@@ -134,20 +135,20 @@ impl Replica {
         let catalog = opened.catalog().clone();
         let outbound = Outbound::new(identity, addresses.clone(), handle.clone(), catalog, groups);
         let (stopping, stopped) = watch::channel(None);
-        let mut mine = mine;
-        let raise = {
+        let mut stored_identity = stored_identity;
+        let raise_version = {
             let dir = dir.clone();
             move || {
-                if mine.version < IDENTITY_VERSION_MAX {
-                    mine.version = IDENTITY_VERSION_MAX;
-                    let bytes = serde_json::to_vec(&mine).unwrap_or_default();
+                if stored_identity.version < IDENTITY_VERSION_MAX {
+                    stored_identity.version = IDENTITY_VERSION_MAX;
+                    let bytes = serde_json::to_vec(&stored_identity).unwrap_or_default();
                     write_synced(&dir, &dir.join(IDENTITY), &bytes)?;
                 }
                 Ok(())
             }
         };
-        let started = opened.start(outbound, raise, archive, move |end| {
-            // The first reason is the reason.
+        let started = opened.start(outbound, raise_version, archive, move |end| {
+            // Keep the first reason, because later failures are usually its consequences.
             stopping.send_if_modified(|known| {
                 let is_first = known.is_none();
                 known.get_or_insert(end);
@@ -191,7 +192,7 @@ impl Replica {
         })
     }
 
-    /// Whether a replica has this directory.
+    /// Returns whether `dir` is the data directory of a replica.
     pub fn is_in(dir: &Path) -> bool {
         dir.join(IDENTITY).exists()
     }
@@ -201,7 +202,7 @@ impl Replica {
         layout::check_unused(dir)
     }
 
-    /// Adds this replica's services to a server's.
+    /// Adds this replica's gRPC services to a server's routes.
     pub fn add_to(&self, routes: Routes) -> Routes {
         let store = LogStoreServer::new(self.service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -223,26 +224,26 @@ impl Replica {
         routes.add_service(store).add_service(transport)
     }
 
-    /// Whether it can serve: it takes part, and all shards have leaders.
+    /// Returns the replica's readiness. It is ready when it may vote and every shard has a leader.
     pub fn is_ready(&self) -> watch::Receiver<Ready> {
         self.is_ready.clone()
     }
 
-    /// Ends when the replica has stopped, with the reason.
+    /// Waits until the replica has stopped, and returns the reason.
     #[boxed]
     pub async fn stopped(&self) -> End {
         let mut stopped = self.stopped.clone();
         let end = stopped.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
-        end.unwrap_or_else(|| End::Failed("its threads are gone".into()))
+        end.unwrap_or_else(|| End::Failed("the replica's threads exited unexpectedly".into()))
     }
 
-    /// Gets ready to stop: writes a checkpoint, if the next start would read much without it, and
-    /// hands over what this replica leads, if it is to. Gives up after `patience`, which loses nothing.
+    /// Prepares for a graceful shutdown. Writes a checkpoint if that speeds up the next start, and transfers
+    /// leadership if `hands_over` is set. Returns after `timeout` at the latest, which loses no data.
     #[boxed]
-    pub async fn leave(&self, hands_over: bool, patience: Duration) {
+    pub async fn leave(&self, hands_over: bool, timeout: Duration) {
         let (ready, is_ready) = oneshot::channel();
         self.handle.send(Input::Leave(Leaving { hands_over, ready }));
-        let _ = tokio::time::timeout(patience, is_ready).await;
+        let _ = tokio::time::timeout(timeout, is_ready).await;
     }
 
     /// Stops the threads and waits for them.
@@ -252,12 +253,12 @@ impl Replica {
             Some(End::Catalog { wants_room, .. }) => (true, wants_room),
             _ => (self.service.catalog.rows().given_up().is_some(), false),
         };
-        // A start reads only some of the rows, and would not come upon the fault.
+        // Remove a failed catalog now, because startup reads only some rows and could miss the damage.
         if has_failed && let Err(error) = replica::remove_catalog(&self.dir) {
-            tracing::error!(%error, "the damaged catalog stays: remove it, and it is made anew");
+            tracing::error!(%error, "cannot remove the damaged catalog; remove it by hand so that it is rebuilt");
         }
         if wants_room && let Err(error) = replica::note_no_room(&self.dir) {
-            tracing::warn!(%error, "the next start will look for room for the catalog");
+            tracing::warn!(%error, "cannot record that the catalog ran out of space; the next start will try the disk again");
         }
     }
 
@@ -279,8 +280,8 @@ impl Replica {
     }
 }
 
-/// One process a directory: a second one would take the first's half-written frame
-/// for a torn tail, and cut it.
+/// Locks the data directory. A second process would mistake the first one's partly written batch for a torn
+/// tail and discard it.
 fn lock(dir: &Path) -> Result<File, Error> {
     private_dir(dir, dir.join(IDENTITY).exists())?;
     let path = dir.join("lock");
@@ -294,13 +295,13 @@ fn lock(dir: &Path) -> Result<File, Error> {
 
 fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
     let path = config.dir.join(IDENTITY);
-    let bad = |what: String| Error::Identity { path: path.clone(), what };
+    let bad = |message: String| Error::Identity { path: path.clone(), what: message };
     if !path.exists() {
         if !(1..=SHARDS_MAX).contains(&config.shards) {
             return Err(bad(format!("a cluster has 1 to {SHARDS_MAX} shards, not {}", config.shards)));
         }
         let voters = if config.joins { vec![] } else { config.peers.keys().copied().collect() };
-        let mine = Identity {
+        let stored_identity = Identity {
             version: IDENTITY_VERSION,
             cluster: config.cluster,
             replica: config.id,
@@ -308,28 +309,28 @@ fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
             shards: config.shards,
             incarnation: rand::random(),
         };
-        write_synced(&config.dir, &path, &serde_json::to_vec(&mine).unwrap_or_default())?;
-        return Ok(mine);
+        write_synced(&config.dir, &path, &serde_json::to_vec(&stored_identity).unwrap_or_default())?;
+        return Ok(stored_identity);
     }
     let mut found = read_identity(&path)?;
     if !(IDENTITY_VERSION_MIN..=IDENTITY_VERSION_MAX).contains(&found.version) {
-        let what = format!(
-            "has version {}; this build reads {IDENTITY_VERSION_MIN} to {IDENTITY_VERSION_MAX}",
+        let message = format!(
+            "has version {}; this release reads {IDENTITY_VERSION_MIN} to {IDENTITY_VERSION_MAX}",
             found.version
         );
-        return Err(bad(what));
+        return Err(bad(message));
     }
     if (found.cluster, number(found.replica)) != (config.cluster, number(config.id)) {
         let (cluster, id) = (found.cluster, number(found.replica));
         return Err(bad(format!(
-            "the directory is of replica {id} of cluster {cluster:x}, not {} of {:x}",
+            "the directory belongs to replica {id} of cluster {cluster:x}, not replica {} of cluster {:x}",
             number(config.id),
             config.cluster
         )));
     }
     if found.shards != config.shards {
         tracing::warn!(
-            "this store keeps its {} shards: --shards {} is for a new one",
+            "this store keeps its {} shards; --shards {} applies only to a new store",
             found.shards,
             config.shards
         );
@@ -344,16 +345,16 @@ fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
 fn read_identity(path: &Path) -> Result<Identity, Error> {
     serde_json::from_slice(&fs::read(path).at("read", path)?).map_err(|error| Error::Identity {
         path: path.to_path_buf(),
-        what: format!("{error}; it is of another version, or damaged: replace this replica"),
+        what: format!("{error}; the file is damaged or from another release, so replace this replica"),
     })
 }
 
-/// Writes a small file whole or not at all.
+/// Atomically and durably replaces a small file in `dir`.
 pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> Result<(), Error> {
     write_synced_with(dir, path, |_| Ok(bytes.to_vec()))
 }
 
-/// The same, with bytes that say something of the new file, which `bytes` gets under its passing name.
+/// Like [`write_synced`], but `bytes` computes the contents from the path of the new temporary file.
 pub(crate) fn write_synced_with(
     dir: &Path,
     path: &Path,
@@ -363,7 +364,7 @@ pub(crate) fn write_synced_with(
     let mut file = File::create(&part).at("create", &part)?;
     file.write_all(&bytes(&part)?).at("write to", &part)?;
     file.sync_all().at("sync", &part)?;
-    fs::rename(&part, path).at("put in place", path)?;
+    fs::rename(&part, path).at("rename a file to", path)?;
     File::open(dir).and_then(|dir| dir.sync_all()).at("sync", dir)
 }
 
@@ -371,9 +372,9 @@ pub(crate) fn write_synced_with(
 mod tests {
     use super::*;
 
-    /// A directory of before is served, and no longer by a build of before.
+    /// Opening an older directory raises its version, so that older releases refuse it afterwards.
     #[test]
-    fn a_directory_is_of_the_version_that_served_it_last() {
+    fn upgrades_old_directory_versions_and_rejects_unknown_ones() {
         let dir = tempfile::tempdir().unwrap();
         let config = ReplicaConfig {
             id: 1,
@@ -398,7 +399,7 @@ mod tests {
         for other in [IDENTITY_VERSION_MIN - 1, IDENTITY_VERSION_MAX + 1] {
             store(other);
             let error = check_identity(&config).unwrap_err().to_string();
-            assert!(error.contains(&format!("has version {other}; this build reads")), "{error}");
+            assert!(error.contains(&format!("has version {other}; this release reads")), "{error}");
         }
     }
 }

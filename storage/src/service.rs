@@ -1,4 +1,4 @@
-//! The gRPC service: checks requests, proposes commands, answers reads.
+//! The `LogStore` gRPC service. It validates and authorizes requests, proposes commands and serves reads.
 
 use crate::addresses::Addresses;
 use crate::apply::{ADDRESS_BYTES_MAX, Outcome, Refusal, TOKEN_BYTES_MAX};
@@ -28,40 +28,40 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// Bytes that may be in the process between arrival and answer, over all writers.
+/// The maximum total size of the writes that are in flight, in bytes over all clients.
 const BUDGET_BYTES: usize = 128 << 20;
-/// A read that lost its leader is asked again for so long.
+/// How long a read is retried while its group has no stable leader.
 pub(crate) const READ_PATIENCE: Duration = Duration::from_secs(5);
-/// Largest command without its bulk.
+/// The maximum encoded size of a command, excluding its bulk data.
 const HEAD_BYTES_MAX: usize = 512 << 10;
-/// A reply with rows has no more of them once it is longer than this: whoever wants the rest
-/// asks again. What one row can be fits besides.
+/// A listing stops adding rows once it exceeds this many bytes, and the client requests the rest. The message
+/// size limit leaves space for one more row of any size.
 const LISTED_BYTES: usize = 1 << 20;
 
-/// The store as seen by clients of this replica.
+/// The implementation of the `LogStore` gRPC service on one replica.
 #[derive(Clone)]
 pub struct StoreService {
-    /// This replica.
+    /// This replica's id.
     pub me: u64,
     /// The cluster's id.
     pub cluster: u64,
-    /// How many shards hold recordings and blocks.
+    /// The number of shards that hold recordings and blocks, which excludes shard 0.
     pub shards: u32,
-    /// The Raft loop.
+    /// The handle for sending inputs to the replica's core.
     pub replica: Handle,
-    /// Rows.
+    /// This replica's catalog.
     pub catalog: Catalog,
-    /// Bytes.
+    /// The reader of stored data.
     pub reader: Reader,
-    /// Addresses by replica.
+    /// The addresses of all replicas.
     pub addresses: Arc<Addresses>,
-    /// A client of the store itself, for what another shard's leader must do.
+    /// A client of this same store, for operations that the leader of another shard must perform.
     pub peers: StoreClient,
-    /// The byte budget.
+    /// Limits the bytes of in-flight writes, with one permit per byte.
     pub budget: Arc<Semaphore>,
-    /// Recordings by name.
+    /// The in-memory index of recordings by name, label, state and age.
     pub(crate) directory: Directory,
-    /// Packs that were used lately.
+    /// The cached block indexes of recently used recordings.
     pub(crate) packs: Packs,
     /// Held exclusively while labels change. A deletion shares it, so that it cannot miss a new legal hold.
     pub(crate) labelling: Arc<tokio::sync::RwLock<()>>,
@@ -72,7 +72,7 @@ pub struct StoreService {
 pub(crate) type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 
 impl StoreService {
-    /// A full byte budget.
+    /// Creates the semaphore that limits the bytes of in-flight writes.
     pub fn new_budget() -> Arc<Semaphore> {
         Arc::new(Semaphore::new(BUDGET_BYTES))
     }
@@ -80,13 +80,14 @@ impl StoreService {
     pub(crate) async fn propose(&self, group: u32, command: Command, bulk: Bytes) -> Result<Outcome, Status> {
         let _permit = self.reserve(bulk.len()).await?;
         if bulk.len() > BULK_BYTES_MAX {
-            let what = format!("the request has {} bytes; at most {BULK_BYTES_MAX}", bulk.len());
-            return Err(Status::invalid_argument(what));
+            let message = format!("the request has {} bytes; the limit is {BULK_BYTES_MAX}", bulk.len());
+            return Err(Status::invalid_argument(message));
         }
         let head = command.bytes();
         if head > HEAD_BYTES_MAX {
-            let what = format!("the request's names and keys have {head} bytes; at most {HEAD_BYTES_MAX}");
-            return Err(Status::invalid_argument(what));
+            let message =
+                format!("the request's names and keys have {head} bytes; the limit is {HEAD_BYTES_MAX}");
+            return Err(Status::invalid_argument(message));
         }
         let proposal = Proposal { command, bulk };
         let answer = match self.attempt {
@@ -96,10 +97,11 @@ impl StoreService {
         self.outcome(answer)
     }
 
-    /// In a cluster's first moments the replicas it was started with have no rows yet; the
-    /// leader proposes those now and then. One that is told what to be before gets its row
-    /// here: with that applied, no proposal of the leader's can follow what it is told.
-    async fn know_founder(&self, id: u64) -> Result<(), Status> {
+    /// Ensures that a founding replica has a member row before its desired state is changed.
+    ///
+    /// In a new cluster, the leader adds these rows periodically. Adding the row first guarantees that the
+    /// leader's own proposal cannot overwrite the change afterwards.
+    async fn ensure_founder_row(&self, id: u64) -> Result<(), Status> {
         self.read_index(0).await?;
         if self.catalog.members().map_err(internal)?.contains_key(&id) {
             return Ok(());
@@ -134,24 +136,27 @@ impl StoreService {
                 }
                 status
             }
-            NotDone::Retry => Status::unavailable("leadership is changing: ask again"),
+            NotDone::Retry => Status::unavailable("the leader is changing; retry the request"),
             NotDone::Stale(stamp) => {
                 let mut status = Status::unavailable("the request was sent before a retry or an election");
                 status.metadata_mut().insert(STAMP_KEY, stamp.into());
                 status
             }
-            NotDone::Full => Status::resource_exhausted(
-                "the store's disk has no room for more: free some, or delete recordings",
-            ),
+            NotDone::Full => {
+                Status::resource_exhausted("the store's disk is full; free some space or delete recordings")
+            }
             NotDone::Stopped => Status::unavailable("this replica has stopped"),
         }
     }
 
-    /// A group's number as a request has it.
+    /// Validates a shard number from a request.
     pub(crate) fn shard(&self, shard: u32) -> Result<u32, Status> {
-        let is_one = (1..=self.shards).contains(&shard);
-        is_one.then_some(shard).ok_or_else(|| {
-            Status::invalid_argument(format!("there is no shard {shard}; there are {}", self.shards))
+        let is_valid = (1..=self.shards).contains(&shard);
+        is_valid.then_some(shard).ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "there is no shard {shard}; the shards are 1 to {}",
+                self.shards
+            ))
         })
     }
 
@@ -161,7 +166,7 @@ impl StoreService {
             .ok_or_else(|| Status::not_found(format!("no recording {id}")))
     }
 
-    /// What is to be said of a recording, but for its manifest.
+    /// Returns the gRPC description of a recording, with an empty manifest.
     pub(crate) fn describe(
         &self,
         shard: u32,
@@ -197,8 +202,8 @@ impl StoreService {
     }
 }
 
-/// Answers on a thread that may wait for the disk.
-async fn on_a_thread<T: Send + 'static>(
+/// Runs a request handler on a thread that is allowed to block on disk I/O.
+async fn run_blocking<T: Send + 'static>(
     answer: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     let runtime = tokio::runtime::Handle::current();
@@ -207,7 +212,7 @@ async fn on_a_thread<T: Send + 'static>(
 }
 
 pub(crate) fn internal(error: Error) -> Status {
-    tracing::error!(%error, "a read failed");
+    tracing::error!(%error, "cannot read stored data");
     match error {
         Error::Archive(why) => Status::data_loss(format!("{ARCHIVE_PREFIX}{why}")),
         error => Status::data_loss(error.to_string()),
@@ -217,12 +222,12 @@ pub(crate) fn internal(error: Error) -> Status {
 fn refusal_status(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Fenced { epoch } => Status::aborted(format!("FENCED: epoch {epoch} has taken over")),
-        Refusal::Conflict(what) => Status::already_exists(format!("CONFLICT: {what}")),
+        Refusal::Conflict(message) => Status::already_exists(format!("CONFLICT: {message}")),
         Refusal::Gap { events } => Status::out_of_range(events.to_string()),
         Refusal::Sealed => Status::failed_precondition("SEALED: the recording has ended"),
         Refusal::NotFound => Status::not_found("no such recording"),
-        Refusal::BeingDeleted => Status::unavailable("its deletion is going on: ask again"),
-        Refusal::Invalid(what) => Status::invalid_argument(what),
+        Refusal::BeingDeleted => Status::unavailable("the recording is being deleted; retry the request"),
+        Refusal::Invalid(message) => Status::invalid_argument(message),
     }
 }
 
@@ -250,25 +255,25 @@ impl LogStore for StoreService {
         if is_new {
             self.allow_new(&caller, &request.manifest)?;
         } else if !caller.has(Role::Operator) {
-            // To go on with one's own is no taking over.
+            // A recorder may resume its own recording, but only an operator may take over another's.
             let shard = self.shard_of(recording, false).await?;
             self.allow_writer(shard, recording, &request.token).await?;
         }
         if request.manifest.len() > MANIFEST_BYTES_MAX || request.token.len() > TOKEN_BYTES_MAX {
-            return Err(Status::invalid_argument("manifest or token is too long"));
+            return Err(Status::invalid_argument("the manifest or the writer's token is too long"));
         }
         let shard = self.shard_of(recording, is_new).await?;
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
         match service.propose(shard, command, request.manifest).await? {
             Outcome::Opened { epoch, events, last_chunk } => {
-                // The end of a deletion may have been about to take the place away: not from here on.
+                // Place the recording again, in case the cleanup of a deletion is about to remove its shard.
                 if is_new && events == 0 {
                     self.have_placed(recording).await?;
                 }
                 let last_chunk = last_chunk.to_vec().into();
                 Ok(Response::new(v1::OpenReply { epoch, committed_events: events, last_chunk }))
             }
-            _ => Err(Status::internal("open has another outcome")),
+            _ => Err(Status::internal("unexpected outcome of an Open command")),
         }
     }
 
@@ -295,7 +300,7 @@ impl LogStore for StoreService {
         };
         match self.propose(shard, command, Bytes::new()).await? {
             Outcome::Committed { events } => Ok(Response::new(v1::SealReply { committed_events: events })),
-            _ => Err(Status::internal("seal has another outcome")),
+            _ => Err(Status::internal("unexpected outcome of a Seal command")),
         }
     }
 
@@ -316,16 +321,16 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::AddSnapshotReply>, Status> {
         let caller = Caller::of(&request);
         let r = request.into_inner();
-        let row = r.snapshot.ok_or_else(|| Status::invalid_argument("no snapshot given"))?;
+        let row = r.snapshot.ok_or_else(|| Status::invalid_argument("the request contains no snapshot"))?;
         let (recording, root) = (recording_id(&r.recording)?, hash(&row.root)?);
         self.allow(&caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
-        // What a recording owns stays until it is deleted, so this can't change before the entry.
+        // A recording keeps its blocks until it is deleted, so this check stays valid until the commit.
         if !self.owns(recording, root).await? {
             self.read_all().await?;
             if !self.owns(recording, root).await? {
-                let what = "the snapshot's root block is not stored for this recording";
-                return Err(Status::invalid_argument(what));
+                let message = "the snapshot's root block is not stored for this recording";
+                return Err(Status::invalid_argument(message));
             }
         }
         let (icount, event, digest) = (row.icount, row.event, hash(&row.digest)?);
@@ -363,11 +368,11 @@ impl LogStore for StoreService {
                 return Ok(Response::new(v1::ListReply { recordings, more: true }));
             }
             let row = match self.recording_row(shard, id) {
-                // It was deleted a moment ago.
+                // The recording was deleted after the index was searched.
                 Err(status) if status.code() == Code::NotFound => continue,
                 found => found?,
             };
-            // One that has rotted everywhere does not hide the others.
+            // A manifest that is corrupt on all replicas must not prevent listing other recordings.
             let manifest = self.manifest(shard, id, &row).await.unwrap_or_default();
             if self.allow_new(&caller, &manifest).is_err() {
                 continue;
@@ -421,8 +426,8 @@ impl LogStore for StoreService {
         let (service, caller) = (self.clone(), Caller::of(&request));
         let request = request.into_inner();
         self.allow(&caller, recording_id(&request.owner)?).await?;
-        let borrows = caller.only().is_none();
-        on_a_thread(async move { service.find_blocks_here(request, borrows).await }).await
+        let may_share = caller.only().is_none();
+        run_blocking(async move { service.find_blocks_here(request, may_share).await }).await
     }
 
     async fn put_pack(
@@ -485,13 +490,14 @@ impl LogStore for StoreService {
     ) -> Result<Response<Self::GetBlocksStream>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        let of = if request.recording.is_empty() { None } else { Some(recording_id(&request.recording)?) };
-        match of {
+        let recording =
+            if request.recording.is_empty() { None } else { Some(recording_id(&request.recording)?) };
+        match recording {
             Some(id) => self.allow(&caller, id).await?,
-            // Whoever knows the hash of a block may have it of no other's recording.
+            // Label-scoped callers must name a recording, or a known hash would expose others' blocks.
             None => caller.may(&BTreeMap::new())?,
         }
-        self.blocks_stream(request, of, caller.only().is_some()).map(Response::new)
+        self.blocks_stream(request, recording, caller.only().is_some()).map(Response::new)
     }
 
     async fn meta_acquire(
@@ -502,7 +508,7 @@ impl LogStore for StoreService {
         let holder = request.into_inner().holder;
         match service.propose(0, Command::MetaAcquire { holder }, Bytes::new()).await? {
             Outcome::Epoch(epoch) => Ok(Response::new(v1::MetaAcquireReply { epoch })),
-            _ => Err(Status::internal("acquire has another outcome")),
+            _ => Err(Status::internal("unexpected outcome of a MetaAcquire command")),
         }
     }
 
@@ -516,13 +522,13 @@ impl LogStore for StoreService {
         let mut bulk = vec![];
         for row in r.puts {
             if row.key.len() > 256 {
-                return Err(Status::invalid_argument("a key is longer than 256 bytes"));
+                return Err(Status::invalid_argument("a metadata key is longer than 256 bytes"));
             }
             puts.push((row.key, row.value.len() as u32));
             bulk.extend_from_slice(&row.value);
         }
         if bulk.len() > BULK_BYTES_MAX {
-            return Err(Status::invalid_argument("rows are too long"));
+            return Err(Status::invalid_argument("the metadata values are too large for one request"));
         }
         let command = Command::MetaWrite { epoch: r.epoch, puts, deletes: r.deletes };
         service.propose(0, command, bulk.into()).await?;
@@ -567,10 +573,10 @@ impl LogStore for StoreService {
             Err(error) => return Err(Status::invalid_argument(error.to_string())),
         };
         if r.id == 0 || r.address.len() > ADDRESS_BYTES_MAX {
-            return Err(Status::invalid_argument("the id is zero, or the address too long"));
+            return Err(Status::invalid_argument("the replica's id is zero, or its address is too long"));
         }
         if r.address.is_empty() {
-            self.know_founder(r.id).await?;
+            self.ensure_founder_row(r.id).await?;
         }
         let command = Command::Member { id: r.id, address: r.address, wish };
         service.propose(0, command, Bytes::new()).await?;

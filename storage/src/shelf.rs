@@ -1,8 +1,9 @@
-//! Applying the commands that have bytes lie in the archive alone.
+//! Applies the commands that archive, evict and restore data.
 //!
-//! A pack's row names the place where it is read: in the journal, or in an object of the archive. It may lie there
-//! alone once all its owners are *shelved*. To tell that by one row, the owner in a pack's own row is shelved only if
-//! all are: owners that need it here come before those that don't. What 0.4.0 stored block by block stays here.
+//! A pack's row holds the location that the pack is read from, either in the journal or in an archive object.
+//! A pack may be dropped from the journal once all of its owners are *evicted*. So that this can be decided
+//! from one row, the primary owner in the pack's row is an evicted one only if all owners are evicted. The
+//! individual blocks that release 0.4.0 stored are never evicted.
 
 use crate::apply::{Entry, Outcome, Refusal, refused};
 use crate::error::Error;
@@ -16,14 +17,14 @@ impl Entry<'_, '_> {
     pub(crate) fn archive_packs(&mut self, packs: Vec<(Hash, u64, u32)>) -> Result<Outcome, Error> {
         for (pack, object, from) in packs {
             let row_key = Key::block(self.group, pack);
-            // One that was deleted meanwhile.
+            // Skip a pack that was deleted while it was being archived.
             let Some(row) = self.rows.get::<BlockRow>(&row_key)? else { continue };
-            let place = Location::in_archive(object, from, row.at.bytes, row.at.crc);
+            let location = Location::in_archive(object, from, row.at.bytes, row.at.crc);
             self.drop_archived(pack)?;
-            self.rows.put(&Key::archived_pack(self.group, pack), &place);
-            self.rows.refer(place);
+            self.rows.put(&Key::archived_pack(self.group, pack), &location);
+            self.rows.refer(location);
             if row.at.object().is_some() {
-                self.move_row(&row_key, row, place);
+                self.move_row(&row_key, row, location);
             }
         }
         Ok(Outcome::Done)
@@ -48,13 +49,17 @@ impl Entry<'_, '_> {
         };
         let newer = self.rows.get::<ArchivedRow>(&Key::archived(self.group, id))?;
         if newer.is_some_and(|newer| newer.generation > archived.generation) {
-            return refused(Refusal::Conflict("the archive has a newer generation of it".into()));
+            return refused(Refusal::Conflict("the archive has a newer generation of the recording".into()));
         }
         if row.state == RecordingState::Recording || row.chain.last_chunk != last_chunk {
-            return refused(Refusal::Conflict("its log is another by now; archive it again".into()));
+            return refused(Refusal::Conflict(
+                "the recording's event log has changed; archive it again".into(),
+            ));
         }
         if log.iter().map(|(.., chunks)| u64::from(*chunks)).sum::<u64>() != row.chain.chunks {
-            return refused(Refusal::Invalid("the archive's log has another number of chunks".into()));
+            return refused(Refusal::Invalid(
+                "the archived event log has a different number of chunks".into(),
+            ));
         }
         for (key, page) in self.rows.scan(Key::span_of(self.group, b'g', &id.0))? {
             self.rows.drop_row(key, &page)?;
@@ -63,25 +68,27 @@ impl Entry<'_, '_> {
         let (mut object, mut at, mut left) = (0, 0, 0);
         for (key, page) in self.rows.scan(Key::span_of(self.group, b'c', &id.0))? {
             let first = chunks_of(&page).next().map_or(0, |chunk| chunk.first_event);
-            let (mut there, mut read) = (Vec::with_capacity(page.len()), Vec::with_capacity(page.len()));
+            let (mut archived_page, mut current_page) =
+                (Vec::with_capacity(page.len()), Vec::with_capacity(page.len()));
             for chunk in chunks_of(&page) {
                 while left == 0 {
-                    // As many as there are chunks, as was seen above.
+                    // The check above ensures that the extents cover all chunks, so the default is never
+                    // used.
                     (object, at, left) = parts.next().unwrap_or((0, 0, u32::MAX));
                 }
-                let place = Location::in_archive(object, at, chunk.at.bytes, chunk.at.crc);
-                ChunkRow { at: place, ..chunk }.encode(&mut there);
-                self.rows.refer(place);
-                // What is read from the archive is read from its newest place: the old one may be damaged.
-                let now = if chunk.at.object().is_some() { place } else { chunk.at };
+                let location = Location::in_archive(object, at, chunk.at.bytes, chunk.at.crc);
+                ChunkRow { at: location, ..chunk }.encode(&mut archived_page);
+                self.rows.refer(location);
+                // An evicted chunk switches to its new archive location, because the old copy may be damaged.
+                let now = if chunk.at.object().is_some() { location } else { chunk.at };
                 self.rows.release(chunk.at);
                 self.rows.refer(now);
-                ChunkRow { at: now, ..chunk }.encode(&mut read);
+                ChunkRow { at: now, ..chunk }.encode(&mut current_page);
                 at = at.saturating_add(chunk.at.bytes);
                 left -= 1;
             }
-            self.rows.put_raw(Key::page(self.group, b'g', id, first).0, there);
-            self.rows.put_raw(key, read);
+            self.rows.put_raw(Key::page(self.group, b'g', id, first).0, archived_page);
+            self.rows.put_raw(key, current_page);
         }
         let key = Key::archived(self.group, id);
         let is_shelved = self.rows.has(&Key::shelved(self.group, id))?;
@@ -91,27 +98,27 @@ impl Entry<'_, '_> {
 
     pub(crate) fn shelve(&mut self, id: RecordingId) -> Result<Outcome, Error> {
         self.rows.put(&Key::shelved(self.group, id), &());
-        // Also if it was shelved before: it may have got more since.
+        // Do this even if the recording is already evicted, because it may have gained packs since then.
         for pack in self.packs_of(id)? {
-            self.put_behind(pack, id)?;
+            self.demote_owner(pack, id)?;
             self.cool(pack)?;
         }
         self.shelve_log(id)
     }
 
-    /// The log goes with the recording's own row.
+    /// Points the recording's chunks at the archive. Does nothing unless this is the recording's own shard.
     fn shelve_log(&mut self, id: RecordingId) -> Result<Outcome, Error> {
         let key = Key::archived(self.group, id);
         let Some(archived) = self.rows.get::<ArchivedRow>(&key)? else { return Ok(Outcome::Done) };
         for (_, page) in self.rows.scan(Key::span_of(self.group, b'g', &id.0))? {
             let first = chunks_of(&page).next().map_or(0, |chunk| chunk.first_event);
-            let here = Key::page(self.group, b'c', id, first);
-            let Some(before) = self.rows.get_raw(&here.0)? else { continue };
+            let key_of_page = Key::page(self.group, b'c', id, first);
+            let Some(before) = self.rows.get_raw(&key_of_page.0)? else { continue };
             let is_same = chunks_of(&before).map(|chunk| chunk.id).eq(chunks_of(&page).map(|chunk| chunk.id));
             if is_same {
                 chunks_of(&before).for_each(|chunk| self.rows.release(chunk.at));
                 chunks_of(&page).for_each(|chunk| self.rows.refer(chunk.at));
-                self.rows.put_raw(here.0, page);
+                self.rows.put_raw(key_of_page.0, page);
             }
         }
         self.rows.put(&key, &ArchivedRow { is_shelved: true, ..archived });
@@ -123,7 +130,7 @@ impl Entry<'_, '_> {
         if self.rows.has(&mark)? {
             self.rows.remove(mark.0);
             for pack in self.packs_of(id)? {
-                self.put_before(pack, id)?;
+                self.promote_owner(pack, id)?;
             }
         }
         let key = Key::archived(self.group, id);
@@ -137,29 +144,29 @@ impl Entry<'_, '_> {
         let from = Key::page(self.group, b'c', id, 0);
         let found = self.rows.last(&from, &Key::page(self.group, b'c', id, first_event))?;
         let Some((key, page)) = found else { return refused(Refusal::NotFound) };
-        let mut here = Vec::with_capacity(page.len());
+        let mut new_page = Vec::with_capacity(page.len());
         let mut at = 0;
         for chunk in chunks_of(&page) {
             let bytes = chunk.at.bytes as usize;
             let is_next = chunk.first_event >= first_event && at < self.bulk.len();
-            let place = if is_next { self.part(at, bytes) } else { None };
-            // What is not what was archived changes nothing.
-            let place = place.filter(|place| place.crc == chunk.at.crc);
+            let location = if is_next { self.part(at, bytes) } else { None };
+            // Ignore data that does not match the checksum of the archived chunk.
+            let location = location.filter(|location| location.crc == chunk.at.crc);
             at += if is_next { bytes } else { 0 };
-            match place.filter(|_| chunk.at.object().is_some()) {
-                Some(place) => {
+            match location.filter(|_| chunk.at.object().is_some()) {
+                Some(location) => {
                     self.rows.release(chunk.at);
-                    self.rows.refer(place);
-                    ChunkRow { at: place, ..chunk }.encode(&mut here);
+                    self.rows.refer(location);
+                    ChunkRow { at: location, ..chunk }.encode(&mut new_page);
                 }
-                None => chunk.encode(&mut here),
+                None => chunk.encode(&mut new_page),
             }
         }
-        self.rows.put_raw(key, here);
+        self.rows.put_raw(key, new_page);
         Ok(Outcome::Done)
     }
 
-    /// A pack that lay in the archive alone, and that somebody has sent, lies here again.
+    /// Points an evicted pack's row at the bulk data, if that is an identical copy. Returns the current row.
     pub(crate) fn bring_back(&mut self, key: &Key, row: BlockRow) -> Result<BlockRow, Error> {
         let at = self.whole();
         if row.at.object().is_none() || (at.bytes, at.crc) != (row.at.bytes, row.at.crc) {
@@ -169,26 +176,26 @@ impl Entry<'_, '_> {
         Ok(BlockRow { at, ..row })
     }
 
-    /// Has a pack lie in the archive alone, if that has it and nobody needs it here.
+    /// Points a pack's row at the archive, if the pack is archived and all of its owners are evicted.
     pub(crate) fn cool(&mut self, pack: Hash) -> Result<(), Error> {
         let key = Key::block(self.group, pack);
         let Some(row) = self.rows.get::<BlockRow>(&key)?.filter(|row| row.at.object().is_none()) else {
             return Ok(());
         };
-        let Some(place) = self.rows.get::<Location>(&Key::archived_pack(self.group, pack))? else {
+        let Some(location) = self.rows.get::<Location>(&Key::archived_pack(self.group, pack))? else {
             return Ok(());
         };
         if self.rows.has(&Key::shelved(self.group, row.owner))? {
-            self.move_row(&key, row, place);
+            self.move_row(&key, row, location);
         }
         Ok(())
     }
 
-    /// The archive's copy is not ours any more.
+    /// Removes the reference to a pack's copy in the archive.
     pub(crate) fn drop_archived(&mut self, pack: Hash) -> Result<(), Error> {
         let key = Key::archived_pack(self.group, pack);
-        if let Some(place) = self.rows.get::<Location>(&key)? {
-            self.rows.release(place);
+        if let Some(location) = self.rows.get::<Location>(&key)? {
+            self.rows.release(location);
             self.rows.remove(key.0);
         }
         Ok(())
@@ -199,7 +206,7 @@ impl Entry<'_, '_> {
         Ok(pages.iter().flat_map(|(_, page)| page.as_chunks().0.iter().copied().map(Hash)).collect())
     }
 
-    /// Who comes next in a pack's own row, and the row that says so: one who needs it here, if there is one.
+    /// Returns the key and id of the next primary owner of a block or pack, preferring non-evicted owners.
     pub(crate) fn next_owner(&self, hash: Hash) -> Result<Option<(Vec<u8>, RecordingId)>, Error> {
         for kind in [b'o', b'u'] {
             if let Some((key, _)) = self.rows.first(Key::span_of(self.group, kind, &hash.0))? {
@@ -210,35 +217,35 @@ impl Entry<'_, '_> {
         Ok(None)
     }
 
-    /// An owner is shelved: those that are not come before it.
-    fn put_behind(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
+    /// Marks `owner` as an evicted owner of a pack. If it was primary, a non-evicted owner replaces it.
+    fn demote_owner(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(()) };
-        let further = Key::owner(self.group, hash, owner);
-        let behind = Key::shelved_owner(self.group, hash, owner);
+        let additional_key = Key::owner(self.group, hash, owner);
+        let evicted_key = Key::shelved_owner(self.group, hash, owner);
         if row.owner != owner {
-            if self.rows.has(&further)? {
-                self.rows.remove(further.0);
-                self.rows.put(&behind, &());
+            if self.rows.has(&additional_key)? {
+                self.rows.remove(additional_key.0);
+                self.rows.put(&evicted_key, &());
             }
         } else if let Some((next, _)) = self.rows.first(Key::span_of(self.group, b'o', &hash.0))? {
             let id = next.last_chunk::<16>().copied().unwrap_or_default();
             self.rows.remove(next);
             self.rows.put(&key, &BlockRow { owner: RecordingId(id), ..row });
-            self.rows.put(&behind, &());
+            self.rows.put(&evicted_key, &());
         }
         Ok(())
     }
 
-    /// An owner is shelved no more: it comes before those that are.
-    fn put_before(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
+    /// Marks `owner` as a non-evicted owner of a pack. It becomes primary if the primary owner is evicted.
+    fn promote_owner(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(()) };
-        let behind = Key::shelved_owner(self.group, hash, owner);
-        if row.owner == owner || !self.rows.has(&behind)? {
+        let evicted_key = Key::shelved_owner(self.group, hash, owner);
+        if row.owner == owner || !self.rows.has(&evicted_key)? {
             return Ok(());
         }
-        self.rows.remove(behind.0);
+        self.rows.remove(evicted_key.0);
         if self.rows.has(&Key::shelved(self.group, row.owner))? {
             self.rows.put(&Key::shelved_owner(self.group, hash, row.owner), &());
             self.rows.put(&key, &BlockRow { owner, ..row });
@@ -273,10 +280,10 @@ mod tests {
         entry.apply(Proposal { command, bulk }).unwrap()
     }
 
-    /// Whatever owners do, a pack is there while it has one, and lies in the archive alone once that has it and all are
-    /// shelved.
+    /// After any sequence of commands, a pack exists exactly while it has an owner, its primary owner is
+    /// evicted only if all owners are, and it is read from the archive only if it was archived.
     #[test]
-    fn packs_lie_where_their_owners_need_them() {
+    fn random_commands_preserve_ownership_invariants() {
         for seed in 0..300 {
             let mut random = ChaCha8Rng::seed_from_u64(seed);
             let catalog = Catalog::new(Arc::new(MemRows::default()));
@@ -286,7 +293,7 @@ mod tests {
             for index in 2..60 {
                 let (owner, pack) = (random.gen_range(0..4u8), random.gen_range(0..PACKS.len()));
                 let (id, name) = (RecordingId([owner; 16]), Hash::of(PACKS[pack]));
-                let is_there = owners.get(&pack).is_some_and(|owners| !owners.is_empty());
+                let exists = owners.get(&pack).is_some_and(|owners| !owners.is_empty());
                 match random.gen_range(0..6) {
                     0 => {
                         apply(
@@ -299,13 +306,13 @@ mod tests {
                     }
                     1 => {
                         apply(&catalog, index, Command::PinPacks { owner: id, packs: vec![name] }, b"");
-                        if is_there {
+                        if exists {
                             owners.entry(pack).or_default().insert(owner);
                         }
                     }
                     2 => {
                         apply(&catalog, index, Command::ArchivePacks { packs: vec![(name, 9, 0)] }, b"");
-                        if is_there {
+                        if exists {
                             archived.insert(pack);
                         }
                     }
@@ -350,7 +357,7 @@ mod tests {
                 apply(&catalog, 100, Command::DropOwner { owner: RecordingId([owner; 16]), until: 100 }, b"");
             }
             let (rows, _) = catalog.range(&[], &[0xff; 8], 100).unwrap();
-            assert_eq!(rows.len(), 1, "seed {seed}: but for the level nothing is left: {rows:?}");
+            assert_eq!(rows.len(), 1, "seed {seed}: only the level row should remain: {rows:?}");
             assert_eq!(catalog.live_objects(), BTreeSet::new());
         }
     }

@@ -1,4 +1,5 @@
-//! What archivers ask of the store: a recording's packs, where the archive has them, and whether they are to lie here.
+//! Serves the archiver's requests: listing and reading packs, recording archive locations, evicting and
+//! restoring.
 
 use crate::command::Command;
 use crate::journal::Location;
@@ -15,11 +16,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Bytes of chunks that are brought back with one command.
+/// The approximate size, in bytes, of the chunks that one command restores.
 const CHUNKS_BYTES: usize = 2 << 20;
-/// Packs that are read ahead of who takes them.
+/// The number of packs that are read ahead of the client.
 const READ_AHEAD: usize = 4;
-/// Packs and parts of a log that one request names.
+/// The maximum number of packs, or of event log extents, in one request.
 const PLACES_MAX: usize = 16 << 10;
 /// The maximum number of objects in one probe.
 const PROBED_MAX: usize = 16;
@@ -43,7 +44,7 @@ impl StoreService {
     async fn can_archive(&self, shard: u32) -> Result<(), Status> {
         match self.has_level(shard, ARCHIVE).await? {
             true => Ok(()),
-            false => Err(not_yet("knows no archive")),
+            false => Err(not_yet("does not support archives")),
         }
     }
 
@@ -57,7 +58,9 @@ impl StoreService {
         let mut packs = vec![];
         for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
             let row = self.catalog.get::<BlockRow>(&Key::block(shard, pack)).map_err(internal)?;
-            let row = row.ok_or_else(|| Status::unavailable("the packs are changing: ask again"))?;
+            let row = row.ok_or_else(|| {
+                Status::unavailable("the recording's packs are changing; retry the request")
+            })?;
             let key = Key::archived_pack(shard, pack);
             let place = self.catalog.get::<Location>(&key).map_err(internal)?;
             packs.push(v1::PackPlace {
@@ -80,7 +83,7 @@ impl StoreService {
         let id = recording_id(&request.recording)?;
         if request.packs.len() > PIN_MAX {
             return Err(Status::invalid_argument(format!(
-                "{} packs; at most {PIN_MAX}",
+                "too many packs: {}; the limit is {PIN_MAX}",
                 request.packs.len()
             )));
         }
@@ -111,7 +114,9 @@ impl StoreService {
         request: v1::SetArchivedRequest,
     ) -> Result<v1::SetArchivedReply, Status> {
         if request.packs.len().max(request.log.len()) > PLACES_MAX {
-            return Err(Status::invalid_argument(format!("more than {PLACES_MAX} places")));
+            return Err(Status::invalid_argument(format!(
+                "the request has more than {PLACES_MAX} archive locations"
+            )));
         }
         let Some(archived) = request.archived else {
             let shard = self.shard(request.shard)?;
@@ -151,15 +156,15 @@ impl StoreService {
         }
         if !request.back {
             if self.archived_row(home, recording)?.is_none() {
-                return Err(Status::failed_precondition("the archive does not have it"));
+                return Err(Status::failed_precondition("cannot evict a recording that is not archived"));
             }
             self.propose(shard, Command::Shelve { recording }, Bytes::new()).await?;
             return Ok(v1::ShelveReply {});
         }
         self.propose(shard, Command::Unshelve { recording }, Bytes::new()).await?;
-        self.bring_packs_back(shard, recording).await?;
+        self.restore_packs(shard, recording).await?;
         if shard == home {
-            self.bring_log_back(shard, recording).await?;
+            self.restore_log(shard, recording).await?;
         }
         Ok(v1::ShelveReply {})
     }
@@ -170,7 +175,7 @@ impl StoreService {
         request: v1::ProbeArchiveRequest,
     ) -> Result<v1::ProbeArchiveReply, Status> {
         if request.objects.len() > PROBED_MAX {
-            return Err(Status::invalid_argument(format!("a probe names at most {PROBED_MAX} objects")));
+            return Err(Status::invalid_argument(format!("a probe can check at most {PROBED_MAX} objects")));
         }
         match request.recording.is_empty() || !request.objects.is_empty() {
             // The archive as a whole has no labels, so this refuses label-scoped callers.
@@ -192,20 +197,20 @@ impl StoreService {
         })
     }
 
-    async fn bring_packs_back(&self, shard: u32, owner: RecordingId) -> Result<(), Status> {
+    async fn restore_packs(&self, shard: u32, owner: RecordingId) -> Result<(), Status> {
         self.read_index(shard).await?;
         for pack in self.catalog.packs_of(shard, owner).map_err(internal)? {
             let key = Key::block(shard, pack);
             let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
             let Some(row) = row.filter(|row| row.at.object().is_some()) else { continue };
             let bytes = self.reader.read(&key.0, row.at).await.map_err(internal)?;
-            // It is found by the hints that it has.
+            // No hints are needed, because the pack kept its hint rows while it was evicted.
             self.propose(shard, Command::PutPack { owner, pack, hints: vec![] }, bytes).await?;
         }
         Ok(())
     }
 
-    async fn bring_log_back(&self, shard: u32, recording: RecordingId) -> Result<(), Status> {
+    async fn restore_log(&self, shard: u32, recording: RecordingId) -> Result<(), Status> {
         let mut pages = vec![];
         let span = Key::span_of(shard, b'c', &recording.0);
         let visit = |key: &[u8], page: &[u8]| {
@@ -222,7 +227,7 @@ impl StoreService {
                     first_event = chunk.first_event;
                 }
                 bulk.extend_from_slice(&self.reader.read(&key, chunk.at).await.map_err(internal)?);
-                // A gap, or enough.
+                // Send the chunks collected so far at a gap, or once they are large enough.
                 let follows = chunks.peek().is_some_and(|next| next.first_event == chunk.end_event());
                 if !follows || bulk.len() >= CHUNKS_BYTES {
                     let command = Command::PutChunks { recording, first_event };

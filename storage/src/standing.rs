@@ -1,4 +1,4 @@
-//! How this replica and its shards stand, and which others there are, for whoever asks.
+//! Serves the `Replicas` RPC, which reports the status of this replica and its shards, and lists its peers.
 
 use crate::group::NotDone;
 use crate::schema::Wish;
@@ -48,7 +48,7 @@ impl StoreService {
                 fetching: group.is_fetching,
             })
             .collect();
-        // Removed ones, too: their ids never come back.
+        // Include removed replicas, because their ids cannot be reused.
         let removed = members.iter().filter(|(id, _)| !addresses.contains_key(*id));
         let removed = removed.map(|(id, row)| (*id, row.address.clone()));
         let peers = removed.chain(addresses.clone()).filter(|(id, _)| *id != status.id);

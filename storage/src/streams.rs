@@ -1,4 +1,4 @@
-//! The two long streams: chunks in, with one answer for many; chunks out, as fast as they are taken.
+//! The streaming RPCs that append chunks to a recording and read them back, both with flow control.
 
 use crate::apply::Outcome;
 use crate::command::{Command, Proposal};
@@ -20,30 +20,32 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
 
-/// Bytes one writer may have in flight: the credit that the store grants.
+/// The maximum number of bytes that one append stream may have in flight.
 const CREDIT_BYTES: u64 = 16 << 20;
-/// Chunks one append stream may have in flight.
+/// The maximum number of requests that one append stream may have in flight.
 const IN_FLIGHT: usize = 1024;
-/// Answers that a writer may leave unread: while they wait, they hold none of the budget.
+/// The maximum number of replies that a writer may leave unread. They do not count against the byte budget.
 const UNREAD_MAX: usize = 16 << 10;
-/// Further chunks in one request, and bytes of all of them.
+/// The maximum number of additional chunks in one append request.
 const MORE_MAX: usize = 4095;
+/// The maximum total size of an append request with several chunks, in bytes.
 const MORE_BYTES_MAX: usize = 1 << 20;
-/// Chunks that are read ahead of who takes them.
+/// The number of chunks that are read ahead of the client.
 const READ_AHEAD: usize = 4;
-/// A follower looks for what is new after so long, at the latest.
-const FOLLOW: Duration = Duration::from_secs(1);
+/// The longest interval between checks for new chunks when a client follows a live recording.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An append under way: its answer, its share of the budget and of its stream's, and since when.
+/// An append in flight: its future answer, its permits from the stream's and the global budget, and its start
+/// time.
 type Pending = (oneshot::Receiver<Answer>, [OwnedSemaphorePermit; 2], Instant);
 
-/// An append stream's own.
+/// The state of one append stream.
 struct Writer {
     caller: Caller,
-    /// Bytes that it may have in flight, whatever it was granted.
+    /// Enforces the stream's byte limit, even if the client ignores its credit.
     share: Arc<Semaphore>,
-    /// The recording that it wrote to last, and where that is.
-    place: Option<(RecordingId, u32)>,
+    /// The recording that the stream last wrote to, and that recording's shard.
+    last_target: Option<(RecordingId, u32)>,
 }
 
 impl StoreService {
@@ -58,7 +60,7 @@ impl StoreService {
         tokio::spawn(async move {
             let mut requests = requests;
             let share = Arc::new(Semaphore::new(CREDIT_BYTES as usize));
-            let mut writer = Writer { caller, share, place: None };
+            let mut writer = Writer { caller, share, last_target: None };
             while let Some(request) = requests.next().await {
                 let step = async { service.append_one(request?, &mut writer).await };
                 match step.await {
@@ -80,28 +82,29 @@ impl StoreService {
     }
 
     async fn append_one(&self, request: v1::AppendRequest, writer: &mut Writer) -> Result<Pending, Status> {
-        let began = Instant::now();
+        let started = Instant::now();
         let recording = recording_id(&request.recording)?;
-        let shard = match writer.place {
+        let shard = match writer.last_target {
             Some((id, shard)) if id == recording => shard,
             _ => {
                 self.allow(&writer.caller, recording).await?;
                 self.shard_of(recording, false).await?
             }
         };
-        writer.place = Some((recording, shard));
+        writer.last_target = Some((recording, shard));
         let bytes = request.chunk.len() + request.more.iter().map(Bytes::len).sum::<usize>();
         let is_too_much = request.more.len() > MORE_MAX || bytes > MORE_BYTES_MAX || request.rewrites;
         if !request.more.is_empty() && is_too_much {
-            let what =
-                format!("at most {MORE_MAX} chunks of {MORE_BYTES_MAX} bytes at a time, none to rewrite");
-            return Err(Status::invalid_argument(what));
+            let message = format!(
+                "a batched append is limited to {MORE_MAX} extra chunks and {MORE_BYTES_MAX} bytes, and cannot rewrite"
+            );
+            return Err(Status::invalid_argument(message));
         }
         let share = bytes.clamp(1, CREDIT_BYTES as usize) as u32;
         let share = writer.share.clone().acquire_many_owned(share).await;
         let share = share.map_err(|_| Status::unavailable("the store is stopping"))?;
         let permits = [share, self.reserve(bytes).await?];
-        // Header, length and payload hash, before anything is proposed.
+        // Validate each chunk's header, length and payload hash before proposing anything.
         let parse = |bytes| Chunk::parse(bytes).map_err(|error| Status::invalid_argument(error.to_string()));
         let epoch = request.epoch;
         let first = parse(request.chunk)?;
@@ -122,10 +125,10 @@ impl StoreService {
         };
         let (answer, receiver) = oneshot::channel();
         self.replica.send(Input::Propose(shard, Proposal { command, bulk }, answer));
-        Ok((receiver, permits, began))
+        Ok((receiver, permits, started))
     }
 
-    /// Answers in order; chunks that are committed together are acknowledged together.
+    /// Sends the replies in request order. Appends that are committed together share one reply.
     async fn answer(
         self,
         mut proposed: mpsc::Receiver<Pending>,
@@ -137,19 +140,19 @@ impl StoreService {
                 Some(pending) => Some(pending),
                 None => proposed.recv().await,
             };
-            let Some((answer, permit, began)) = pending else { return };
+            let Some((answer, permit, started)) = pending else { return };
             let mut answer = answer.await.unwrap_or(Err(NotDone::Stopped));
-            METRICS.appended(began);
+            METRICS.appended(started);
             drop(permit);
             while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Refused(_))) {
-                let Ok((mut later, permit, began)) = proposed.try_recv() else { break };
+                let Ok((mut later, permit, started)) = proposed.try_recv() else { break };
                 match later.try_recv() {
                     Ok(later) => {
                         answer = later;
-                        METRICS.appended(began);
+                        METRICS.appended(started);
                     }
                     Err(oneshot::error::TryRecvError::Empty) => {
-                        next = Some((later, permit, began));
+                        next = Some((later, permit, started));
                         break;
                     }
                     Err(oneshot::error::TryRecvError::Closed) => answer = Err(NotDone::Stopped),
@@ -165,7 +168,9 @@ impl StoreService {
             match replies.try_send(reply) {
                 Ok(()) if !is_error => {}
                 Err(TrySendError::Full(_)) => {
-                    return tracing::warn!("a writer takes no answers: it gets no more");
+                    return tracing::warn!(
+                        "closing an append stream because the client does not read its replies"
+                    );
                 }
                 _ => return,
             }
@@ -188,7 +193,7 @@ impl StoreService {
         let (replies, stream) = mpsc::channel(READ_AHEAD);
         let service = self.clone();
         tokio::spawn(async move {
-            let reading = service.read_on((shard, id), from, bounds, r.follow, &replies);
+            let reading = service.send_chunks((shard, id), from, bounds, r.follow, &replies);
             if let Err(status) = reading.await {
                 let _ = replies.send(Err(status)).await;
             }
@@ -196,7 +201,7 @@ impl StoreService {
         Ok(ReceiverStream::new(stream))
     }
 
-    async fn read_on(
+    async fn send_chunks(
         &self,
         (shard, id): (u32, RecordingId),
         mut from: u64,
@@ -205,10 +210,10 @@ impl StoreService {
         replies: &mpsc::Sender<Result<v1::ReadReply, Status>>,
     ) -> Result<(), Status> {
         while from < bounds.to_event {
-            // Asked for before the look, so that nothing that comes between is missed.
+            // Subscribe before checking, so that a change in between is not missed.
             let changed = self.catalog.changed().notified();
             let (key, chunks) = self.catalog.chunks_at(shard, id, from).map_err(internal)?;
-            // Chunks may be written anew, with other borders, between two looks.
+            // A rewrite can change the chunk boundaries between iterations.
             if chunks.is_empty() {
                 let row = self.recording_row(shard, id)?;
                 if !follows || row.state != RecordingState::Recording {
@@ -216,7 +221,7 @@ impl StoreService {
                 }
                 tokio::select! {
                     () = changed => {}
-                    () = tokio::time::sleep(FOLLOW) => {}
+                    () = tokio::time::sleep(FOLLOW_INTERVAL) => {}
                     () = replies.closed() => return Ok(()),
                 }
                 continue;
@@ -239,7 +244,7 @@ impl StoreService {
     }
 }
 
-/// Where a read ends.
+/// The position at which a read ends.
 struct Bounds {
     to_event: u64,
     to_icount: u64,

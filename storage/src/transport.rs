@@ -1,5 +1,5 @@
-//! Raft's messages between replicas: two streams a peer, so that votes and
-//! heartbeats never wait behind bulk.
+//! Carries messages between replicas. Each peer has two streams, so that votes and heartbeats never queue
+//! behind bulk data.
 
 use crate::addresses::Addresses;
 use crate::catalog::Catalog;
@@ -31,42 +31,42 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// Messages that wait for a peer, and for each group some more: heartbeats of all groups come at once.
-/// What is beyond it is dropped, and Raft sends again.
+/// The base capacity of each stream's queue. Messages that do not fit are dropped, and Raft resends them.
 const QUEUE: usize = 256;
-const QUEUE_OF_GROUP: usize = 8;
-/// A batch is closed once it is this long.
+/// The additional queue capacity for each group, because all groups send their heartbeats at once.
+const QUEUE_PER_GROUP: usize = 8;
+/// A batch of messages is sent once it reaches this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// Pause before a broken stream is opened anew.
-const RECONNECT: Duration = Duration::from_millis(100);
-/// A peer whose release is too old is looked at again after so long.
-const TOO_OLD: Duration = Duration::from_secs(10);
+/// The delay before reconnecting a broken stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// The delay before reconnecting to a peer whose release is too old for the cluster.
+const OLD_PEER_DELAY: Duration = Duration::from_secs(10);
 
 type Streams = [mpsc::Sender<(u32, Envelope)>; 2];
 
-/// Who a replica is to the others.
+/// The identity that a replica presents to its peers.
 pub(crate) struct Identity {
     pub cluster: u64,
     pub me: u64,
     pub incarnation: u64,
-    /// It was started as one of a new cluster's first members.
+    /// Whether the replica is one of the cluster's initial members.
     pub founds: bool,
     pub life: Arc<Life>,
 }
 
-/// The ways out to all peers. Clones share them.
+/// A shared handle to the outgoing streams to all peers.
 #[derive(Clone)]
 pub struct Outbound(Arc<Shared>);
 
 struct Shared {
-    way: Arc<Way>,
+    context: Arc<SendContext>,
     runtime: tokio::runtime::Handle,
     queue: usize,
     streams: Mutex<HashMap<u64, (Vec<String>, Streams)>>,
 }
 
-/// What the tasks that send have in common.
-struct Way {
+/// The state that all sending tasks share.
+struct SendContext {
     identity: Identity,
     catalog: Catalog,
     groups: u32,
@@ -75,7 +75,7 @@ struct Way {
 }
 
 impl Outbound {
-    /// The ways out of a replica with so many groups. Needs a tokio runtime.
+    /// Starts the streams for a replica with `groups` Raft groups. Must be called within a tokio runtime.
     pub(crate) fn new(
         identity: Identity,
         addresses: Arc<Addresses>,
@@ -84,23 +84,24 @@ impl Outbound {
         groups: u32,
     ) -> Outbound {
         let outbound = Outbound(Arc::new(Shared {
-            way: Arc::new(Way { identity, catalog, groups, replica, addresses }),
+            context: Arc::new(SendContext { identity, catalog, groups, replica, addresses }),
             runtime: tokio::runtime::Handle::current(),
-            queue: QUEUE + QUEUE_OF_GROUP * groups as usize,
+            queue: QUEUE + QUEUE_PER_GROUP * groups as usize,
             streams: Mutex::default(),
         }));
         outbound.update();
         outbound
     }
 
-    /// Follows the addresses that are known now.
+    /// Starts and stops streams to match the currently known peer addresses.
     pub fn update(&self) {
-        let wanted = self.0.way.addresses.wanted();
+        let wanted = self.0.context.addresses.wanted();
         let mut streams = self.0.streams.lock();
-        // Who knows that it is out may have nothing to say, and so would not hear it: it greets all anew.
-        let is_out = self.0.way.addresses.is_removed(self.0.way.identity.me);
+        // A removed replica may have nothing to send, and so would never be rejected. Reconnecting makes it
+        // greet its peers, which then reject it.
+        let is_out = self.0.context.addresses.is_removed(self.0.context.identity.me);
         streams.retain(|id, (addresses, _)| wanted.get(id) == Some(addresses) && !is_out);
-        for (id, addresses) in wanted.into_iter().filter(|(id, _)| *id != self.0.way.identity.me) {
+        for (id, addresses) in wanted.into_iter().filter(|(id, _)| *id != self.0.context.identity.me) {
             streams.entry(id).or_insert_with(|| {
                 let started = [0, 1].map(|_| self.start(id, &addresses));
                 (addresses, started)
@@ -110,33 +111,33 @@ impl Outbound {
 
     fn start(&self, id: u64, addresses: &[String]) -> mpsc::Sender<(u32, Envelope)> {
         let (sender, messages) = mpsc::channel(self.0.queue);
-        self.0.runtime.spawn(send_to(self.0.way.clone(), id, addresses.to_vec(), messages));
+        self.0.runtime.spawn(send_to(self.0.context.clone(), id, addresses.to_vec(), messages));
         sender
     }
 
-    /// The cluster's id and this replica's.
+    /// Returns the cluster's id and this replica's id.
     pub fn identity(&self) -> (u64, u64) {
-        (self.0.way.identity.cluster, self.0.way.identity.me)
+        (self.0.context.identity.cluster, self.0.context.identity.me)
     }
 
-    /// All addresses, kept up to date.
+    /// Returns the shared table of replica addresses.
     pub fn addresses(&self) -> &Arc<Addresses> {
-        &self.0.way.addresses
+        &self.0.context.addresses
     }
 
-    /// Whether this replica may vote and acknowledge.
+    /// Returns whether this replica may vote and acknowledge entries.
     pub(crate) fn takes_part(&self) -> bool {
-        self.0.way.identity.life.takes_part()
+        self.0.context.identity.life.takes_part()
     }
 
-    /// Where its tasks run.
+    /// Returns the runtime that the sending tasks run on.
     pub fn runtime(&self) -> &tokio::runtime::Handle {
         &self.0.runtime
     }
 
-    /// Sends a message; what finds no room is dropped.
+    /// Queues a message for a peer, or drops it if the queue is full.
     pub fn send(&self, to: u64, envelope: Envelope) {
-        // Empty appends too: one that overtook entries would be refused as a gap.
+        // Empty appends use the bulk stream too, because one that overtook earlier entries would be rejected.
         let (group, is_bulk) = match &envelope {
             Envelope::Raft { group, message } => (*group, message.get_msg_type() == MessageType::MsgAppend),
             Envelope::Pull { group, .. } => (*group, false),
@@ -149,8 +150,8 @@ impl Outbound {
     }
 }
 
-/// A message for the wire, and about how many bytes it has. Entries' data travels beside
-/// Raft's message, so that it is copied once.
+/// Encodes a message, and returns it with its approximate size in bytes. The data of entries is sent
+/// separately from the Raft message, so that it is copied only once.
 pub fn encode(group: u32, envelope: Envelope) -> Option<(GroupMessage, usize)> {
     let mut out = GroupMessage { group, ..GroupMessage::default() };
     let bytes = match envelope {
@@ -178,21 +179,21 @@ pub fn encode(group: u32, envelope: Envelope) -> Option<(GroupMessage, usize)> {
     Some((out, bytes))
 }
 
-/// Why an exchange with a peer has ended.
+/// The reason why a connection to a peer ended.
 enum Ended {
-    /// Nobody sends any more.
+    /// The queue of outgoing messages was closed.
     Done,
-    /// The peer refuses this replica, and says why.
+    /// The peer rejected this replica for the given reason.
     Refused(String),
-    /// The peer is not there.
-    Away,
-    /// The peer was there.
+    /// The peer is not available at this address, so the next address should be tried.
+    Unavailable,
+    /// The peer was reached, but the connection broke.
     Lost,
 }
 
-/// Sends what comes to a peer, wherever it is.
+/// Forwards queued messages to a peer, trying its addresses in turn and reconnecting after failures.
 async fn send_to(
-    way: Arc<Way>,
+    context: Arc<SendContext>,
     peer: u64,
     addresses: Vec<String>,
     mut messages: mpsc::Receiver<(u32, Envelope)>,
@@ -201,31 +202,31 @@ async fn send_to(
     for address in &addresses {
         match connect(address) {
             Ok(channel) => channels.push((address, channel)),
-            Err(error) => tracing::error!(peer, "cannot be reached: {error}"),
+            Err(error) => tracing::error!(peer, "cannot connect to the peer: {error}"),
         }
     }
     let mut at = 0;
     while !channels.is_empty() && !messages.is_closed() {
         let (address, channel) = &channels[at % channels.len()];
-        match exchange(&way, (peer, address), channel.clone(), &mut messages).await {
+        match exchange(&context, (peer, address), channel.clone(), &mut messages).await {
             Ended::Done => return,
-            Ended::Refused(why) => return way.replica.send(Input::Refused(why)),
-            Ended::Away => at += 1,
+            Ended::Refused(why) => return context.replica.send(Input::Refused(why)),
+            Ended::Unavailable => at += 1,
             Ended::Lost => {}
         }
-        way.replica.send(Input::Unreachable(peer));
-        tokio::time::sleep(RECONNECT).await;
+        context.replica.send(Input::Unreachable(peer));
+        tokio::time::sleep(RECONNECT_DELAY).await;
         while messages.try_recv().is_ok() {}
     }
 }
 
 async fn exchange(
-    way: &Way,
+    context: &SendContext,
     (peer, peer_address): (u64, &str),
     channel: Channel,
     messages: &mut mpsc::Receiver<(u32, Envelope)>,
 ) -> Ended {
-    let Identity { cluster, me, incarnation, founds, life } = &way.identity;
+    let Identity { cluster, me, incarnation, founds, life } = &context.identity;
     let mut client = RaftTransportClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let greeting = v1::GreetRequest {
         cluster: *cluster,
@@ -233,50 +234,50 @@ async fn exchange(
         to: peer,
         incarnation: *incarnation,
         life: Some(life.greeting()),
-        address: way.addresses.configured().get(me).cloned().unwrap_or_default(),
+        address: context.addresses.configured().get(me).cloned().unwrap_or_default(),
         founds: *founds,
         level: LEVEL,
     };
     let mut is_old = false;
     match client.greet(greeting).await {
-        Ok(reply) => way.replica.send(Input::Reads(peer, reply.into_inner().level)),
-        // A release of before, which may take part while nothing is here that it can't read.
+        Ok(reply) => context.replica.send(Input::Reads(peer, reply.into_inner().level)),
+        // Release 0.4.0 has no `Greet` RPC. It may participate while all groups are at feature level 0.
         Err(status) if status.code() == Code::Unimplemented => {
-            if highest(&way.catalog, way.groups).is_ok_and(|level| level > 0) {
+            if highest(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
                 tracing::error!(
                     peer = number(peer),
-                    "the replica runs a release that is too old: it gets nothing"
+                    "not replicating to a peer whose release is too old; upgrade it"
                 );
-                tokio::time::sleep(TOO_OLD).await;
-                return Ended::Away;
+                tokio::time::sleep(OLD_PEER_DELAY).await;
+                return Ended::Unavailable;
             }
-            way.replica.send(Input::Reads(peer, 0));
+            context.replica.send(Input::Reads(peer, 0));
             is_old = true;
         }
         Err(status) if status.code() == Code::FailedPrecondition => {
             return Ended::Refused(status.message().into());
         }
-        // It knows of a later life of this directory.
+        // The peer has seen a later run of this replica, so this directory is an outdated copy.
         Err(status) if status.code() == Code::DataLoss => {
             life.refused();
             return Ended::Refused(status.message().into());
         }
-        // One that was started with the wrong names is told so. Later it may be the peer's that are wrong.
+        // At its first start, a replica probably has the wrong ids. Later, the peer may be misconfigured.
         Err(status) if status.code() == Code::InvalidArgument && life.is_new() => {
             return Ended::Refused(status.message().into());
         }
-        Err(_) => return Ended::Away,
+        Err(_) => return Ended::Unavailable,
     }
-    way.addresses.reached(peer, peer_address);
+    context.addresses.reached(peer, peer_address);
     if let Err(error) = life.let_in_by(peer) {
-        tracing::error!(%error, "that this copy was let in can't be noted");
+        tracing::error!(%error, "cannot record that the peers accepted this copied directory");
         return Ended::Lost;
     }
     let (sender, batches) = mpsc::channel::<RaftBatch>(4);
     let stream = client.stream(ReceiverStream::new(batches));
     let pump = async {
         while let Some(first) = messages.recv().await {
-            if is_old && !highest(&way.catalog, way.groups).is_ok_and(|level| level == 0) {
+            if is_old && !highest(&context.catalog, context.groups).is_ok_and(|level| level == 0) {
                 return Ended::Lost;
             }
             let mut batch = RaftBatch {
@@ -302,35 +303,35 @@ async fn exchange(
         }
         Ended::Done
     };
-    // The stream's answer comes only when it has broken.
+    // The RPC returns only when the stream has broken.
     tokio::select! {
         _ = stream => Ended::Lost,
         ended = pump => ended,
     }
 }
 
-/// Begins the refusal of a replica that is out of every group, for good.
+/// The prefix of the error that rejects a removed replica. Other releases match on this text.
 pub(crate) const REMOVED: &str = "removed from the cluster";
 
-/// The receiving end.
+/// The implementation of the `RaftTransport` gRPC service, which receives messages from peers.
 pub struct TransportService {
     /// The cluster's id.
     pub cluster: u64,
     /// This replica's id.
     pub me: u64,
-    /// Where messages go.
+    /// The handle for passing messages to the replica's core.
     pub replica: Handle,
-    /// Who is who.
+    /// The recorded identity of each peer's data directory.
     pub known: Arc<KnownPeers>,
-    /// Who is where.
+    /// The addresses and membership of all replicas.
     pub addresses: Arc<Addresses>,
-    /// Rows.
+    /// This replica's catalog.
     pub catalog: Catalog,
-    /// Bytes.
+    /// The segments of this replica's journal.
     pub segments: Segments,
-    /// How many groups there are.
+    /// The number of Raft groups, including group 0.
     pub groups: u32,
-    /// Who has said what it reads, since this replica has started.
+    /// The peers that have announced their feature level since this replica started.
     pub greeted: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -338,14 +339,14 @@ pub struct TransportService {
 impl RaftTransport for TransportService {
     async fn greet(&self, request: Request<v1::GreetRequest>) -> Result<Response<v1::GreetReply>, Status> {
         let request = request.into_inner();
-        self.check_ends(request.cluster, request.to)?;
+        self.check_recipient(request.cluster, request.to)?;
         let peer = request.from;
         if self.addresses.is_removed(peer) {
             return Err(Status::failed_precondition(format!("{REMOVED}: replica {}", number(peer))));
         }
         if request.founds && self.addresses.is_stranger(peer) {
             return Err(Status::failed_precondition(format!(
-                "replica {} is no member of this cluster: start it with --join, and take it in by \
+                "replica {} is not a member of this cluster: start it with --join, and add it with \
                  `heddle replica add`",
                 number(peer)
             )));
@@ -354,8 +355,8 @@ impl RaftTransport for TransportService {
             highest(&self.catalog, self.groups).map_err(|error| Status::internal(error.to_string()))?;
         if request.level < level {
             return Err(Status::failed_precondition(format!(
-                "replica {} reads level {}, and the cluster is at level {level}: start it with a release as new \
-                 as the others'",
+                "replica {} supports feature level {}, but the cluster is at level {level}: upgrade it to the release \
+                 that the other replicas run",
                 number(peer),
                 request.level
             )));
@@ -372,13 +373,13 @@ impl RaftTransport for TransportService {
         let mut batches = request.into_inner();
         while let Some(batch) = batches.next().await {
             let batch = batch?;
-            self.check_ends(batch.cluster, batch.to)?;
-            // A release that does not greet. The cluster may have moved on since its last batch.
+            self.check_recipient(batch.cluster, batch.to)?;
+            // Release 0.4.0 does not greet. Check every batch, because the level may have been raised.
             if batch.life == 0 && !self.greeted().contains(&batch.from) {
                 let level = highest(&self.catalog, self.groups);
                 if level.map_err(|error| Status::internal(error.to_string()))? > 0 {
                     return Err(Status::failed_precondition(
-                        "this release is older than the cluster's level",
+                        "the sender's release is too old for the cluster's feature level",
                     ));
                 }
                 self.replica.send(Input::Reads(batch.from, 0));
@@ -398,7 +399,7 @@ impl RaftTransport for TransportService {
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchReply>, Status> {
         let request = request.into_inner();
         if request.cluster != self.cluster {
-            return Err(Status::invalid_argument("this is another cluster"));
+            return Err(Status::invalid_argument("this replica belongs to another cluster"));
         }
         let internal = |error: Error| Status::data_loss(error.to_string());
         let parts = mend::parts(&self.catalog, &self.segments, &request.key).map_err(internal)?;
@@ -412,23 +413,23 @@ impl TransportService {
         self.greeted.lock()
     }
 
-    fn check_ends(&self, cluster: u64, to: u64) -> Result<(), Status> {
+    fn check_recipient(&self, cluster: u64, to: u64) -> Result<(), Status> {
         if (cluster, to) == (self.cluster, self.me) {
             return Ok(());
         }
-        let (mine, me, to) = (self.cluster, number(self.me), number(to));
-        if (cluster, to) == (mine, me) {
+        let (own_cluster, me, to) = (self.cluster, number(self.me), number(to));
+        if (cluster, to) == (own_cluster, me) {
             return Err(Status::unavailable(format!("replica {me} was replaced")));
         }
         Err(Status::invalid_argument(format!(
-            "this is replica {me} of cluster {mine:x}, not {to} of {cluster:x}"
+            "this is replica {me} of cluster {own_cluster:x}, not replica {to} of cluster {cluster:x}"
         )))
     }
 }
 
-/// Decodes a message of peer `from` and checks all that raft-rs would panic on.
+/// Decodes a message from peer `from`, and rejects anything that would make raft-rs panic.
 pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<Envelope, Status> {
-    let bad = |what: &str| Status::invalid_argument(format!("raft message: {what}"));
+    let bad = |what: &str| Status::invalid_argument(format!("invalid Raft message: {what}"));
     let group = message.group;
     if group >= groups {
         return Err(bad("unknown group"));
@@ -445,7 +446,7 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
             is_of_group.then_some(PageRow { key, value, parts: row.parts })
         };
         let rows: Option<Vec<PageRow>> = page.rows.into_iter().map(row).collect();
-        let rows = rows.ok_or_else(|| bad("a row of another group, or too long"))?;
+        let rows = rows.ok_or_else(|| bad("a snapshot row is too long or belongs to another group"))?;
         return Ok(Envelope::Page(Page {
             group,
             index: page.index,
@@ -456,13 +457,13 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
     }
     let mut decoded = Message::parse_from_bytes(&message.raft).map_err(|e| bad(&e.to_string()))?;
     if decoded.entries.len() != message.entries.len() {
-        return Err(bad("entries and their data differ in number"));
+        return Err(bad("the number of entries differs from the number of payloads"));
     }
     for (entry, data) in decoded.mut_entries().iter_mut().zip(message.entries) {
         entry.data = data;
     }
     if decoded.from != from || decoded.to != to {
-        return Err(bad("sender or receiver differ from the batch's"));
+        return Err(bad("the sender or recipient differs from that of the batch"));
     }
     let known = |kind| {
         [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2].contains(&kind)
@@ -475,7 +476,7 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
         return Err(bad("an entry is too long"));
     }
     if !decoded.entries.iter().all(|entry| known(entry.get_entry_type())) || (is_append && !ordered) {
-        return Err(bad("entries of unknown types or with gaps"));
+        return Err(bad("the entries have an unknown type or are not consecutive"));
     }
     let is_local = matches!(
         decoded.get_msg_type(),
@@ -488,10 +489,10 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
     );
     let is_read = decoded.get_msg_type() == MessageType::MsgReadIndex;
     if is_read && decoded.entries.len() != 1 {
-        return Err(bad("a read index has one entry"));
+        return Err(bad("a read index request must have exactly one entry"));
     }
     if is_local {
-        return Err(bad("this type never travels"));
+        return Err(bad("this message type is for local use only"));
     }
     Ok(Envelope::Raft { group, message: Box::new(decoded) })
 }

@@ -1,63 +1,62 @@
-//! The writer: the one who writes the journal. All that has come since its last sync goes
-//! into the next: the group commit, over all groups and the keeper.
+//! Group commit: combines the pending frames of all Raft groups and background jobs into one journal sync.
 
 use crate::error::Error;
 use crate::group::Mark;
 use crate::journal::{Frame, Journal, Location};
 use std::collections::VecDeque;
 
-/// Bytes of frames in one group commit, about.
+/// The approximate maximum size of one group commit, in bytes.
 const COMMIT_BYTES: usize = 8 << 20;
 
-/// What waits for frames.
+/// Identifies the party to notify when frames become durable.
 #[derive(Debug)]
 pub enum Waiter<T> {
-    /// Marks of the replica, each with how many of the frames are its own.
+    /// The replica's core. Each token is paired with the number of frames that it covers.
     Core(Vec<(Mark, usize)>),
-    /// Somebody else.
+    /// Another writer, such as a maintenance job or a repair.
     Other(T),
 }
 
-/// What became durable.
+/// The writes that one group commit made durable.
 #[derive(Debug)]
 pub struct Durable<T> {
-    /// Marks of the replica, each with the places of its frames.
+    /// The core's write tokens, each with the locations of its frames.
     pub marks: Vec<(Mark, Vec<Location>)>,
-    /// Others, each with theirs.
+    /// The other waiters, each with the locations of its frames.
     pub others: Vec<(T, Vec<Location>)>,
 }
 
-/// Frames that wait, in the order in which they came.
+/// A first-in, first-out queue of frames in front of the journal.
 #[derive(Debug)]
 pub struct Writer<T> {
-    /// The journal.
+    /// The journal that the frames are written to.
     pub journal: Journal,
-    queue: VecDeque<Part<T>>,
+    queue: VecDeque<QueuedWrite<T>>,
 }
 
-type Part<T> = (Vec<Frame>, Waiter<T>);
+type QueuedWrite<T> = (Vec<Frame>, Waiter<T>);
 
 impl<T> Writer<T> {
-    /// A writer of a journal.
+    /// Creates a writer with an empty queue.
     pub fn new(journal: Journal) -> Writer<T> {
         Writer { journal, queue: VecDeque::new() }
     }
 
-    /// Takes frames.
+    /// Queues frames for a later group commit.
     pub fn push(&mut self, frames: Vec<Frame>, waiter: Waiter<T>) {
         self.queue.push_back((frames, waiter));
     }
 
-    /// Whether nothing waits.
+    /// Returns whether the queue is empty.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// Writes what waits, with one sync. [`Error::Full`]: there is room for none of it, and
-    /// all of it goes on waiting.
+    /// Writes queued frames with one sync. Returns [`Error::Full`], and leaves the queue unchanged, if there
+    /// is no space for any of them.
     pub fn commit(&mut self) -> Result<Durable<T>, Error> {
         let mut bytes = 0;
-        let fits = |part: &&Part<T>| {
+        let fits = |part: &&QueuedWrite<T>| {
             let is_first = bytes == 0;
             bytes += bytes_of(part).max(1);
             is_first || bytes <= COMMIT_BYTES
@@ -73,18 +72,18 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Takes what the current segment has room for. Somebody else's frames that find none do
-    /// not hold up the replica's own, which stay in the order in which they came.
-    fn take_what_fits(&mut self) -> Vec<Part<T>> {
+    /// Dequeues the writes that fit in the current segment. The core's writes keep their order, but they may
+    /// overtake other writes that do not fit.
+    fn take_what_fits(&mut self) -> Vec<QueuedWrite<T>> {
         let (mut taken, mut left) = (vec![], VecDeque::new());
-        let (mut bytes, mut is_held_up) = (0, false);
+        let (mut bytes, mut is_blocked) = (0, false);
         for part in self.queue.drain(..) {
-            let with = bytes + bytes_of(&part);
-            if !is_held_up && with <= COMMIT_BYTES && (with == 0 || self.journal.fits(with)) {
-                bytes = with;
+            let total = bytes + bytes_of(&part);
+            if !is_blocked && total <= COMMIT_BYTES && (total == 0 || self.journal.fits(total)) {
+                bytes = total;
                 taken.push(part);
             } else {
-                is_held_up |= matches!(part.1, Waiter::Core(_));
+                is_blocked |= matches!(part.1, Waiter::Core(_));
                 left.push_back(part);
             }
         }
@@ -92,8 +91,8 @@ impl<T> Writer<T> {
         taken
     }
 
-    /// Writes these; if that fails, they wait before all others.
-    fn write(&mut self, mut parts: Vec<Part<T>>) -> Result<Durable<T>, Error> {
+    /// Appends `parts` to the journal. On failure, puts them back at the front of the queue.
+    fn write(&mut self, mut parts: Vec<QueuedWrite<T>>) -> Result<Durable<T>, Error> {
         let frames: Vec<Frame> = parts.iter().flat_map(|(frames, _)| frames).cloned().collect();
         let places = match self.journal.append(&frames) {
             Ok(places) => places,
@@ -123,7 +122,7 @@ impl<T> Writer<T> {
     }
 }
 
-fn bytes_of<T>((frames, _): &Part<T>) -> usize {
+fn bytes_of<T>((frames, _): &QueuedWrite<T>) -> usize {
     frames.iter().map(Frame::bytes).sum()
 }
 
@@ -154,30 +153,30 @@ mod tests {
     }
 
     #[test]
-    fn on_a_full_disk_what_finds_no_room_does_not_hold_up_the_replica() {
+    fn oversized_background_write_does_not_block_the_core_on_a_full_disk() {
         let dir = tempfile::tempdir().unwrap();
         let open = |reserve_bytes| {
             let config = JournalConfig { segment_bytes: SEGMENT, reserve_bytes, in_background: false };
             Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |_| {}).unwrap()
         };
         drop(open(0));
-        // No other segment can be made.
+        // This huge reserve prevents the creation of another segment.
         let mut writer = Writer::new(open(u64::MAX >> 1));
-        writer.push(vec![frame(150_000), frame(150_000)], Waiter::Other("keeper"));
+        writer.push(vec![frame(150_000), frame(150_000)], Waiter::Other("checkpoint"));
         writer.push(vec![frame(1000)], core(1));
-        writer.push(vec![frame(1000)], Waiter::Other("mend"));
+        writer.push(vec![frame(1000)], Waiter::Other("repair"));
         writer.push(vec![frame(150_000), frame(150_000)], core(2));
         writer.push(vec![frame(1000)], core(3));
         let durable = writer.commit().unwrap();
-        assert_eq!(commits(&durable), [1], "the third must not overtake the second");
+        assert_eq!(commits(&durable), [1], "commit 3 must not overtake commit 2");
         let others: Vec<&str> = durable.others.iter().map(|(other, _)| *other).collect();
-        assert_eq!(others, ["mend"]);
+        assert_eq!(others, ["repair"]);
         assert!(matches!(writer.commit(), Err(Error::Full { .. })));
         assert!(!writer.is_idle());
-        // With room again all of it is written, in its order.
+        // Once there is space again, all remaining frames are written in order.
         writer.journal = open(0);
         let durable = writer.commit().unwrap();
         assert_eq!(commits(&durable), [2, 3]);
-        assert!(durable.others.iter().any(|(other, _)| *other == "keeper") && writer.is_idle());
+        assert!(durable.others.iter().any(|(other, _)| *other == "checkpoint") && writer.is_idle());
     }
 }

@@ -1,19 +1,19 @@
-//! The segments in use. Few are open, however many there are: a process may open only so many files.
+//! Tracks the segments in use, and keeps only a few of them open to stay within the file descriptor limit.
 
 use crate::disk::DiskFile;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Files that are kept open for the next read.
+/// The maximum number of segment files that are kept open between reads.
 const OPEN_MAX: usize = 16;
 
-/// Which segments there are, and which are open.
+/// The segments in use, with an LRU cache of open files.
 #[derive(Debug, Default)]
 pub(super) struct Files {
-    /// Their lengths, by number.
+    /// The length of each segment, by segment number.
     lengths: BTreeMap<u64, u64>,
-    /// The one that was used last is behind the others.
+    /// The open files, with the most recently used one last.
     open: Vec<(u64, Arc<dyn DiskFile>)>,
 }
 
@@ -48,7 +48,7 @@ impl Files {
         Some(found.1)
     }
 
-    /// Keeps a file open, unless its segment was given up meanwhile.
+    /// Adds an open file to the cache, unless its segment was recycled in the meantime.
     pub(super) fn keep_open(&mut self, number: u64, file: Arc<dyn DiskFile>) {
         if !self.has(number) || self.find_open(number).is_some() {
             return;
@@ -59,7 +59,7 @@ impl Files {
         self.open.push((number, file));
     }
 
-    /// Closes all that nobody reads at the moment.
+    /// Empties the cache. A file that is being read is closed when that read ends.
     pub(super) fn close_all(&mut self) {
         self.open.clear();
     }
@@ -68,7 +68,7 @@ impl Files {
         self.open.retain(|(open, _)| *open != number);
     }
 
-    /// Forgets a segment; its length.
+    /// Removes a segment from the set and returns its length.
     pub(super) fn remove(&mut self, number: u64) -> Option<u64> {
         self.close(number);
         self.lengths.remove(&number)

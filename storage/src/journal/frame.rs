@@ -1,52 +1,54 @@
-//! The bytes of the journal: segment headers, batches and frames.
+//! The on-disk format of the journal: segment headers, batches and frames.
 //!
 //! ```text
 //! segment   block of 4 KiB: "HDLJ" | version u32 | number u64 | crc32c u32; then batches
-//! batch     at a block of its own: "HDLB" | crc32c u32 | segment u64 | first lsn u64
+//! batch     starts on a new block: "HDLB" | crc32c u32 | segment u64 | first lsn u64
 //!           | synced lsn u64 | frames' bytes u32 | frames u32; then frames; zeros up to the block's end
 //! frame     "HDLF" | head's crc32c u32 | data's crc32c u32 | data bytes u32 | kind u8 | 0 x3 | group u32
 //!           | lsn u64 | term u64 | index u64; then data
 //! ```
-//! A checksum of a head covers what follows it there. The segment's number is its
-//! generation: a recycled file gets a new one, so what is left of its former life is no batch.
+//! A header's checksum covers the rest of that header. Each batch stores its segment's number, and a recycled
+//! file gets a new number, so batches left over from the file's previous use are ignored. The log sequence
+//! number (LSN) numbers the frames of the journal consecutively.
 
 use crate::error::Error;
 use bytes::Bytes;
 use std::path::Path;
 
-/// Batches begin at multiples of it: a torn write never touches what was synced before.
+/// Batches start at multiples of this size, so a torn write never damages an earlier, synced batch.
 pub const BLOCK: usize = 4 << 10;
-/// Bytes of a frame before its data.
+/// The size of a frame header, in bytes.
 pub const FRAME_BYTES: usize = 48;
-/// Bytes of a batch before its frames.
+/// The size of a batch header, in bytes.
 pub const BATCH_BYTES: usize = 40;
-/// Largest data of a frame; a longer one is garbage.
+/// The maximum size of a frame's data, in bytes. A header with a larger size is invalid.
 pub const DATA_BYTES_MAX: usize = 16 << 20;
-/// No journal gets so far; a number beyond it is garbage, and nothing that is added overflows.
+/// The highest valid log sequence number. No real journal reaches it, and additions to it cannot overflow.
 const LSN_MAX: u64 = u64::MAX >> 1;
 const VERSION: u32 = 2;
 const SEGMENT_MAGIC: u32 = u32::from_le_bytes(*b"HDLJ");
 const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"HDLB");
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"HDLF");
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
     /// A Raft entry.
     Entry,
-    /// Another type of Raft entry: a membership change.
+    /// A Raft entry that changes the group's membership.
     ConfChange,
-    /// Term, vote (in `index`) and commit (8 bytes of data).
+    /// A Raft hard state: the term, the vote (in `index`) and the commit index (8 bytes of data).
     HardState,
-    /// The first of every segment: how the one before ends, where a scan must begin, all hard states.
+    /// The first frame of every segment. It records where the previous segment ends, where recovery must
+    /// start, and the hard states of all groups.
     Opening,
-    /// Bytes that were moved here, or fetched from a peer; rows point at them.
+    /// Data that was moved by compaction or fetched from a peer. Catalog rows point at it.
     Bulk,
-    /// Rows of a group's checkpoint.
+    /// Some of the catalog rows in a group's checkpoint.
     Rows,
-    /// The end of a group's checkpoint, which makes its rows count: the state at (term, index).
+    /// Completes a group's checkpoint. The preceding `Rows` frames are the state at `term` and `index`.
     Checkpoint,
-    /// From now on a scan begins at the segment of this number (in `index`).
+    /// Records that recovery can start at the segment whose number is in `index`.
     ScanFrom,
 }
 
@@ -67,40 +69,40 @@ impl FrameKind {
     }
 }
 
-/// A frame to be written, or read back at open.
+/// One record in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What it is.
+    /// The frame's type.
     pub kind: FrameKind,
     /// The Raft group.
     pub group: u32,
-    /// Raft term.
+    /// The Raft term.
     pub term: u64,
-    /// Raft index, or the vote.
+    /// The Raft index. Hard states store the vote here, and `ScanFrom` frames a segment number.
     pub index: u64,
-    /// The entry's data.
+    /// The frame's payload.
     pub data: Bytes,
 }
 
 impl Frame {
-    /// A hard state.
+    /// Creates the frame that stores a group's hard state.
     pub fn of_hard_state(group: u32, (term, vote, commit): (u64, u64, u64)) -> Frame {
         let data = Bytes::copy_from_slice(&commit.to_le_bytes());
         Frame { kind: FrameKind::HardState, group, term, index: vote, data }
     }
 
-    /// Term, vote and commit of a hard state.
+    /// Returns the term, vote and commit index of a hard state frame.
     pub fn hard_state(&self) -> (u64, u64, u64) {
         let commit = self.data.first_chunk::<8>().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         (self.term, self.index, commit)
     }
 
-    /// Bytes it takes in the journal.
+    /// Returns the frame's size in the journal, including its header.
     pub fn bytes(&self) -> usize {
         FRAME_BYTES + self.data.len()
     }
 
-    /// What stands before its data.
+    /// Encodes the frame's header.
     pub fn head(&self, lsn: u64) -> [u8; FRAME_BYTES] {
         let mut head = [0; FRAME_BYTES];
         head[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
@@ -116,8 +118,8 @@ impl Frame {
         head
     }
 
-    /// The frame at the beginning of `bytes`, its lsn, and whether its data is whole;
-    /// `None` if there is no valid head.
+    /// Decodes the frame at the start of `bytes`. Returns the frame, its log sequence number, and whether its
+    /// data matches the checksum. Returns `None` if the header is invalid or the data is truncated.
     pub fn decode(bytes: &Bytes) -> Option<(Frame, u64, bool)> {
         let head = FrameHead::decode(bytes)?;
         let len = head.bytes as usize;
@@ -129,27 +131,27 @@ impl Frame {
     }
 }
 
-/// What stands before a frame's data.
+/// The header that precedes a frame's data.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameHead {
-    /// What the frame is.
+    /// The frame's type.
     pub kind: FrameKind,
     /// The Raft group.
     pub group: u32,
-    /// The frame's number in the journal.
+    /// The frame's log sequence number.
     pub lsn: u64,
-    /// Raft term.
+    /// The Raft term.
     pub term: u64,
-    /// Raft index, or the vote.
+    /// The Raft index, or the vote in a hard state.
     pub index: u64,
-    /// Bytes of data.
+    /// The length of the frame's data, in bytes.
     pub bytes: u32,
-    /// Their CRC32C.
+    /// The CRC32C of the frame's data.
     pub data_crc: u32,
 }
 
 impl FrameHead {
-    /// The head at the beginning of `bytes`, if there is a valid one.
+    /// Decodes the frame header at the start of `bytes`, or returns `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<FrameHead> {
         let head = bytes.get(..FRAME_BYTES)?;
         if u32_at(head, 0) != FRAME_MAGIC || u32_at(head, 4) != crc32c::crc32c(&head[8..]) {
@@ -171,23 +173,23 @@ impl FrameHead {
     }
 }
 
-/// The head of a batch.
+/// The header of a batch, which is a sequence of frames that were written together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHead {
-    /// The segment it was written to.
+    /// The number of the segment that the batch was written to.
     pub segment: u64,
-    /// Its first frame's number.
+    /// The log sequence number of the batch's first frame.
     pub first_lsn: u64,
-    /// All frames up to this one were durable when it was written.
+    /// All frames up to this log sequence number were durable when the batch was written.
     pub synced_lsn: u64,
-    /// Bytes of its frames.
+    /// The total size of the batch's frames, in bytes.
     pub bytes: u32,
-    /// How many.
+    /// The number of frames in the batch.
     pub frames: u32,
 }
 
 impl BatchHead {
-    /// As bytes.
+    /// Encodes the batch header.
     pub fn encode(&self) -> [u8; BATCH_BYTES] {
         let mut head = [0; BATCH_BYTES];
         head[0..4].copy_from_slice(&BATCH_MAGIC.to_le_bytes());
@@ -201,10 +203,10 @@ impl BatchHead {
         head
     }
 
-    /// The batch at the beginning of `bytes`, if it was written to this segment.
+    /// Decodes the batch header at the start of `bytes`, if it is valid and was written to `segment`.
     pub fn decode(bytes: &[u8], segment: u64) -> Option<BatchHead> {
         let head = bytes.get(..BATCH_BYTES)?;
-        let is_one = u32_at(head, 0) == BATCH_MAGIC && u32_at(head, 4) == crc32c::crc32c(&head[8..]);
+        let is_intact = u32_at(head, 0) == BATCH_MAGIC && u32_at(head, 4) == crc32c::crc32c(&head[8..]);
         let batch = BatchHead {
             segment: u64_at(head, 8),
             first_lsn: u64_at(head, 16),
@@ -213,16 +215,16 @@ impl BatchHead {
             frames: u32_at(head, 36),
         };
         let is_sane = batch.first_lsn.max(batch.synced_lsn) <= LSN_MAX;
-        (is_one && is_sane && batch.segment == segment).then_some(batch)
+        (is_intact && is_sane && batch.segment == segment).then_some(batch)
     }
 
-    /// Where the next batch begins, if this one begins at `at`.
+    /// Returns the offset of the next batch, given that this batch starts at offset `at`.
     pub fn end(&self, at: usize) -> usize {
         (at + BATCH_BYTES + self.bytes as usize).next_multiple_of(BLOCK)
     }
 }
 
-/// The first block of a segment.
+/// Encodes the header block of segment `number`.
 pub fn segment_header(number: u64) -> [u8; BLOCK] {
     let mut header = [0; BLOCK];
     header[0..4].copy_from_slice(&SEGMENT_MAGIC.to_le_bytes());
@@ -233,7 +235,8 @@ pub fn segment_header(number: u64) -> [u8; BLOCK] {
     header
 }
 
-/// The number in a segment's header; `None` if it has none. Another version is an error.
+/// Returns the segment number in `header`, or `None` if the header is invalid. Fails if the segment has an
+/// unsupported format version.
 pub fn segment_number(header: &[u8], path: &Path) -> Result<Option<u64>, Error> {
     if header.len() < 20 || u32_at(header, 0) != SEGMENT_MAGIC {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Opening a journal: which segments there are, and what of them is true.
+//! Opens a journal: lists its segments, validates their batches, and finds the end of the valid data.
 
 use super::files::lock;
 use super::frame::{BLOCK, BatchHead, Frame, FrameKind};
@@ -14,20 +14,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A frame that was found.
+/// A frame that was read while opening the journal.
 #[derive(Debug)]
 pub struct Scanned {
-    /// It.
+    /// The frame. Its data is empty unless `is_read` is set.
     pub frame: Frame,
-    /// Where its data lies.
+    /// The location of the frame's data.
     pub at: Location,
-    /// Whether the data is what was written, as far as it was read.
+    /// Whether the data matches its checksum. This is also true if the data was not read.
     pub is_whole: bool,
-    /// Whether the data was read: that of a long entry is not.
+    /// Whether the data was read. The scan skips the data of long entries in closed segments.
     pub is_read: bool,
 }
 
-/// Where the true part of a segment ends, and whether it was cut there.
+/// The end of the valid data in the newest segment.
 struct End {
     at: usize,
     next_lsn: u64,
@@ -57,7 +57,7 @@ pub(super) fn open(
         room: Arc::default(),
         space: Arc::new(Space::new(config.reserve_bytes)),
     };
-    // From the newest back: those that were made ready and never written come first.
+    // Find the newest segment that has an opening frame, skipping those that were prepared but never written.
     let mut rest = numbers;
     let mut last = None;
     while let Some(number) = rest.pop() {
@@ -66,14 +66,15 @@ pub(super) fn open(
             last = Some((window, opening));
             break;
         }
-        let says_synced = |head: &BatchHead| head.synced_lsn + 1 >= head.first_lsn;
+        let follows_sync = |head: &BatchHead| head.synced_lsn + 1 >= head.first_lsn;
         if window.find(BLOCK, |_| true)?.is_none() {
             segments.pool.lock().push(segment_name(number));
             segments.bytes.fetch_add(window.len as u64, Ordering::AcqRel);
-        } else if window.find(2 * BLOCK, says_synced)?.is_some() {
+        } else if window.find(2 * BLOCK, follows_sync)?.is_some() {
             return Err(corrupt(&*disk, number, BLOCK, "the segment's first frame is damaged".into()));
         } else {
-            // Begun, and never synced. What is left in it would be taken for its next life's.
+            // The segment's first write was never synced. Remove the file, because its stale batches would
+            // look valid when this segment number is used again.
             disk.remove(&segment_name(number))?;
         }
     }
@@ -83,13 +84,13 @@ pub(super) fn open(
     let begin = scan_from(&mut newest, opening.scan_from)?.min(newest.number);
     segments.set_scan_from(begin);
     let newest_number = newest.number;
-    // Each says where the one before ends, and has all hard states: none is taken if damaged.
+    // Opening frames hold the end of the previous segment and all hard states, so a damaged one is fatal.
     let mut to_scan: Vec<(u64, usize)> = vec![];
     let damaged = |number| corrupt(&*disk, number, BLOCK, "the segment's first frame is damaged".into());
     for number in rest {
         if number < begin {
             let file = disk.open(&segment_name(number))?;
-            let bytes = file.len().at("look at", &disk.path(&segment_name(number)))?;
+            let bytes = file.len().at("inspect", &disk.path(&segment_name(number)))?;
             segments.bytes.fetch_add(bytes, Ordering::AcqRel);
             lock(&segments.files).insert(number, bytes, None);
         } else {
@@ -121,8 +122,8 @@ pub(super) fn open(
     let mut next_lsn = 0;
     for pair in to_scan.windows(2) {
         let ((number, _), (_, limit)) = (pair[0], pair[1]);
-        let (behind, bytes) = scan_closed(&*disk, number, limit, next_lsn, &mut take)?;
-        next_lsn = behind;
+        let (following_lsn, bytes) = scan_closed(&*disk, number, limit, next_lsn, &mut take)?;
+        next_lsn = following_lsn;
         lock(&segments.files).insert(number, bytes, None);
         segments.bytes.fetch_add(bytes, Ordering::AcqRel);
     }
@@ -130,8 +131,8 @@ pub(super) fn open(
     let bytes = newest.len as u64;
     lock(&segments.files).insert(newest_number, bytes, Some(newest.file.clone()));
     segments.bytes.fetch_add(bytes, Ordering::AcqRel);
-    // A kill can have come between the last write and its sync: what was read from
-    // the page cache counts as durable only now.
+    // The process may have been killed between its last write and the sync. Frames that were read from the
+    // page cache are durable only after this sync.
     newest.file.sync().at("sync", &disk.path(&segment_name(newest.number)))?;
     for (group, hard_state) in &hard_states {
         let frame = Frame::of_hard_state(*group, *hard_state);
@@ -152,23 +153,22 @@ pub(super) fn open(
         synced_lsn: end.next_lsn - 1,
         marked_lsn: end.marked_lsn,
         hard_states,
-        is_refused: false,
+        next_failed: false,
         is_dirty: false,
         measured_in: 0,
     })
 }
 
-/// A journal without a batch: a new one, or one whose first was never durable.
+/// Creates an empty journal. This also happens if the first batch of a journal never became durable.
 fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
-    // Segments count from one again, and one that was made ready of an earlier one may hold batches
-    // that name just these numbers.
+    // Segment numbers restart at 1, and a recycled file may contain stale batches with those same numbers.
     for name in segments.pool.lock().drain(..) {
         segments.disk.remove(&name)?;
     }
     segments.bytes.store(0, Ordering::Release);
     let file = segments.prepare(1)?;
     segments.current.store(1, Ordering::Release);
-    let capacity = file.len().at("look at", &segments.disk.path(&segment_name(1)))?;
+    let capacity = file.len().at("inspect", &segments.disk.path(&segment_name(1)))?;
     lock(&segments.files).insert(1, capacity, Some(file.clone()));
     let mut journal = Journal {
         segments,
@@ -184,7 +184,7 @@ fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
         synced_lsn: 0,
         marked_lsn: 0,
         hard_states: BTreeMap::new(),
-        is_refused: false,
+        next_failed: false,
         is_dirty: false,
         measured_in: 0,
     };
@@ -196,7 +196,8 @@ pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String)
     Error::Corrupt { path: disk.path(&segment_name(number)), offset: offset as u64, what }
 }
 
-/// Where the scan must begin: what the segment's first frame says, or a later one in it.
+/// Returns the segment at which recovery starts: the highest of `first`, which comes from the opening frame,
+/// and the values of all `ScanFrom` frames in the newest segment.
 fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
     let (mut at, mut found) = (BLOCK, first);
     while let Some(head) = newest.head(at)?.filter(|head| head.end(at) <= newest.len)
@@ -209,8 +210,8 @@ fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
     Ok(found)
 }
 
-/// Gives the frames of a segment up to `limit`, where the next one says that it ends; the lsn behind them, and the
-/// file's length. Long entries are not read.
+/// Passes the frames of a closed segment to `take`, up to the end offset `limit` that the next segment
+/// records. Returns the next log sequence number and the file's length. Skips the data of long entries.
 fn scan_closed(
     disk: &dyn Disk,
     number: u64,
@@ -240,7 +241,7 @@ fn scan_closed(
     Ok((next_lsn, window.len as u64))
 }
 
-/// Gives the frames of the newest segment, up to its true end.
+/// Passes the frames of the newest segment to `take`, and returns where its valid data ends.
 fn scan_newest(
     disk: &dyn Disk,
     newest: &mut Window,
@@ -272,11 +273,13 @@ fn scan_newest(
             continue;
         }
         if let Some(later) = batch_that_saw_synced(newest, at, end.next_lsn)? {
-            let what =
-                format!("batch {} was synced, as the one at {later} says, and is damaged", end.next_lsn);
+            let what = format!(
+                "batch {} is damaged, although the batch at byte {later} shows that it was synced",
+                end.next_lsn
+            );
             return Err(corrupt(disk, number, at, what));
         }
-        // Something is left behind the end that a later batch must not join up with.
+        // If stale batches follow, close the segment, so that new batches cannot make them look valid.
         end.is_torn = head.is_some() || newest.find(at + BLOCK, |_| true)?.is_some();
         break;
     }
@@ -286,14 +289,14 @@ fn scan_newest(
     Ok(end)
 }
 
-/// Whether every frame is whole; one with damaged data counts as whole only if a later batch
-/// proves that the batch was synced, and is then handed on as damaged.
+/// Returns whether a batch belongs to the journal rather than to a torn tail. A batch with damaged frame data
+/// belongs to the journal only if a later batch proves that it was synced.
 fn is_sound(frames: &[Scanned], head: &BatchHead, newest: &mut Window, at: usize) -> Result<bool, Error> {
     Ok(frames.iter().all(|frame| frame.is_whole)
         || batch_that_saw_synced(newest, at, head.first_lsn + u64::from(head.frames) - 1)?.is_some())
 }
 
-/// A batch behind `from` that was written after `lsn` had been synced.
+/// Returns the offset of a batch after offset `from` that was written after `lsn` had been synced.
 fn batch_that_saw_synced(newest: &mut Window, from: usize, lsn: u64) -> Result<Option<usize>, Error> {
     Ok(newest.find(from + BLOCK, |head| head.synced_lsn >= lsn)?.map(|(at, _)| at))
 }

@@ -69,7 +69,7 @@ impl Segments {
                 return Ok(());
             }
             let file = self.with_descriptors(|| self.disk.open(name))?;
-            let bytes = file.len().at("look at", &self.disk.path(name))?;
+            let bytes = file.len().at("inspect", &self.disk.path(name))?;
             self.disk.remove(name)?;
             self.bytes.fetch_sub(bytes, Ordering::AcqRel);
             pool.pop();
@@ -115,7 +115,7 @@ impl Journal {
         // An eighth is left for the segment's header and first frame.
         let fits = (bytes + BLOCK) as u64 <= length - length / 8;
         let regular = self.segments.prepare(self.number + 1);
-        self.is_refused = matches!(regular, Err(Error::Full { .. }));
+        self.next_failed = matches!(regular, Err(Error::Full { .. }));
         let file = match regular {
             Err(Error::Full { .. }) if fits => self.segments.prepare_sized(self.number + 1, length, floor),
             prepared => prepared,

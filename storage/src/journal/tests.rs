@@ -1,4 +1,4 @@
-//! Torn tails are cut, corruption is refused.
+//! Tests that the journal discards torn tails, detects corruption and recycles segments safely.
 
 use super::*;
 use crate::disk::Directory;
@@ -38,7 +38,7 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[test]
-fn what_was_appended_is_there_after_reopening_over_many_segments() {
+fn reopening_finds_all_frames_across_segments() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let frames: Vec<Frame> = (1..400).map(|i| entry(i, vec![i as u8; i as usize * 17])).collect();
@@ -60,37 +60,37 @@ fn tries_the_next_segment_again_after_a_failed_background_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let full = Error::Full { path: dir.path().into(), needed: SEGMENT };
-    (journal.next, journal.is_refused) = (Next::Coming(std::thread::spawn(|| Err(full))), true);
+    (journal.next, journal.next_failed) = (Next::Preparing(std::thread::spawn(|| Err(full))), true);
     journal.segments().close_early(1);
     journal.mark().unwrap();
     assert_eq!(journal.segments().current(), 2);
-    assert!(!journal.is_refused);
+    assert!(!journal.next_failed);
 }
 
 #[test]
-fn few_segments_are_open_however_many_there_are() {
+fn limits_the_number_of_open_segments() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let frames: Vec<Frame> = (1..=100).map(|i| entry(i, vec![i as u8; 200 << 10])).collect();
     let places: Vec<Location> = frames.chunks(1).flat_map(|frame| journal.append(frame).unwrap()).collect();
-    let are_few = || {
+    let assert_few_open = || {
         let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let open = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
         let count = open.filter(|path| path.starts_with(dir.path())).count();
         assert!(count < 24, "{count} descriptors");
     };
-    are_few();
+    assert_few_open();
     for journal in [journal, reopen(dir.path()).unwrap().1] {
         assert!(journal.segments().numbers().len() >= 100);
         for (frame, at) in frames.iter().zip(&places) {
             assert_eq!(journal.segments().read(*at).unwrap(), frame.data);
         }
-        are_few();
+        assert_few_open();
     }
 }
 
 #[test]
-fn recycled_segments_show_nothing_of_their_former_life() {
+fn recycled_segments_expose_no_stale_frames() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let mut written = 0;
@@ -110,7 +110,7 @@ fn recycled_segments_show_nothing_of_their_former_life() {
     assert!(files <= POOL_MAX + 3, "{files} files");
     drop(journal);
     let (found, mut journal) = reopen(dir.path()).unwrap();
-    assert!(found.windows(2).all(|pair| pair[1].index == pair[0].index + 1), "in order, none twice");
+    assert!(found.windows(2).all(|pair| pair[1].index == pair[0].index + 1), "entries must be consecutive");
     assert_eq!(found.last().unwrap().index, written);
     journal.append(&[entry(written + 1, vec![1])]).unwrap();
     drop(journal);
@@ -118,12 +118,12 @@ fn recycled_segments_show_nothing_of_their_former_life() {
 }
 
 #[test]
-fn a_journal_that_begins_anew_has_nothing_of_a_former_life() {
+fn new_journal_ignores_frames_in_leftover_files() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     (1..10).for_each(|i| drop(journal.append(&[entry(i, vec![7; 5000])]).unwrap()));
     drop(journal);
-    // All that is left is a segment that was made ready of the first one.
+    // Leave only a file that looks like a recycled copy of segment 1.
     std::fs::rename(first_segment(dir.path()), dir.path().join(segment_name(9))).unwrap();
     for written in 0..3 {
         let (found, mut journal) = reopen(dir.path()).unwrap();
@@ -133,7 +133,7 @@ fn a_journal_that_begins_anew_has_nothing_of_a_former_life() {
 }
 
 #[test]
-fn the_bytes_of_all_files_are_counted_as_they_are() {
+fn total_bytes_matches_the_file_sizes() {
     let dir = tempfile::tempdir().unwrap();
     let config = JournalConfig { reserve_bytes: 0, in_background: false, ..JournalConfig::default() };
     let open = || Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |_| {}).unwrap();
@@ -146,7 +146,7 @@ fn the_bytes_of_all_files_are_counted_as_they_are() {
         journal.append(&[entry(i, vec![i as u8; 6 << 20])]).unwrap();
     }
     assert_eq!(journal.segments().total_bytes(), on_disk());
-    assert_eq!(on_disk(), 3 * FIRST_SEGMENT_BYTES, "the second is twice as long as the first");
+    assert_eq!(on_disk(), 3 * FIRST_SEGMENT_BYTES, "the second segment is twice as long as the first");
     drop(journal);
     let journal = open();
     assert_eq!(journal.segments().total_bytes(), on_disk());
@@ -162,7 +162,7 @@ fn a_damaged_batch_that_was_synced_is_corruption() {
     let places: Vec<Location> =
         (1..10).flat_map(|i| journal.append(&[entry(i, vec![i as u8; 300])]).unwrap()).collect();
     drop(journal);
-    // The head of a frame: it can't be said what was in it.
+    // Damage a frame header, so that the frame's contents cannot be identified.
     flip(&first_segment(dir.path()), u64::from(places[3].offset) - 20);
     let error = reopen(dir.path()).unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
@@ -177,14 +177,14 @@ fn a_damaged_first_frame_is_corruption_in_the_oldest_segment_too() {
         journal.append(&[entry(i, vec![i as u8; 20_000])]).unwrap();
     }
     drop(journal);
-    // Its data: hard states are in it.
+    // Damage the opening frame's data, which holds the hard states.
     flip(&first_segment(dir.path()), (BLOCK + BATCH_BYTES + FRAME_BYTES + 1) as u64);
     let error = reopen(dir.path()).unwrap_err();
     assert!(error.to_string().contains("first frame is damaged"), "{error}");
 }
 
 #[test]
-fn a_frame_with_damaged_data_is_handed_on_as_damaged_if_it_was_synced() {
+fn reports_synced_frame_with_damaged_data() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let places: Vec<Location> =
@@ -218,22 +218,22 @@ fn the_last_batch_of_an_idle_journal_is_marked_as_synced() {
         drop(journal);
         flip(&first_segment(dir.path()), u64::from(place.offset) - 20);
         let opened = reopen(dir.path());
-        assert_eq!(opened.is_err(), is_marked, "only the mark can tell it from a torn tail");
+        assert_eq!(opened.is_err(), is_marked, "only the marker distinguishes corruption from a torn tail");
     }
 }
 
 #[test]
-fn another_version_is_refused_by_its_number() {
+fn rejects_unknown_format_version() {
     let dir = tempfile::tempdir().unwrap();
     drop(reopen(dir.path()).unwrap());
     let file = OpenOptions::new().write(true).open(first_segment(dir.path())).unwrap();
     file.write_all_at(&9u32.to_le_bytes(), 4).unwrap();
     let error = reopen(dir.path()).unwrap_err().to_string();
-    assert!(error.contains("version 9") && error.contains("reads 2"), "{error}");
+    assert!(error.contains("version 9") && error.contains("reads version 2"), "{error}");
 }
 
 #[test]
-fn a_torn_tail_stays_cut_though_later_batches_would_join_up() {
+fn torn_tail_stays_discarded_after_new_appends() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let places: Vec<Location> =
@@ -241,8 +241,8 @@ fn a_torn_tail_stays_cut_though_later_batches_would_join_up() {
     drop(journal);
     flip(&first_segment(dir.path()), u64::from(places[2].offset) + 8000);
     let (found, mut journal) = reopen(dir.path()).unwrap();
-    assert_eq!(found.len(), 2, "the last one was torn");
-    // Another entry takes its place; what was cut must not come back behind it.
+    assert_eq!(found.len(), 2, "the last entry was torn");
+    // Replace the torn entry. The discarded batch must not reappear, even if its bytes become valid again.
     journal.append(&[entry(3, vec![9; 10])]).unwrap();
     journal.append(&[entry(4, vec![9; 10])]).unwrap();
     drop(journal);
@@ -255,7 +255,7 @@ fn a_torn_tail_stays_cut_though_later_batches_would_join_up() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     #[test]
-    fn a_cut_anywhere_keeps_the_frames_before_it(
+    fn truncation_at_any_block_keeps_earlier_frames(
         cut in 0usize..80_000,
         junk in proptest::collection::vec(any::<u8>(), 0..5000),
     ) {
@@ -268,7 +268,7 @@ proptest! {
             ends.push(journal.end as usize);
         }
         drop(journal);
-        // From some block on nothing reached the disk but junk.
+        // Simulate a crash in which only garbage reached the disk from some block onward.
         let cut = (2 * BLOCK + cut).next_multiple_of(BLOCK).min(SEGMENT as usize);
         let path = first_segment(dir.path());
         let mut bytes = std::fs::read(&path).unwrap();
@@ -279,7 +279,7 @@ proptest! {
         let whole = ends.iter().filter(|end| **end <= cut).count();
         let (found, mut journal) = reopen(dir.path()).unwrap();
         prop_assert_eq!(&found, &frames[..whole]);
-        // It goes on from there.
+        // The journal accepts new frames after the truncation point.
         let next = entry(whole as u64 + 1, vec![7; 10]);
         journal.append(std::slice::from_ref(&next)).unwrap();
         drop(journal);
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_a_scan_panic(bytes in proptest::collection::vec(any::<u8>(), 0..20_000)) {
+    fn arbitrary_bytes_do_not_panic_the_scan(bytes in proptest::collection::vec(any::<u8>(), 0..20_000)) {
         let dir = tempfile::tempdir().unwrap();
         drop(reopen(dir.path()).unwrap());
         let path = first_segment(dir.path());
@@ -300,14 +300,14 @@ proptest! {
     }
 }
 
-/// A disk whose file system writes elsewhere what overwrites a file.
+/// A copy-on-write disk. The second field is the free space that it reports.
 #[derive(Debug)]
-struct Copying(Directory, Arc<AtomicU64>);
+struct CopyOnWriteDisk(Directory, Arc<AtomicU64>);
 
 #[derive(Debug)]
-struct CopyingFile(Arc<dyn DiskFile>);
+struct CopyOnWriteFile(Arc<dyn DiskFile>);
 
-impl Disk for Copying {
+impl Disk for CopyOnWriteDisk {
     fn path(&self, name: &str) -> std::path::PathBuf {
         self.0.path(name)
     }
@@ -318,7 +318,7 @@ impl Disk for Copying {
         self.0.create(name, bytes)
     }
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error> {
-        Ok(Arc::new(CopyingFile(self.0.open(name)?)))
+        Ok(Arc::new(CopyOnWriteFile(self.0.open(name)?)))
     }
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
         self.0.rename(from, to)
@@ -331,7 +331,7 @@ impl Disk for Copying {
     }
 }
 
-impl DiskFile for CopyingFile {
+impl DiskFile for CopyOnWriteFile {
     fn len(&self) -> std::io::Result<u64> {
         self.0.len()
     }
@@ -350,15 +350,15 @@ impl DiskFile for CopyingFile {
 }
 
 #[test]
-fn where_a_file_keeps_no_room_an_append_is_refused_before_it_is_begun() {
+fn copy_on_write_disk_rejects_append_before_writing() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(1 << 30));
-    let disk = Arc::new(Copying(Directory::open(dir.path()).unwrap(), free.clone()));
+    let disk = Arc::new(CopyOnWriteDisk(Directory::open(dir.path()).unwrap(), free.clone()));
     let config = JournalConfig { segment_bytes: SEGMENT, reserve_bytes: 0, in_background: false };
     let mut journal = Journal::open(disk, config, |_| {}).unwrap();
     journal.append(&[entry(1, vec![1; 100])]).unwrap();
     assert!(!journal.is_full());
-    // Others have filled the disk, but for what deletions need.
+    // Other programs fill the disk, leaving only enough space for deletions.
     free.store(SPARE_BYTES * 2, Ordering::Relaxed);
     assert!(journal.is_full());
     journal.append(&[entry(2, vec![2; 100])]).unwrap();

@@ -1,4 +1,4 @@
-//! Reading a segment at open through a window: however long segments are, little of them is in memory.
+//! Reads a segment during recovery through a sliding window, which bounds memory use.
 
 use super::frame::{BATCH_BYTES, BLOCK, BatchHead, FRAME_BYTES, Frame, FrameHead, FrameKind, segment_number};
 use super::scan::{Scanned, corrupt};
@@ -9,21 +9,21 @@ use bytes::Bytes;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Bytes that are read at a time. Shorter data is read anyway, with the heads around it.
+/// The minimum size of a read, in bytes. Frame data shorter than this is always read along with its header.
 const WINDOW: usize = 64 << 10;
-/// Where one read follows the last, each is twice as long, up to this.
+/// The maximum size of the window, in bytes. The window doubles with each sequential read.
 const WINDOW_MAX: usize = 1 << 20;
 
-/// Which frames' data is read.
+/// Selects the frames whose data is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Data {
-    /// All.
+    /// Read the data of every frame.
     All,
-    /// That of frames which mean something at open: a long entry is read when somebody needs it.
+    /// Skip the data of long entry and bulk frames, which is read later if it is needed.
     Short,
 }
 
-/// A part of a segment in memory, which moves on with what is asked for.
+/// A buffered reader that holds one range of a segment in memory.
 pub(super) struct Window {
     pub number: u64,
     pub file: Arc<dyn DiskFile>,
@@ -38,9 +38,9 @@ impl Window {
         let name = segment_name(number);
         let path = disk.path(&name);
         let file = disk.open(&name)?;
-        let len = file.len().at("look at", &path)?;
+        let len = file.len().at("inspect", &path)?;
         if len > u64::from(u32::MAX) {
-            return Err(corrupt(disk, number, 0, format!("the segment has {len} bytes")));
+            return Err(corrupt(disk, number, 0, format!("the segment is too long ({len} bytes)")));
         }
         let mut window = Window { number, file, len: len as usize, path, from: 0, bytes: Bytes::new() };
         let first = window.get(0, BLOCK.min(window.len))?.unwrap_or_default();
@@ -48,12 +48,12 @@ impl Window {
         Ok(window)
     }
 
-    /// So many bytes from `at` on; `None` if the file ends before them.
+    /// Returns `bytes` bytes starting at offset `at`, or `None` if the file is too short.
     fn get(&mut self, at: usize, bytes: usize) -> Result<Option<Bytes>, Error> {
         let Some(end) = at.checked_add(bytes).filter(|end| *end <= self.len) else { return Ok(None) };
-        let behind = self.from + self.bytes.len();
-        if at < self.from || end > behind {
-            let follows = at <= behind && behind - at < BLOCK;
+        let window_end = self.from + self.bytes.len();
+        if at < self.from || end > window_end {
+            let follows = at <= window_end && window_end - at < BLOCK;
             let next = if follows { (2 * self.bytes.len()).clamp(WINDOW, WINDOW_MAX) } else { WINDOW };
             let mut window = vec![0; bytes.max(next).min(self.len - at)];
             self.file.read(&mut window, at as u64).at("read", &self.path)?;
@@ -62,12 +62,12 @@ impl Window {
         Ok(Some(self.bytes.slice(at - self.from..end - self.from)))
     }
 
-    /// The head of the batch at `at`, if that is one of this segment.
+    /// Returns the batch header at offset `at`, if it is valid and belongs to this segment.
     pub fn head(&mut self, at: usize) -> Result<Option<BatchHead>, Error> {
         Ok(self.get(at, BATCH_BYTES)?.and_then(|bytes| BatchHead::decode(&bytes, self.number)))
     }
 
-    /// The first head of this segment from block `at` on that is wanted, and where it is.
+    /// Returns the offset and header of the first batch at or after offset `at` that satisfies `wanted`.
     pub fn find(
         &mut self,
         at: usize,
@@ -81,7 +81,7 @@ impl Window {
         Ok(None)
     }
 
-    /// The frames of the batch at `at`; `None` if it is damaged.
+    /// Returns the frames of the batch at offset `at`, or `None` if the batch is damaged.
     pub fn frames(&mut self, head: &BatchHead, at: usize, data: Data) -> Result<Option<Vec<Scanned>>, Error> {
         let mut frames = vec![];
         let mut from = at + BATCH_BYTES;
@@ -102,7 +102,7 @@ impl Window {
             return Ok(None);
         };
         let bytes = head.bytes as usize;
-        let place = Location {
+        let location = Location {
             segment: self.number,
             offset: (at + FRAME_BYTES) as u32,
             bytes: head.bytes,
@@ -114,10 +114,10 @@ impl Window {
         let Some(data) = data else { return Ok(None) };
         let is_whole = !is_read || crc32c::crc32c(&data) == head.data_crc;
         let frame = Frame { kind: head.kind, group: head.group, term: head.term, index: head.index, data };
-        Ok(Some((Scanned { frame, at: place, is_whole, is_read }, head.lsn)))
+        Ok(Some((Scanned { frame, at: location, is_whole, is_read }, head.lsn)))
     }
 
-    /// What the segment's first frame says.
+    /// Returns the contents of the segment's opening frame, or `None` if it is missing or damaged.
     pub fn opening(&mut self) -> Result<Option<Opening>, Error> {
         if self.head(BLOCK)?.is_none() {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Reclaiming space, with one replica on a small disk and a clock that the test advances.
+//! Tests space reclamation with one replica, a small disk and a simulated clock.
 
 use crate::command::{Command, Proposal};
 use crate::core::{Core, CoreConfig, Input, Leaving, Output};
@@ -83,7 +83,7 @@ impl Replica {
         replica
     }
 
-    /// Does the work of the writer and the keeper until none is left.
+    /// Runs the replica's journal writes and maintenance jobs until none are left.
     fn settle(&mut self) {
         loop {
             self.core.take(Input::Full(self.writer.journal.is_full())).unwrap();
