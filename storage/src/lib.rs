@@ -1,62 +1,40 @@
-//! The log store: recordings' chunks and blocks, on a majority's disks before they are
-//! acknowledged.
+//! The log store, which keeps the chunks and blocks of recordings on a majority of its replicas.
 //!
-//! A write goes [`service`] > [`core`] (Raft, a group for each shard) > [`journal`] (fsynced,
-//! and the bytes' only home) > [`apply`] (rows) > [`catalog`] (rebuildable). [`core`] is the
-//! replica without its surroundings, [`replica`] gives it threads, and simulations a seed.
-//! The store reads chunk headers only; what an event means it does not know.
+//! A write is acknowledged only after a majority has synced it to disk. The store reads chunk headers, but
+//! never interprets events.
+//!
+//! The modules form layers. Each one may import only `error` and the modules listed before it:
+//!
+//! 1. [`journal`]: the write-ahead log, which is the only local copy of the data.
+//! 2. [`state`]: the commands, and the catalog of rows that indexes the journal and can be rebuilt from it.
+//! 3. [`raft`](mod@crate::raft): the replica's state machine, with one Raft group per shard.
+//! 4. [`repair`]: checked reads, and the repair of corrupt data from peers.
+//! 5. [`service`]: the gRPC service for clients.
+//! 6. [`server`]: the data directory, the threads, and the transport between replicas.
+//!
+//! The service turns a write into a command. Raft replicates the command into the journals, and each replica
+//! then applies it to its catalog. The simulator runs the first three layers with a simulated disk and network.
 #![forbid(unsafe_code)]
 
-mod addresses;
-pub mod apply;
-mod attempts;
-pub mod blocks;
-pub mod catalog;
-pub mod command;
-pub mod core;
-mod deletion;
-mod directory;
-pub mod disk;
 pub mod error;
-mod file_system;
-mod found_log;
-mod full;
-pub mod group;
-pub mod install;
 pub mod journal;
-pub mod keeper;
-mod keeping;
-mod known_peers;
-mod labels;
-mod layout;
-pub mod levels;
-mod life;
-mod limits;
-mod members;
-pub mod mend;
-mod metrics;
-pub(crate) mod packs;
-mod peers;
-pub mod raft_log;
-mod ready;
-mod reclaim;
-mod reconcile;
-pub mod recover;
-mod references;
-pub mod replica;
-mod rewrite;
-pub mod rows;
-pub mod schema;
-mod scrub;
+pub mod raft;
+pub mod repair;
 pub mod server;
 pub mod service;
-mod shelf;
-mod shelving;
-mod standing;
-mod streams;
-pub mod transport;
-pub mod writer;
+pub mod state;
 
-pub use mend::{Archive, Probing, Reading};
-pub use replica::End;
-pub use server::{Replica, ReplicaConfig};
+pub use repair::reader::{Archive, Probing, Reading};
+pub use server::{End, Replica, ReplicaConfig};
+
+// TEMPORARY: the old module paths, until the test crate imports the new ones.
+pub use crate::journal::disk;
+pub use crate::raft::{self as core, self as group, recover, writer};
+pub use crate::repair::reader as mend;
+pub use crate::server::transport;
+pub use crate::state::{apply, catalog, command, levels, maintenance as keeper, rows, schema};
+#[doc(hidden)]
+pub mod install {
+    pub use crate::raft::snapshot::*;
+    pub use crate::state::checkpoint::*;
+}

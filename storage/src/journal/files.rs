@@ -1,6 +1,6 @@
 //! Tracks the segments in use, and keeps only a few of them open to stay within the file descriptor limit.
 
-use crate::disk::DiskFile;
+use crate::journal::disk::DiskFile;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;

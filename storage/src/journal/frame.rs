@@ -131,6 +131,11 @@ impl Frame {
     }
 }
 
+/// Returns a frame that stores data for catalog rows to point at.
+pub fn bulk_frame(group: u32, data: Bytes) -> Frame {
+    Frame { kind: FrameKind::Bulk, group, term: 0, index: 0, data }
+}
+
 /// The header that precedes a frame's data.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameHead {

@@ -7,8 +7,8 @@ use super::window::{Data, Window};
 use super::{
     Journal, JournalConfig, Location, Next, Opening, Segments, is_partial_segment, number_of, segment_name,
 };
-use crate::disk::Disk;
 use crate::error::{Error, IoContext};
+use crate::journal::disk::Disk;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

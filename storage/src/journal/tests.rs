@@ -1,7 +1,7 @@
 //! Tests that the journal discards torn tails, detects corruption and recycles segments safely.
 
 use super::*;
-use crate::disk::Directory;
+use crate::journal::disk::Directory;
 use proptest::prelude::*;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;

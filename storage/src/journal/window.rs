@@ -3,8 +3,8 @@
 use super::frame::{BATCH_BYTES, BLOCK, BatchHead, FRAME_BYTES, Frame, FrameHead, FrameKind, segment_number};
 use super::scan::{Scanned, corrupt};
 use super::{Location, Opening, segment_name};
-use crate::disk::{Disk, DiskFile};
 use crate::error::{Error, IoContext};
+use crate::journal::disk::{Disk, DiskFile};
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,0 +1,207 @@
+//! The file operations that the journal uses. They are traits so that the simulator can substitute a disk
+//! that loses, tears and rejects writes.
+
+use crate::error::{Error, IoContext};
+use crate::journal::copy_on_write::{keeps_room, write_in_place};
+use parking_lot::Mutex;
+use rustix::fs::OFlags;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, IoSlice};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+/// The size of each write, in bytes, when a file is filled with zeros.
+const ZEROS: usize = 1 << 20;
+/// The alignment that direct I/O requires of file offsets, lengths and buffer addresses, in bytes.
+const ALIGNMENT: usize = 4 << 10;
+
+/// A directory of files.
+pub trait Disk: Send + Sync + std::fmt::Debug {
+    /// Returns the full path of a file, for use in error messages.
+    fn path(&self, name: &str) -> PathBuf;
+    /// Returns the names of all files in the directory.
+    fn list(&self) -> Result<Vec<String>, Error>;
+    /// Durably creates a file that contains `bytes` zeros.
+    fn create(&self, name: &str, bytes: u64) -> Result<(), Error>;
+    /// Opens a file for reading and writing.
+    fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error>;
+    /// Renames a file, durably.
+    fn rename(&self, from: &str, to: &str) -> Result<(), Error>;
+    /// Removes a file.
+    fn remove(&self, name: &str) -> Result<(), Error>;
+    /// Returns the free space of the file system, in bytes.
+    fn free_bytes(&self) -> Result<u64, Error>;
+}
+
+/// An open file.
+pub trait DiskFile: Send + Sync + std::fmt::Debug {
+    /// Returns the file's length in bytes.
+    fn len(&self) -> io::Result<u64>;
+    /// Returns whether the file is empty.
+    fn is_empty(&self) -> io::Result<bool> {
+        Ok(self.len()? == 0)
+    }
+    /// Fills `into` with the bytes that start at offset `at`.
+    fn read(&self, into: &mut [u8], at: u64) -> io::Result<()>;
+    /// Writes `parts` contiguously, starting at offset `at`.
+    fn write(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<()>;
+    /// Makes all previous writes durable.
+    fn sync(&self) -> io::Result<()>;
+    /// Returns whether the file can still be overwritten when other programs have filled the disk.
+    fn keeps_room(&self) -> bool {
+        true
+    }
+}
+
+/// A directory of a real file system.
+#[derive(Debug)]
+pub struct Directory(PathBuf);
+
+impl Directory {
+    /// Opens the directory, creating it if necessary.
+    pub fn open(path: &Path) -> Result<Directory, Error> {
+        fs::create_dir_all(path).at("create", path)?;
+        write_in_place(&File::open(path).at("open", path)?);
+        Ok(Directory(path.to_path_buf()))
+    }
+
+    fn sync(&self) -> Result<(), Error> {
+        File::open(&self.0).and_then(|dir| dir.sync_all()).at("sync", &self.0)
+    }
+}
+
+impl Disk for Directory {
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    fn list(&self) -> Result<Vec<String>, Error> {
+        let names = fs::read_dir(&self.0).at("list", &self.0)?;
+        names.map(|entry| Ok(entry.at("list", &self.0)?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
+        let path = self.path(name);
+        let part = path.with_extension("part");
+        let fill = || {
+            File::create(&part)?;
+            let file = RealFile::open(&part)?;
+            let mut zeros = Aligned::default();
+            let zeros = zeros.gather(&[IoSlice::new(&vec![0; ZEROS])]);
+            for at in (0..bytes).step_by(ZEROS) {
+                let n = (bytes - at).min(ZEROS as u64) as usize;
+                file.write_aligned(&zeros[..n], at)?;
+            }
+            file.file.sync_all()
+        };
+        if let Err(error) = fill() {
+            let _ = fs::remove_file(&part);
+            return Err(error).at("write zeros to", &part);
+        }
+        fs::rename(&part, &path).at("rename a file to", &path)?;
+        self.sync()
+    }
+
+    fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error> {
+        let path = self.path(name);
+        Ok(Arc::new(RealFile::open(&path).at("open", &path)?))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
+        let path = self.path(to);
+        fs::rename(self.path(from), &path).at("rename a file to", &path)?;
+        self.sync()
+    }
+
+    fn remove(&self, name: &str) -> Result<(), Error> {
+        let path = self.path(name);
+        fs::remove_file(&path).at("remove", &path)
+    }
+
+    fn free_bytes(&self) -> Result<u64, Error> {
+        let stat = rustix::fs::statvfs(&self.0).map_err(io::Error::from).at("inspect", &self.0)?;
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+}
+
+/// A file that is read through the page cache, but written with direct I/O if the file system supports it.
+///
+/// Segments are written once and rarely read, so caching them is wasteful: under load, copying zeros into
+/// fresh cache pages took half of all CPU time.
+#[derive(Debug)]
+struct RealFile {
+    file: File,
+    path: PathBuf,
+    /// The direct I/O descriptor. It is opened by the first write, so read-only use needs only one
+    /// descriptor.
+    direct: OnceLock<Option<File>>,
+    buffer: Mutex<Aligned>,
+}
+
+/// A buffer whose start address is a multiple of 4 KiB, as direct I/O requires.
+#[derive(Debug, Default)]
+struct Aligned {
+    bytes: Vec<u8>,
+    start: usize,
+}
+
+impl Aligned {
+    /// Concatenates `parts` in the aligned buffer and returns the result.
+    fn gather(&mut self, parts: &[IoSlice<'_>]) -> &[u8] {
+        let len: usize = parts.iter().map(|part| part.len()).sum();
+        if self.bytes.len() < len + ALIGNMENT {
+            self.bytes = vec![0; len + ALIGNMENT];
+            let address = self.bytes.as_ptr() as usize;
+            self.start = address.next_multiple_of(ALIGNMENT) - address;
+        }
+        let mut at = self.start;
+        for part in parts {
+            self.bytes[at..at + part.len()].copy_from_slice(part);
+            at += part.len();
+        }
+        &self.bytes[self.start..at]
+    }
+}
+
+impl RealFile {
+    fn open(path: &Path) -> io::Result<RealFile> {
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        Ok(RealFile { file, path: path.to_path_buf(), direct: OnceLock::new(), buffer: Mutex::default() })
+    }
+
+    /// Writes from an aligned buffer. Uses direct I/O if the file offset and the length are aligned too.
+    fn write_aligned(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        let is_aligned = bytes.len() % ALIGNMENT == 0 && at % ALIGNMENT as u64 == 0;
+        // Some file systems, such as older versions of tmpfs, do not support direct I/O.
+        let open =
+            || OpenOptions::new().write(true).custom_flags(OFlags::DIRECT.bits() as i32).open(&self.path);
+        match self.direct.get_or_init(|| open().ok()) {
+            Some(direct) if is_aligned => direct.write_all_at(bytes, at),
+            _ => self.file.write_all_at(bytes, at),
+        }
+    }
+}
+
+impl DiskFile for RealFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    fn read(&self, into: &mut [u8], at: u64) -> io::Result<()> {
+        self.file.read_exact_at(into, at)
+    }
+
+    fn write(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<()> {
+        let mut buffer = self.buffer.lock();
+        self.write_aligned(buffer.gather(parts), at)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn keeps_room(&self) -> bool {
+        keeps_room(&self.file)
+    }
+}

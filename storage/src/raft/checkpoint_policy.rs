@@ -1,0 +1,251 @@
+//! Decides when to flush the catalog, write a checkpoint or compact segments, and applies the results.
+
+use crate::error::Error;
+use crate::raft::reclaim::{Budget, Usage};
+use crate::raft::snapshot::{Fetch, View};
+use crate::raft::{Core, Group, Output};
+use crate::state::maintenance::{Checkpoint, Job, Kept};
+use crate::state::schema::GroupRow;
+use protobuf::Message as _;
+use raft::eraftpb::ConfState;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Between regular checkpoints, the journal must grow by at least this multiple of a checkpoint's size.
+const CHECKPOINT_RATIO: u64 = 8;
+
+/// A stopping replica writes a final checkpoint to speed up its next start, if the journal has grown by this
+/// many bytes plus `LAST_CHECKPOINT_RATIO` times the size of a checkpoint.
+const LAST_CHECKPOINT_BYTES: u64 = 16 << 20;
+const LAST_CHECKPOINT_RATIO: u64 = 4;
+
+/// The interval, in ticks, between checks for space that can be reclaimed.
+const RECLAIM_TICKS: u64 = 100;
+/// The interval on a full disk. It is shorter, because recorders give up after a few seconds.
+const RECLAIM_TICKS_WHEN_FULL: u64 = 10;
+
+/// The state that is kept between checks for reclaimable space.
+#[derive(Debug, Default)]
+pub(crate) struct Reclaiming {
+    /// The tick of the next check.
+    next_check: u64,
+    /// The current segment at the last check.
+    current_segment: u64,
+    /// Whether the replica stayed in one segment between the last two checks, or is about to stop. A quiet
+    /// replica removes its recycled files. A busy one keeps them, because reuse is cheaper than zero-filling
+    /// new files.
+    is_quiet: bool,
+    /// The live bytes of each victim segment before it was compacted. Corrupt data cannot be moved, so a
+    /// victim whose live bytes have not changed does not trigger another pass.
+    moved: BTreeMap<u64, u64>,
+}
+
+impl Reclaiming {
+    /// Makes the next tick check for reclaimable space.
+    pub(crate) fn check_now(&mut self) {
+        self.next_check = 0;
+    }
+}
+
+impl Core {
+    /// Starts a maintenance job, if one is due and none is running.
+    pub(crate) fn keep(&mut self) {
+        if self.is_keeping {
+            return;
+        }
+        let (rows, bytes) = self.catalog.waiting();
+        let is_old = self.now - self.last_flush >= self.config.flush_ticks && rows > 0;
+        let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * self.checkpoint_size);
+        let is_last = self.wants_last_checkpoint();
+        let (mut reclaims, mut releases_pool) = (false, false);
+        if self.now >= self.reclaiming.next_check {
+            // Reclaiming would delay a rolling restart.
+            let hands_over = self.leaving.as_ref().is_some_and(|leaving| leaving.hands_over);
+            reclaims = !hands_over && self.should_reclaim();
+            self.reclaiming.is_quiet = self.reclaiming.current_segment == self.newest_segment
+                || (self.leaving.is_some() && !hands_over);
+            releases_pool = self.reclaiming.is_quiet && self.segments.has_pooled_files();
+            self.reclaiming.current_segment = self.newest_segment;
+            self.reclaiming.next_check =
+                self.now + if self.is_full { RECLAIM_TICKS_WHEN_FULL } else { RECLAIM_TICKS };
+        }
+        let is_regular = !self.is_full && (self.since_checkpoint >= due || is_last);
+        let follows_move = self.is_moved && (!self.is_full || self.budget().fits_checkpoint());
+        let is_checkpoint = (is_regular || reclaims || follows_move)
+            && !self.groups.iter().any(|group| group.fetch.as_ref().is_some_and(Fetch::is_installing));
+        let views: Vec<u32> = std::mem::take(&mut self.views_asked)
+            .into_iter()
+            .filter(|id| !self.views.contains_key(id))
+            .collect();
+        let is_due = rows >= self.config.flush_rows || bytes > 8 << 20 || is_old;
+        if !is_due && !is_checkpoint && !releases_pool && views.is_empty() {
+            return;
+        }
+        let Some(changes) = self.catalog.freeze() else { return };
+        self.is_keeping = true;
+        self.last_flush = self.now;
+        let views = views.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
+        let mut job = Job { changes, views, victims: BTreeSet::new(), checkpoint: None, releases_pool };
+        if is_checkpoint {
+            // Truncating only affects memory. Doing it first lets this checkpoint free the logs' segments too.
+            if reclaims {
+                for id in 0..self.groups.len() {
+                    self.truncate_log(id as u32, self.groups[id].applied.0);
+                }
+            }
+            let rows: Vec<(u32, GroupRow)> =
+                self.groups.iter().map(|group| (group.id, group.row())).collect();
+            let current = self.newest_segment;
+            let first_unapplied = |group: &Group| group.node.store().segment_from(group.applied.0 + 1);
+            let scan_from = self.groups.iter().filter_map(first_unapplied).fold(current, u64::min);
+            let first_kept = |group: &Group| group.node.store().segment_from(0);
+            let below = self.groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
+            let live = self.catalog.live();
+            let may_recycle = self.may_recycle() && job.views.is_empty();
+            job.releases_pool = self.reclaiming.is_quiet;
+            if !self.is_moved && (reclaims || !is_last) {
+                job.victims = self.choose_victims(below);
+                self.is_moved = true;
+            }
+            if job.victims.is_empty() {
+                self.checkpoint_number += 1;
+                let number = self.checkpoint_number;
+                self.is_moved = false;
+                self.since_checkpoint = 0;
+                job.checkpoint =
+                    Some(Checkpoint { number, groups: rows, scan_from, below, may_recycle, live });
+            }
+        }
+        self.outputs.push(Output::Keep(job));
+    }
+
+    /// Returns whether the replica is stopping and should write a final checkpoint first.
+    pub(crate) fn wants_last_checkpoint(&self) -> bool {
+        let due = LAST_CHECKPOINT_BYTES + LAST_CHECKPOINT_RATIO * self.checkpoint_size;
+        self.leaving.is_some() && !self.is_full && self.since_checkpoint >= due
+    }
+
+    /// Returns whether enough space can be freed to justify a checkpoint now. If the reclaimable space is in
+    /// the current segment, closes that segment for a later pass.
+    fn should_reclaim(&mut self) -> bool {
+        if !self.may_recycle() {
+            return false;
+        }
+        let (budget, mut usage) = (self.budget(), self.usage());
+        let current = usage.get(&self.newest_segment).copied();
+        let first_kept = |group: &Group| {
+            group.node.store().segment_from(self.truncation_index(group, group.applied.0) + 1)
+        };
+        let below = self.groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
+        let moved = &mut self.reclaiming.moved;
+        moved.retain(|number, live| usage.get(number).is_some_and(|usage| usage.live == *live));
+        usage.retain(|number, _| *number < below && !moved.contains_key(number));
+        if budget.is_worthwhile(&budget.plan(&usage)) {
+            return true;
+        }
+        // Older segments are reclaimed first: their space may spare the journal a short segment.
+        if let Some(current) = current
+            && self.reclaiming.current_segment == self.newest_segment
+            && budget.should_close(current, current.length.saturating_sub(self.segments.room()))
+        {
+            self.segments.close_early(self.newest_segment);
+        }
+        false
+    }
+
+    /// Returns whether the catalog holds all references to segments. A snapshot that is being fetched is not
+    /// in the catalog yet, and a snapshot that is being sent has its own copy of the rows.
+    fn may_recycle(&self) -> bool {
+        self.views.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
+    }
+
+    fn budget(&self) -> Budget {
+        Budget {
+            is_full: self.is_full,
+            segment_bytes: self.segments.segment_bytes(),
+            checkpoint_bytes: self.checkpoint_size,
+            writable_bytes: self.segments.writable_bytes(),
+        }
+    }
+
+    fn usage(&self) -> BTreeMap<u64, Usage> {
+        let live = self.catalog.live();
+        let usage =
+            |(number, length)| (number, Usage { length, live: live.get(&number).copied().unwrap_or(0) });
+        self.segments.lengths().into_iter().map(usage).collect()
+    }
+
+    /// Chooses the segments below `below` whose live bytes are moved before the next checkpoint.
+    fn choose_victims(&mut self, below: u64) -> BTreeSet<u64> {
+        let mut usage = self.usage();
+        usage.retain(|number, _| *number < below);
+        let victims = self.budget().plan(&usage).victims;
+        self.reclaiming.moved.extend(victims.iter().map(|number| (*number, usage[number].live)));
+        victims
+    }
+
+    /// Returns the index up to which a group's log can be dropped, given a checkpoint at index `applied`.
+    fn truncation_index(&self, group: &Group, applied: u64) -> u64 {
+        // Keep the entries that lagging followers need, unless they are too large. Then they get a snapshot.
+        let mut to = applied.min(slowest_follower(group));
+        if group.node.store().bytes_behind(to) > self.config.retain_bytes / self.groups.len() as u64 {
+            to = applied;
+        }
+        // A follower that is being sent a snapshot continues from its index.
+        self.views.get(&group.id).map_or(to, |view| to.min(view.index))
+    }
+
+    fn truncate_log(&mut self, id: u32, applied: u64) {
+        let to = self.truncation_index(&self.groups[id as usize], applied);
+        self.groups[id as usize].node.mut_store().truncate(to);
+    }
+
+    pub(crate) fn take_kept(&mut self, result: Kept) -> Result<(), Error> {
+        self.is_keeping = false;
+        self.since_checkpoint += if result.checkpoint.is_some() { 0 } else { result.bytes };
+        for (id, row, rows) in result.views {
+            let mut conf = ConfState::default();
+            let _ = conf.merge_from_bytes(&row.conf);
+            let group = &mut self.groups[id as usize];
+            group.node.mut_store().set_offer(Some((row.applied, row.term, conf.clone())));
+            let view = View {
+                index: row.applied,
+                term: row.term,
+                conf,
+                rows: rows.into(),
+                used: self.now,
+                pulled: 0,
+            };
+            self.views.insert(id, view);
+        }
+        if !result.moved_rows.is_empty() {
+            let mut rows = self.catalog.begin();
+            for key in &result.moved_rows {
+                rows.relocate(key, &result.moved)?;
+            }
+        }
+        if let Some(groups) = result.checkpoint {
+            self.checkpoint_size = result.bytes;
+            self.segments.set_checkpoint_bytes(result.bytes);
+            // Recorders are waiting for a full replica, so its passes follow each other without a pause.
+            if self.is_full {
+                self.reclaiming.check_now();
+            }
+            for (id, row) in groups {
+                self.truncate_log(id, row.applied);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the highest index that all recently active followers have, or `u64::MAX` on a follower.
+fn slowest_follower(group: &Group) -> u64 {
+    if !group.leads() {
+        return u64::MAX;
+    }
+    let active = group.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);
+    active.map(|(_, progress)| progress.matched).min().unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests;

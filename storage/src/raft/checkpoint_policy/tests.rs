@@ -1,0 +1,211 @@
+//! Tests space reclamation with one replica, a small disk and a simulated clock.
+
+use crate::error::Error;
+use crate::journal::disk::{Directory, Disk, DiskFile};
+use crate::journal::{Frame, Journal, JournalConfig, Location};
+use crate::raft::writer::{Waiter, Writer};
+use crate::raft::{Answer, Core, CoreConfig, Input, Leaving, NotDone, Output, recover};
+use crate::state::command::{Command, Proposal};
+use crate::state::maintenance::{self, Sink};
+use crate::state::rows::MemRows;
+use crate::state::schema::{BlockRow, Key};
+use heddle_proto::{Hash, RecordingId};
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+const SEGMENT: u64 = 256 << 10;
+const CAPACITY: u64 = 16 * SEGMENT;
+const BLOCK_BYTES: usize = 30 << 10;
+const MINUTE_TICKS: u32 = 1200;
+
+/// A directory that holds at most `CAPACITY` bytes.
+#[derive(Debug)]
+struct SmallDisk(Directory);
+
+impl SmallDisk {
+    fn used_bytes(&self) -> u64 {
+        self.list().unwrap().iter().map(|name| self.path(name).metadata().unwrap().len()).sum()
+    }
+}
+
+impl Disk for SmallDisk {
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path(name)
+    }
+    fn list(&self) -> Result<Vec<String>, Error> {
+        self.0.list()
+    }
+    fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
+        self.0.create(name, bytes)
+    }
+    fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error> {
+        self.0.open(name)
+    }
+    fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
+        self.0.rename(from, to)
+    }
+    fn remove(&self, name: &str) -> Result<(), Error> {
+        self.0.remove(name)
+    }
+    fn free_bytes(&self) -> Result<u64, Error> {
+        Ok(CAPACITY - self.used_bytes())
+    }
+}
+
+struct Direct<'a>(&'a mut Journal);
+
+impl Sink for Direct<'_> {
+    fn write(&mut self, frames: Vec<Frame>) -> Result<Vec<Location>, Error> {
+        self.0.append(&frames)
+    }
+}
+
+struct Replica {
+    disk: Arc<SmallDisk>,
+    core: Core,
+    writer: Writer<()>,
+}
+
+impl Replica {
+    /// Opens the replica without a catalog, so that its rows come from the journal.
+    fn open(dir: &tempfile::TempDir) -> Replica {
+        let disk = Arc::new(SmallDisk(Directory::open(dir.path()).unwrap()));
+        let config =
+            JournalConfig { segment_bytes: SEGMENT, reserve_bytes: 4 * SEGMENT, in_background: false };
+        let rows = Arc::<MemRows>::default();
+        let (core, journal) =
+            recover::open(disk.clone(), config, rows, CoreConfig::new(1, 1), 2, &[1]).unwrap();
+        let mut replica = Replica { disk, core, writer: Writer::new(journal) };
+        replica.tick(1);
+        replica
+    }
+
+    /// Runs the replica's journal writes and maintenance jobs until none are left.
+    fn settle(&mut self) {
+        loop {
+            self.core.take(Input::Full(self.writer.journal.is_full())).unwrap();
+            let outputs = self.core.work().unwrap();
+            if outputs.is_empty() {
+                return;
+            }
+            for output in outputs {
+                let input = match output {
+                    Output::Write(frames, marks) => {
+                        self.writer.push(frames, Waiter::Core(marks));
+                        Input::Written(self.writer.commit().unwrap().marks)
+                    }
+                    Output::Keep(job) => {
+                        let (segments, sink) =
+                            (self.writer.journal.segments(), &mut Direct(&mut self.writer.journal));
+                        Input::Kept(Box::new(
+                            maintenance::run(&job, self.core.catalog(), &segments, sink).unwrap(),
+                        ))
+                    }
+                    other => panic!("a lone replica has no peers: {other:?}"),
+                };
+                self.core.take(input).unwrap();
+            }
+        }
+    }
+
+    fn tick(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            self.core.take(Input::Tick).unwrap();
+            self.settle();
+        }
+        self.writer.journal.mark().unwrap();
+    }
+
+    fn wait_a_minute(&mut self) {
+        (0..60).for_each(|_| self.tick(MINUTE_TICKS / 60));
+    }
+
+    fn propose(&mut self, group: u32, command: Command, bulk: Vec<u8>) -> Answer {
+        let (reply, mut answer) = oneshot::channel();
+        self.core.take(Input::Propose(group, Proposal { command, bulk: bulk.into() }, reply)).unwrap();
+        self.settle();
+        answer.try_recv().unwrap()
+    }
+
+    /// Stores block `number`, which has an owner of its own.
+    fn put(&mut self, number: u8) -> Answer {
+        let blocks = vec![(Hash([number; 32]), BLOCK_BYTES as u32, BLOCK_BYTES as u32)];
+        self.propose(
+            1,
+            Command::PutBlocks { owner: RecordingId([number; 16]), blocks },
+            vec![number; BLOCK_BYTES],
+        )
+    }
+
+    /// Stores blocks until the disk is full, and returns their count.
+    fn fill(&mut self) -> u8 {
+        (0..=u8::MAX).find(|number| self.put(*number) == Err(NotDone::Full)).unwrap()
+    }
+
+    fn delete(&mut self, number: u8) {
+        self.propose(1, Command::DropOwner { owner: RecordingId([number; 16]), until: u64::MAX }, vec![])
+            .unwrap();
+    }
+
+    fn assert_has(&self, number: u8) {
+        let row: BlockRow = self.core.catalog().get(&Key::block(1, Hash([number; 32]))).unwrap().unwrap();
+        assert_eq!(self.core.segments.read(row.at).unwrap(), vec![number; BLOCK_BYTES]);
+    }
+}
+
+#[test]
+fn deleting_frees_disk_space_without_further_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(&dir);
+    (0..48).for_each(|number| drop(replica.put(number).unwrap()));
+    assert!(!replica.core.is_full && replica.disk.used_bytes() >= 7 * SEGMENT);
+    // Every segment keeps some live bytes.
+    (0..48).filter(|number| number % 6 != 0).for_each(|number| replica.delete(number));
+    replica.wait_a_minute();
+    assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
+    assert_eq!(replica.core.segments.total_bytes(), replica.disk.used_bytes());
+    let checkpoint = replica.core.checkpoint_number;
+    replica.wait_a_minute();
+    assert_eq!(replica.core.checkpoint_number, checkpoint, "an idle replica stops writing");
+    drop(replica);
+    let replica = Replica::open(&dir);
+    (0..48).step_by(6).for_each(|number| replica.assert_has(number));
+}
+
+#[test]
+fn a_full_replica_keeps_accepting_small_rows_and_recovers_after_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(&dir);
+    let count = replica.fill();
+    // Each heartbeat takes a disk block, so together they exceed the reserve.
+    for _ in 0..400 {
+        let heartbeat =
+            Command::MetaWrite { epoch: 0, puts: vec![("coordinator".into(), 8)], deletes: vec![] };
+        replica.propose(0, heartbeat, vec![0; 8]).unwrap();
+        replica.tick(20);
+    }
+    (0..count).filter(|number| number % 6 != 0).for_each(|number| replica.delete(number));
+    replica.wait_a_minute();
+    assert!(replica.disk.used_bytes() <= 4 * SEGMENT, "{:?}", replica.disk.list());
+    replica.put(u8::MAX).unwrap();
+    drop(replica);
+    let replica = Replica::open(&dir);
+    (0..count).step_by(6).chain([u8::MAX]).for_each(|number| replica.assert_has(number));
+}
+
+#[test]
+fn an_embedded_replica_frees_disk_space_before_it_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(&dir);
+    (0..48).for_each(|number| drop(replica.put(number).unwrap()));
+    (1..48).for_each(|number| replica.delete(number));
+    let (ready, mut is_ready) = oneshot::channel();
+    replica.core.take(Input::Leave(Leaving { hands_over: false, ready })).unwrap();
+    while is_ready.try_recv().is_err() {
+        replica.tick(1);
+    }
+    assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
+    drop(replica);
+    Replica::open(&dir).assert_has(0);
+}

@@ -1,0 +1,48 @@
+//! Decides which writes a replica accepts while its disk is full.
+//!
+//! Commands without bulk data, such as deletions and evictions, are always accepted. Archiving also needs to
+//! write metadata and labels, which are accepted as long as they leave space for deletions and a checkpoint.
+
+use crate::raft::Core;
+use crate::state::command::{Command, Proposal};
+
+/// A follower always accepts entries up to this fraction of a segment.
+const SMALL_ENTRY_FRACTION: u64 = 256;
+/// Rows below this size may use more of the reserve than larger ones.
+const SMALL_ROW_BYTES: u64 = 64 << 10;
+/// The space that each kind of write must leave, in eighths of a segment.
+const LEFT_BY_SMALL_ROWS: u64 = 1;
+const LEFT_BY_LARGE_ROWS: u64 = 4;
+const LEFT_BY_RECORDED_DATA: u64 = 6;
+
+impl Core {
+    /// Returns whether a full leader accepts a proposal.
+    pub(crate) fn fits_when_full(&self, proposal: &Proposal) -> bool {
+        let bytes = proposal.bulk.len() as u64;
+        match proposal.command {
+            _ if bytes == 0 => true,
+            Command::MetaWrite { .. } | Command::Relabel { .. } if bytes < SMALL_ROW_BYTES => {
+                self.segments.room() > self.eighths(LEFT_BY_SMALL_ROWS)
+                    || self.leaves(bytes, LEFT_BY_SMALL_ROWS)
+            }
+            Command::MetaWrite { .. } => self.leaves(bytes, LEFT_BY_LARGE_ROWS),
+            _ => false,
+        }
+    }
+
+    /// Returns whether a full follower accepts entries of `bytes` bytes. It takes some recorded data, because its
+    /// leader may become full slightly later, and an uncommitted entry would block the deletions after it.
+    pub(crate) fn follows_when_full(&self, group: u32, bytes: u64) -> bool {
+        let left = if group == 0 { LEFT_BY_SMALL_ROWS } else { LEFT_BY_RECORDED_DATA };
+        bytes <= self.segments.segment_bytes() / SMALL_ENTRY_FRACTION || self.leaves(bytes, left)
+    }
+
+    /// Returns whether writing `bytes` leaves `eighths` of a segment, besides the space for a checkpoint.
+    fn leaves(&self, bytes: u64, eighths: u64) -> bool {
+        self.segments.writable_bytes() > bytes + self.eighths(eighths) + 2 * self.checkpoint_size
+    }
+
+    fn eighths(&self, count: u64) -> u64 {
+        self.segments.segment_bytes() / 8 * count
+    }
+}

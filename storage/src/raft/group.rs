@@ -1,0 +1,540 @@
+//! One Raft group of a replica. It batches proposals, serves linearizable reads and applies committed
+//! entries.
+
+use crate::error::Error;
+use crate::journal::{Frame, Location};
+use crate::raft::log::{RaftLog, entry_frame, hard_state_frame};
+use crate::raft::snapshot::Fetch;
+use crate::raft::upgrade::Rise;
+use crate::raft::{CoreConfig, Mark, NotDone, ReadReply, Reply};
+use crate::state::apply::{Entry as ApplyContext, Outcome, Planted, Refusal};
+use crate::state::catalog::Catalog;
+use crate::state::command::{self, ENTRY_BYTES, Proposal};
+use crate::state::schema::{GroupRow, Key};
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raft::{Config, RawNode, ReadState, StateRole};
+use std::collections::BTreeMap;
+
+/// The minimum election timeout, in ticks. Each actual timeout is random, up to twice as long.
+pub const ELECTION_TICKS: usize = 10;
+/// A read index request that has no answer after this many ticks fails with a retryable error.
+const READ_TICKS: u64 = 10;
+
+/// The messages and writes that the groups produce in one round of work.
+#[derive(Debug, Default)]
+pub struct Round {
+    /// The messages that can be sent immediately.
+    pub messages: Vec<Message>,
+    /// The frames to write to the journal.
+    pub frames: Vec<Frame>,
+    /// The write tokens in the order of `frames`, each with the number of frames that it covers.
+    pub marks: Vec<(Mark, usize)>,
+}
+
+/// A replica's state for one Raft group.
+pub struct Group {
+    /// The group's number. Group 0 holds the cluster's metadata.
+    pub id: u32,
+    /// The raft-rs state machine.
+    pub node: RawNode<RaftLog>,
+    /// The index and term of the last applied entry.
+    pub applied: (u64, u64),
+    /// The snapshot that is being fetched from the leader, if any.
+    pub fetch: Option<Fetch>,
+    /// The tick at which this replica became the leader, if it is the leader.
+    pub led_since: Option<u64>,
+    /// Whether a leadership transfer has started and the new leader has not announced itself yet.
+    pub is_handed_over: bool,
+    /// Whether a leader has shown that this replica has lost entries that it once acknowledged.
+    pub has_forgotten: bool,
+    pub(crate) rise: Rise,
+    proposals: Vec<(Proposal, Reply)>,
+    waiting: BTreeMap<u64, (u64, Vec<Reply>)>,
+    new_reads: Vec<ReadReply>,
+    reads: BTreeMap<u64, (u64, Vec<ReadReply>)>,
+    ready_reads: Vec<(u64, ReadReply)>,
+    next_read: u64,
+    /// The number of raft-rs `Ready` batches that are not durable yet.
+    unwritten: usize,
+    election_ticks: usize,
+    /// The committed entries that cannot be applied until the commit of a membership change is durable.
+    held: Vec<Entry>,
+    durable_commit: u64,
+    /// The `Ready` number and the index of an installed snapshot, until that `Ready` is durable.
+    adopted: Option<(u64, u64)>,
+    planted: Planted,
+    /// The highest feature level that this replica supports.
+    level: u32,
+}
+
+impl Group {
+    /// Creates a group from its recovered log. `row` holds the applied index and the membership.
+    pub fn new(id: u32, config: &CoreConfig, mut log: RaftLog, row: &GroupRow) -> Result<Group, Error> {
+        let (me, planted, first_read) = (config.id, config.planted, config.seed >> 1);
+        let level = config.level;
+        let message_bytes = config.message_bytes;
+        let mut conf = raft::eraftpb::ConfState::default();
+        conf.merge_from_bytes(&row.conf)
+            .map_err(|error| Error::Row(format!("cannot decode the membership of group {id}: {error}")))?;
+        log.set_conf_state(conf);
+        let mut hard_state = log.hard_state().clone();
+        hard_state.commit = hard_state.commit.max(row.applied).min(log.last()).max(log.before().0);
+        hard_state.term = hard_state.term.max(row.term);
+        log.set_hard_state(hard_state);
+        log.set_applied(row.applied);
+        let config = Config {
+            id: me,
+            election_tick: ELECTION_TICKS,
+            heartbeat_tick: 2,
+            applied: row.applied,
+            pre_vote: true,
+            check_quorum: true,
+            // Batching would merge all in-flight entries of a lagging follower into one huge message.
+            batch_append: false,
+            max_size_per_msg: message_bytes,
+            max_inflight_msgs: 64,
+            max_uncommitted_size: 128 << 20,
+            max_committed_size_per_ready: 16 << 20,
+            ..Config::default()
+        };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let node = RawNode::new(&config, log, &logger)?;
+        Ok(Group {
+            id,
+            node,
+            applied: (row.applied, row.term),
+            fetch: None,
+            led_since: None,
+            is_handed_over: false,
+            has_forgotten: false,
+            rise: Rise::default(),
+            proposals: vec![],
+            waiting: BTreeMap::new(),
+            new_reads: vec![],
+            reads: BTreeMap::new(),
+            ready_reads: vec![],
+            // Start at a random number, so that replies to reads from before a restart do not match.
+            next_read: first_read,
+            unwritten: 0,
+            election_ticks: ELECTION_TICKS,
+            held: vec![],
+            durable_commit: 0,
+            adopted: None,
+            planted,
+            level,
+        })
+    }
+
+    /// Returns whether this replica is the group's leader.
+    pub fn leads(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    /// Returns the group's catalog row as of the last applied entry.
+    pub fn row(&self) -> GroupRow {
+        let conf = self.node.store().conf_state().write_to_bytes().unwrap_or_default();
+        GroupRow { applied: self.applied.0, term: self.applied.1, conf }
+    }
+
+    /// Picks a new election timeout if the term or role has changed. This overrides the random timeout of
+    /// raft-rs, so that elections depend only on the seed.
+    fn reset_election_timeout(
+        &mut self,
+        before: (u64, StateRole),
+        random_timeout: &mut dyn FnMut() -> usize,
+    ) {
+        if before != (self.node.raft.term, self.node.raft.state) {
+            self.election_ticks = random_timeout();
+        }
+        self.node.raft.set_randomized_election_timeout(self.election_ticks);
+    }
+
+    fn phase(&self) -> (u64, StateRole) {
+        (self.node.raft.term, self.node.raft.state)
+    }
+
+    /// Advances Raft's clock by one tick, and fails the reads that have timed out.
+    pub fn tick(&mut self, now: u64, random_timeout: &mut dyn FnMut() -> usize) {
+        let before = self.phase();
+        // Avoid elections until a new snapshot is durable, because raft-rs would read entries before it.
+        if self.adopted.is_none() {
+            self.node.tick();
+        }
+        self.reset_election_timeout(before, random_timeout);
+        let old = self.reads.iter().filter(|(_, (asked, _))| now.saturating_sub(*asked) > READ_TICKS);
+        let old: Vec<u64> = old.map(|(context, _)| *context).collect();
+        for (_, senders) in old.into_iter().filter_map(|context| self.reads.remove(&context)) {
+            senders.into_iter().for_each(|sender| drop(sender.send(Err(NotDone::Retry))));
+        }
+        self.led_since = if self.leads() { self.led_since.or(Some(now)) } else { None };
+    }
+
+    /// Starts an election immediately if this replica is the only voter.
+    pub fn campaign_alone(&mut self) {
+        let voters = self.node.store().conf_state().voters.clone();
+        if voters == [self.node.raft.id] {
+            let _ = self.node.campaign();
+        }
+    }
+
+    /// Processes a Raft message from a peer.
+    pub fn step(&mut self, message: Message, random_timeout: &mut dyn FnMut() -> usize) {
+        let last = self.node.raft.raft_log.last_index();
+        if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last {
+            tracing::error!(
+                last,
+                commit = message.commit,
+                "the leader's commit index is past the end of this replica's log"
+            );
+            self.has_forgotten = true;
+            return;
+        }
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && self.adopted.is_some() {
+            return;
+        }
+        let before = self.phase();
+        if let Err(error) = self.node.step(message) {
+            tracing::debug!(%error, group = self.id, "raft rejected a message");
+        }
+        self.reset_election_timeout(before, random_timeout);
+        if self.planted == Planted::CommitOfOldTerm && self.leads() {
+            self.commit_by_count_alone();
+        }
+    }
+
+    /// Injects a bug: commits any entry that a majority has, even if it is from an earlier term.
+    fn commit_by_count_alone(&mut self) {
+        let mut matched: Vec<u64> =
+            self.node.raft.prs().iter().map(|(_, progress)| progress.matched).collect();
+        matched.sort_unstable();
+        let index = matched.get((matched.len() - 1) / 2).copied().unwrap_or(0);
+        let index = index.min(self.node.raft.raft_log.last_index());
+        if index > self.node.raft.raft_log.committed {
+            self.node.raft.raft_log.commit_to(index);
+        }
+    }
+
+    /// Queues a proposal. The next round batches the queued proposals into entries.
+    pub fn propose(&mut self, proposal: Proposal, reply: Reply) {
+        if !self.leads() {
+            let _ = reply.send(Err(NotDone::NotLeader(self.node.raft.leader_id)));
+            return;
+        }
+        self.proposals.push((proposal, reply));
+    }
+
+    /// Queues a read, which is answered once all entries committed so far have been applied.
+    pub fn read_index(&mut self, reply: ReadReply) {
+        self.new_reads.push(reply);
+    }
+
+    /// Proposes a membership change, and returns whether Raft accepted the proposal.
+    pub fn propose_change(&mut self, change: ConfChangeV2) -> bool {
+        self.node.propose_conf_change(vec![], change).is_ok()
+    }
+
+    fn flush_proposals(&mut self) {
+        if self.proposals.is_empty() {
+            return;
+        }
+        let proposals = std::mem::take(&mut self.proposals);
+        // This replica may have stepped down since queuing them, and raft-rs would then forward them.
+        if !self.leads() {
+            let leader = self.node.raft.leader_id;
+            proposals.into_iter().for_each(|(_, reply)| drop(reply.send(Err(NotDone::NotLeader(leader)))));
+            return;
+        }
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.from = self.node.raft.id;
+        let mut replies: Vec<Vec<Reply>> = vec![];
+        let mut part: Vec<Proposal> = vec![];
+        let mut bytes = 0;
+        let mut entries = vec![];
+        let close = |part: &mut Vec<Proposal>, entries: &mut Vec<Entry>| {
+            if !part.is_empty() {
+                entries.push(Entry { data: command::encode(&*part), ..Entry::default() });
+                part.clear();
+            }
+        };
+        for (proposal, reply) in proposals {
+            if part.is_empty() || bytes + proposal.bytes() > ENTRY_BYTES {
+                close(&mut part, &mut entries);
+                replies.push(vec![]);
+                bytes = 0;
+            }
+            bytes += proposal.bytes();
+            part.push(proposal);
+            replies.last_mut().expect("pushed above").push(reply);
+        }
+        close(&mut part, &mut entries);
+        let count = entries.len() as u64;
+        message.set_entries(entries.into());
+        let refusal = match self.node.step(message) {
+            Ok(()) => {
+                let first = self.node.raft.raft_log.last_index() + 1 - count;
+                let term = self.node.raft.term;
+                let indexed = replies.into_iter().enumerate();
+                self.waiting.extend(indexed.map(|(i, replies)| (first + i as u64, (term, replies))));
+                return;
+            }
+            Err(_) if self.leads() => NotDone::Retry,
+            Err(_) => NotDone::NotLeader(self.node.raft.leader_id),
+        };
+        for reply in replies.into_iter().flatten() {
+            let _ = reply.send(Err(refusal.clone()));
+        }
+    }
+
+    fn flush_reads(&mut self, now: u64) {
+        if self.new_reads.is_empty() {
+            return;
+        }
+        self.next_read += 1;
+        let context = [self.node.raft.id.to_le_bytes(), self.next_read.to_le_bytes()].concat();
+        self.reads.insert(self.next_read, (now, std::mem::take(&mut self.new_reads)));
+        self.node.read_index(context);
+    }
+
+    fn take_reads(&mut self, states: Vec<ReadState>) {
+        for state in states {
+            let number = state.request_ctx.last_chunk::<8>().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+            if let Some((_, senders)) = self.reads.remove(&number) {
+                self.ready_reads.extend(senders.into_iter().map(|sender| (state.index, sender)));
+            }
+        }
+        let applied = self.applied.0;
+        let (ready, later) =
+            std::mem::take(&mut self.ready_reads).into_iter().partition(|(index, _)| *index <= applied);
+        self.ready_reads = later;
+        for (_, sender) in ready {
+            let _ = sender.send(Ok(()));
+        }
+    }
+
+    /// Submits the queued proposals and reads, and handles every `Ready` that raft-rs produces.
+    pub fn round(&mut self, now: u64, catalog: &Catalog, round: &mut Round) -> Result<(), Error> {
+        self.flush_proposals();
+        self.flush_reads(now);
+        while self.node.has_ready() {
+            let mut ready = self.node.ready();
+            // Stop if an entry cannot be read, because raft-rs would otherwise stay ready forever.
+            if let Some(error) = self.node.store().take_failed() {
+                return Err(error);
+            }
+            round.messages.append(&mut ready.take_messages());
+            let reads = ready.take_read_states();
+            if !ready.snapshot().is_empty() {
+                let metadata = ready.snapshot().get_metadata().clone();
+                self.adopt(&metadata, catalog)?;
+            }
+            let committed = ready.take_committed_entries();
+            let snapshot = ready.snapshot().get_metadata().index;
+            let frames_before = round.frames.len();
+            let entries = ready.take_entries();
+            let indexes = entries.iter().map(|entry| (entry.index, entry.term)).collect();
+            round.frames.extend(entries.iter().map(|entry| entry_frame(self.id, entry)));
+            self.node.mut_store().append(entries);
+            if let Some(hard_state) = ready.hs() {
+                self.node.mut_store().set_hard_state(hard_state.clone());
+                // A hard state that only advances the commit index does not need to be written.
+                if ready.must_sync() && self.planted != Planted::VoteNotPersisted {
+                    round.frames.push(hard_state_frame(self.id, hard_state));
+                }
+            }
+            let (number, mut after) = (ready.number(), ready.take_persisted_messages());
+            if snapshot > 0 {
+                self.adopted = Some((number, snapshot));
+            }
+            self.node.advance_append_async(ready);
+            let count = round.frames.len() - frames_before;
+            if self.planted == Planted::AckBeforeFsync {
+                round.messages.append(&mut after);
+            }
+            if count == 0 && self.unwritten == 0 {
+                round.messages.append(&mut after);
+                self.durable(number);
+            } else {
+                self.unwritten += 1;
+                let mark = Mark::Ready { group: self.id, number, entries: indexes, after };
+                round.marks.push((mark, count));
+                if self.planted == Planted::AckBeforeFsync {
+                    self.durable(number);
+                }
+            }
+            // Apply after advancing, because applying can make Raft append, which is not allowed earlier.
+            self.hold_or_apply(committed, catalog, round)?;
+            self.take_reads(reads);
+        }
+        if let Some(error) = self.node.store().take_failed() {
+            return Err(error);
+        }
+        if !self.leads() && !self.waiting.is_empty() {
+            for (_, (_, replies)) in std::mem::take(&mut self.waiting) {
+                replies.into_iter().for_each(|reply| drop(reply.send(Err(NotDone::Retry))));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the `Ready` with this number is durable, with its entries at the given locations.
+    pub fn persisted(&mut self, number: u64, entries: &[(u64, u64)], places: &[Location]) {
+        for ((index, term), at) in entries.iter().zip(places) {
+            self.node.mut_store().persisted(*index, *term, *at);
+        }
+        self.unwritten -= 1;
+        self.durable(number);
+    }
+
+    fn durable(&mut self, number: u64) {
+        self.node.on_persist_ready(number);
+        if let Some((_, index)) = self.adopted.take_if(|(adopted, _)| *adopted <= number) {
+            self.node.advance_apply_to(index);
+        }
+    }
+
+    /// Applies committed entries, but holds back a membership change until its commit is durable.
+    ///
+    /// Otherwise, a replica could restart with the old membership and without knowing that the change was
+    /// committed. It could then win an election with the votes of replicas that are no longer members.
+    fn hold_or_apply(
+        &mut self,
+        committed: Vec<Entry>,
+        catalog: &Catalog,
+        round: &mut Round,
+    ) -> Result<(), Error> {
+        let last_change =
+            committed.iter().rev().find(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        let commit = self.node.raft.raft_log.committed;
+        let must_write = last_change.is_some_and(|entry| entry.index > self.durable_commit);
+        if must_write {
+            let hard_state = self.node.raft.hard_state();
+            round.frames.push(hard_state_frame(self.id, &hard_state));
+            round.marks.push((Mark::Commit { group: self.id, commit }, 1));
+        }
+        if must_write || !self.held.is_empty() {
+            self.held.extend(committed);
+            return Ok(());
+        }
+        self.apply(committed, catalog)
+    }
+
+    /// Records that the commit index `commit` is durable, and applies the entries that were waiting for it.
+    pub fn commit_is_durable(&mut self, commit: u64, catalog: &Catalog) -> Result<(), Error> {
+        self.durable_commit = self.durable_commit.max(commit);
+        let waits = |entry: &Entry| {
+            entry.get_entry_type() != EntryType::EntryNormal && entry.index > self.durable_commit
+        };
+        let ready = self.held.iter().position(waits).unwrap_or(self.held.len());
+        let ready: Vec<Entry> = self.held.drain(..ready).collect();
+        self.apply(ready, catalog)
+    }
+
+    /// Applies committed entries to the catalog, and replies to their proposers.
+    fn apply(&mut self, entries: Vec<Entry>, catalog: &Catalog) -> Result<(), Error> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let mut answers = vec![];
+        let before = self.applied;
+        let mut rows = catalog.begin();
+        for entry in entries {
+            let (index, term) = (entry.index, entry.term);
+            if index <= self.applied.0 {
+                continue;
+            }
+            let outcomes = if entry.get_entry_type() != EntryType::EntryNormal {
+                let mut change = ConfChangeV2::default();
+                if change.merge_from_bytes(&entry.data).is_ok() {
+                    let conf_state = self.node.apply_conf_change(&change)?;
+                    // A removed leader must step down, or raft-rs keeps leading and panics at the next
+                    // commit.
+                    let me = self.node.raft.id;
+                    let is_voter =
+                        conf_state.voters.contains(&me) || conf_state.voters_outgoing.contains(&me);
+                    if self.leads() && !is_voter {
+                        let term = self.node.raft.term;
+                        self.node.raft.become_follower(term, 0);
+                    }
+                    self.node.mut_store().set_conf_state(conf_state);
+                }
+                vec![]
+            } else if entry.data.is_empty() {
+                vec![]
+            } else {
+                self.apply_commands(&entry, &mut rows)?
+            };
+            self.applied = (index, term);
+            if let Some((proposed_term, replies)) = self.waiting.remove(&index) {
+                answers.push((replies, (proposed_term == term).then_some(outcomes)));
+            }
+        }
+        if self.applied == before {
+            return Ok(());
+        }
+        rows.put(&Key::group(self.id), &self.row());
+        drop(rows);
+        catalog.changed().notify_waiters();
+        self.node.mut_store().set_applied(self.applied.0);
+        self.node.advance_apply_to(self.applied.0);
+        for (replies, outcomes) in answers {
+            let mut outcomes = outcomes.map(Vec::into_iter);
+            for reply in replies {
+                let outcome = outcomes.as_mut().and_then(Iterator::next);
+                let _ = reply.send(outcome.ok_or(NotDone::Retry));
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_commands(
+        &self,
+        entry: &Entry,
+        rows: &mut crate::state::catalog::Txn<'_>,
+    ) -> Result<Vec<Outcome>, Error> {
+        if let Some(version) = command::newer_version(&entry.data, self.level) {
+            return Err(Error::Newer { version, index: entry.index, group: self.id });
+        }
+        let commands = match command::decode(&entry.data) {
+            Ok(commands) => commands,
+            Err(error) => {
+                // Every replica fails to decode the entry in the same way, so skipping it is safe.
+                tracing::error!(%error, index = entry.index, "cannot decode a committed entry");
+                return Ok(vec![Outcome::Refused(Refusal::Invalid(error))]);
+            }
+        };
+        let at = self.node.store().location(entry.index);
+        // With the injected fault, an entry can be applied before it has been written.
+        let entry_at = match (at, self.planted) {
+            (Some(at), _) => at,
+            (None, Planted::AckBeforeFsync) => Location::NONE,
+            (None, _) => return Err(raft::Error::Store(raft::StorageError::Unavailable).into()),
+        };
+        let (group, index) = (self.id, entry.index);
+        let apply = |(proposal, bulk_from): (Proposal, usize)| {
+            let bulk = proposal.bulk.clone();
+            ApplyContext { group, index, bulk, entry_at, bulk_from, rows, planted: self.planted }
+                .apply(proposal)
+        };
+        commands.into_iter().map(apply).collect()
+    }
+
+    /// Replaces the group's state with a snapshot that has been fetched completely.
+    fn adopt(&mut self, metadata: &raft::eraftpb::SnapshotMetadata, catalog: &Catalog) -> Result<(), Error> {
+        let (index, term) = (metadata.index, metadata.term);
+        // Raft sees a snapshot only after its fetch is complete, and no other fetch starts until now.
+        let fetch = self.fetch.take().filter(|fetch| fetch.at() == (index, term)).ok_or(Error::Stopped)?;
+        // The snapshot already includes the entries that were held back.
+        self.held.clear();
+        let log = self.node.mut_store();
+        log.begin_behind(index, term);
+        log.set_conf_state(metadata.get_conf_state().clone());
+        log.set_applied(index);
+        self.applied = (index, term);
+        let mut rows = catalog.begin();
+        rows.replace_group(self.id, fetch.rows)?;
+        rows.put(&Key::group(self.id), &self.row());
+        Ok(())
+    }
+}

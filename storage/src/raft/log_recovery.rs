@@ -1,0 +1,128 @@
+//! Rebuilds a group's Raft log from the frames that a journal scan finds.
+//!
+//! A scan starts at the segment that the newest checkpoint needs, which is usually in the middle of a log. It
+//! may first find an older checkpoint whose following entries are in segments that were not scanned. Entries
+//! after such a gap are set aside. They become the log only if a later checkpoint is at one of them, or
+//! immediately before the first.
+
+use crate::journal::{FrameKind, Location, Segments};
+use crate::raft::log::{Fit, RaftLog};
+
+/// A Raft log that is being recovered, together with any entries that were found after a gap.
+pub(crate) struct FoundLog {
+    /// The contiguous log that has been recovered so far.
+    pub kept: RaftLog,
+    ahead: Option<RaftLog>,
+    segments: Segments,
+    cache_bytes: usize,
+}
+
+impl FoundLog {
+    /// Creates an empty log.
+    pub fn new(segments: Segments, cache_bytes: usize) -> FoundLog {
+        let kept = RaftLog::new(segments.clone(), (0, 0), cache_bytes);
+        FoundLog { kept, ahead: None, segments, cache_bytes }
+    }
+
+    /// Adds an entry, replacing any entry at the same index and all later entries.
+    pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) {
+        match self.kept.found(index, term, kind, at) {
+            Fit::Taken => self.ahead = None,
+            Fit::Old => {}
+            Fit::Gap => {
+                let new = || RaftLog::new(self.segments.clone(), (0, 0), self.cache_bytes);
+                let ahead = self.ahead.get_or_insert_with(new);
+                if ahead.found(index, term, kind, at) == Fit::Gap {
+                    *ahead = new();
+                    ahead.found(index, term, kind, at);
+                }
+            }
+        }
+    }
+
+    /// Applies a checkpoint at `index` and `term`. Keeps only the entries that follow on from it.
+    pub fn begin_behind(&mut self, index: u64, term: u64) {
+        if !self.kept.leads_to(index, term) {
+            match self.ahead.take() {
+                Some(mut ahead) if ahead.leads_to(index, term) => {
+                    ahead.set_hard_state(self.kept.hard_state().clone());
+                    self.kept = ahead;
+                }
+                // Keep the entries after the gap if a later checkpoint could still reach them.
+                other => self.ahead = other.filter(|ahead| ahead.before().0 > index),
+            }
+        }
+        self.kept.begin_behind(index, term);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::disk::Directory;
+    use crate::journal::{Journal, JournalConfig};
+    use raft::Storage as _;
+    use std::sync::Arc;
+
+    fn log() -> FoundLog {
+        let dir = tempfile::tempdir().unwrap();
+        let config = JournalConfig { segment_bytes: 256 << 10, reserve_bytes: 0, in_background: false };
+        let disk = Arc::new(Directory::open(dir.path()).unwrap());
+        FoundLog::new(Journal::open(disk, config, |_| {}).unwrap().segments(), 1 << 20)
+    }
+
+    fn entries(log: &mut FoundLog, term: u64, indexes: std::ops::RangeInclusive<u64>) {
+        indexes.for_each(|index| log.found(index, term, FrameKind::Entry, Location::NONE));
+    }
+
+    fn bounds(log: &FoundLog) -> ((u64, u64), u64) {
+        (log.kept.before(), log.kept.last())
+    }
+
+    #[test]
+    fn keeps_entries_after_a_gap_once_a_checkpoint_reaches_them() {
+        for checkpoint in [177, 180, 190] {
+            let mut log = log();
+            log.begin_behind(130, 6);
+            entries(&mut log, 7, 178..=185);
+            entries(&mut log, 8, 186..=190);
+            assert_eq!(bounds(&log), ((130, 6), 130));
+            let term = if checkpoint < 186 { 7 } else { 8 };
+            log.begin_behind(checkpoint, term);
+            entries(&mut log, 9, 191..=200);
+            assert_eq!(bounds(&log), ((checkpoint, term), 200));
+            assert_eq!(log.kept.term(200).unwrap(), 9);
+        }
+    }
+
+    #[test]
+    fn later_leader_replaces_entries_after_a_gap() {
+        let mut log = log();
+        log.begin_behind(130, 6);
+        entries(&mut log, 7, 178..=190);
+        entries(&mut log, 8, 185..=186);
+        log.begin_behind(180, 7);
+        assert_eq!(bounds(&log), ((180, 7), 186));
+        // A leader that continues the contiguous log discards the entries after the gap.
+        let mut log = self::log();
+        log.begin_behind(130, 6);
+        entries(&mut log, 7, 178..=190);
+        entries(&mut log, 8, 131..=132);
+        log.begin_behind(132, 8);
+        assert_eq!(bounds(&log), ((132, 8), 132));
+    }
+
+    #[test]
+    fn discards_entries_after_a_gap_that_no_checkpoint_reaches() {
+        let mut log = log();
+        log.begin_behind(130, 6);
+        entries(&mut log, 6, 131..=135);
+        entries(&mut log, 7, 178..=190);
+        assert_eq!(bounds(&log), ((130, 6), 135));
+        // A fetched snapshot has a different term than the entries after the gap.
+        log.begin_behind(180, 9);
+        assert_eq!(bounds(&log), ((180, 9), 180));
+        entries(&mut log, 9, 181..=181);
+        assert_eq!(bounds(&log), ((180, 9), 181));
+    }
+}

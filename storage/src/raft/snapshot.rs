@@ -1,0 +1,209 @@
+//! Transfers a Raft snapshot, which consists of a group's rows and all journal data that they point at.
+//!
+//! The leader keeps a copy of the rows as of one applied index. The follower pulls the rows and their data
+//! page by page, and writes the data to its own journal. It passes the snapshot to Raft only after everything
+//! is durable, so it never counts toward a majority for data that it does not have.
+
+use crate::error::Error;
+use crate::journal::{Frame, Location, bulk_frame};
+use crate::raft::Envelope;
+use crate::state::checkpoint::checkpoint_frames;
+use crate::state::rows::Row;
+use crate::state::schema::{GroupRow, locations_here, relocated};
+use bytes::Bytes;
+use protobuf::Message as _;
+use raft::eraftpb::{ConfState, Message};
+use std::sync::Arc;
+
+/// The approximate size of a snapshot page, in bytes.
+const PAGE_BYTES: usize = 1 << 20;
+/// The number of ticks after which an unanswered request for a page is repeated.
+const PULL_TICKS: u64 = 20;
+/// The leader discards a snapshot after this many ticks in which no follower has made progress on it.
+pub const VIEW_TICKS: u64 = 200;
+/// The leader's copy of a group's rows at one applied index.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The index of the last entry that the snapshot includes.
+    pub index: u64,
+    /// The term of the entry at `index`.
+    pub term: u64,
+    /// The group's membership at `index`.
+    pub conf: ConfState,
+    /// All rows of the group except its [`GroupRow`].
+    pub rows: Arc<Vec<Row>>,
+    /// The last tick at which a follower requested a page that had not been requested before.
+    pub used: u64,
+    /// The lowest row number at which a request counts as new.
+    pub pulled: u64,
+}
+
+/// A row in a snapshot page, together with the data that it points at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PageRow {
+    /// The row's key.
+    pub key: Vec<u8>,
+    /// The row's value, with the locations that are valid in the leader's journal.
+    pub value: Vec<u8>,
+    /// The data at each of the row's journal locations, in order.
+    pub parts: Vec<Bytes>,
+}
+
+/// A consecutive range of the rows of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// The Raft group that the snapshot belongs to.
+    pub group: u32,
+    /// The snapshot's index.
+    pub index: u64,
+    /// The position of the page's first row in the snapshot.
+    pub from: u64,
+    /// The rows in this page.
+    pub rows: Vec<PageRow>,
+    /// The number of rows in the whole snapshot.
+    pub total: u64,
+}
+
+/// A request to read and send one snapshot page. The driver runs it outside the core's thread.
+#[derive(Debug)]
+pub struct ServePage {
+    /// The replica that requested the page.
+    pub to: u64,
+    /// The Raft group that the snapshot belongs to.
+    pub group: u32,
+    /// The snapshot to read from.
+    pub view: View,
+    /// The position of the first requested row.
+    pub from: u64,
+}
+
+impl ServePage {
+    /// Builds the page. `part` reads the data at a location, given the key of the row that points at it.
+    pub fn read(&self, mut part: impl FnMut(&[u8], Location) -> Result<Bytes, Error>) -> Result<Page, Error> {
+        let mut page = Page {
+            group: self.group,
+            index: self.view.index,
+            from: self.from,
+            rows: vec![],
+            total: self.view.rows.len() as u64,
+        };
+        let mut bytes = 0;
+        for (key, value) in self.view.rows.iter().skip(self.from as usize) {
+            let parts: Result<Vec<Bytes>, Error> =
+                locations_here(key, value)?.into_iter().map(|at| part(key, at)).collect();
+            let parts = parts?;
+            bytes += key.len() + value.len() + parts.iter().map(Bytes::len).sum::<usize>();
+            page.rows.push(PageRow { key: key.clone(), value: value.clone(), parts });
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+        }
+        Ok(page)
+    }
+}
+
+/// A follower's progress in fetching a snapshot.
+#[derive(Debug)]
+pub struct Fetch {
+    /// The leader's snapshot message, which is passed to Raft once the fetch is complete.
+    pub message: Message,
+    /// The rows fetched so far, with locations in this replica's journal.
+    pub rows: Vec<Row>,
+    /// The rows whose data is currently being written to the journal.
+    pub writing: Vec<PageRow>,
+    /// The tick at which the last page was requested.
+    asked: u64,
+    total: Option<u64>,
+    is_installing: bool,
+    /// A number that distinguishes this fetch from the replica's other fetches.
+    pub serial: u64,
+}
+
+impl Fetch {
+    /// Starts fetching the snapshot that `message` announces.
+    pub fn new(message: Message, serial: u64) -> Fetch {
+        let (rows, writing) = (vec![], vec![]);
+        Fetch { message, rows, writing, asked: 0, total: None, is_installing: false, serial }
+    }
+
+    /// Returns whether all pages have arrived and the snapshot is being written and passed to Raft.
+    pub fn is_installing(&self) -> bool {
+        self.is_installing
+    }
+
+    /// Returns the index and term of the snapshot.
+    pub fn at(&self) -> (u64, u64) {
+        let metadata = self.message.get_snapshot().get_metadata();
+        (metadata.index, metadata.term)
+    }
+
+    /// Returns a request for the next page, if `is_due` is set or the last request has timed out.
+    pub fn pull(&mut self, group: u32, now: u64, is_due: bool) -> Option<Envelope> {
+        let is_busy = !self.writing.is_empty() || self.is_installing;
+        if is_busy || !(is_due || now.saturating_sub(self.asked) >= PULL_TICKS) {
+            return None;
+        }
+        self.asked = now;
+        Some(Envelope::Pull { group, index: self.at().0, from: self.rows.len() as u64 })
+    }
+
+    /// Accepts a page and returns the frames that store its data. Returns `None` if the page is not the
+    /// expected one, or is damaged.
+    pub fn take(&mut self, page: Page) -> Option<Vec<Frame>> {
+        let is_next = page.index == self.at().0 && page.from == self.rows.len() as u64;
+        if !is_next
+            || !self.writing.is_empty()
+            || self.is_installing
+            || self.total.is_some_and(|t| t != page.total)
+        {
+            return None;
+        }
+        // Reject a page whose data does not match the checksums in its rows. It will be requested again.
+        let is_sound = page.rows.iter().all(|row| {
+            locations_here(&row.key, &row.value).is_ok_and(|named| {
+                named.len() == row.parts.len()
+                    && named
+                        .iter()
+                        .zip(&row.parts)
+                        .all(|(at, part)| at.bytes as usize == part.len() && crc32c::crc32c(part) == at.crc)
+            })
+        });
+        if !is_sound {
+            tracing::error!("the data in a snapshot page does not match its checksums");
+            return None;
+        }
+        self.total = Some(page.total);
+        self.writing = page.rows;
+        let parts = self.writing.iter().flat_map(|row| &row.parts);
+        Some(parts.map(|part| bulk_frame(page.group, part.clone())).collect())
+    }
+
+    /// Points the rows of the current page at `places`, where their data is now durable.
+    pub fn placed(&mut self, places: &[Location]) -> Result<(), Error> {
+        let parts: usize = self.writing.iter().map(|row| row.parts.len()).sum();
+        if places.len() != parts {
+            return Err(Error::Row("a snapshot page was written to the wrong number of locations".into()));
+        }
+        let mut places = places.iter();
+        for row in std::mem::take(&mut self.writing) {
+            let value = relocated(&row.key, &row.value, |at| places.next().copied().unwrap_or(at))?;
+            self.rows.push((row.key, value));
+        }
+        Ok(())
+    }
+
+    /// Returns the frames that store the snapshot as a checkpoint, once all rows have arrived. Later calls
+    /// return `None`.
+    pub fn finish(&mut self, group: u32) -> Option<Vec<Frame>> {
+        let is_whole = self.total == Some(self.rows.len() as u64) && self.writing.is_empty();
+        if !is_whole || self.is_installing {
+            return None;
+        }
+        self.is_installing = true;
+        let (index, term) = self.at();
+        let conf = self.message.get_snapshot().get_metadata().get_conf_state();
+        let conf = conf.write_to_bytes().unwrap_or_default();
+        let row = GroupRow { applied: index, term, conf };
+        Some(checkpoint_frames(group, 0, &row, self.rows.iter().cloned()))
+    }
+}

@@ -1,0 +1,65 @@
+//! Raises a group's feature level once all of its members support the new level.
+
+use crate::error::Error;
+use crate::raft::{Core, Group};
+use crate::state::command::{Command, Proposal};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+/// The number of ticks after which a proposal to raise the level is repeated.
+const RETRY_TICKS: u64 = 50;
+/// The number of ticks that newly started replicas need to connect, elect leaders and raise the level.
+const UPGRADE_TICKS: u64 = 80;
+
+/// A leader's progress in raising its group's feature level.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Rise {
+    is_over: bool,
+    /// The tick at which the level is checked next.
+    next: u64,
+}
+
+impl Core {
+    /// Records the feature level that a peer supports.
+    pub(crate) fn note_level(&mut self, peer: u64, level: u32) {
+        if self.levels.insert(peer, level) != Some(level) {
+            self.levels_changed = self.now;
+        }
+    }
+
+    /// Returns whether the level is likely to be raised soon: this replica has just started or heard from a
+    /// new peer, and no known peer supports only a lower level.
+    pub(crate) fn expects_level(&self) -> bool {
+        self.now < self.levels_changed + UPGRADE_TICKS
+            && self.levels.values().all(|supported| *supported >= self.config.level)
+    }
+
+    /// Proposes raising a group's level, if this replica is the leader and all members support the new level.
+    pub(crate) fn raise(&mut self, id: u32) -> Result<(), Error> {
+        let (now, supported) = (self.now, self.config.level);
+        let group = &mut self.groups[id as usize];
+        if group.rise.is_over || !group.leads() || now < group.rise.next {
+            return Ok(());
+        }
+        group.rise.next = now + 1;
+        if self.catalog.level(id)? >= supported {
+            group.rise.is_over = true;
+        } else if all_members_support(group, &self.levels, supported) {
+            group.rise.next = now + RETRY_TICKS;
+            let (reply, _) = oneshot::channel();
+            group.propose(
+                Proposal { command: Command::Level { level: supported }, bulk: Bytes::new() },
+                reply,
+            );
+        }
+        Ok(())
+    }
+}
+
+fn all_members_support(group: &Group, levels: &BTreeMap<u64, u32>, level: u32) -> bool {
+    let conf = group.node.store().conf_state();
+    let members = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
+    let others = members.into_iter().flatten().filter(|id| **id != group.node.raft.id);
+    others.into_iter().all(|id| levels.get(id).is_some_and(|supported| *supported >= level))
+}

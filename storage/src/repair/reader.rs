@@ -1,0 +1,188 @@
+//! Reads stored data from the journal or the archive, and repairs corrupt data with a copy from a peer.
+
+use crate::error::Error;
+use crate::journal::{Location, Segments, bulk_frame};
+use crate::raft::Input;
+use crate::raft::addresses::Addresses;
+use crate::raft::handle::{Handle, WriterHandle};
+use crate::state::catalog::Catalog;
+use crate::state::maintenance::Sink;
+use crate::state::schema::{Key, locations, locations_here};
+use bytes::Bytes;
+use heddle_link::channel::{MESSAGE_BYTES_MAX, connect};
+use heddle_proto::v1;
+use heddle_proto::v1::raft_transport_client::RaftTransportClient;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The timeout for fetching a copy of corrupt data from one peer.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Read access to the archive. A replica knows the locations of evicted data, but not the archive's format.
+pub trait Archive: Send + Sync + std::fmt::Debug {
+    /// Reads `bytes` bytes of an object, starting at offset `from`. `settings` is the metadata value stored
+    /// under [`SETTINGS`]. An error is a message for the user.
+    fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a>;
+
+    /// Drops all cached data of an object, because a read from it failed its checksum.
+    fn forget(&self, object: u64);
+
+    /// Answers a probe by reading from the archive, bypassing any cache.
+    fn probe<'a>(&'a self, settings: &'a [u8], request: &'a v1::ProbeArchiveRequest) -> Probing<'a>;
+}
+
+/// The pending result of [`Archive::probe`].
+pub type Probing<'a> = Pin<Box<dyn Future<Output = v1::ProbeArchiveReply> + Send + 'a>>;
+
+/// The pending result of [`Archive::read`].
+pub type Reading<'a> = Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>>;
+
+/// The metadata key that holds the archive's location and settings.
+pub const SETTINGS: &str = "note/archive/settings";
+
+/// Reads the data that catalog rows point at, and repairs it if it is corrupt.
+#[derive(Clone)]
+pub struct Reader {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// This replica's id.
+    pub me: u64,
+    /// The addresses of the other replicas.
+    pub addresses: Arc<Addresses>,
+    /// This replica's catalog.
+    pub catalog: Catalog,
+    /// The segments of this replica's journal.
+    pub segments: Segments,
+    /// The handle for writing repaired data to the journal.
+    pub writer: WriterHandle,
+    /// The handle for telling the core where repaired data is stored.
+    pub replica: Handle,
+    /// The archive, if this process can reach one.
+    pub archive: Option<Arc<dyn Archive>>,
+}
+
+impl Reader {
+    /// Reads the data at `at`, which the row `key` points at. If the local copy is missing or corrupt,
+    /// fetches it from a peer and stores it again.
+    pub async fn read(&self, key: &[u8], at: Location) -> Result<Bytes, Error> {
+        if let Some(object) = at.object() {
+            return self.read_archived(object, at).await;
+        }
+        let error = match self.segments.read(at) {
+            Ok(bytes) => return Ok(bytes),
+            Err(error @ (Error::Corrupt { .. } | Error::Io { .. })) => error,
+            Err(error) => return Err(error),
+        };
+        // Compaction may have moved the data since the row was read, so look for it by length and checksum.
+        let row = self.catalog.raw(key)?.unwrap_or_default();
+        let same = |now: &Location| now.bytes == at.bytes && now.crc == at.crc && *now != at;
+        if let Some(moved) = locations(key, &row)?.into_iter().find(same)
+            && let Ok(bytes) = self.segments.read(moved)
+        {
+            return Ok(bytes);
+        }
+        tracing::error!(%error, "stored data is corrupt; fetching a copy from the other replicas");
+        self.repair_from_peer(key, at).await?.ok_or(error)
+    }
+
+    async fn read_archived(&self, object: u64, at: Location) -> Result<Bytes, Error> {
+        // Retry once, because the data may have been corrupted in transit or in the cache.
+        for _ in 0..2 {
+            let bytes = self.read_object(object, at.offset, at.bytes).await?;
+            if crc32c::crc32c(&bytes) == at.crc {
+                return Ok(bytes);
+            }
+            self.archive.iter().for_each(|archive| archive.forget(object));
+        }
+        Err(Error::Archive(format!("the archive's object {object:016x} is corrupt at byte {}", at.offset)))
+    }
+
+    /// Returns this process's access to the archive, and the cluster's settings for it.
+    pub(crate) fn archive(&self) -> Result<(&dyn Archive, Bytes), Error> {
+        let archive = self
+            .archive
+            .as_ref()
+            .ok_or_else(|| Error::Archive("this replica has no access to an archive".into()))?;
+        let settings = self.catalog.meta(SETTINGS)?.into_iter().next();
+        let (_, settings) =
+            settings.ok_or_else(|| Error::Archive("the cluster has no archive configured".into()))?;
+        Ok((&**archive, self.segments.read(settings)?))
+    }
+
+    async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {
+        let (archive, settings) = self.archive()?;
+        let read = archive.read(&settings, object, from, bytes).await;
+        read.map_err(|error| {
+            Error::Archive(format!("cannot read the archive's object {object:016x}: {error}"))
+        })
+    }
+
+    /// Reads `bytes` bytes, starting `from` bytes into `at`. The caller must verify their checksum.
+    pub async fn read_part(&self, at: Location, from: u32, bytes: u32) -> Result<Bytes, Error> {
+        match at.object() {
+            Some(object) => self.read_object(object, at.offset.saturating_add(from), bytes).await,
+            None => self.segments.read_part(at, from, bytes),
+        }
+    }
+
+    /// Repairs the data at `at` with an identical copy from a client, if no replica can provide it.
+    pub(crate) async fn mend_with(&self, key: &[u8], at: Location, bytes: &Bytes) -> Result<(), Error> {
+        let is_same =
+            at.object().is_none() && bytes.len() == at.bytes as usize && crc32c::crc32c(bytes) == at.crc;
+        if is_same && self.read(key, at).await.is_err() {
+            self.store_copy(key, at, bytes.clone()).await?;
+            tracing::warn!(bytes = at.bytes, "repaired corrupt data with a copy from a client");
+        }
+        Ok(())
+    }
+
+    async fn store_copy(&self, key: &[u8], at: Location, bytes: Bytes) -> Result<(), Error> {
+        let (mut writer, row) = (self.writer.clone(), key.to_vec());
+        let stored = tokio::task::spawn_blocking(move || store(&mut writer, row, at, bytes));
+        self.replica.send(stored.await.map_err(|_| Error::Stopped)??);
+        Ok(())
+    }
+
+    /// Fetches the data at `at` from the first peer that has it, and stores it again.
+    async fn repair_from_peer(&self, key: &[u8], at: Location) -> Result<Option<Bytes>, Error> {
+        for (id, address) in self.addresses.all() {
+            if id == self.me {
+                continue;
+            }
+            let Ok(channel) = connect(&address) else { continue };
+            let mut client = RaftTransportClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            let request = v1::FetchRequest { cluster: self.cluster, key: key.to_vec().into() };
+            let Ok(Ok(reply)) = tokio::time::timeout(FETCH_TIMEOUT, client.fetch(request)).await else {
+                continue;
+            };
+            let Some(bytes) = part_at(reply.into_inner().parts, at) else { continue };
+            self.store_copy(key, at, bytes.clone()).await?;
+            tracing::warn!(from = id, bytes = at.bytes, "repaired corrupt data with a copy from a peer");
+            return Ok(Some(bytes));
+        }
+        Ok(None)
+    }
+}
+
+/// Reads all journal data that a row points at, for a peer's repair. Returns `None` if there is no such row.
+pub fn parts(catalog: &Catalog, segments: &Segments, key: &[u8]) -> Result<Option<Vec<Bytes>>, Error> {
+    let Some(value) = catalog.raw(key)? else { return Ok(None) };
+    let here = locations_here(key, &value)?.into_iter();
+    let parts: Result<_, Error> = here.map(|at| segments.read(at)).collect();
+    parts.map(Some)
+}
+
+/// Returns the part of a peer's reply that has the length and checksum of `at`.
+pub fn part_at(parts: Vec<Bytes>, at: Location) -> Option<Bytes> {
+    parts.into_iter().find(|part| part.len() == at.bytes as usize && crc32c::crc32c(part) == at.crc)
+}
+
+/// Writes a good copy of the data at `at`, and returns the input that points the row `key` at the copy.
+pub fn store(sink: &mut dyn Sink, key: Vec<u8>, at: Location, bytes: Bytes) -> Result<Input, Error> {
+    let places = sink.write(vec![bulk_frame(Key::group_of(&key), bytes)])?;
+    let moved: BTreeMap<_, _> = places.into_iter().map(|place| ((at.segment, at.offset), place)).collect();
+    Ok(Input::Mended(key, moved))
+}

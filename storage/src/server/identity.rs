@@ -1,0 +1,128 @@
+//! Creates and validates `identity.json`, which records the owner and format version of a data directory.
+
+use crate::error::{Error, IoContext};
+use crate::server::ReplicaConfig;
+use crate::server::atomic_file::write_synced;
+use crate::server::layout::IDENTITY;
+use heddle_store::replica_id::number;
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::path::Path;
+
+/// The directory version of a new replica. Versions 3 and 4 added compression formats for small blocks.
+const IDENTITY_VERSION: u32 = 4;
+/// The directory version once the journal holds data above feature level 0, which release 0.4.0 cannot read.
+pub(super) const IDENTITY_VERSION_MAX: u32 = 5;
+/// The oldest directory version that this release reads.
+const IDENTITY_VERSION_MIN: u32 = 2;
+/// The maximum number of shards in a cluster.
+const SHARDS_MAX: u32 = 1024;
+
+/// The contents of `identity.json`, which ties a data directory to one replica of one cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Identity {
+    pub(super) version: u32,
+    pub(super) cluster: u64,
+    pub(super) replica: u64,
+    /// The initial voters of the cluster, or empty if this replica joined later. The groups hold later
+    /// changes.
+    pub(super) voters: Vec<u64>,
+    /// The number of shards, excluding shard 0. It is fixed when the cluster is created.
+    pub(super) shards: u32,
+    /// A random number chosen when the directory is created. Peers remember it, so that a wiped replica
+    /// cannot rejoin under its old id and contradict the votes that it has forgotten.
+    pub(super) incarnation: u64,
+}
+
+pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
+    let path = config.dir.join(IDENTITY);
+    let bad = |message: String| Error::Identity { path: path.clone(), what: message };
+    if !path.exists() {
+        if !(1..=SHARDS_MAX).contains(&config.shards) {
+            return Err(bad(format!("a cluster has 1 to {SHARDS_MAX} shards, not {}", config.shards)));
+        }
+        let voters = if config.joins { vec![] } else { config.peers.keys().copied().collect() };
+        let stored_identity = Identity {
+            version: IDENTITY_VERSION,
+            cluster: config.cluster,
+            replica: config.id,
+            voters,
+            shards: config.shards,
+            incarnation: rand::random(),
+        };
+        write_synced(&config.dir, &path, &serde_json::to_vec(&stored_identity).unwrap_or_default())?;
+        return Ok(stored_identity);
+    }
+    let mut found = read_identity(&path)?;
+    if !(IDENTITY_VERSION_MIN..=IDENTITY_VERSION_MAX).contains(&found.version) {
+        let message = format!(
+            "has version {}; this release reads {IDENTITY_VERSION_MIN} to {IDENTITY_VERSION_MAX}",
+            found.version
+        );
+        return Err(bad(message));
+    }
+    if (found.cluster, number(found.replica)) != (config.cluster, number(config.id)) {
+        let (cluster, id) = (found.cluster, number(found.replica));
+        return Err(bad(format!(
+            "the directory belongs to replica {id} of cluster {cluster:x}, not replica {} of cluster {:x}",
+            number(config.id),
+            config.cluster
+        )));
+    }
+    if found.shards != config.shards {
+        tracing::warn!(
+            "this store keeps its {} shards; --shards {} applies only to a new store",
+            found.shards,
+            config.shards
+        );
+    }
+    if found.version < IDENTITY_VERSION {
+        found.version = IDENTITY_VERSION;
+        write_synced(&config.dir, &path, &serde_json::to_vec(&found).unwrap_or_default())?;
+    }
+    Ok(found)
+}
+
+pub(super) fn read_identity(path: &Path) -> Result<Identity, Error> {
+    serde_json::from_slice(&fs::read(path).at("read", path)?).map_err(|error| Error::Identity {
+        path: path.to_path_buf(),
+        what: format!("{error}; the file is damaged or from another release, so replace this replica"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    /// Opening an older directory raises its version, so that older releases refuse it afterwards.
+    #[test]
+    fn upgrades_old_directory_versions_and_rejects_unknown_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ReplicaConfig {
+            id: 1,
+            cluster: 7,
+            dir: dir.path().to_path_buf(),
+            peers: BTreeMap::from([(1, String::new())]),
+            shards: 4,
+            joins: false,
+            trusts_copy: false,
+            archive: None,
+        };
+        let new = check_identity(&config).unwrap();
+        let path = dir.path().join("identity.json");
+        let store = |version| {
+            let identity = Identity { version, ..new.clone() };
+            fs::write(&path, serde_json::to_vec(&identity).unwrap()).unwrap();
+        };
+        store(IDENTITY_VERSION_MIN);
+        assert_eq!(check_identity(&config).unwrap(), new);
+        let read: Identity = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        assert_eq!(read, new);
+        for other in [IDENTITY_VERSION_MIN - 1, IDENTITY_VERSION_MAX + 1] {
+            store(other);
+            let error = check_identity(&config).unwrap_err().to_string();
+            assert!(error.contains(&format!("has version {other}; this release reads")), "{error}");
+        }
+    }
+}

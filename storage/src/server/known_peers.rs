@@ -1,0 +1,269 @@
+//! Durably remembers each peer's data directory (its *incarnation*) and its most recent run.
+//!
+//! A peer that lost its directory, or was restored from an older copy, has forgotten votes and
+//! acknowledgements that it gave. Such a peer is rejected.
+
+use crate::error::{Error, IoContext};
+use crate::server::atomic_file::write_synced;
+use heddle_proto::v1;
+use heddle_store::replica_id::number;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use tonic::Status;
+
+pub(crate) const INCARNATIONS: &str = "peers.json";
+pub(crate) const LIVES: &str = "lives.json";
+const RECOVERY_ADVICE: &str =
+    "restore its most recent directory, or start it once with an empty one and --replace";
+
+/// One run of a peer: its sequence number and its random id (`name`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct PeerRun {
+    number: u64,
+    name: u64,
+}
+
+/// The recorded incarnation and most recent run of each peer.
+#[derive(Debug)]
+pub struct KnownPeers {
+    dir: PathBuf,
+    known: Mutex<Known>,
+}
+
+#[derive(Debug)]
+struct Known {
+    incarnations: BTreeMap<u64, u64>,
+    lives: BTreeMap<u64, PeerRun>,
+    /// The runs on copied directories that have greeted but not sent a message yet. They are not persisted,
+    /// because another peer may still reject the copy.
+    greeted: BTreeMap<u64, PeerRun>,
+}
+
+impl KnownPeers {
+    /// Loads the records that are stored in the data directory `dir`.
+    pub fn open(dir: &Path) -> Result<KnownPeers, Error> {
+        let (incarnations, lives) = (read(&dir.join(INCARNATIONS))?, read(&dir.join(LIVES))?);
+        let known = Known { incarnations, lives, greeted: BTreeMap::new() };
+        Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
+    }
+
+    /// Rejects a message if the peer has a different directory than before, or if its current run has not
+    /// greeted.
+    pub(crate) fn check(&self, peer: u64, incarnation: u64, life: u64) -> Result<(), Status> {
+        let mut known = self.known.lock();
+        self.check_incarnation(&mut known, peer, incarnation)?;
+        // Release 0.4.0 does not track runs, and sends 0.
+        if life == 0 || known.lives.get(&peer).is_some_and(|seen| seen.name == life) {
+            return Ok(());
+        }
+        match known.greeted.get(&peer).copied().filter(|greeted| greeted.name == life) {
+            Some(seen) => {
+                known.lives.insert(peer, seen);
+                self.write(LIVES, &known.lives)
+            }
+            None => Err(Status::unavailable("the sending replica has not greeted since it started")),
+        }
+    }
+
+    /// Checks a peer's greeting and records its run. Rejects a run that does not follow the last one seen.
+    pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
+        let mut known = self.known.lock();
+        self.check_incarnation(&mut known, peer, incarnation)?;
+        let seen = known.lives.get(&peer).copied();
+        if seen.is_some_and(|seen| seen.name == life.name) {
+            return Ok(());
+        }
+        if seen.is_some_and(|seen| !follows(life, seen)) {
+            tracing::error!(
+                peer = number(peer),
+                "rejecting a replica that restarted with an older copy of its directory"
+            );
+            return Err(Status::data_loss(older_copy(peer)));
+        }
+        let seen = PeerRun { number: life.number, name: life.name };
+        if life.name == 0 || !life.copied.is_empty() {
+            known.greeted.insert(peer, seen);
+            return Ok(());
+        }
+        known.lives.insert(peer, seen);
+        self.write(LIVES, &known.lives)
+    }
+
+    fn check_incarnation(&self, known: &mut Known, peer: u64, incarnation: u64) -> Result<(), Status> {
+        match known.incarnations.get(&peer) {
+            Some(first) if *first == incarnation => Ok(()),
+            Some(_) => {
+                let peer = number(peer);
+                tracing::error!(peer, "rejecting a replica that restarted with a different directory");
+                Err(Status::failed_precondition(format!(
+                    "replica {peer} restarted with a different directory: {RECOVERY_ADVICE}"
+                )))
+            }
+            None => {
+                known.incarnations.insert(peer, incarnation);
+                self.write(INCARNATIONS, &known.incarnations)
+            }
+        }
+    }
+
+    fn write<T: Serialize>(&self, name: &str, known: &BTreeMap<u64, T>) -> Result<(), Status> {
+        let bytes = serde_json::to_vec(known).unwrap_or_default();
+        let written = write_synced(&self.dir, &self.dir.join(name), &bytes);
+        written.map_err(|error| Status::unavailable(error.to_string()))
+    }
+}
+
+/// Returns the message that rejects a replica whose directory is an outdated copy.
+pub(crate) fn older_copy(replica: u64) -> String {
+    format!(
+        "the directory of replica {} is an older copy, which lacks data that the replica has acknowledged: {RECOVERY_ADVICE}",
+        number(replica)
+    )
+}
+
+/// Deletes the recorded runs of all peers. In a copied directory, these records may be outdated.
+pub(crate) fn forget_lives(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(LIVES);
+    match std::fs::remove_file(&path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).at("remove", &path),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether the run `life` is a valid successor of the run `seen`. A run with id 0 never is, because
+/// it dates from when the replica had no peers.
+fn follows(life: &v1::Life, seen: PeerRun) -> bool {
+    if life.name == 0 {
+        return false;
+    }
+    match life.before.iter().rposition(|name| *name == seen.name) {
+        // A copy taken during the run `seen` may lack data that was acknowledged later in that run.
+        Some(at) => life.copied != "running" || at + 1 < life.before.len(),
+        // Accept the run only if `seen` is so old that it has dropped out of the history.
+        None => life.number.saturating_sub(seen.number) > life.before.len() as u64,
+    }
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<u64, T>, Error> {
+    if !path.exists() {
+        return Ok(BTreeMap::new());
+    }
+    let bytes = std::fs::read(path).at("read", path)?;
+    let invalid = |e: serde_json::Error| Error::Identity { path: path.to_path_buf(), what: e.to_string() };
+    serde_json::from_slice(&bytes).map_err(invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::run_history::Life;
+    use std::collections::BTreeSet;
+    use std::fs;
+    use std::process::Command;
+
+    const PEER: u64 = 2;
+
+    /// A data directory with only the files that run tracking needs.
+    struct Directory(tempfile::TempDir);
+
+    impl Directory {
+        fn new() -> Directory {
+            let dir = tempfile::tempdir().unwrap();
+            fs::create_dir(dir.path().join("journal")).unwrap();
+            Directory(dir)
+        }
+
+        fn begin(&self) -> Life {
+            Life::begin(self.0.path(), BTreeSet::from([1, 3]), false).unwrap()
+        }
+
+        /// Copies the directory with `cp -a`, as an operator would.
+        fn copy(&self) -> Directory {
+            let to = Directory(tempfile::tempdir().unwrap());
+            self.copy_over(&to);
+            to
+        }
+
+        /// Copies the directory over `to`. Files and directories that exist there keep their inodes.
+        fn copy_over(&self, to: &Directory) {
+            let from = self.0.path().join(".");
+            assert!(Command::new("cp").arg("-a").arg(from).arg(to.0.path()).status().unwrap().success());
+        }
+    }
+
+    /// Returns whether `peer` accepts a greeting and a message from this run.
+    fn is_accepted(peer: &KnownPeers, life: &Life) -> bool {
+        peer.greet(PEER, 7, &life.greeting()).is_ok() && peer.check(PEER, 7, life.name()).is_ok()
+    }
+
+    #[test]
+    fn rejects_older_copy_and_accepts_newest_copy() {
+        let memory = tempfile::tempdir().unwrap();
+        let open = || KnownPeers::open(memory.path()).unwrap();
+        let dir = Directory::new();
+        let first = dir.begin();
+        assert!(first.takes_part() && is_accepted(&open(), &first) && is_accepted(&open(), &first));
+        let in_use = dir.copy();
+        first.end();
+        let stopped = dir.copy();
+        // A copy taken while the replica was running may lack data.
+        assert!(!is_accepted(&open(), &in_use.begin()));
+        // A copy taken after a clean shutdown is complete, so it can continue from the first run.
+        let moved = stopped.begin();
+        assert!(open().greet(PEER, 7, &moved.greeting()).is_ok());
+        assert!(is_accepted(&open(), &first), "a greeting alone is not persisted");
+        assert!(!moved.takes_part() && is_accepted(&open(), &moved));
+        // The original directory is now outdated, however often it is restarted.
+        for _ in 0..4 {
+            assert!(!is_accepted(&open(), &dir.begin()));
+        }
+        for member in [1, 3] {
+            moved.let_in_by(member).unwrap();
+        }
+        let next = stopped.begin();
+        assert!(is_accepted(&open(), &next), "a restart after a crash is accepted");
+        assert!(open().check(PEER, 7, next.name()).is_ok() && open().check(PEER, 7, moved.name()).is_err());
+        assert!(open().check(PEER, 7, 0).is_ok(), "a release without run ids is accepted");
+        assert!(open().check(PEER, 8, 0).is_err(), "a different directory is rejected");
+    }
+
+    #[test]
+    fn detects_copy_restored_over_the_original() {
+        let advance: [fn(&Life); 2] = [Life::end, Life::renew];
+        for advance in advance {
+            let memory = tempfile::tempdir().unwrap();
+            let peer = KnownPeers::open(memory.path()).unwrap();
+            let dir = Directory::new();
+            dir.begin().renew();
+            let life = dir.begin();
+            assert!(life.takes_part() && is_accepted(&peer, &life));
+            let copy = dir.copy();
+            advance(&life);
+            copy.copy_over(&dir);
+            let older = dir.begin();
+            assert!(!older.takes_part() && !is_accepted(&peer, &older));
+        }
+    }
+
+    #[test]
+    fn copy_participates_once_all_peers_accept_it() {
+        let dir = Directory::new();
+        dir.begin().end();
+        let copy = dir.copy();
+        copy.begin().let_in_by(1).unwrap();
+        // After a crash, the directory is still known to be an unaccepted copy.
+        let life = copy.begin();
+        life.let_in_by(1).unwrap();
+        assert!(!life.takes_part());
+        life.let_in_by(3).unwrap();
+        assert!(life.takes_part());
+        assert!(copy.begin().takes_part());
+        // A copy needs no acceptance if the replica has no peers, or if the operator trusts the copy.
+        for (others, trusted) in [(BTreeSet::new(), false), (BTreeSet::from([1]), true)] {
+            assert!(Life::begin(dir.copy().0.path(), others, trusted).unwrap().takes_part());
+        }
+    }
+}

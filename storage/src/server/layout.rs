@@ -1,0 +1,119 @@
+//! The files of a replica's directory. Anything else in that directory belongs to the user and is left alone.
+
+use crate::error::{Error, IoContext};
+use crate::journal::{is_partial_segment, number_of};
+use crate::server::known_peers::{INCARNATIONS, LIVES};
+use crate::server::run_history;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+/// The file that identifies the replica that owns the directory. It is created first and removed last.
+pub(crate) const IDENTITY: &str = "identity.json";
+/// The subdirectory that holds the catalog.
+pub(crate) const CATALOG: &str = "catalog";
+/// The subdirectory that holds the journal's segments.
+pub(crate) const JOURNAL: &str = "journal";
+/// An empty marker file which records that the catalog ran out of disk space.
+pub(crate) const NO_ROOM: &str = "no-room";
+/// The other files that a replica overwrites or removes.
+const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, LIVES, NO_ROOM];
+
+/// Fails if `dir` is not a replica's directory yet, and a replica would overwrite or delete something in it.
+pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
+    // Segments identify a replica that has lost its identity file.
+    if dir.join(IDENTITY).exists() || names(&dir.join(JOURNAL)).iter().any(|name| number_of(name).is_some()) {
+        return Ok(());
+    }
+    // An empty directory may be a mount point.
+    let is_used = |name: &&str| match dir.join(name) {
+        path if path.is_dir() => !names(&path).is_empty(),
+        path => path.exists(),
+    };
+    match FILES.into_iter().chain([CATALOG]).find(is_used) {
+        Some(name) => Err(Error::Identity {
+            path: dir.join(name),
+            what: "a new replica would overwrite this; move it away, or use an empty directory".into(),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Removes the files of a stopped replica. If a crash interrupts this, the replica can still start as an
+/// empty one.
+pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
+    let remove = |path: &Path| ignore_missing(fs::remove_file(path)).at("remove", path);
+    let sync = |path: &Path| fs::File::open(path).and_then(|dir| dir.sync_all()).at("sync", path);
+    let (catalog, journal) = (dir.join(CATALOG), dir.join(JOURNAL));
+    ignore_missing(fs::remove_dir_all(&catalog)).at("remove", &catalog)?;
+    // Newest first, because a journal with a gap does not open.
+    for name in names(&journal).iter().rev() {
+        if number_of(name).is_some() || is_partial_segment(name) {
+            remove(&journal.join(name))?;
+        }
+    }
+    sync(&journal)?;
+    FILES.iter().try_for_each(|name| remove(&dir.join(name)))?;
+    sync(dir)?;
+    remove(&dir.join(IDENTITY))?;
+    sync(dir)
+}
+
+/// Returns the sorted names in a directory, or none if it cannot be read.
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into()).collect();
+    names.sort_unstable();
+    names
+}
+
+fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::disk::Directory;
+    use crate::journal::{Journal, JournalConfig};
+    use std::sync::Arc;
+
+    fn directory_with(files: &[&str]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for file in files {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "text").unwrap();
+        }
+        dir
+    }
+
+    #[test]
+    fn refuses_to_create_a_replica_over_foreign_files() {
+        let cases: [(&[&str], bool); 6] = [
+            (&[], true),
+            (&["notes.txt", "journal/monday.txt"], true),
+            (&["catalog/db"], false),
+            (&["peers.json"], false),
+            (&["catalog/db", "identity.json"], true),
+            (&["catalog/db", "journal/0000000000000001.seg"], true),
+        ];
+        for (files, is_accepted) in cases {
+            assert_eq!(check_unused(directory_with(files).path()).is_ok(), is_accepted, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn opening_and_removing_a_replica_keep_foreign_files() {
+        let foreign = ["notes.txt", "journal/1.seg", "journal/download.part"];
+        let own = [IDENTITY, LIVES, "catalog/db", "journal/0000000000000002.part"];
+        let dir = directory_with(&[&foreign[..], &own].concat());
+        let journal = dir.path().join(JOURNAL);
+        let config = JournalConfig { segment_bytes: 64 << 10, reserve_bytes: 0, in_background: false };
+        Journal::open(Arc::new(Directory::open(&journal).unwrap()), config, |_| {}).unwrap();
+        assert_eq!(names(&journal), ["0000000000000001.seg", "1.seg", "download.part"]);
+        remove_replica(dir.path()).unwrap();
+        assert_eq!(names(dir.path()), ["journal", "notes.txt"]);
+        assert_eq!(names(&journal), ["1.seg", "download.part"]);
+    }
+}

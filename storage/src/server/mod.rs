@@ -1,0 +1,279 @@
+//! Runs a replica as a server: opens its data directory, starts its threads and provides its gRPC services.
+
+mod atomic_file;
+mod identity;
+mod known_peers;
+mod layout;
+mod ready;
+mod run_history;
+mod threads;
+pub mod transport;
+
+pub use threads::End;
+
+use crate::error::{Error, IoContext};
+use crate::raft::addresses::Addresses;
+use crate::raft::handle::Handle;
+use crate::raft::{CoreConfig, Input, Leaving};
+use crate::repair::reader::Archive;
+use crate::server::atomic_file::write_synced;
+use crate::server::identity::{IDENTITY_VERSION_MAX, Identity, check_identity, read_identity};
+use crate::server::known_peers::KnownPeers;
+use crate::server::layout::IDENTITY;
+use crate::server::run_history::Life;
+use crate::server::transport::{Outbound, TransportService};
+use crate::service::StoreService;
+use crate::service::name_index::Directory;
+use crate::service::packs::Packs;
+use crate::state::schema::Wish;
+use heddle_link::boxed;
+use heddle_link::channel::MESSAGE_BYTES_MAX;
+use heddle_link::private::private_dir;
+use heddle_link::serve::Ready;
+use heddle_proto::v1::log_store_server::LogStoreServer;
+use heddle_proto::v1::raft_transport_server::RaftTransportServer;
+use heddle_store::StoreClient;
+use heddle_store::replica_id::number;
+use rustix::fs::{FlockOperation, flock};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tonic::service::Routes;
+
+/// The configuration for starting a replica.
+#[derive(Clone, Debug)]
+pub struct ReplicaConfig {
+    /// The replica's id, which must be at least 1.
+    pub id: u64,
+    /// The cluster's id. Replicas with a different cluster id are rejected.
+    pub cluster: u64,
+    /// The replica's data directory.
+    pub dir: PathBuf,
+    /// The addresses of replicas by id, including this one. For a new cluster, this must list all members.
+    pub peers: BTreeMap<u64, String>,
+    /// The number of shards for recordings and blocks. It is used only when the directory is created.
+    pub shards: u32,
+    /// Whether the replica joins an existing cluster. It votes only after the cluster has added it.
+    pub joins: bool,
+    /// Whether the operator guarantees that, if the directory is a copy, nothing was written after copying.
+    pub trusts_copy: bool,
+    /// The reader for data that was evicted to the archive.
+    pub archive: Option<Arc<dyn Archive>>,
+}
+
+impl ReplicaConfig {
+    /// Sets the cluster id and the number of shards from the existing replica in the data directory.
+    pub fn adopt_cluster(&mut self) -> Result<(), Error> {
+        let found = read_identity(&self.dir.join(IDENTITY))?;
+        (self.cluster, self.shards) = (found.cluster, found.shards);
+        Ok(())
+    }
+}
+
+/// A running replica.
+pub struct Replica {
+    service: StoreService,
+    cluster: u64,
+    id: u64,
+    handle: Handle,
+    threads: Vec<JoinHandle<()>>,
+    groups: u32,
+    /// The reason why the replica stopped, or `None` while it runs.
+    stopped: watch::Receiver<Option<End>>,
+    known: Arc<KnownPeers>,
+    life: Arc<Life>,
+    is_ready: watch::Receiver<Ready>,
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl Replica {
+    /// Opens the data directory and starts the replica's threads. Must be called within a tokio runtime.
+    pub fn start(config: ReplicaConfig) -> Result<Replica, Error> {
+        layout::check_unused(&config.dir)?;
+        let lock = lock(&config.dir)?;
+        let stored_identity = check_identity(&config)?;
+        let Identity { replica: id, voters, incarnation, shards, .. } = stored_identity.clone();
+        let ReplicaConfig { cluster, dir, mut peers, trusts_copy, archive, .. } = config;
+        // A replacement replica keeps the configured replica number, but has a different id.
+        if let Some(address) = peers.remove(&number(id)) {
+            peers.insert(id, address);
+        }
+        let groups = shards + 1;
+        let opened = threads::open(&dir, CoreConfig::new(id, rand::random()), groups, &voters)?;
+        let handle = opened.handle();
+        let (rows, members) = (opened.catalog().members()?, opened.in_groups());
+        let is_gone = |other: &u64| rows.get(other).is_some_and(|row| row.wish == Wish::Removed);
+        let others = members.iter().flatten().chain(peers.keys()).copied();
+        let others = others.filter(|other| *other != id && !is_gone(other)).collect();
+        let life = Arc::new(Life::begin(&dir, others, trusts_copy)?);
+        let known = Arc::new(KnownPeers::open(&dir)?);
+        let replicas: Vec<String> = peers.values().cloned().collect();
+        let addresses = Arc::new(Addresses::new(peers));
+        addresses.update(&rows, members);
+        let founds = !voters.is_empty();
+        let identity = transport::Identity { cluster, me: id, incarnation, founds, life: life.clone() };
+        let catalog = opened.catalog().clone();
+        let outbound = Outbound::new(identity, addresses.clone(), handle.clone(), catalog, groups);
+        let (stopping, stopped) = watch::channel(None);
+        let mut stored_identity = stored_identity;
+        let raise_version = {
+            let dir = dir.clone();
+            move || {
+                if stored_identity.version < IDENTITY_VERSION_MAX {
+                    stored_identity.version = IDENTITY_VERSION_MAX;
+                    let bytes = serde_json::to_vec(&stored_identity).unwrap_or_default();
+                    write_synced(&dir, &dir.join(IDENTITY), &bytes)?;
+                }
+                Ok(())
+            }
+        };
+        let started = opened.start(outbound, raise_version, archive, move |end| {
+            // Keep the first reason, because later failures are usually its consequences.
+            stopping.send_if_modified(|known| {
+                let is_first = known.is_none();
+                known.get_or_insert(end);
+                is_first
+            });
+        });
+        let (shared, threads) = started.at("start the threads for", &dir)?;
+        let service = StoreService {
+            me: id,
+            cluster,
+            shards,
+            replica: shared.handle,
+            catalog: shared.catalog,
+            reader: shared.reader,
+            addresses,
+            peers: StoreClient::new(replicas),
+            budget: StoreService::new_budget(),
+            directory: Directory::default(),
+            packs: Packs::default(),
+            labelling: Default::default(),
+            attempt: None,
+        };
+        tokio::spawn(service.clone().reconcile_all());
+        tokio::spawn(Life::keep_renewed(Arc::downgrade(&life)));
+        let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
+        let segments = service.reader.segments.clone();
+        tokio::spawn(ready::watch(service.replica.clone(), segments, life.clone(), readiness));
+        Ok(Replica {
+            service,
+            cluster,
+            id,
+            handle,
+            threads,
+            groups,
+            stopped,
+            known,
+            life,
+            is_ready,
+            dir,
+            _lock: lock,
+        })
+    }
+
+    /// Returns whether `dir` is the data directory of a replica.
+    pub fn is_in(dir: &Path) -> bool {
+        dir.join(IDENTITY).exists()
+    }
+
+    /// Fails if a new replica in this directory would overwrite or delete files that are not Heddle's.
+    pub fn check_dir(dir: &Path) -> Result<(), Error> {
+        layout::check_unused(dir)
+    }
+
+    /// Adds this replica's gRPC services to a server's routes.
+    pub fn add_to(&self, routes: Routes) -> Routes {
+        let store = LogStoreServer::new(self.service.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let transport = TransportService {
+            cluster: self.cluster,
+            me: self.id,
+            replica: self.handle.clone(),
+            known: self.known.clone(),
+            addresses: self.service.addresses.clone(),
+            catalog: self.service.catalog.clone(),
+            segments: self.service.reader.segments.clone(),
+            groups: self.groups,
+            greeted: Arc::default(),
+        };
+        let transport = RaftTransportServer::new(transport)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        routes.add_service(store).add_service(transport)
+    }
+
+    /// Returns the replica's readiness. It is ready when it may vote and every shard has a leader.
+    pub fn is_ready(&self) -> watch::Receiver<Ready> {
+        self.is_ready.clone()
+    }
+
+    /// Waits until the replica has stopped, and returns the reason.
+    #[boxed]
+    pub async fn stopped(&self) -> End {
+        let mut stopped = self.stopped.clone();
+        let end = stopped.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+        end.unwrap_or_else(|| End::Failed("the replica's threads exited unexpectedly".into()))
+    }
+
+    /// Prepares for a graceful shutdown. Writes a checkpoint if that speeds up the next start, and transfers
+    /// leadership if `hands_over` is set. Returns after `timeout` at the latest, which loses no data.
+    #[boxed]
+    pub async fn leave(&self, hands_over: bool, timeout: Duration) {
+        let (ready, is_ready) = oneshot::channel();
+        self.handle.send(Input::Leave(Leaving { hands_over, ready }));
+        let _ = tokio::time::timeout(timeout, is_ready).await;
+    }
+
+    /// Stops the threads and waits for them.
+    pub fn stop(mut self) {
+        self.join();
+        let (has_failed, wants_room) = match *self.stopped.borrow() {
+            Some(End::Catalog { wants_room, .. }) => (true, wants_room),
+            _ => (self.service.catalog.rows().given_up().is_some(), false),
+        };
+        // Remove a failed catalog now, because startup reads only some rows and could miss the damage.
+        if has_failed && let Err(error) = threads::remove_catalog(&self.dir) {
+            tracing::error!(%error, "cannot remove the damaged catalog; remove it by hand so that it is rebuilt");
+        }
+        if wants_room && let Err(error) = threads::note_no_room(&self.dir) {
+            tracing::warn!(%error, "cannot record that the catalog ran out of space; the next start will try the disk again");
+        }
+    }
+
+    /// Stops the replica, and removes its files if it has ended with [`End::RefusedEmpty`].
+    pub fn discard_if_empty(mut self) -> Result<(), Error> {
+        self.join();
+        match *self.stopped.borrow() {
+            Some(End::RefusedEmpty { .. }) => layout::remove_replica(&self.dir),
+            _ => Ok(()),
+        }
+    }
+
+    fn join(&mut self) {
+        self.handle.send(Input::Stop);
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+        self.life.end();
+    }
+}
+
+/// Locks the data directory. A second process would mistake the first one's partly written batch for a torn
+/// tail and discard it.
+fn lock(dir: &Path) -> Result<File, Error> {
+    private_dir(dir, dir.join(IDENTITY).exists())?;
+    let path = dir.join("lock");
+    let file = File::options().write(true).create(true).truncate(false).open(&path).at("create", &path)?;
+    flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::Identity {
+        path: dir.to_path_buf(),
+        what: "another process serves this directory".into(),
+    })?;
+    Ok(file)
+}

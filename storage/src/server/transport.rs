@@ -1,0 +1,498 @@
+//! Carries messages between replicas. Each peer has two streams, so that votes and heartbeats never queue
+//! behind bulk data.
+
+use crate::error::Error;
+use crate::journal::{DATA_BYTES_MAX, Segments};
+use crate::raft::addresses::Addresses;
+use crate::raft::handle::Handle;
+use crate::raft::snapshot::{Page, PageRow};
+use crate::raft::{Envelope, Input};
+use crate::repair::reader;
+use crate::server::known_peers::KnownPeers;
+use crate::server::run_history::Life;
+use crate::state::catalog::Catalog;
+use crate::state::levels::{LEVEL, highest};
+use crate::state::schema::{Key, VALUE_BYTES_MAX};
+use bytes::Bytes;
+use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect};
+use heddle_proto::v1;
+use heddle_proto::v1::raft_transport_client::RaftTransportClient;
+use heddle_proto::v1::raft_transport_server::RaftTransport;
+use heddle_proto::v1::{GroupMessage, RaftAck, RaftBatch};
+use heddle_store::replica_id::number;
+use parking_lot::{Mutex, MutexGuard};
+use protobuf::Message as _;
+use raft::eraftpb::{EntryType, Message, MessageType};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+/// The base capacity of each stream's queue. Messages that do not fit are dropped, and Raft resends them.
+const QUEUE: usize = 256;
+/// The additional queue capacity for each group, because all groups send their heartbeats at once.
+const QUEUE_PER_GROUP: usize = 8;
+/// A batch of messages is sent once it reaches this many bytes.
+const BATCH_BYTES: usize = 1 << 20;
+/// The delay before reconnecting a broken stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// The delay before reconnecting to a peer whose release is too old for the cluster.
+const OLD_PEER_DELAY: Duration = Duration::from_secs(10);
+
+type Streams = [mpsc::Sender<(u32, Envelope)>; 2];
+
+/// The identity that a replica presents to its peers.
+pub(crate) struct Identity {
+    pub cluster: u64,
+    pub me: u64,
+    pub incarnation: u64,
+    /// Whether the replica is one of the cluster's initial members.
+    pub founds: bool,
+    pub life: Arc<Life>,
+}
+
+/// A shared handle to the outgoing streams to all peers.
+#[derive(Clone)]
+pub struct Outbound(Arc<Shared>);
+
+struct Shared {
+    context: Arc<SendContext>,
+    runtime: tokio::runtime::Handle,
+    queue: usize,
+    streams: Mutex<HashMap<u64, (Vec<String>, Streams)>>,
+}
+
+/// The state that all sending tasks share.
+struct SendContext {
+    identity: Identity,
+    catalog: Catalog,
+    groups: u32,
+    replica: Handle,
+    addresses: Arc<Addresses>,
+}
+
+impl Outbound {
+    /// Starts the streams for a replica with `groups` Raft groups. Must be called within a tokio runtime.
+    pub(crate) fn new(
+        identity: Identity,
+        addresses: Arc<Addresses>,
+        replica: Handle,
+        catalog: Catalog,
+        groups: u32,
+    ) -> Outbound {
+        let outbound = Outbound(Arc::new(Shared {
+            context: Arc::new(SendContext { identity, catalog, groups, replica, addresses }),
+            runtime: tokio::runtime::Handle::current(),
+            queue: QUEUE + QUEUE_PER_GROUP * groups as usize,
+            streams: Mutex::default(),
+        }));
+        outbound.update();
+        outbound
+    }
+
+    /// Starts and stops streams to match the currently known peer addresses.
+    pub fn update(&self) {
+        let wanted = self.0.context.addresses.wanted();
+        let mut streams = self.0.streams.lock();
+        // A removed replica may have nothing to send, and so would never be rejected. Reconnecting makes it
+        // greet its peers, which then reject it.
+        let is_out = self.0.context.addresses.is_removed(self.0.context.identity.me);
+        streams.retain(|id, (addresses, _)| wanted.get(id) == Some(addresses) && !is_out);
+        for (id, addresses) in wanted.into_iter().filter(|(id, _)| *id != self.0.context.identity.me) {
+            streams.entry(id).or_insert_with(|| {
+                let started = [0, 1].map(|_| self.start(id, &addresses));
+                (addresses, started)
+            });
+        }
+    }
+
+    fn start(&self, id: u64, addresses: &[String]) -> mpsc::Sender<(u32, Envelope)> {
+        let (sender, messages) = mpsc::channel(self.0.queue);
+        self.0.runtime.spawn(send_to(self.0.context.clone(), id, addresses.to_vec(), messages));
+        sender
+    }
+
+    /// Returns the cluster's id and this replica's id.
+    pub fn identity(&self) -> (u64, u64) {
+        (self.0.context.identity.cluster, self.0.context.identity.me)
+    }
+
+    /// Returns the shared table of replica addresses.
+    pub fn addresses(&self) -> &Arc<Addresses> {
+        &self.0.context.addresses
+    }
+
+    /// Returns whether this replica may vote and acknowledge entries.
+    pub(crate) fn takes_part(&self) -> bool {
+        self.0.context.identity.life.takes_part()
+    }
+
+    /// Returns the runtime that the sending tasks run on.
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        &self.0.runtime
+    }
+
+    /// Queues a message for a peer, or drops it if the queue is full.
+    pub fn send(&self, to: u64, envelope: Envelope) {
+        // Empty appends use the bulk stream too, because one that overtook earlier entries would be rejected.
+        let (group, is_bulk) = match &envelope {
+            Envelope::Raft { group, message } => (*group, message.get_msg_type() == MessageType::MsgAppend),
+            Envelope::Pull { group, .. } => (*group, false),
+            Envelope::Page(page) => (page.group, true),
+        };
+        let streams = self.0.streams.lock();
+        if let Some((_, streams)) = streams.get(&to) {
+            let _ = streams[usize::from(is_bulk)].try_send((group, envelope));
+        }
+    }
+}
+
+/// Encodes a message, and returns it with its approximate size in bytes. The data of entries is sent
+/// separately from the Raft message, so that it is copied only once.
+pub fn encode(group: u32, envelope: Envelope) -> Option<(GroupMessage, usize)> {
+    let mut out = GroupMessage { group, ..GroupMessage::default() };
+    let bytes = match envelope {
+        Envelope::Raft { mut message, .. } => {
+            let entries = message.mut_entries().iter_mut();
+            out.entries = entries.map(|entry| std::mem::take(&mut entry.data)).collect();
+            out.raft = message.write_to_bytes().ok()?.into();
+            out.raft.len() + out.entries.iter().map(Bytes::len).sum::<usize>()
+        }
+        Envelope::Pull { index, from, .. } => {
+            out.pull = Some(v1::Pull { index, from });
+            16
+        }
+        Envelope::Page(page) => {
+            let rows: Vec<v1::PageRow> = page
+                .rows
+                .into_iter()
+                .map(|row| v1::PageRow { key: row.key.into(), value: row.value.into(), parts: row.parts })
+                .collect();
+            let bytes = rows.iter().flat_map(|row| &row.parts).map(Bytes::len).sum::<usize>();
+            out.page = Some(v1::Page { index: page.index, from: page.from, rows, total: page.total });
+            bytes
+        }
+    };
+    Some((out, bytes))
+}
+
+/// The reason why a connection to a peer ended.
+enum Ended {
+    /// The queue of outgoing messages was closed.
+    Done,
+    /// The peer rejected this replica for the given reason.
+    Refused(String),
+    /// The peer is not available at this address, so the next address should be tried.
+    Unavailable,
+    /// The peer was reached, but the connection broke.
+    Lost,
+}
+
+/// Forwards queued messages to a peer, trying its addresses in turn and reconnecting after failures.
+async fn send_to(
+    context: Arc<SendContext>,
+    peer: u64,
+    addresses: Vec<String>,
+    mut messages: mpsc::Receiver<(u32, Envelope)>,
+) {
+    let mut channels: Vec<(&String, Channel)> = vec![];
+    for address in &addresses {
+        match connect(address) {
+            Ok(channel) => channels.push((address, channel)),
+            Err(error) => tracing::error!(peer, "cannot connect to the peer: {error}"),
+        }
+    }
+    let mut at = 0;
+    while !channels.is_empty() && !messages.is_closed() {
+        let (address, channel) = &channels[at % channels.len()];
+        match exchange(&context, (peer, address), channel.clone(), &mut messages).await {
+            Ended::Done => return,
+            Ended::Refused(why) => return context.replica.send(Input::Refused(why)),
+            Ended::Unavailable => at += 1,
+            Ended::Lost => {}
+        }
+        context.replica.send(Input::Unreachable(peer));
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        while messages.try_recv().is_ok() {}
+    }
+}
+
+async fn exchange(
+    context: &SendContext,
+    (peer, peer_address): (u64, &str),
+    channel: Channel,
+    messages: &mut mpsc::Receiver<(u32, Envelope)>,
+) -> Ended {
+    let Identity { cluster, me, incarnation, founds, life } = &context.identity;
+    let mut client = RaftTransportClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let greeting = v1::GreetRequest {
+        cluster: *cluster,
+        from: *me,
+        to: peer,
+        incarnation: *incarnation,
+        life: Some(life.greeting()),
+        address: context.addresses.configured().get(me).cloned().unwrap_or_default(),
+        founds: *founds,
+        level: LEVEL,
+    };
+    let mut is_old = false;
+    match client.greet(greeting).await {
+        Ok(reply) => context.replica.send(Input::Reads(peer, reply.into_inner().level)),
+        // Release 0.4.0 has no `Greet` RPC. It may participate while all groups are at feature level 0.
+        Err(status) if status.code() == Code::Unimplemented => {
+            if highest(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
+                tracing::error!(
+                    peer = number(peer),
+                    "not replicating to a peer whose release is too old; upgrade it"
+                );
+                tokio::time::sleep(OLD_PEER_DELAY).await;
+                return Ended::Unavailable;
+            }
+            context.replica.send(Input::Reads(peer, 0));
+            is_old = true;
+        }
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            return Ended::Refused(status.message().into());
+        }
+        // The peer has seen a later run of this replica, so this directory is an outdated copy.
+        Err(status) if status.code() == Code::DataLoss => {
+            life.refused();
+            return Ended::Refused(status.message().into());
+        }
+        // At its first start, a replica probably has the wrong ids. Later, the peer may be misconfigured.
+        Err(status) if status.code() == Code::InvalidArgument && life.is_new() => {
+            return Ended::Refused(status.message().into());
+        }
+        Err(_) => return Ended::Unavailable,
+    }
+    context.addresses.reached(peer, peer_address);
+    if let Err(error) = life.let_in_by(peer) {
+        tracing::error!(%error, "cannot record that the peers accepted this copied directory");
+        return Ended::Lost;
+    }
+    let (sender, batches) = mpsc::channel::<RaftBatch>(4);
+    let stream = client.stream(ReceiverStream::new(batches));
+    let pump = async {
+        while let Some(first) = messages.recv().await {
+            if is_old && !highest(&context.catalog, context.groups).is_ok_and(|level| level == 0) {
+                return Ended::Lost;
+            }
+            let mut batch = RaftBatch {
+                cluster: *cluster,
+                from: *me,
+                to: peer,
+                messages: vec![],
+                incarnation: *incarnation,
+                life: life.name(),
+            };
+            let mut bytes = 0;
+            let mut next = Some(first);
+            while let Some((group, envelope)) = next {
+                if let Some((encoded, length)) = encode(group, envelope) {
+                    bytes += length;
+                    batch.messages.push(encoded);
+                }
+                next = if bytes < BATCH_BYTES { messages.try_recv().ok() } else { None };
+            }
+            if sender.send(batch).await.is_err() {
+                return Ended::Lost;
+            }
+        }
+        Ended::Done
+    };
+    // The RPC returns only when the stream has broken.
+    tokio::select! {
+        _ = stream => Ended::Lost,
+        ended = pump => ended,
+    }
+}
+
+/// The prefix of the error that rejects a removed replica. Other releases match on this text.
+pub(crate) const REMOVED: &str = "removed from the cluster";
+
+/// The implementation of the `RaftTransport` gRPC service, which receives messages from peers.
+pub struct TransportService {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// This replica's id.
+    pub me: u64,
+    /// The handle for passing messages to the replica's core.
+    pub replica: Handle,
+    /// The recorded identity of each peer's data directory.
+    pub known: Arc<KnownPeers>,
+    /// The addresses and membership of all replicas.
+    pub addresses: Arc<Addresses>,
+    /// This replica's catalog.
+    pub catalog: Catalog,
+    /// The segments of this replica's journal.
+    pub segments: Segments,
+    /// The number of Raft groups, including group 0.
+    pub groups: u32,
+    /// The peers that have announced their feature level since this replica started.
+    pub greeted: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+#[tonic::async_trait]
+impl RaftTransport for TransportService {
+    async fn greet(&self, request: Request<v1::GreetRequest>) -> Result<Response<v1::GreetReply>, Status> {
+        let request = request.into_inner();
+        self.check_recipient(request.cluster, request.to)?;
+        let peer = request.from;
+        if self.addresses.is_removed(peer) {
+            return Err(Status::failed_precondition(format!("{REMOVED}: replica {}", number(peer))));
+        }
+        if request.founds && self.addresses.is_stranger(peer) {
+            return Err(Status::failed_precondition(format!(
+                "replica {} is not a member of this cluster: start it with --join, and add it with \
+                 `heddle replica add`",
+                number(peer)
+            )));
+        }
+        let level =
+            highest(&self.catalog, self.groups).map_err(|error| Status::internal(error.to_string()))?;
+        if request.level < level {
+            return Err(Status::failed_precondition(format!(
+                "replica {} supports feature level {}, but the cluster is at level {level}: upgrade it to the release \
+                 that the other replicas run",
+                number(peer),
+                request.level
+            )));
+        }
+        let life = request.life.unwrap_or_default();
+        self.known.greet(peer, request.incarnation, &life)?;
+        self.addresses.tell(peer, &request.address);
+        self.greeted().insert(peer);
+        self.replica.send(Input::Reads(peer, request.level));
+        Ok(Response::new(v1::GreetReply { level: LEVEL }))
+    }
+
+    async fn stream(&self, request: Request<Streaming<RaftBatch>>) -> Result<Response<RaftAck>, Status> {
+        let mut batches = request.into_inner();
+        while let Some(batch) = batches.next().await {
+            let batch = batch?;
+            self.check_recipient(batch.cluster, batch.to)?;
+            // Release 0.4.0 does not greet. Check every batch, because the level may have been raised.
+            if batch.life == 0 && !self.greeted().contains(&batch.from) {
+                let level = highest(&self.catalog, self.groups);
+                if level.map_err(|error| Status::internal(error.to_string()))? > 0 {
+                    return Err(Status::failed_precondition(
+                        "the sender's release is too old for the cluster's feature level",
+                    ));
+                }
+                self.replica.send(Input::Reads(batch.from, 0));
+            }
+            if self.addresses.is_removed(batch.from) {
+                return Err(Status::unavailable(REMOVED));
+            }
+            self.known.check(batch.from, batch.incarnation, batch.life)?;
+            for message in batch.messages {
+                let envelope = decode(message, batch.from, self.me, self.groups)?;
+                self.replica.send(Input::Message(batch.from, envelope));
+            }
+        }
+        Ok(Response::new(RaftAck {}))
+    }
+
+    async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchReply>, Status> {
+        let request = request.into_inner();
+        if request.cluster != self.cluster {
+            return Err(Status::invalid_argument("this replica belongs to another cluster"));
+        }
+        let internal = |error: Error| Status::data_loss(error.to_string());
+        let parts = reader::parts(&self.catalog, &self.segments, &request.key).map_err(internal)?;
+        let parts = parts.ok_or_else(|| Status::not_found("no such row"))?;
+        Ok(Response::new(v1::FetchReply { parts }))
+    }
+}
+
+impl TransportService {
+    fn greeted(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.greeted.lock()
+    }
+
+    fn check_recipient(&self, cluster: u64, to: u64) -> Result<(), Status> {
+        if (cluster, to) == (self.cluster, self.me) {
+            return Ok(());
+        }
+        let (own_cluster, me, to) = (self.cluster, number(self.me), number(to));
+        if (cluster, to) == (own_cluster, me) {
+            return Err(Status::unavailable(format!("replica {me} was replaced")));
+        }
+        Err(Status::invalid_argument(format!(
+            "this is replica {me} of cluster {own_cluster:x}, not replica {to} of cluster {cluster:x}"
+        )))
+    }
+}
+
+/// Decodes a message from peer `from`, and rejects anything that would make raft-rs panic.
+pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<Envelope, Status> {
+    let bad = |what: &str| Status::invalid_argument(format!("invalid Raft message: {what}"));
+    let group = message.group;
+    if group >= groups {
+        return Err(bad("unknown group"));
+    }
+    if let Some(pull) = message.pull {
+        return Ok(Envelope::Pull { group, index: pull.index, from: pull.from });
+    }
+    if let Some(page) = message.page {
+        let row = |row: v1::PageRow| {
+            let is_short = row.value.len() <= VALUE_BYTES_MAX
+                && row.parts.iter().all(|part| part.len() <= DATA_BYTES_MAX);
+            let is_of_group = Key::group_of(&row.key) == group && is_short;
+            let (key, value) = (row.key.to_vec(), row.value.to_vec());
+            is_of_group.then_some(PageRow { key, value, parts: row.parts })
+        };
+        let rows: Option<Vec<PageRow>> = page.rows.into_iter().map(row).collect();
+        let rows = rows.ok_or_else(|| bad("a snapshot row is too long or belongs to another group"))?;
+        return Ok(Envelope::Page(Page {
+            group,
+            index: page.index,
+            from: page.from,
+            rows,
+            total: page.total,
+        }));
+    }
+    let mut decoded = Message::parse_from_bytes(&message.raft).map_err(|e| bad(&e.to_string()))?;
+    if decoded.entries.len() != message.entries.len() {
+        return Err(bad("the number of entries differs from the number of payloads"));
+    }
+    for (entry, data) in decoded.mut_entries().iter_mut().zip(message.entries) {
+        entry.data = data;
+    }
+    if decoded.from != from || decoded.to != to {
+        return Err(bad("the sender or recipient differs from that of the batch"));
+    }
+    let known = |kind| {
+        [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2].contains(&kind)
+    };
+    let numbered = decoded.entries.iter().enumerate();
+    let ordered =
+        numbered.into_iter().all(|(i, entry)| decoded.index.checked_add(i as u64 + 1) == Some(entry.index));
+    let is_append = decoded.get_msg_type() == MessageType::MsgAppend;
+    if decoded.entries.iter().any(|entry| entry.data.len() > DATA_BYTES_MAX) {
+        return Err(bad("an entry is too long"));
+    }
+    if !decoded.entries.iter().all(|entry| known(entry.get_entry_type())) || (is_append && !ordered) {
+        return Err(bad("the entries have an unknown type or are not consecutive"));
+    }
+    let is_local = matches!(
+        decoded.get_msg_type(),
+        MessageType::MsgHup
+            | MessageType::MsgBeat
+            | MessageType::MsgUnreachable
+            | MessageType::MsgSnapStatus
+            | MessageType::MsgCheckQuorum
+            | MessageType::MsgPropose
+    );
+    let is_read = decoded.get_msg_type() == MessageType::MsgReadIndex;
+    if is_read && decoded.entries.len() != 1 {
+        return Err(bad("a read index request must have exactly one entry"));
+    }
+    if is_local {
+        return Err(bad("this message type is for local use only"));
+    }
+    Ok(Envelope::Raft { group, message: Box::new(decoded) })
+}

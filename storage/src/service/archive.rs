@@ -1,0 +1,243 @@
+//! Serves the archiver's requests: listing and reading packs, recording archive locations, evicting and
+//! restoring.
+
+use crate::journal::Location;
+use crate::repair::reader::SETTINGS;
+use crate::service::levels::not_yet;
+use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
+use crate::state::command::Command;
+use crate::state::levels::ARCHIVE;
+use crate::state::schema::{
+    ArchivedRow, BlockRow, Key, OWNED_BLOCKS, RecordingRow, RecordingState, chunks_of,
+};
+use bytes::{Bytes, BytesMut};
+use heddle_link::caller::Caller;
+use heddle_proto::{Hash, RecordingId, v1};
+use heddle_store::placement::block_shard;
+use heddle_store::wire::PIN_MAX;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// The approximate size, in bytes, of the chunks that one command restores.
+const CHUNKS_BYTES: usize = 2 << 20;
+/// The number of packs that are read ahead of the client.
+const READ_AHEAD: usize = 4;
+/// The maximum number of packs, or of event log extents, in one request.
+const PLACES_MAX: usize = 16 << 10;
+/// The maximum number of objects in one probe.
+const PROBED_MAX: usize = 16;
+
+impl StoreService {
+    pub(crate) fn archived_row(
+        &self,
+        shard: u32,
+        id: RecordingId,
+    ) -> Result<Option<v1::ArchivedRow>, Status> {
+        let row = self.catalog.get::<ArchivedRow>(&Key::archived(shard, id)).map_err(internal)?;
+        Ok(row.map(|row| v1::ArchivedRow {
+            generation: row.generation,
+            revision: row.revision.to_vec().into(),
+            unix_ms: row.unix_ms,
+            bytes: row.bytes,
+            shelved: row.is_shelved,
+        }))
+    }
+
+    async fn can_archive(&self, shard: u32) -> Result<(), Status> {
+        match self.has_level(shard, ARCHIVE).await? {
+            true => Ok(()),
+            false => Err(not_yet("does not support archives")),
+        }
+    }
+
+    pub(crate) async fn list_packs_here(
+        &self,
+        request: v1::ListPacksRequest,
+    ) -> Result<v1::ListPacksReply, Status> {
+        let (shard, id) = (self.shard(request.shard)?, recording_id(&request.recording)?);
+        self.read_index(shard).await?;
+        self.can_archive(shard).await?;
+        let mut packs = vec![];
+        for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
+            let row = self.catalog.get::<BlockRow>(&Key::block(shard, pack)).map_err(internal)?;
+            let row = row.ok_or_else(|| {
+                Status::unavailable("the recording's packs are changing; retry the request")
+            })?;
+            let key = Key::archived_pack(shard, pack);
+            let place = self.catalog.get::<Location>(&key).map_err(internal)?;
+            packs.push(v1::PackPlace {
+                pack: pack.to_vec().into(),
+                bytes: row.at.bytes,
+                object: place.and_then(|place| place.object()).unwrap_or(0),
+                from: place.map_or(0, |place| place.offset),
+                shelved: row.at.object().is_some(),
+            });
+        }
+        let (from, to) = Key::span_of(shard, OWNED_BLOCKS, &id.0);
+        let (blocks, _) = self.catalog.range(&from, &to, 1).map_err(internal)?;
+        Ok(v1::ListPacksReply { packs, has_blocks: !blocks.is_empty() })
+    }
+
+    pub(crate) fn read_packs_here(
+        &self,
+        request: v1::ReadPacksRequest,
+    ) -> Result<ReplyStream<v1::ReadPacksReply>, Status> {
+        let id = recording_id(&request.recording)?;
+        if request.packs.len() > PIN_MAX {
+            return Err(Status::invalid_argument(format!(
+                "too many packs: {}; the limit is {PIN_MAX}",
+                request.packs.len()
+            )));
+        }
+        let names = request.packs.iter().map(|name| hash(name)).collect::<Result<Vec<Hash>, Status>>()?;
+        let (replies, stream) = mpsc::channel(READ_AHEAD);
+        let service = self.clone();
+        tokio::spawn(async move {
+            for name in names {
+                let reply = service.pack_of(id, name).await.map(|pack| v1::ReadPacksReply { pack });
+                let is_error = reply.is_err();
+                if replies.send(reply).await.is_err() || is_error {
+                    return;
+                }
+            }
+        });
+        Ok(ReceiverStream::new(stream))
+    }
+
+    async fn pack_of(&self, id: RecordingId, name: Hash) -> Result<Bytes, Status> {
+        let shard = block_shard(name, self.shards);
+        let owned = self.catalog.owned(shard, name, id).map_err(internal)?;
+        let row = owned.ok_or_else(|| Status::not_found(format!("the recording has no pack {name}")))?;
+        self.reader.read(&Key::block(shard, name).0, row.at).await.map_err(internal)
+    }
+
+    pub(crate) async fn set_archived_here(
+        &self,
+        request: v1::SetArchivedRequest,
+    ) -> Result<v1::SetArchivedReply, Status> {
+        if request.packs.len().max(request.log.len()) > PLACES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the request has more than {PLACES_MAX} archive locations"
+            )));
+        }
+        let Some(archived) = request.archived else {
+            let shard = self.shard(request.shard)?;
+            self.can_archive(shard).await?;
+            let packs = request.packs.iter().map(|place| Ok((hash(&place.pack)?, place.object, place.from)));
+            let packs = packs.collect::<Result<_, Status>>()?;
+            self.propose(shard, Command::ArchivePacks { packs }, Bytes::new()).await?;
+            return Ok(v1::SetArchivedReply {});
+        };
+        let recording = recording_id(&request.recording)?;
+        let shard = self.shard_of(recording, false).await?;
+        self.can_archive(shard).await?;
+        let command = Command::Archive {
+            recording,
+            archived: ArchivedRow {
+                generation: archived.generation,
+                revision: hash(&archived.revision)?,
+                unix_ms: archived.unix_ms,
+                bytes: archived.bytes,
+                is_shelved: false,
+            },
+            last_chunk: hash(&request.last_chunk)?,
+            log: request.log.iter().map(|part| (part.object, part.from, part.chunks)).collect(),
+        };
+        self.propose(shard, command, Bytes::new()).await?;
+        Ok(v1::SetArchivedReply {})
+    }
+
+    pub(crate) async fn shelve_here(&self, request: v1::ShelveRequest) -> Result<v1::ShelveReply, Status> {
+        let (shard, recording) = (self.shard(request.shard)?, recording_id(&request.recording)?);
+        self.can_archive(shard).await?;
+        let home = self.shard_of(recording, false).await?;
+        self.read_index(home).await?;
+        let row = self.catalog.get::<RecordingRow>(&Key::recording(home, recording)).map_err(internal)?;
+        if row.is_none_or(|row| row.state == RecordingState::Deleted) {
+            return Err(Status::not_found(format!("no recording {recording}")));
+        }
+        if !request.back {
+            if self.archived_row(home, recording)?.is_none() {
+                return Err(Status::failed_precondition("cannot evict a recording that is not archived"));
+            }
+            self.propose(shard, Command::Shelve { recording }, Bytes::new()).await?;
+            return Ok(v1::ShelveReply {});
+        }
+        self.propose(shard, Command::Unshelve { recording }, Bytes::new()).await?;
+        self.restore_packs(shard, recording).await?;
+        if shard == home {
+            self.restore_log(shard, recording).await?;
+        }
+        Ok(v1::ShelveReply {})
+    }
+
+    pub(crate) async fn probe_archive_here(
+        &self,
+        caller: &Caller,
+        request: v1::ProbeArchiveRequest,
+    ) -> Result<v1::ProbeArchiveReply, Status> {
+        if request.objects.len() > PROBED_MAX {
+            return Err(Status::invalid_argument(format!("a probe can check at most {PROBED_MAX} objects")));
+        }
+        match request.recording.is_empty() || !request.objects.is_empty() {
+            // The archive as a whole has no labels, so this refuses label-scoped callers.
+            true => caller.may(&Default::default())?,
+            false => self.allow(caller, recording_id(&request.recording)?).await?,
+        }
+        // The settings may have changed a moment ago.
+        self.read_index(0).await?;
+        if self.catalog.meta(SETTINGS).map_err(internal)?.is_empty() {
+            return Ok(v1::ProbeArchiveReply { state: "none".into(), ..Default::default() });
+        }
+        Ok(match self.reader.archive() {
+            Ok((archive, settings)) => archive.probe(&settings, &request).await,
+            Err(error) => v1::ProbeArchiveReply {
+                state: "unreachable".into(),
+                error: error.to_string(),
+                ..Default::default()
+            },
+        })
+    }
+
+    async fn restore_packs(&self, shard: u32, owner: RecordingId) -> Result<(), Status> {
+        self.read_index(shard).await?;
+        for pack in self.catalog.packs_of(shard, owner).map_err(internal)? {
+            let key = Key::block(shard, pack);
+            let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
+            let Some(row) = row.filter(|row| row.at.object().is_some()) else { continue };
+            let bytes = self.reader.read(&key.0, row.at).await.map_err(internal)?;
+            // No hints are needed, because the pack kept its hint rows while it was evicted.
+            self.propose(shard, Command::PutPack { owner, pack, hints: vec![] }, bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn restore_log(&self, shard: u32, recording: RecordingId) -> Result<(), Status> {
+        let mut pages = vec![];
+        let span = Key::span_of(shard, b'c', &recording.0);
+        let visit = |key: &[u8], page: &[u8]| {
+            pages.push((key.to_vec(), page.to_vec()));
+            Ok(())
+        };
+        self.catalog.visit(span, visit).map_err(internal)?;
+        for (key, page) in pages {
+            let mut bulk = BytesMut::new();
+            let mut first_event = 0;
+            let mut chunks = chunks_of(&page).filter(|chunk| chunk.at.object().is_some()).peekable();
+            while let Some(chunk) = chunks.next() {
+                if bulk.is_empty() {
+                    first_event = chunk.first_event;
+                }
+                bulk.extend_from_slice(&self.reader.read(&key, chunk.at).await.map_err(internal)?);
+                // Send the chunks collected so far at a gap, or once they are large enough.
+                let follows = chunks.peek().is_some_and(|next| next.first_event == chunk.end_event());
+                if !follows || bulk.len() >= CHUNKS_BYTES {
+                    let command = Command::PutChunks { recording, first_event };
+                    self.propose(shard, command, bulk.split().freeze()).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! Serves the requests that pin, store and read blocks.
+//!
+//! Storing individual blocks (`PutBlocks`) is the legacy format of release 0.4.0. Newer clients store packs.
+//! Reads look in both.
+
+use crate::error::Error;
+use crate::service::packs::Rows;
+use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
+use crate::state::apply::Outcome;
+use crate::state::command::Command;
+use crate::state::schema::{BlockRow, Key};
+use bytes::Bytes;
+use heddle_proto::compress::decompress;
+use heddle_proto::{Hash, RecordingId, v1};
+use heddle_store::placement::block_shard;
+use heddle_store::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, PIN_MAX};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+impl StoreService {
+    /// Pins blocks or packs. Unless `may_share` is set, everything that the recording does not already own is
+    /// reported as missing, so that the caller cannot gain access to the data of other recordings.
+    pub(crate) async fn pin_blocks_here(
+        &self,
+        r: v1::PinRequest,
+        may_share: bool,
+    ) -> Result<v1::PinReply, Status> {
+        let (shard, owner) = (self.shard(r.shard)?, recording_id(&r.owner)?);
+        let hashes = self.parse_hashes(shard, &r.hashes)?;
+        if r.packs {
+            self.can_pack().await?;
+        }
+        if !may_share {
+            let is_missing = hashes.iter().map(|hash| Ok(!self.catalog.owns(shard, *hash, owner)?));
+            let is_missing = is_missing.collect::<Result<_, Error>>().map_err(internal)?;
+            return Ok(v1::PinReply { is_missing });
+        }
+        let command = match r.packs {
+            true => Command::PinPacks { owner, packs: hashes },
+            false => Command::Pin { owner, hashes },
+        };
+        match self.propose(shard, command, Bytes::new()).await? {
+            Outcome::Wanted(is_missing) => Ok(v1::PinReply { is_missing }),
+            _ => Err(Status::internal("unexpected outcome of a Pin command")),
+        }
+    }
+
+    pub(crate) async fn put_blocks_here(
+        &self,
+        r: v1::PutBlocksRequest,
+    ) -> Result<v1::PutBlocksReply, Status> {
+        let (shard, owner) = (self.shard(r.shard)?, recording_id(&r.owner)?);
+        if r.data.len() > BULK_BYTES_MAX {
+            let message = format!("the blocks have {} bytes; the limit is {BULK_BYTES_MAX}", r.data.len());
+            return Err(Status::invalid_argument(message));
+        }
+        let hashes = self.parse_hashes(shard, &r.hashes)?;
+        if hashes.len() != r.lengths.len() {
+            let message = format!(
+                "the number of hashes ({}) differs from the number of lengths ({})",
+                hashes.len(),
+                r.lengths.len()
+            );
+            return Err(Status::invalid_argument(message));
+        }
+        let mut rows = Vec::with_capacity(hashes.len());
+        let (mut rest, mut raw_bytes) = (&r.data[..], 0);
+        for (name, length) in hashes.into_iter().zip(r.lengths) {
+            let Some((data, tail)) = rest.split_at_checked(length as usize) else {
+                return Err(Status::invalid_argument(format!(
+                    "block {name} extends past the end of the data"
+                )));
+            };
+            rest = tail;
+            let raw = decompress(data, BLOCK_BYTES_MAX).ok_or_else(|| {
+                Status::invalid_argument(format!(
+                    "block {name} does not decompress to at most {BLOCK_BYTES_MAX} bytes"
+                ))
+            })?;
+            if Hash::of(&raw) != name {
+                return Err(Status::invalid_argument(format!("block {name} does not match its hash")));
+            }
+            // Limit the decompressed size, because a tiny request could otherwise cause a lot of hashing.
+            raw_bytes += raw.len();
+            if raw_bytes > BULK_BYTES_MAX {
+                let message = format!("the blocks decompress to more than {BULK_BYTES_MAX} bytes");
+                return Err(Status::invalid_argument(message));
+            }
+            rows.push((name, length, raw.len() as u32));
+        }
+        if !rest.is_empty() {
+            return Err(Status::invalid_argument(format!(
+                "unexpected data after the last block (length {})",
+                rest.len()
+            )));
+        }
+        self.propose(shard, Command::PutBlocks { owner, blocks: rows }, r.data).await?;
+        Ok(v1::PutBlocksReply {})
+    }
+
+    /// Parses concatenated hashes. There must be 1 to [`PIN_MAX`] of them, and all must belong to `shard`.
+    fn parse_hashes(&self, shard: u32, bytes: &[u8]) -> Result<Vec<Hash>, Status> {
+        let (hashes, rest) = bytes.as_chunks();
+        if hashes.is_empty() || !rest.is_empty() {
+            let message = format!(
+                "invalid hash list of length {}; the client may be from an incompatible release",
+                bytes.len()
+            );
+            return Err(Status::invalid_argument(message));
+        }
+        if hashes.len() > PIN_MAX {
+            return Err(Status::invalid_argument(format!(
+                "too many hashes: {}; the limit is {PIN_MAX}",
+                hashes.len()
+            )));
+        }
+        let hashes: Vec<Hash> = hashes.iter().copied().map(Hash).collect();
+        match hashes.iter().find(|hash| block_shard(**hash, self.shards) != shard) {
+            Some(hash) => {
+                Err(Status::invalid_argument(format!("block {hash} does not belong to shard {shard}")))
+            }
+            None => Ok(hashes),
+        }
+    }
+
+    /// Streams the requested blocks. Searches `recording` first, and only `recording` if `is_strict` is set.
+    pub(crate) fn blocks_stream(
+        &self,
+        r: v1::BlockHashes,
+        recording: Option<RecordingId>,
+        is_strict: bool,
+    ) -> Result<ReplyStream<v1::Block>, Status> {
+        let hashes: Result<Vec<Hash>, Status> = r.hashes.iter().map(|bytes| hash(bytes)).collect();
+        let hashes = hashes?;
+        if hashes.is_empty() {
+            return Err(Status::invalid_argument(
+                "the request contains no hashes; the client may be from an incompatible release",
+            ));
+        }
+        let (replies, stream) = mpsc::channel(64);
+        let (service, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        tokio::task::spawn_blocking(move || {
+            for hash in hashes {
+                let block = runtime.block_on(service.block(recording, is_strict, hash));
+                let is_error = block.is_err();
+                if replies.blocking_send(block).is_err() || is_error {
+                    return;
+                }
+            }
+        });
+        Ok(ReceiverStream::new(stream))
+    }
+
+    /// Reads one block, or fails with `NotFound`.
+    async fn block(
+        &self,
+        recording: Option<RecordingId>,
+        is_strict: bool,
+        hash: Hash,
+    ) -> Result<v1::Block, Status> {
+        let mut data = self.find_block(recording, is_strict, hash).await?;
+        if data.is_none() {
+            // The block may be committed but not yet applied on this replica.
+            self.read_all().await?;
+            data = self.find_block(recording, is_strict, hash).await?;
+        }
+        if data.is_none() && recording.is_none() {
+            data = self.packed_anywhere(&hash).await?;
+        }
+        if let Some(data) = data {
+            return Ok(v1::Block { hash: hash.to_vec().into(), data });
+        }
+        // An unreadable archived pack also makes a block appear missing, so mention the archive.
+        let mut hint = "";
+        if let Some(id) = recording
+            && let Ok(shard) = self.shard_of(id, false).await
+            && self.archived_row(shard, id)?.is_some_and(|archived| archived.shelved)
+        {
+            hint = "; the recording is in the archive, so check `heddle get archives` and `heddle archive verify`";
+        }
+        Err(Status::not_found(format!("no block {hash}{hint}")))
+    }
+
+    async fn find_block(
+        &self,
+        recording: Option<RecordingId>,
+        is_strict: bool,
+        hash: Hash,
+    ) -> Result<Option<Bytes>, Status> {
+        let packed = match recording {
+            Some(id) => self.packed(id, &hash, Rows::AsKnown).await?,
+            None => self.packed_lately(&hash).await?,
+        };
+        if packed.is_some() {
+            return Ok(packed);
+        }
+        let home = block_shard(hash, self.shards);
+        let key = Key::block(home, hash);
+        let row = match recording {
+            // Never return a whole pack here, because it can contain blocks of other recordings.
+            Some(_) if is_strict && self.catalog.is_pack(home, hash).map_err(internal)? => return Ok(None),
+            Some(id) if is_strict => self.catalog.owned(home, hash, id),
+            _ => self.catalog.get::<BlockRow>(&key),
+        };
+        match (row.map_err(internal)?, recording) {
+            (Some(row), _) => self.reader.read(&key.0, row.at).await.map(Some).map_err(internal),
+            (None, Some(id)) => self.packed(id, &hash, Rows::AsTheyAre).await,
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Returns whether a recording references a block, according to the entries applied on this replica.
+    pub(crate) async fn owns(&self, id: RecordingId, hash: Hash) -> Result<bool, Status> {
+        let home = block_shard(hash, self.shards);
+        Ok(self.catalog.owns(home, hash, id).map_err(internal)?
+            || self.packed(id, &hash, Rows::AsTheyAre).await?.is_some())
+    }
+}

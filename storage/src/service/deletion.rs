@@ -1,0 +1,109 @@
+//! Deletes recordings. Deletions and removed legal holds are recorded, as evidence for sweeps and backups.
+//!
+//! The records are metadata values, so they need no new kind of Raft entry. The store writes them itself,
+//! because a deletion by any client must leave one. A cluster without an archive or a backup keeps no
+//! records.
+
+use crate::service::{StoreService, internal, recording_id};
+use crate::state::command::Command;
+use crate::state::schema::{Key, RecordingState};
+use bytes::Bytes;
+use heddle_link::access::Role;
+use heddle_link::caller::Caller;
+use heddle_proto::archive::{DELETED_NOTES, Deletion, Extent, HoldRelease, RELEASED_NOTES};
+use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreError;
+use serde::Serialize;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tonic::{Code, Status};
+
+/// The cluster has an archive or a backup if a metadata key starts with one of these prefixes.
+const SETTINGS: [&str; 2] = [crate::repair::reader::SETTINGS, "note/archive/backup/"];
+/// The timeout for writing a record. It is shorter than a client's timeout for one attempt.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a deletion waits for its blocks to be released, which then continues in the background. It is
+/// shorter than a client's timeout for one attempt.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
+
+impl StoreService {
+    pub(crate) async fn delete_here(
+        &self,
+        caller: &Caller,
+        request: v1::DeleteRequest,
+    ) -> Result<(), Status> {
+        let recording = recording_id(&request.recording)?;
+        self.allow(caller, recording).await?;
+        let shard = self.shard_of(recording, false).await?;
+        if !caller.has(Role::Operator) {
+            self.allow_writer(shard, recording, &request.token).await?;
+        }
+        {
+            let _labels = self.labelling.read().await;
+            self.refuse_held(recording).await?;
+            self.record_deletion(shard, recording).await?;
+            self.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
+        }
+        // If this replica stops before the blocks are released, the next leader releases them.
+        let service = StoreService { attempt: None, ..self.clone() };
+        let releasing = tokio::spawn(async move { service.reconcile(recording).await });
+        if let Ok(Ok(Err(status))) = tokio::time::timeout(RELEASE_TIMEOUT, releasing).await {
+            tracing::debug!(%status, %recording, "the deleted recording's blocks will be released later");
+        }
+        Ok(())
+    }
+
+    /// Records that a recording is about to be deleted. The record has no effect while the recording's row exists, so
+    /// it is harmless if the deletion then fails.
+    async fn record_deletion(&self, shard: u32, recording: RecordingId) -> Result<(), Status> {
+        self.read_index(shard).await?;
+        let row =
+            self.recording_row(shard, recording).ok().filter(|row| row.state != RecordingState::Recording);
+        let Some(row) = row else { return Ok(()) };
+        let row = self.describe(shard, recording, row)?;
+        let (generation, archived_unix_ms) =
+            row.archived.as_ref().map_or((0, 0), |archived| (archived.generation, archived.unix_ms));
+        let (at_unix_ms, extent) = (now_unix_ms(), Extent::of_row(&row));
+        let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
+        match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
+            // Deletions must work on a full disk. Without the record, sweeps keep the archived copy and
+            // report it.
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                tracing::warn!("{}", status.message());
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Records that a recording's legal hold was removed.
+    pub(crate) async fn record_hold_release(&self, recording: RecordingId) -> Result<(), Status> {
+        let release = HoldRelease { recording, at_unix_ms: now_unix_ms() };
+        self.write_record(format!("{RELEASED_NOTES}{recording}"), &release).await
+    }
+
+    async fn write_record(&self, note: String, record: &impl Serialize) -> Result<(), Status> {
+        self.read_index(0).await?;
+        let mut has_copies = false;
+        for prefix in SETTINGS {
+            has_copies |= !self.catalog.meta(prefix).map_err(internal)?.is_empty();
+        }
+        if !has_copies {
+            return Ok(());
+        }
+        let epoch = self.catalog.get::<u64>(&Key::epoch()).map_err(internal)?.unwrap_or(0);
+        let value = serde_json::to_vec(record).expect("a record has only string keys").into();
+        let puts = vec![v1::MetaRow { key: format!("note/{note}"), value }];
+        match self.peers.with_patience(WRITE_TIMEOUT).meta_write(epoch, puts, vec![]).await {
+            Ok(()) => Ok(()),
+            Err(StoreError::Full(_)) => {
+                Err(Status::resource_exhausted(format!("the store is too full to write {note}")))
+            }
+            // This also happens when the coordinator changes. The client retries.
+            Err(error) => Err(Status::unavailable(format!("cannot write {note}: {error}"))),
+        }
+    }
+}
+
+fn now_unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}

@@ -1,0 +1,400 @@
+//! The entry point of each `LogStore` RPC. The longer handlers are in the neighbouring modules.
+
+use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
+use crate::state::apply::{ADDRESS_BYTES_MAX, Outcome, TOKEN_BYTES_MAX};
+use crate::state::command::Command;
+use crate::state::schema::{Key, Wish};
+use bytes::Bytes;
+use heddle_link::access::Role;
+use heddle_link::caller::Caller;
+use heddle_proto::manifest::MANIFEST_BYTES_MAX;
+use heddle_proto::v1::log_store_server::LogStore;
+use heddle_proto::{v1, wire};
+use heddle_store::wire::BULK_BYTES_MAX;
+use prost::Message as _;
+use std::collections::BTreeMap;
+use std::future::Future;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+/// A listing stops adding rows once it exceeds this many bytes, and the client requests the rest. The message
+/// size limit leaves space for one more row of any size.
+const LISTED_BYTES: usize = 1 << 20;
+
+#[tonic::async_trait]
+impl LogStore for StoreService {
+    type AppendStream = ReplyStream<v1::AppendReply>;
+    type ReadStream = ReplyStream<v1::ReadReply>;
+    type GetBlocksStream = ReplyStream<v1::Block>;
+    type ScrubStream = ReplyStream<v1::ScrubReply>;
+
+    async fn open(&self, request: Request<v1::OpenRequest>) -> Result<Response<v1::OpenReply>, Status> {
+        let caller = Caller::of(&request);
+        let service = self.for_attempt(&request);
+        let request = request.into_inner();
+        let (recording, is_new) = (recording_id(&request.recording)?, !request.fence);
+        self.allow(&caller, recording).await?;
+        if is_new {
+            self.allow_new(&caller, &request.manifest)?;
+        } else if !caller.has(Role::Operator) {
+            // A recorder may resume its own recording, but only an operator may take over another's.
+            let shard = self.shard_of(recording, false).await?;
+            self.allow_writer(shard, recording, &request.token).await?;
+        }
+        if request.manifest.len() > MANIFEST_BYTES_MAX || request.token.len() > TOKEN_BYTES_MAX {
+            return Err(Status::invalid_argument("the manifest or the writer's token is too long"));
+        }
+        let shard = self.shard_of(recording, is_new).await?;
+        let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
+        match service.propose(shard, command, request.manifest).await? {
+            Outcome::Opened { epoch, events, last_chunk } => {
+                // Place the recording again, in case the cleanup of a deletion is about to remove its shard.
+                if is_new && events == 0 {
+                    self.have_placed(recording).await?;
+                }
+                let last_chunk = last_chunk.to_vec().into();
+                Ok(Response::new(v1::OpenReply { epoch, committed_events: events, last_chunk }))
+            }
+            _ => Err(Status::internal("unexpected outcome of an Open command")),
+        }
+    }
+
+    async fn append(
+        &self,
+        request: Request<Streaming<v1::AppendRequest>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
+        let caller = Caller::of(&request);
+        Ok(Response::new(self.append_stream(caller, request.into_inner())))
+    }
+
+    async fn seal(&self, request: Request<v1::SealRequest>) -> Result<Response<v1::SealReply>, Status> {
+        let caller = Caller::of(&request);
+        let r = request.into_inner();
+        let recording = recording_id(&r.recording)?;
+        self.allow(&caller, recording).await?;
+        let shard = self.shard_of(recording, false).await?;
+        let command = Command::Seal {
+            recording,
+            epoch: r.epoch,
+            events: r.events,
+            last_chunk: hash(&r.last_chunk)?,
+            cut: r.cut,
+        };
+        match self.propose(shard, command, Bytes::new()).await? {
+            Outcome::Committed { events } => Ok(Response::new(v1::SealReply { committed_events: events })),
+            _ => Err(Status::internal("unexpected outcome of a Seal command")),
+        }
+    }
+
+    async fn adopt(&self, request: Request<v1::AdoptRequest>) -> Result<Response<v1::AdoptReply>, Status> {
+        let caller = Caller::of(&request);
+        let r = request.into_inner();
+        let (recording, epoch) = (recording_id(&r.recording)?, r.epoch);
+        self.allow(&caller, recording).await?;
+        let command = Command::Adopt { recording, epoch, old: hash(&r.old)?, new: hash(&r.new)? };
+        let shard = self.shard_of(recording, false).await?;
+        self.propose(shard, command, Bytes::new()).await?;
+        Ok(Response::new(v1::AdoptReply {}))
+    }
+
+    async fn add_snapshot(
+        &self,
+        request: Request<v1::AddSnapshotRequest>,
+    ) -> Result<Response<v1::AddSnapshotReply>, Status> {
+        let caller = Caller::of(&request);
+        let r = request.into_inner();
+        let row = r.snapshot.ok_or_else(|| Status::invalid_argument("the request contains no snapshot"))?;
+        let (recording, root) = (recording_id(&r.recording)?, hash(&row.root)?);
+        self.allow(&caller, recording).await?;
+        let shard = self.shard_of(recording, false).await?;
+        // A recording keeps its blocks until it is deleted, so this check stays valid until the commit.
+        if !self.owns(recording, root).await? {
+            self.read_all().await?;
+            if !self.owns(recording, root).await? {
+                let message = "the snapshot's root block is not stored for this recording";
+                return Err(Status::invalid_argument(message));
+            }
+        }
+        let (icount, event, digest) = (row.icount, row.event, hash(&row.digest)?);
+        let command = Command::AddSnapshot { recording, epoch: r.epoch, icount, event, root, digest };
+        self.propose(shard, command, Bytes::new()).await?;
+        Ok(Response::new(v1::AddSnapshotReply {}))
+    }
+
+    async fn label(&self, request: Request<v1::LabelRequest>) -> Result<Response<v1::LabelReply>, Status> {
+        let caller = Caller::of(&request);
+        let service = self.for_attempt(&request);
+        service.relabel(&caller, request.into_inner()).await.map(|()| Response::new(v1::LabelReply {}))
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
+        let (caller, service) = (Caller::of(&request), self.for_attempt(&request));
+        service.delete_here(&caller, request.into_inner()).await.map(|()| Response::new(v1::DeleteReply {}))
+    }
+
+    async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
+        let caller = Caller::of(&request);
+        let mut request = request.into_inner();
+        for (key, value) in caller.only().into_iter().flatten() {
+            let asked = request.labels.insert(key.clone(), value.clone());
+            if asked.is_some_and(|asked| asked != *value) {
+                return Ok(Response::new(v1::ListReply::default()));
+            }
+        }
+        let after = if request.after.is_empty() { None } else { Some(recording_id(&request.after)?) };
+        self.read_all().await?;
+        let found = self.directory.find(&self.reader, request, after).await.map_err(internal)?;
+        let (mut recordings, mut bytes) = (vec![], 0);
+        for (id, shard) in found {
+            if bytes > LISTED_BYTES {
+                return Ok(Response::new(v1::ListReply { recordings, more: true }));
+            }
+            let row = match self.recording_row(shard, id) {
+                // The recording was deleted after the index was searched.
+                Err(status) if status.code() == Code::NotFound => continue,
+                found => found?,
+            };
+            // A manifest that is corrupt on all replicas must not prevent listing other recordings.
+            let manifest = self.manifest(shard, id, &row).await.unwrap_or_default();
+            if self.allow_new(&caller, &manifest).is_err() {
+                continue;
+            }
+            let described = v1::RecordingRow { manifest, ..self.describe(shard, id, row)? };
+            bytes += described.encoded_len();
+            recordings.push(described);
+        }
+        Ok(Response::new(v1::ListReply { recordings, more: false }))
+    }
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::RecordingRow>, Status> {
+        let caller = Caller::of(&request);
+        let id = recording_id(&request.into_inner().recording)?;
+        self.allow(&caller, id).await?;
+        let shard = self.shard_of(id, false).await?;
+        self.read_index(shard).await?;
+        let row = self.recording_row(shard, id)?;
+        let manifest = self.manifest(shard, id, &row).await?;
+        Ok(Response::new(v1::RecordingRow { manifest, ..self.describe(shard, id, row)? }))
+    }
+
+    async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
+        self.allow(&caller, recording_id(&request.recording)?).await?;
+        self.read_stream(request).await.map(Response::new)
+    }
+
+    async fn pin_blocks(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
+        self.allow(&caller, recording_id(&request.owner)?).await?;
+        self.pin_blocks_here(request, caller.only().is_none()).await.map(Response::new)
+    }
+
+    async fn put_blocks(
+        &self,
+        request: Request<v1::PutBlocksRequest>,
+    ) -> Result<Response<v1::PutBlocksReply>, Status> {
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
+        self.allow(&caller, recording_id(&request.owner)?).await?;
+        self.put_blocks_here(request).await.map(Response::new)
+    }
+
+    async fn find_blocks(
+        &self,
+        request: Request<v1::FindRequest>,
+    ) -> Result<Response<v1::FindReply>, Status> {
+        let (service, caller) = (self.clone(), Caller::of(&request));
+        let request = request.into_inner();
+        self.allow(&caller, recording_id(&request.owner)?).await?;
+        let may_share = caller.only().is_none();
+        run_blocking(async move { service.find_blocks_here(request, may_share).await }).await
+    }
+
+    async fn put_pack(
+        &self,
+        request: Request<v1::PutPackRequest>,
+    ) -> Result<Response<v1::PutPackReply>, Status> {
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
+        self.allow(&caller, recording_id(&request.owner)?).await?;
+        self.put_pack_here(request).await.map(Response::new)
+    }
+
+    type ReadPacksStream = ReplyStream<v1::ReadPacksReply>;
+
+    async fn list_packs(
+        &self,
+        request: Request<v1::ListPacksRequest>,
+    ) -> Result<Response<v1::ListPacksReply>, Status> {
+        self.list_packs_here(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_packs(
+        &self,
+        request: Request<v1::ReadPacksRequest>,
+    ) -> Result<Response<Self::ReadPacksStream>, Status> {
+        self.read_packs_here(request.into_inner()).map(Response::new)
+    }
+
+    async fn set_archived(
+        &self,
+        request: Request<v1::SetArchivedRequest>,
+    ) -> Result<Response<v1::SetArchivedReply>, Status> {
+        self.for_attempt(&request).set_archived_here(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn shelve(&self, request: Request<v1::ShelveRequest>) -> Result<Response<v1::ShelveReply>, Status> {
+        self.for_attempt(&request).shelve_here(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn archive_objects(
+        &self,
+        request: Request<v1::ArchiveObjectsRequest>,
+    ) -> Result<Response<v1::ArchiveObjectsReply>, Status> {
+        self.read_all().await?;
+        let live = self.catalog.live_objects();
+        let named = request.into_inner().objects.into_iter().filter(|object| live.contains(object));
+        Ok(Response::new(v1::ArchiveObjectsReply { named: named.collect() }))
+    }
+
+    async fn probe_archive(
+        &self,
+        request: Request<v1::ProbeArchiveRequest>,
+    ) -> Result<Response<v1::ProbeArchiveReply>, Status> {
+        self.probe_archive_here(&Caller::of(&request), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn get_blocks(
+        &self,
+        request: Request<v1::BlockHashes>,
+    ) -> Result<Response<Self::GetBlocksStream>, Status> {
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
+        let recording =
+            if request.recording.is_empty() { None } else { Some(recording_id(&request.recording)?) };
+        match recording {
+            Some(id) => self.allow(&caller, id).await?,
+            // Label-scoped callers must name a recording, or a known hash would expose others' blocks.
+            None => caller.may(&BTreeMap::new())?,
+        }
+        self.blocks_stream(request, recording, caller.only().is_some()).map(Response::new)
+    }
+
+    async fn meta_acquire(
+        &self,
+        request: Request<v1::MetaAcquireRequest>,
+    ) -> Result<Response<v1::MetaAcquireReply>, Status> {
+        let service = self.for_attempt(&request);
+        let holder = request.into_inner().holder;
+        match service.propose(0, Command::MetaAcquire { holder }, Bytes::new()).await? {
+            Outcome::Epoch(epoch) => Ok(Response::new(v1::MetaAcquireReply { epoch })),
+            _ => Err(Status::internal("unexpected outcome of a MetaAcquire command")),
+        }
+    }
+
+    async fn meta_write(
+        &self,
+        request: Request<v1::MetaWriteRequest>,
+    ) -> Result<Response<v1::MetaWriteReply>, Status> {
+        let service = self.for_attempt(&request);
+        let r = request.into_inner();
+        let mut puts = vec![];
+        let mut bulk = vec![];
+        for row in r.puts {
+            if row.key.len() > 256 {
+                return Err(Status::invalid_argument("a metadata key is longer than 256 bytes"));
+            }
+            puts.push((row.key, row.value.len() as u32));
+            bulk.extend_from_slice(&row.value);
+        }
+        if bulk.len() > BULK_BYTES_MAX {
+            return Err(Status::invalid_argument("the metadata values are too large for one request"));
+        }
+        let command = Command::MetaWrite { epoch: r.epoch, puts, deletes: r.deletes };
+        service.propose(0, command, bulk.into()).await?;
+        Ok(Response::new(v1::MetaWriteReply {}))
+    }
+
+    async fn meta_scan(
+        &self,
+        request: Request<v1::MetaScanRequest>,
+    ) -> Result<Response<v1::MetaScanReply>, Status> {
+        self.read_index(0).await?;
+        let v1::MetaScanRequest { prefix, after } = request.into_inner();
+        let (mut rows, mut bytes) = (vec![], 0);
+        for (key, at) in self.catalog.meta(&prefix).map_err(internal)? {
+            if key <= after {
+                continue;
+            }
+            if bytes > LISTED_BYTES {
+                return Ok(Response::new(v1::MetaScanReply { rows, more: true }));
+            }
+            let value = self.reader.read(&Key::meta(&key).0, at).await.map_err(internal)?;
+            bytes += key.len() + value.len();
+            rows.push(v1::MetaRow { key, value });
+        }
+        Ok(Response::new(v1::MetaScanReply { rows, more: false }))
+    }
+
+    async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {
+        self.standing().await
+    }
+
+    async fn set_member(
+        &self,
+        request: Request<v1::SetMemberRequest>,
+    ) -> Result<Response<v1::SetMemberReply>, Status> {
+        let service = self.for_attempt(&request);
+        let r = request.into_inner();
+        let wish = match r.wish.parse() {
+            Ok(wire::Wish::Member) => Wish::Member,
+            Ok(wire::Wish::Drained) => Wish::Drained,
+            Ok(wire::Wish::Removed) => Wish::Removed,
+            Err(error) => return Err(Status::invalid_argument(error.to_string())),
+        };
+        if r.id == 0 || r.address.len() > ADDRESS_BYTES_MAX {
+            return Err(Status::invalid_argument("the replica's id is zero, or its address is too long"));
+        }
+        if r.address.is_empty() {
+            self.ensure_founder_row(r.id).await?;
+        }
+        let command = Command::Member { id: r.id, address: r.address, wish };
+        service.propose(0, command, Bytes::new()).await?;
+        Ok(Response::new(v1::SetMemberReply {}))
+    }
+
+    async fn scrub(&self, request: Request<v1::ScrubRequest>) -> Result<Response<Self::ScrubStream>, Status> {
+        let rate = request.into_inner().bytes_per_second;
+        let (reports, stream) = mpsc::channel(4);
+        let reader = self.reader.clone();
+        tokio::spawn(async move { crate::repair::scrub::scrub(&reader, rate, &reports).await });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn place(&self, request: Request<v1::PlaceRequest>) -> Result<Response<v1::PlaceReply>, Status> {
+        self.place_here(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn drop_owner(
+        &self,
+        request: Request<v1::DropOwnerRequest>,
+    ) -> Result<Response<v1::DropOwnerReply>, Status> {
+        self.drop_owner_here(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn forget(&self, request: Request<v1::ForgetRequest>) -> Result<Response<v1::ForgetReply>, Status> {
+        self.forget_here(request.into_inner()).await.map(Response::new)
+    }
+}
+
+/// Runs a request handler on a thread that is allowed to block on disk I/O.
+async fn run_blocking<T: Send + 'static>(
+    answer: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<Response<T>, Status> {
+    let runtime = tokio::runtime::Handle::current();
+    let answered = tokio::task::spawn_blocking(move || runtime.block_on(answer));
+    answered.await.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+}

@@ -1,0 +1,104 @@
+//! Changes the labels of a finished recording. Labels are the only part of a manifest that can change.
+
+use crate::service::levels::not_yet;
+use crate::service::{StoreService, internal, recording_id};
+use crate::state::command::Command;
+use crate::state::levels::LABELS;
+use crate::state::schema::{Key, RecordingRow, RecordingState};
+use heddle_link::access::Role;
+use heddle_link::caller::Caller;
+use heddle_proto::manifest::{HOLD, MANIFEST_BYTES_MAX};
+use heddle_proto::{Manifest, v1};
+use serde_json::Value;
+use tonic::Status;
+
+/// Returns the manifest with the requested label changes. Fields added by later releases are preserved.
+fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, String> {
+    let mut manifest: Value = serde_json::from_slice(manifest).map_err(|error| error.to_string())?;
+    let labels = manifest.as_object_mut().ok_or("the manifest is no object")?.entry("labels");
+    let labels = labels.or_insert_with(|| Value::Object(Default::default()));
+    let labels = labels.as_object_mut().ok_or("the manifest's labels are no object")?;
+    for key in &request.remove {
+        labels.remove(key);
+    }
+    for (key, value) in &request.set {
+        if key.is_empty() {
+            return Err("a label has no name".into());
+        }
+        labels.insert(key.clone(), value.clone().into());
+    }
+    let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
+    // Check that readers will be able to decode the new manifest.
+    Manifest::decode(&manifest).map_err(|error| error.to_string())?;
+    match manifest.len() > MANIFEST_BYTES_MAX {
+        true => Err("the labels are too long".into()),
+        false => Ok(manifest),
+    }
+}
+
+/// Returns whether the new manifest removes or changes a legal hold of the old one.
+fn alters_hold(old: &[u8], new: &[u8]) -> bool {
+    let hold = |manifest| serde_json::from_slice::<Value>(manifest).ok()?["labels"].get(HOLD).cloned();
+    hold(old).is_some_and(|value| hold(new) != Some(value))
+}
+
+impl StoreService {
+    pub(crate) async fn relabel(&self, caller: &Caller, request: v1::LabelRequest) -> Result<(), Status> {
+        let recording = recording_id(&request.recording)?;
+        caller.audit_labels(&request);
+        self.allow(caller, recording).await?;
+        let shard = self.shard_of(recording, false).await?;
+        // Serialize label changes, because each one reads the manifest that the previous one wrote.
+        let _guard = self.labelling.write().await;
+        self.read_index(shard).await?;
+        if !self.has_level(shard, LABELS).await? {
+            return Err(not_yet("cannot change labels"));
+        }
+        let row = self.catalog.get::<RecordingRow>(&Key::recording(shard, recording)).map_err(internal)?;
+        let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
+            return Err(Status::not_found("no such recording"));
+        };
+        let old = self.manifest(shard, recording, &row).await?;
+        let manifest = relabelled(&old, &request).map_err(Status::invalid_argument)?;
+        if !caller.has(Role::Operator) && alters_hold(&old, &manifest) {
+            return Err(Status::permission_denied(format!(
+                "removing or changing the label {HOLD} of recording {} needs the role operator",
+                recording.short()
+            )));
+        }
+        // A label-scoped caller must still have access to the recording with its new labels.
+        self.allow_new(caller, &manifest)?;
+        self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
+        // The hold may be absent here and still be in a backup, so the record does not depend on the old labels.
+        let removes_hold = request.remove.iter().any(|key| key == HOLD) && !request.set.contains_key(HOLD);
+        if removes_hold && caller.has(Role::Operator) {
+            self.record_hold_release(recording).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MANIFEST: &str = r#"{"version":7,"id":"07070707070707070707070707070707","name":"a","labels":{"a":"1","b":"2"},
+        "created_unix_ms":1,"build":"builtin-0.4.0","emulator":{"builtin":{"machine":{"memory_bytes":16777216,
+        "shift":3,"sleep":"on","bios":null,"kernel":null,"initrd":null,"append":"","drives":[]},
+        "positions":{"check_every":1000000,"digest_every":10000000,"snapshot_every":0,"snapshots_at":[]}}},"later":7}"#;
+
+    #[test]
+    fn only_the_labels_change() {
+        let set = [("b".to_string(), "3".to_string()), ("c".into(), "4".into())].into();
+        let request = v1::LabelRequest { remove: vec!["a".into(), "x".into()], set, ..Default::default() };
+        let changed = relabelled(MANIFEST.as_bytes(), &request).unwrap();
+        let mut value: Value = serde_json::from_slice(&changed).unwrap();
+        assert_eq!(value["labels"], serde_json::json!({ "b": "3", "c": "4" }));
+        value["labels"] = serde_json::json!({ "a": "1", "b": "2" });
+        assert_eq!(value, serde_json::from_str::<Value>(MANIFEST).unwrap());
+        let long = [("a".to_string(), "x".repeat(MANIFEST_BYTES_MAX))].into();
+        for set in [[(String::new(), String::new())].into(), long] {
+            relabelled(MANIFEST.as_bytes(), &v1::LabelRequest { set, ..Default::default() }).unwrap_err();
+        }
+    }
+}

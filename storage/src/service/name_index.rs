@@ -1,0 +1,218 @@
+//! An in-memory index of recordings by name, label, state and age, so that a search need not read every
+//! manifest.
+//!
+//! The first query builds the index from the catalog and the manifests. Later queries update it from the rows
+//! that have changed. A changed manifest is detected by its new location. Updates run on a blocking thread,
+//! and complete even if the client cancels its request.
+
+use crate::error::Error;
+use crate::journal::{Location, Segments};
+use crate::repair::reader::Reader;
+use crate::state::catalog::Catalog;
+use crate::state::schema::{Key, RecordingRow, RecordingState, decode};
+use heddle_proto::{RecordingId, v1, wire};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The minimum number of hex digits for a name to be treated as a prefix of a recording id.
+const ID_DIGITS_MIN: usize = 4;
+/// The maximum number of results of an unfiltered search. This is more than fits in one reply.
+const LISTED_MAX: usize = 64 << 10;
+
+/// A shared handle to the index of recordings.
+#[derive(Clone, Default)]
+pub struct Directory(Arc<Mutex<Index>>);
+
+#[derive(Default)]
+struct Index {
+    is_built: bool,
+    all: BTreeMap<RecordingId, Entry>,
+    by_name: BTreeMap<String, BTreeSet<RecordingId>>,
+    by_age: BTreeSet<(u64, RecordingId)>,
+    open: BTreeSet<RecordingId>,
+    /// The recordings whose manifests cannot be read. They match any name and any labels.
+    unreadable: BTreeSet<RecordingId>,
+    /// The id and shard of each deleted recording whose blocks have not all been released.
+    deleted: BTreeSet<(RecordingId, u32)>,
+}
+
+struct Entry {
+    shard: u32,
+    state: RecordingState,
+    manifest: Location,
+    fields: ManifestFields,
+}
+
+/// The fields of a manifest that are indexed.
+#[derive(Default, Deserialize)]
+struct ManifestFields {
+    name: String,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    #[serde(default)]
+    created_unix_ms: u64,
+}
+
+impl Directory {
+    /// Returns the id and shard of each matching recording with an id greater than `after`, ordered by id.
+    pub(crate) async fn find(
+        &self,
+        reader: &Reader,
+        request: v1::ListRequest,
+        after: Option<RecordingId>,
+    ) -> Result<Vec<(RecordingId, u32)>, Error> {
+        self.with(reader, move |index| index.find(&request, after)).await
+    }
+
+    /// Returns the id and shard of each recording whose deletion is unfinished.
+    pub(crate) async fn deleted(&self, reader: &Reader) -> Result<BTreeSet<(RecordingId, u32)>, Error> {
+        self.with(reader, |index| index.deleted.clone()).await
+    }
+
+    /// Updates the index, and then runs `query` on it.
+    async fn with<T: Send + 'static>(
+        &self,
+        reader: &Reader,
+        query: impl FnOnce(&Index) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let (index, catalog, segments) = (self.0.clone(), reader.catalog.clone(), reader.segments.clone());
+        let task = tokio::task::spawn_blocking(move || {
+            let mut index = index.lock();
+            index.update(&catalog, &segments)?;
+            Ok(query(&index))
+        });
+        task.await.map_err(|_| Error::Stopped)?
+    }
+}
+
+impl Index {
+    fn update(&mut self, catalog: &Catalog, segments: &Segments) -> Result<(), Error> {
+        // Take the changes before the full scan, so that the next update sees any changes made during it.
+        let changed = catalog.take_changed_recordings();
+        if self.is_built {
+            for (shard, id) in changed {
+                self.take(segments, shard, id, catalog.get(&Key::recording(shard, id))?);
+            }
+            return Ok(());
+        }
+        let mut rows = vec![];
+        catalog.visit_kinds(b"r", |key, value| {
+            rows.push((Key::group_of(key), Key::id_of(key), decode::<RecordingRow>(key, value)?));
+            Ok(())
+        })?;
+        // Read the manifests in the order in which they are stored on disk.
+        rows.sort_unstable_by_key(|(_, _, row)| (row.manifest.segment, row.manifest.offset));
+        for (shard, id, row) in rows {
+            self.take(segments, shard, id, Some(row));
+        }
+        self.is_built = true;
+        Ok(())
+    }
+
+    fn find(&self, request: &v1::ListRequest, after: Option<RecordingId>) -> Vec<(RecordingId, u32)> {
+        let is_wanted = |id: &RecordingId| {
+            let entry = self.all.get(id)?;
+            let labels = &entry.fields.labels;
+            // A recording with an unreadable manifest might have the labels, so include it.
+            let has_labels = self.unreadable.contains(id)
+                || request.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
+            let is_in_state = request.state.is_empty() || request.state == word(entry.state);
+            (has_labels && is_in_state).then_some((*id, entry.shard))
+        };
+        let is_after = |id: &RecordingId| after.is_none_or(|after| *id > after);
+        let mut found: Vec<(RecordingId, u32)> = if !request.name.is_empty() {
+            self.named(&request.name).iter().filter_map(is_wanted).collect()
+        } else if request.state == wire::RecordingState::Recording.as_str() {
+            self.open.iter().filter_map(is_wanted).collect()
+        } else if request.newest > 0 {
+            let newest_first = self.by_age.iter().rev().map(|(_, id)| id);
+            newest_first.filter_map(is_wanted).take(request.newest as usize).collect()
+        } else {
+            let remaining = self.all.range(after.unwrap_or_default()..).map(|(id, _)| id);
+            return remaining.filter(|id| is_after(id)).filter_map(is_wanted).take(LISTED_MAX).collect();
+        };
+        found.retain(|(id, _)| is_after(id));
+        found.sort_unstable();
+        found
+    }
+
+    fn take(&mut self, segments: &Segments, shard: u32, id: RecordingId, row: Option<RecordingRow>) {
+        if row.as_ref().is_some_and(|row| row.state == RecordingState::Deleted) {
+            self.deleted.insert((id, shard));
+        } else {
+            self.deleted.remove(&(id, shard));
+        }
+        let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
+            // The id may already have been reused on another shard, whose entry must stay.
+            if self.all.get(&id).is_some_and(|entry| entry.shard == shard) {
+                self.forget(id);
+            }
+            return;
+        };
+        let is_same = |entry: &Entry| (entry.shard, entry.manifest) == (shard, row.manifest);
+        if let Some(entry) = self.all.get_mut(&id).filter(|entry| is_same(entry)) {
+            entry.state = row.state;
+            if row.state != RecordingState::Recording {
+                self.open.remove(&id);
+            }
+            return;
+        }
+        self.forget(id);
+        // A corrupt manifest is repaired by the next read. That changes its location, so it is indexed again.
+        let manifest = segments.read(row.manifest).ok();
+        let fields = manifest.and_then(|bytes| serde_json::from_slice::<ManifestFields>(&bytes).ok());
+        match &fields {
+            Some(fields) => drop(self.by_name.entry(fields.name.clone()).or_default().insert(id)),
+            None => drop(self.unreadable.insert(id)),
+        }
+        let fields = fields.unwrap_or_default();
+        self.by_age.insert((fields.created_unix_ms, id));
+        if row.state == RecordingState::Recording {
+            self.open.insert(id);
+        }
+        self.all.insert(id, Entry { shard, state: row.state, manifest: row.manifest, fields });
+    }
+
+    fn forget(&mut self, id: RecordingId) {
+        let Some(Entry { fields, .. }) = self.all.remove(&id) else { return };
+        if let Some(same_name) = self.by_name.get_mut(&fields.name) {
+            same_name.remove(&id);
+            if same_name.is_empty() {
+                self.by_name.remove(&fields.name);
+            }
+        }
+        self.by_age.remove(&(fields.created_unix_ms, id));
+        self.open.remove(&id);
+        self.unreadable.remove(&id);
+    }
+
+    /// Returns the recordings that have this name, have an id that starts with it, or are unreadable.
+    fn named(&self, name: &str) -> BTreeSet<RecordingId> {
+        let mut found = self.by_name.get(name).cloned().unwrap_or_default();
+        found.extend(&self.unreadable);
+        let is_hex =
+            name.len() >= ID_DIGITS_MIN && name.len() <= 32 && name.bytes().all(|b| b.is_ascii_hexdigit());
+        if is_hex {
+            let bound = |fill: &str| {
+                let digits = format!("{name}{}", fill.repeat(32 - name.len()));
+                u128::from_str_radix(&digits, 16)
+                    .map_or(RecordingId::default(), |n| RecordingId(n.to_be_bytes()))
+            };
+            found.extend(self.all.range(bound("0")..=bound("f")).map(|(id, _)| *id));
+        }
+        found
+    }
+}
+
+/// Returns the name of a recording state in the gRPC API.
+pub(crate) fn word(state: RecordingState) -> String {
+    match state {
+        RecordingState::Recording => wire::RecordingState::Recording,
+        RecordingState::Sealed => wire::RecordingState::Sealed,
+        RecordingState::Cut => wire::RecordingState::Cut,
+        RecordingState::Deleted => wire::RecordingState::Deleted,
+    }
+    .into()
+}

@@ -1,0 +1,428 @@
+//! Finds blocks inside packs, and finds existing packs that a new recording can share.
+//!
+//! The catalog has no rows for the blocks in a pack. A recording references its packs, and each pack has a
+//! directory of its blocks. The directories of recently used recordings are cached in memory.
+//!
+//! Packs of other recordings are found through *hints*, which are rows that map a sample of block hashes to a
+//! pack. The sample is the lowest hash, plus one in 64 memory pages or one in 4 larger blocks. A recording
+//! shares a pack only if it needs at least half of the pack's bytes. Every live pack is therefore at least
+//! half used, and packs never need to be rewritten.
+
+use crate::service::levels::not_yet;
+use crate::service::{StoreService, internal, recording_id};
+use crate::state::apply::Outcome;
+use crate::state::command::Command;
+use crate::state::levels::PACKS;
+use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key};
+use bytes::Bytes;
+use heddle_proto::compress::decompress;
+use heddle_proto::pack::{self, Place};
+use heddle_proto::{Hash, Pack, RecordingId, v1};
+use heddle_store::placement::block_shard;
+use heddle_store::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, FIND_MAX, hint_every};
+use lru::LruCache;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+use tonic::Status;
+
+/// The maximum number of blocks in the cached indexes, at about 60 bytes each. One index alone may exceed it.
+const INDEXED_MAX: usize = 1 << 20;
+/// The maximum number of recordings whose block index is cached.
+const INDEXES_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("4096 is not zero");
+/// The maximum number of packs of other recordings that one request examines.
+const CANDIDATES_MAX: usize = 2048;
+/// The maximum number of hint rows that one request reads.
+const HINT_READS_MAX: usize = 128 << 10;
+/// How long a request waits for packs that its caller knows to be stored.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A shared cache of the block indexes of recently used recordings.
+#[derive(Clone)]
+pub struct Packs(Arc<Shared>);
+
+struct Shared {
+    indexes: Mutex<LruCache<RecordingId, Arc<Index>>>,
+    /// Whether all groups are known to have the feature level for packs.
+    is_enabled: AtomicBool,
+    /// Ensures that only one search through all packs runs at a time.
+    search: tokio::sync::Mutex<()>,
+}
+
+/// Maps the blocks of one recording to their positions in its packs.
+#[derive(Default)]
+struct Index {
+    known: tokio::sync::Mutex<IndexEntries>,
+    /// The number of blocks in the index, readable without taking the lock.
+    count: AtomicUsize,
+}
+
+#[derive(Default)]
+struct IndexEntries {
+    packs: Vec<Hash>,
+    /// For each block, the position of its pack in `packs` and the block's position in that pack.
+    blocks: HashMap<[u8; 16], (u32, Place)>,
+}
+
+/// Whether a lookup may refresh the cached block index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rows {
+    /// Use only the cached index.
+    AsKnown,
+    /// Refresh the index from the catalog if it does not contain the block.
+    AsTheyAre,
+}
+
+/// Returns a prefix of a hash that is long enough to distinguish the blocks of one recording.
+fn short(hash: &Hash) -> [u8; 16] {
+    *hash.0.first_chunk().expect("a hash has 32 bytes")
+}
+
+fn hint(hash: &Hash) -> Hint {
+    *hash.0.first_chunk().expect("a hash has 32 bytes")
+}
+
+/// Returns the hints for a sorted sequence of hashes: the first hash, and about one in `every` others.
+fn hints<'a>(every: u32, hashes: impl Iterator<Item = &'a Hash>) -> impl Iterator<Item = Hint> {
+    let is_sampled = move |at: usize, hash: &Hash| at == 0 || u32::from(hash.0[31]) % every == 0;
+    hashes.enumerate().filter(move |(at, hash)| is_sampled(*at, hash)).map(|(_, hash)| hint(hash))
+}
+
+impl Default for Packs {
+    fn default() -> Packs {
+        Packs(Arc::new(Shared {
+            indexes: Mutex::new(LruCache::new(INDEXES_MAX)),
+            is_enabled: AtomicBool::new(false),
+            search: tokio::sync::Mutex::default(),
+        }))
+    }
+}
+
+impl Packs {
+    fn indexes(&self) -> MutexGuard<'_, LruCache<RecordingId, Arc<Index>>> {
+        self.0.indexes.lock()
+    }
+
+    fn index(&self, id: RecordingId) -> Arc<Index> {
+        self.indexes().get_or_insert(id, Arc::default).clone()
+    }
+
+    /// Evicts the least recently used indexes until the cache is within its limit.
+    fn shrink(&self) {
+        let mut indexes = self.indexes();
+        let mut count: usize = indexes.iter().map(|(_, index)| index.count.load(Ordering::Relaxed)).sum();
+        while count > INDEXED_MAX && indexes.len() > 1 {
+            let Some((_, oldest)) = indexes.pop_lru() else { return };
+            count -= oldest.count.load(Ordering::Relaxed).min(count);
+        }
+    }
+}
+
+impl StoreService {
+    /// Fails unless all groups have the feature level for packs.
+    pub(crate) async fn can_pack(&self) -> Result<(), Status> {
+        let known = &self.packs.0.is_enabled;
+        if !known.load(Ordering::Relaxed) {
+            for group in 1..=self.shards {
+                if !self.has_level(group, PACKS).await? {
+                    return Err(not_yet("cannot read packs"));
+                }
+            }
+            known.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn pack_row(&self, name: Hash) -> Result<Option<(Key, BlockRow)>, Status> {
+        let key = Key::block(block_shard(name, self.shards), name);
+        let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
+        Ok(row.map(|row| (key, row)))
+    }
+
+    /// Returns a pack's directory of blocks, or `None` if the pack is missing or unreadable. An unreadable
+    /// pack is not an error, so that blocks in other packs can still be found.
+    async fn directory(&self, name: Hash) -> Result<Option<Vec<(Hash, Place)>>, Status> {
+        let Some((key, row)) = self.pack_row(name)? else { return Ok(None) };
+        let directory = async {
+            let head = self.reader.read_part(row.at, 0, pack::HEAD as u32).await.ok()?;
+            let head = head.first_chunk()?;
+            let bytes = u32::try_from(pack::directory_bytes(head)?).ok()?;
+            pack::directory(head, &self.reader.read_part(row.at, pack::HEAD as u32, bytes).await.ok()?)
+        };
+        if let Some(found) = directory.await {
+            return Ok(Some(found));
+        }
+        // The pack was moved or is corrupt. Reading it whole finds the new location or repairs it.
+        let whole = self.reader.read(&key.0, row.at).await;
+        let whole = whole.inspect_err(|error| tracing::error!(%error, pack = %name, "cannot read a pack"));
+        Ok(whole.ok().and_then(|bytes| {
+            let (head, rest) = bytes.split_first_chunk()?;
+            pack::directory(head, rest.get(..pack::directory_bytes(head)?)?)
+        }))
+    }
+
+    /// Reads one block from the pack `name`, whose catalog row is `row`.
+    async fn block_in(&self, name: Hash, row: &BlockRow, place: Place) -> Result<Option<Bytes>, Status> {
+        if let Ok(block) = self.reader.read_part(row.at, place.from, place.bytes).await
+            && place.holds(&block)
+        {
+            return Ok(Some(block));
+        }
+        let key = Key::block(block_shard(name, self.shards), name);
+        let whole = self.reader.read(&key.0, row.at).await.map_err(internal)?;
+        let part = whole.get(place.from as usize..).and_then(|rest| rest.get(..place.bytes as usize));
+        Ok(part.map(Bytes::copy_from_slice))
+    }
+
+    /// Updates a recording's cached block index from the catalog.
+    async fn update(&self, id: RecordingId, index: &Index, known: &mut IndexEntries) -> Result<(), Status> {
+        let mut packs = vec![];
+        for group in 1..=self.shards {
+            packs.extend(self.catalog.packs_of(group, id).map_err(internal)?);
+        }
+        let now: HashSet<Hash> = packs.iter().copied().collect();
+        // If a pack has disappeared, the recording was deleted and its id may have been reused.
+        if !known.packs.iter().all(|pack| now.contains(pack)) {
+            *known = IndexEntries::default();
+        }
+        let before: HashSet<Hash> = known.packs.iter().copied().collect();
+        for name in packs.into_iter().filter(|name| !before.contains(name)) {
+            let Some(directory) = self.directory(name).await? else { continue };
+            let number = known.packs.len() as u32;
+            known.packs.push(name);
+            for (hash, place) in directory {
+                known.blocks.entry(short(&hash)).or_insert((number, place));
+            }
+        }
+        index.count.store(known.blocks.len(), Ordering::Relaxed);
+        self.packs.shrink();
+        Ok(())
+    }
+
+    /// Returns a compressed block from one of a recording's packs, if this replica has it.
+    pub(crate) async fn packed(
+        &self,
+        id: RecordingId,
+        hash: &Hash,
+        rows: Rows,
+    ) -> Result<Option<Bytes>, Status> {
+        let index = self.packs.index(id);
+        let mut known = index.known.lock().await;
+        for is_updated in [false, true] {
+            if is_updated {
+                if rows == Rows::AsKnown {
+                    return Ok(None);
+                }
+                self.update(id, &index, &mut known).await?;
+            }
+            let Some((number, place)) = known.blocks.get(&short(hash)).copied() else { continue };
+            let name = known.packs[number as usize];
+            // Check the ownership again, because the recording may have been deleted since it was indexed.
+            if let Some(row) =
+                self.catalog.owned(block_shard(name, self.shards), name, id).map_err(internal)?
+                && let Some(block) = self.block_in(name, &row, place).await?
+            {
+                return Ok(Some(block));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Searches the cached indexes for a block. Clients of release 0.4.0 do not name the block's recording.
+    pub(crate) async fn packed_lately(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
+        let indexes: Vec<(RecordingId, Arc<Index>)> =
+            self.packs.indexes().iter().map(|(id, index)| (*id, index.clone())).collect();
+        for (id, index) in indexes {
+            if index.known.lock().await.blocks.contains_key(&short(hash)) {
+                let found = self.packed(id, hash, Rows::AsKnown).await?;
+                if found.is_some() {
+                    return Ok(found);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Searches the directories of all packs for a block, which is slow.
+    pub(crate) async fn packed_anywhere(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
+        let _one_at_a_time = self.packs.0.search.lock().await;
+        for group in 1..=self.shards {
+            let (mut next, to) = Key::all_hints_of(group);
+            loop {
+                let (rows, resume_at) = self.catalog.range(&next, &to, 512).map_err(internal)?;
+                for (key, _) in rows {
+                    let Ok(name) = Hash::from_slice(Key::rest(&key)) else { continue };
+                    let directory = self.directory(name).await?.unwrap_or_default();
+                    let Some((_, place)) = directory.iter().find(|(known, _)| known == hash) else {
+                        continue;
+                    };
+                    let Some((_, row)) = self.pack_row(name)? else { continue };
+                    // Index the pack's owner, because the next requests are probably for the same recording.
+                    let index = self.packs.index(row.owner);
+                    self.update(row.owner, &index, &mut *index.known.lock().await).await?;
+                    return self.block_in(name, &row, *place).await;
+                }
+                match resume_at {
+                    Some(resume_at) => next = resume_at,
+                    None => break,
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Finds the packs that contain the requested blocks. Unless `may_share` is set, searches only the
+    /// recording's own packs.
+    pub(crate) async fn find_blocks_here(
+        &self,
+        r: v1::FindRequest,
+        may_share: bool,
+    ) -> Result<v1::FindReply, Status> {
+        let id = recording_id(&r.owner)?;
+        let (hashes, rest) = r.hashes.as_chunks();
+        let (after, rest_after) = r.after.as_chunks();
+        if hashes.is_empty() || hashes.len() > FIND_MAX || !rest.is_empty() || !rest_after.is_empty() {
+            let message = format!(
+                "invalid hash list of length {}; expected 1 to {FIND_MAX} hashes of 32 bytes",
+                r.hashes.len()
+            );
+            return Err(Status::invalid_argument(message));
+        }
+        self.can_pack().await?;
+        let hashes: Vec<Hash> = hashes.iter().copied().map(Hash).collect();
+        self.wait_for(id, after).await?;
+        let index = self.packs.index(id);
+        let mut known = index.known.lock().await;
+        self.update(id, &index, &mut known).await?;
+        let mut found = FoundBlocks::default();
+        let mut missing = BTreeMap::new();
+        found.places = vec![0; hashes.len()];
+        for (at, hash) in hashes.iter().enumerate() {
+            match known.blocks.get(&short(hash)) {
+                Some((number, _)) => found.place(at, known.packs[*number as usize]),
+                None => drop(missing.insert(*hash, at)),
+            }
+        }
+        drop(known);
+        if may_share {
+            self.find_shared_packs(missing, r.hint_every.clamp(1, 256), &mut found).await?;
+        }
+        let packs: Vec<u8> = found.packs.iter().flat_map(|name| name.0).collect();
+        Ok(v1::FindReply { places: found.places, packs: packs.into() })
+    }
+
+    /// Waits briefly for packs that are committed but not yet applied on this replica.
+    async fn wait_for(&self, id: RecordingId, packs: &[[u8; 32]]) -> Result<(), Status> {
+        let until = tokio::time::Instant::now() + APPLY_TIMEOUT;
+        for pack in packs.iter().copied().map(Hash) {
+            let shard = block_shard(pack, self.shards);
+            loop {
+                // Subscribe before checking, so that a change in between is not missed.
+                let changed = self.catalog.changed().notified();
+                if self.catalog.owns(shard, pack, id).map_err(internal)? {
+                    break;
+                }
+                if tokio::time::timeout_at(until, changed).await.is_err() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds packs of other recordings in which at least half of the bytes belong to `missing` blocks.
+    async fn find_shared_packs(
+        &self,
+        mut missing: BTreeMap<Hash, usize>,
+        hint_every: u32,
+        found: &mut FoundBlocks,
+    ) -> Result<(), Status> {
+        let mut hits: HashMap<Hash, usize> = HashMap::new();
+        for hint in hints(hint_every, missing.keys()).take(1 + HINT_READS_MAX / self.shards as usize) {
+            for group in 1..=self.shards {
+                if let Some(pack) = self.catalog.hinted(group, hint).map_err(internal)? {
+                    *hits.entry(pack).or_default() += 1;
+                }
+            }
+        }
+        let mut likely: Vec<(usize, Hash)> = hits.into_iter().map(|(pack, hits)| (hits, pack)).collect();
+        likely.sort_unstable_by(|a, b| b.cmp(a));
+        for (_, name) in likely.into_iter().take(CANDIDATES_MAX) {
+            // Skip evicted packs, so that a new recording never waits for or depends on the archive.
+            if self.pack_row(name)?.is_some_and(|(_, row)| row.at.object().is_some()) {
+                continue;
+            }
+            let Some(directory) = self.directory(name).await? else { continue };
+            let bytes =
+                |blocks: &[(Hash, Place)]| blocks.iter().map(|(_, place)| u64::from(place.bytes)).sum();
+            let all: u64 = bytes(&directory);
+            let wanted: Vec<(Hash, Place)> =
+                directory.into_iter().filter(|(hash, _)| missing.contains_key(hash)).collect();
+            if !wanted.is_empty() && 2 * bytes(&wanted) >= all {
+                for at in wanted.iter().filter_map(|(hash, _)| missing.remove(hash)) {
+                    found.place(at, name);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn put_pack_here(&self, r: v1::PutPackRequest) -> Result<v1::PutPackReply, Status> {
+        let (shard, owner, name) = (self.shard(r.shard)?, recording_id(&r.owner)?, Hash::of(&r.pack));
+        let bad = |message: String| Err(Status::invalid_argument(message));
+        if block_shard(name, self.shards) != shard {
+            return bad(format!("pack {name} does not belong to shard {shard}"));
+        }
+        if r.pack.len() > BULK_BYTES_MAX {
+            return bad(format!("the pack has {} bytes; the limit is {BULK_BYTES_MAX}", r.pack.len()));
+        }
+        let Some(pack) = Pack::parse(r.pack.clone()) else {
+            return bad("invalid pack; the client may be from an incompatible release".into());
+        };
+        let (mut hashes, mut raw_bytes) = (vec![], 0);
+        for (hash, block) in pack.blocks() {
+            let raw = decompress(&block, BLOCK_BYTES_MAX).filter(|raw| Hash::of(raw) == hash);
+            let Some(raw) = raw else {
+                return bad(format!("block {hash} in the pack does not match its hash"));
+            };
+            // Limit the decompressed size, because a tiny request could otherwise cause a lot of hashing.
+            raw_bytes += raw.len();
+            if raw_bytes > BULK_BYTES_MAX {
+                return bad(format!("the pack decompresses to more than {BULK_BYTES_MAX} bytes"));
+            }
+            hashes.push(hash);
+        }
+        let every = hint_every(raw_bytes, hashes.len());
+        let hints = hints(every, hashes.iter()).take(HINTS_MAX).collect();
+        self.can_pack().await?;
+        // If this pack is already stored but corrupt on all replicas, the client's copy repairs it.
+        if let Some((key, row)) = self.pack_row(name)? {
+            self.reader.mend_with(&key.0, row.at, &r.pack).await.map_err(internal)?;
+        }
+        match self.propose(shard, Command::PutPack { owner, pack: name, hints }, r.pack).await? {
+            Outcome::Done => Ok(v1::PutPackReply {}),
+            _ => Err(Status::internal("unexpected outcome of a PutPack command")),
+        }
+    }
+}
+
+/// Builds a `FindReply`. Each place is a 1-based position in `packs`, or 0 if the block was not found.
+#[derive(Default)]
+struct FoundBlocks {
+    places: Vec<u32>,
+    packs: Vec<Hash>,
+    numbers: HashMap<Hash, u32>,
+}
+
+impl FoundBlocks {
+    fn place(&mut self, at: usize, pack: Hash) {
+        let packs = &mut self.packs;
+        self.places[at] = *self.numbers.entry(pack).or_insert_with(|| {
+            packs.push(pack);
+            packs.len() as u32
+        });
+    }
+}

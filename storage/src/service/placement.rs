@@ -1,0 +1,109 @@
+//! Serves the requests between replicas that assign a recording to a shard and clean up after a deletion.
+//!
+//! A recording's id can be reused once its deletion is complete, but a cleanup request can arrive late, for
+//! example from a replica that stalled. Each cleanup command therefore carries a log index, `until`, which is
+//! read before checking that the recording is deleted. Anything that was referenced after that index belongs
+//! to a new recording, and is kept.
+
+use crate::service::{StoreService, internal, recording_id};
+use crate::state::apply::Outcome;
+use crate::state::command::Command;
+use crate::state::schema::{Key, RecordingRow, RecordingState};
+use bytes::Bytes;
+use heddle_proto::{RecordingId, v1};
+use heddle_store::placement::placement;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// The timeout for asking shard 0 to place a recording. It is short, so that another replica is tried before
+/// the client that is opening the recording times out.
+const PLACE_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl StoreService {
+    /// Returns the shard of a recording. If it has none and `is_new` is set, assigns one.
+    pub(crate) async fn shard_of(&self, id: RecordingId, is_new: bool) -> Result<u32, Status> {
+        let lookup = || self.catalog.get::<u32>(&Key::placed(id)).map_err(internal);
+        if let Some(shard) = lookup()? {
+            return Ok(shard);
+        }
+        if is_new {
+            return self.have_placed(id).await;
+        }
+        // The assignment may be committed but not yet applied on this replica.
+        self.read_index(0).await?;
+        lookup()?.ok_or_else(|| Status::not_found(format!("no recording {id}")))
+    }
+
+    /// Asks shard 0 to assign the recording to a shard, or to protect its existing assignment from cleanup.
+    pub(crate) async fn have_placed(&self, id: RecordingId) -> Result<u32, Status> {
+        let peers = self.peers.with_patience(PLACE_TIMEOUT);
+        // Use a separate task, so that the client still detects unresponsive replicas if the caller cancels.
+        let placing = tokio::spawn(async move { peers.place(id).await });
+        let placed = placing.await.map_err(|error| Status::internal(error.to_string()))?;
+        placed.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    pub(crate) async fn place_here(&self, request: v1::PlaceRequest) -> Result<v1::PlaceReply, Status> {
+        let recording = recording_id(&request.recording)?;
+        let shard = placement(recording, self.shards);
+        match self.propose(0, Command::Place { recording, shard }, Bytes::new()).await? {
+            Outcome::Placed(shard) => Ok(v1::PlaceReply { shard }),
+            _ => Err(Status::internal("unexpected outcome of a Place command")),
+        }
+    }
+
+    pub(crate) async fn drop_owner_here(
+        &self,
+        request: v1::DropOwnerRequest,
+    ) -> Result<v1::DropOwnerReply, Status> {
+        let (shard, owner) = (self.shard(request.shard)?, recording_id(&request.owner)?);
+        let until = self.applied(shard).await?;
+        // Check the committed state, because only a deleted recording may lose its references.
+        let home = self.shard_of(owner, false).await?;
+        self.read_index(home).await?;
+        let row = self.catalog.get::<RecordingRow>(&Key::recording(home, owner)).map_err(internal)?;
+        if row.is_none_or(|row| row.state != RecordingState::Deleted) {
+            return Err(Status::failed_precondition("the recording is not deleted"));
+        }
+        self.propose(shard, Command::DropOwner { owner, until }, Bytes::new()).await?;
+        Ok(v1::DropOwnerReply {})
+    }
+
+    pub(crate) async fn forget_here(&self, request: v1::ForgetRequest) -> Result<v1::ForgetReply, Status> {
+        let recording = recording_id(&request.recording)?;
+        match request.step.as_str() {
+            "recording" => {
+                let shard = self.shard_of(recording, false).await?;
+                self.propose(shard, Command::Forget { recording }, Bytes::new()).await?;
+            }
+            "abandon" => {
+                let shard = self.shard_of(recording, true).await?;
+                self.propose(shard, Command::Abandon { recording }, Bytes::new()).await?;
+            }
+            _ => self.unplace(recording).await?,
+        }
+        Ok(v1::ForgetReply {})
+    }
+
+    async fn unplace(&self, recording: RecordingId) -> Result<(), Status> {
+        let until = self.applied(0).await?;
+        let home = match self.shard_of(recording, false).await {
+            Ok(home) => home,
+            Err(status) if status.code() == Code::NotFound => return Ok(()),
+            Err(status) => return Err(status),
+        };
+        self.read_index(home).await?;
+        let row = self.catalog.raw(&Key::recording(home, recording).0).map_err(internal)?;
+        // A recording needs its shard assignment as long as it has a row, even a deleted one.
+        if row.is_none() {
+            self.propose(0, Command::Unplace { recording, until }, Bytes::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all committed entries of a group are applied here, and returns the applied index.
+    async fn applied(&self, group: u32) -> Result<u64, Status> {
+        self.read_index(group).await?;
+        Ok(self.catalog.group(group).map_err(internal)?.applied)
+    }
+}

@@ -1,0 +1,61 @@
+//! Serves the `Replicas` RPC, which reports the status of this replica and its shards, and lists its peers.
+
+use crate::raft::NotDone;
+use crate::service::{StoreService, internal};
+use crate::state::schema::Wish;
+use heddle_proto::{v1, wire};
+use heddle_store::wire::STAMP_KEY;
+use tonic::{Response, Status};
+
+impl StoreService {
+    pub(crate) async fn standing(&self) -> Result<Response<v1::ReplicasReply>, Status> {
+        let status = self.replica.status().await.ok_or_else(|| self.not_done(NotDone::Stopped))?;
+        let members = self.catalog.members().map_err(internal)?;
+        let row = |id: u64, address: String| v1::ReplicaRow {
+            id,
+            address,
+            wish: match members.get(&id).map(|row| row.wish) {
+                Some(Wish::Removed) => wire::Wish::Removed,
+                Some(Wish::Drained) => wire::Wish::Drained,
+                Some(Wish::Member) | None => wire::Wish::Member,
+            }
+            .into(),
+            ..Default::default()
+        };
+        let addresses = self.addresses.all();
+        let mut me = row(status.id, addresses.get(&status.id).cloned().unwrap_or_default());
+        if let Some(meta) = status.groups.first() {
+            (me.role, me.term) = (meta.role.into(), meta.term);
+            (me.committed, me.applied) = (meta.committed, meta.applied);
+        }
+        me.journal_bytes = status.journal_bytes;
+        me.live_bytes = status.live_bytes;
+        me.full = status.is_full;
+        let leader = status.groups.first().map_or(0, |meta| meta.leader);
+        me.shards = status
+            .groups
+            .into_iter()
+            .map(|group| v1::ShardRow {
+                shard: group.group,
+                role: group.role.into(),
+                leader: group.leader,
+                term: group.term,
+                committed: group.committed,
+                applied: group.applied,
+                first: group.first,
+                voters: group.voters,
+                learners: group.learners,
+                fetching: group.is_fetching,
+            })
+            .collect();
+        // Include removed replicas, because their ids cannot be reused.
+        let removed = members.iter().filter(|(id, _)| !addresses.contains_key(*id));
+        let removed = removed.map(|(id, row)| (*id, row.address.clone()));
+        let peers = removed.chain(addresses.clone()).filter(|(id, _)| *id != status.id);
+        let peers = peers.map(|(id, address)| row(id, address)).collect();
+        let (cluster, shards) = (self.cluster, self.shards);
+        let mut reply = Response::new(v1::ReplicasReply { me: Some(me), leader, peers, cluster, shards });
+        reply.metadata_mut().insert(STAMP_KEY, status.stamp.into());
+        Ok(reply)
+    }
+}

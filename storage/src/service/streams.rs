@@ -1,0 +1,250 @@
+//! The streaming RPCs that append chunks to a recording and read them back, both with flow control.
+
+use crate::raft::{Answer, Input, NotDone};
+use crate::service::metrics::METRICS;
+use crate::service::{ReplyStream, StoreService, internal, recording_id};
+use crate::state::apply::Outcome;
+use crate::state::command::{Command, Proposal};
+use crate::state::schema::RecordingState;
+use bytes::{Bytes, BytesMut};
+use heddle_link::caller::Caller;
+use heddle_link::telemetry::part_of_trace;
+use heddle_proto::{Chunk, RecordingId, v1};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+use tracing::Instrument;
+
+/// The maximum number of bytes that one append stream may have in flight.
+const CREDIT_BYTES: u64 = 16 << 20;
+/// The maximum number of requests that one append stream may have in flight.
+const IN_FLIGHT: usize = 1024;
+/// The maximum number of replies that a writer may leave unread. They do not count against the byte budget.
+const UNREAD_MAX: usize = 16 << 10;
+/// The maximum number of additional chunks in one append request.
+const MORE_MAX: usize = 4095;
+/// The maximum total size of an append request with several chunks, in bytes.
+const MORE_BYTES_MAX: usize = 1 << 20;
+/// The number of chunks that are read ahead of the client.
+const READ_AHEAD: usize = 4;
+/// The longest interval between checks for new chunks when a client follows a live recording.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An append in flight: its future answer, its permits from the stream's and the global budget, and its start
+/// time.
+type Pending = (oneshot::Receiver<Answer>, [OwnedSemaphorePermit; 2], Instant);
+
+/// The state of one append stream.
+struct Writer {
+    caller: Caller,
+    /// Enforces the stream's byte limit, even if the client ignores its credit.
+    share: Arc<Semaphore>,
+    /// The recording that the stream last wrote to, and that recording's shard.
+    last_target: Option<(RecordingId, u32)>,
+}
+
+impl StoreService {
+    pub(crate) fn append_stream(
+        &self,
+        caller: Caller,
+        requests: Streaming<v1::AppendRequest>,
+    ) -> ReplyStream<v1::AppendReply> {
+        let (replies, stream) = mpsc::channel(UNREAD_MAX);
+        let (sender, proposed) = mpsc::channel::<Pending>(IN_FLIGHT);
+        let (service, failed) = (self.clone(), replies.clone());
+        tokio::spawn(async move {
+            let mut requests = requests;
+            let share = Arc::new(Semaphore::new(CREDIT_BYTES as usize));
+            let mut writer = Writer { caller, share, last_target: None };
+            while let Some(request) = requests.next().await {
+                let step = async { service.append_one(request?, &mut writer).await };
+                match step.await {
+                    Ok(pending) => {
+                        if sender.send(pending).await.is_err() {
+                            return;
+                        }
+                    }
+                    Err(status) => {
+                        let _ = failed.send(Err(status)).await;
+                        return;
+                    }
+                }
+            }
+        });
+        let commit = part_of_trace(|| tracing::info_span!("commit"));
+        tokio::spawn(self.clone().answer(proposed, replies).instrument(commit));
+        ReceiverStream::new(stream)
+    }
+
+    async fn append_one(&self, request: v1::AppendRequest, writer: &mut Writer) -> Result<Pending, Status> {
+        let started = Instant::now();
+        let recording = recording_id(&request.recording)?;
+        let shard = match writer.last_target {
+            Some((id, shard)) if id == recording => shard,
+            _ => {
+                self.allow(&writer.caller, recording).await?;
+                self.shard_of(recording, false).await?
+            }
+        };
+        writer.last_target = Some((recording, shard));
+        let bytes = request.chunk.len() + request.more.iter().map(Bytes::len).sum::<usize>();
+        let is_too_much = request.more.len() > MORE_MAX || bytes > MORE_BYTES_MAX || request.rewrites;
+        if !request.more.is_empty() && is_too_much {
+            let message = format!(
+                "a batched append is limited to {MORE_MAX} extra chunks and {MORE_BYTES_MAX} bytes, and cannot rewrite"
+            );
+            return Err(Status::invalid_argument(message));
+        }
+        let share = bytes.clamp(1, CREDIT_BYTES as usize) as u32;
+        let share = writer.share.clone().acquire_many_owned(share).await;
+        let share = share.map_err(|_| Status::unavailable("the store is stopping"))?;
+        let permits = [share, self.reserve(bytes).await?];
+        // Validate each chunk's header, length and payload hash before proposing anything.
+        let parse = |bytes| Chunk::parse(bytes).map_err(|error| Status::invalid_argument(error.to_string()));
+        let epoch = request.epoch;
+        let first = parse(request.chunk)?;
+        let (command, bulk) = if request.rewrites {
+            (Command::Rewrite { recording, epoch }, first.bytes)
+        } else if request.more.is_empty() {
+            (Command::Append { recording, epoch }, first.bytes)
+        } else {
+            let mut all = BytesMut::with_capacity(bytes);
+            let mut lengths = vec![first.bytes.len() as u32];
+            all.extend_from_slice(&first.bytes);
+            for more in request.more {
+                let chunk = parse(more)?;
+                lengths.push(chunk.bytes.len() as u32);
+                all.extend_from_slice(&chunk.bytes);
+            }
+            (Command::AppendMany { recording, epoch, lengths }, all.freeze())
+        };
+        let (answer, receiver) = oneshot::channel();
+        self.replica.send(Input::Propose(shard, Proposal { command, bulk }, answer));
+        Ok((receiver, permits, started))
+    }
+
+    /// Sends the replies in request order. Appends that are committed together share one reply.
+    async fn answer(
+        self,
+        mut proposed: mpsc::Receiver<Pending>,
+        replies: mpsc::Sender<Result<v1::AppendReply, Status>>,
+    ) {
+        let mut next: Option<Pending> = None;
+        loop {
+            let pending = match next.take() {
+                Some(pending) => Some(pending),
+                None => proposed.recv().await,
+            };
+            let Some((answer, permit, started)) = pending else { return };
+            let mut answer = answer.await.unwrap_or(Err(NotDone::Stopped));
+            METRICS.appended(started);
+            drop(permit);
+            while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Refused(_))) {
+                let Ok((mut later, permit, started)) = proposed.try_recv() else { break };
+                match later.try_recv() {
+                    Ok(later) => {
+                        answer = later;
+                        METRICS.appended(started);
+                    }
+                    Err(oneshot::error::TryRecvError::Empty) => {
+                        next = Some((later, permit, started));
+                        break;
+                    }
+                    Err(oneshot::error::TryRecvError::Closed) => answer = Err(NotDone::Stopped),
+                }
+            }
+            let reply = self.outcome(answer).map(|outcome| match outcome {
+                Outcome::Committed { events } => {
+                    v1::AppendReply { committed_events: events, credit_bytes: CREDIT_BYTES }
+                }
+                _ => v1::AppendReply::default(),
+            });
+            let is_error = reply.is_err();
+            match replies.try_send(reply) {
+                Ok(()) if !is_error => {}
+                Err(TrySendError::Full(_)) => {
+                    return tracing::warn!(
+                        "closing an append stream because the client does not read its replies"
+                    );
+                }
+                _ => return,
+            }
+        }
+    }
+
+    pub(crate) async fn read_stream(&self, r: v1::ReadRequest) -> Result<ReplyStream<v1::ReadReply>, Status> {
+        let id = recording_id(&r.recording)?;
+        let shard = self.shard_of(id, false).await?;
+        self.read_index(shard).await?;
+        self.recording_row(shard, id)?;
+        let from = match r.by_icount {
+            true => self.catalog.event_at(shard, id, r.from_icount).map_err(internal)?,
+            false => r.from_event,
+        };
+        let bounds = Bounds {
+            to_event: if r.to_event == 0 || r.by_icount { u64::MAX } else { r.to_event },
+            to_icount: if r.to_icount == 0 || !r.by_icount { u64::MAX } else { r.to_icount },
+        };
+        let (replies, stream) = mpsc::channel(READ_AHEAD);
+        let service = self.clone();
+        tokio::spawn(async move {
+            let reading = service.send_chunks((shard, id), from, bounds, r.follow, &replies);
+            if let Err(status) = reading.await {
+                let _ = replies.send(Err(status)).await;
+            }
+        });
+        Ok(ReceiverStream::new(stream))
+    }
+
+    async fn send_chunks(
+        &self,
+        (shard, id): (u32, RecordingId),
+        mut from: u64,
+        bounds: Bounds,
+        follows: bool,
+        replies: &mpsc::Sender<Result<v1::ReadReply, Status>>,
+    ) -> Result<(), Status> {
+        while from < bounds.to_event {
+            // Subscribe before checking, so that a change in between is not missed.
+            let changed = self.catalog.changed().notified();
+            let (key, chunks) = self.catalog.chunks_at(shard, id, from).map_err(internal)?;
+            // A rewrite can change the chunk boundaries between iterations.
+            if chunks.is_empty() {
+                let row = self.recording_row(shard, id)?;
+                if !follows || row.state != RecordingState::Recording {
+                    return Ok(());
+                }
+                tokio::select! {
+                    () = changed => {}
+                    () = tokio::time::sleep(FOLLOW_INTERVAL) => {}
+                    () = replies.closed() => return Ok(()),
+                }
+                continue;
+            }
+            for row in chunks {
+                if row.first_event >= bounds.to_event || row.first_icount > bounds.to_icount {
+                    return Ok(());
+                }
+                from = row.end_event();
+                let bytes = self.reader.read(&key, row.at).await.map_err(internal)?;
+                let chunk = Chunk::parse(bytes).map_err(|error| {
+                    Status::data_loss(format!("chunk at event {} of {id}: {error}", row.first_event))
+                })?;
+                if replies.send(Ok(v1::ReadReply { chunk: chunk.bytes })).await.is_err() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The position at which a read ends.
+struct Bounds {
+    to_event: u64,
+    to_icount: u64,
+}

@@ -1,0 +1,518 @@
+//! Applies committed commands to the catalog.
+//!
+//! This is the only place that checks a writer's epoch, the contiguity of chunks, and duplicates. The epoch
+//! is checked first. Every replica reaches the same outcome, because the only replica-specific input is the
+//! entry's location in the journal. A refused command changes nothing, except that `AppendMany` keeps the
+//! chunks before the refused one.
+
+use crate::error::Error;
+use crate::journal::Location;
+use crate::state::catalog::Txn;
+use crate::state::command::{Command, Proposal};
+use crate::state::schema::{
+    Chain, ChunkRow, Key, MemberRow, OWNED_BLOCKS, OWNED_PACKS, RecordingRow, RecordingState, Wish,
+    chunks_of, is_page_full,
+};
+use bytes::Bytes;
+use heddle_proto::chunk::HEADER_BYTES;
+use heddle_proto::{ChunkHeader, Hash, RecordingId, SnapshotPlace};
+
+/// The maximum length of a writer's token, in bytes. The token must fit in a row's value.
+pub const TOKEN_BYTES_MAX: usize = 64;
+/// The maximum length of a replica's address, in bytes. The address must fit in a row's value.
+pub const ADDRESS_BYTES_MAX: usize = 1024;
+
+/// The result of applying a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The recording is open, and the writer can continue at the given position.
+    Opened {
+        /// The writer's epoch.
+        epoch: u64,
+        /// The number of events that are already committed.
+        events: u64,
+        /// The id of the last committed chunk.
+        last_chunk: Hash,
+    },
+    /// Chunks were appended, or the recording was sealed.
+    Committed {
+        /// The number of events that are now committed.
+        events: u64,
+    },
+    /// The epoch of the coordinator that has just taken over.
+    Epoch(u64),
+    /// For each requested block or pack, whether it is missing from the store.
+    Wanted(Vec<bool>),
+    /// The shard that the recording is assigned to.
+    Placed(u32),
+    /// The command succeeded and has no result.
+    Done,
+    /// The command was refused.
+    Refused(Refusal),
+}
+
+/// The reason why a command was refused. Each variant requires a different response from the caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// A newer writer or coordinator has taken over, so the caller must stop.
+    Fenced {
+        /// The newest epoch.
+        epoch: u64,
+    },
+    /// The command contradicts committed data, so retrying will not help.
+    Conflict(String),
+    /// Earlier chunks are missing, so the caller must resend from the committed position.
+    Gap {
+        /// The number of events that are committed.
+        events: u64,
+    },
+    /// The recording has ended.
+    Sealed,
+    /// The recording does not exist.
+    NotFound,
+    /// The command raced with the deletion of a recording, so the caller should retry.
+    BeingDeleted,
+    /// The command is malformed or not allowed.
+    Invalid(String),
+}
+
+/// A bug that the simulator injects to verify that its checkers detect it. Production code uses `None`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Planted {
+    #[default]
+    None,
+    AckBeforeFsync,
+    VoteNotPersisted,
+    CommitOfOldTerm,
+    SnapshotOverNewerLog,
+    ReferenceDroppedEarly,
+    DamageTakenForTail,
+}
+
+/// The context in which one command of a committed entry is applied.
+pub struct Entry<'a, 'b> {
+    /// The Raft group that committed the entry.
+    pub group: u32,
+    /// The entry's index.
+    pub index: u64,
+    /// The command's bulk data.
+    pub bulk: Bytes,
+    /// The location of the entry's data in the journal.
+    pub entry_at: Location,
+    /// The offset of the bulk data within the entry's data.
+    pub bulk_from: usize,
+    /// The catalog transaction that receives the changes.
+    pub rows: &'a mut Txn<'b>,
+    /// The bug to inject, which only the simulator sets.
+    pub planted: Planted,
+}
+
+pub(crate) fn refused(refusal: Refusal) -> Result<Outcome, Error> {
+    Ok(Outcome::Refused(refusal))
+}
+
+impl Entry<'_, '_> {
+    /// Applies the command. An error is a local failure, and must stop the replica.
+    pub fn apply(mut self, proposal: Proposal) -> Result<Outcome, Error> {
+        let level = proposal.command.level();
+        if level > 0 && self.rows.get::<u32>(&Key::level(self.group))?.unwrap_or(0) < level {
+            return refused(Refusal::Invalid(format!("the shard has not reached feature level {level} yet")));
+        }
+        match proposal.command {
+            Command::Open { recording, token, fence } => self.open(recording, token, fence),
+            Command::Append { recording, epoch } => self.append(recording, epoch),
+            Command::AppendMany { recording, epoch, lengths } => self.append_many(recording, epoch, &lengths),
+            Command::Seal { recording, epoch, events, last_chunk, cut } => {
+                self.seal(recording, epoch, events, last_chunk, cut)
+            }
+            Command::AddSnapshot { recording, epoch, icount, event, root, digest } => {
+                self.add_snapshot(recording, epoch, SnapshotPlace { icount, event, root, digest })
+            }
+            Command::PutBlocks { owner, blocks } => self.put_blocks(owner, blocks),
+            Command::Pin { owner, hashes } => self.pin(OWNED_BLOCKS, owner, hashes),
+            Command::PutPack { owner, pack, hints } => self.put_pack(owner, pack, hints),
+            Command::PinPacks { owner, packs } => self.pin(OWNED_PACKS, owner, packs),
+            Command::Level { level } => {
+                let key = Key::level(self.group);
+                let now = self.rows.get::<u32>(&key)?.unwrap_or(0);
+                self.rows.put(&key, &now.max(level));
+                Ok(Outcome::Done)
+            }
+            Command::DropOwner { owner, until } => self.drop_owner(owner, until),
+            Command::MetaAcquire { .. } => {
+                let epoch = self.rows.get::<u64>(&Key::epoch())?.unwrap_or(0) + 1;
+                self.rows.put(&Key::epoch(), &epoch);
+                Ok(Outcome::Epoch(epoch))
+            }
+            Command::MetaWrite { epoch, puts, deletes } => self.meta_write(epoch, puts, deletes),
+            Command::Delete { recording } => self.delete(recording),
+            Command::Relabel { recording } => self.relabel(recording),
+            Command::ArchivePacks { packs } => self.archive_packs(packs),
+            Command::Archive { recording, archived, last_chunk, log } => {
+                self.archive(recording, archived, last_chunk, log)
+            }
+            Command::Shelve { recording } => self.shelve(recording),
+            Command::Unshelve { recording } => self.unshelve(recording),
+            Command::PutChunks { recording, first_event } => self.put_chunks(recording, first_event),
+            Command::Forget { recording } => self.forget(recording),
+            Command::Abandon { recording } => self.abandon(recording),
+            Command::Rewrite { recording, epoch } => self.rewrite(recording, epoch),
+            Command::Adopt { recording, epoch, old, new } => self.adopt(recording, epoch, old, new),
+            Command::Place { recording, shard } => {
+                let key = Key::placed(recording);
+                let placed = self.rows.get::<u32>(&key)?;
+                if placed.is_none() {
+                    self.rows.put(&key, &shard);
+                }
+                self.count_on(recording);
+                Ok(Outcome::Placed(placed.unwrap_or(shard)))
+            }
+            Command::Unplace { recording, until } => {
+                if self.is_counted_on(recording, until)? {
+                    return refused(Refusal::BeingDeleted);
+                }
+                self.rows.remove(Key::placed(recording).0);
+                self.rows.remove(Key::last(self.group, recording).0);
+                Ok(Outcome::Done)
+            }
+            Command::Member { id, address, wish } => self.member(id, address, wish),
+        }
+    }
+
+    /// Returns the journal location of a range of the bulk data, or `None` if the range is out of bounds.
+    pub(crate) fn part(&self, from: usize, bytes: usize) -> Option<Location> {
+        let part = self.bulk.get(from..from.checked_add(bytes)?)?;
+        Some(self.entry_at.part(self.bulk_from + from, part))
+    }
+
+    /// Returns the journal location of the entire bulk data.
+    pub(crate) fn whole(&self) -> Location {
+        self.entry_at.part(self.bulk_from, &self.bulk)
+    }
+
+    fn open(&mut self, id: RecordingId, token: Vec<u8>, fence: bool) -> Result<Outcome, Error> {
+        if token.len() > TOKEN_BYTES_MAX {
+            return refused(Refusal::Invalid("the writer's token is too long".into()));
+        }
+        let opened = |row: &RecordingRow| Outcome::Opened {
+            epoch: row.epoch,
+            events: row.chain.events,
+            last_chunk: row.chain.last_chunk,
+        };
+        let key = Key::recording(self.group, id);
+        let row = match self.rows.get::<RecordingRow>(&key)? {
+            Some(row) if row.state == RecordingState::Deleted => {
+                return refused(if fence { Refusal::NotFound } else { Refusal::BeingDeleted });
+            }
+            // A retry gets the same answer, even after the recording has ended.
+            Some(row) if row.token == token => return Ok(opened(&row)),
+            Some(row) if row.state != RecordingState::Recording => return refused(Refusal::Sealed),
+            Some(row) if !fence => return refused(Refusal::Fenced { epoch: row.epoch }),
+            Some(row) => RecordingRow { epoch: row.epoch + 1, token, ..row },
+            None if fence => return refused(Refusal::NotFound),
+            None => {
+                let manifest = self.whole();
+                self.rows.refer(manifest);
+                RecordingRow {
+                    state: RecordingState::Recording,
+                    epoch: 1,
+                    token,
+                    manifest,
+                    chain: Chain::new(Hash::ZERO),
+                    rewritten_from: Hash::ZERO,
+                    rewriting: None,
+                }
+            }
+        };
+        self.rows.put(&key, &row);
+        Ok(opened(&row))
+    }
+
+    /// Returns the recording's row, or a refusal if the recording does not exist or `epoch` is not current.
+    pub(crate) fn writable(
+        &self,
+        id: RecordingId,
+        epoch: u64,
+    ) -> Result<Result<RecordingRow, Refusal>, Error> {
+        let row = self.rows.get::<RecordingRow>(&Key::recording(self.group, id))?;
+        let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
+            return Ok(Err(Refusal::NotFound));
+        };
+        Ok(if row.epoch == epoch { Ok(row) } else { Err(Refusal::Fenced { epoch: row.epoch }) })
+    }
+
+    /// Parses the bulk data as a chunk of recording `id`, and returns the chunk's header and id.
+    pub(crate) fn chunk_of(&self, id: RecordingId) -> Result<(ChunkHeader, Hash), Refusal> {
+        let header = ChunkHeader::decode(&self.bulk).map_err(|error| Refusal::Invalid(error.to_string()))?;
+        if header.recording != id {
+            return Err(Refusal::Invalid("the chunk belongs to another recording".into()));
+        }
+        Ok((header, Hash::of(&self.bulk[..HEADER_BYTES])))
+    }
+
+    /// Appends the chunk in the bulk data to `chain`, and adds its row to the pages of the given kind.
+    pub(crate) fn push_chunk(
+        &mut self,
+        kind: u8,
+        id: RecordingId,
+        chain: &mut Chain,
+        header: &ChunkHeader,
+        chunk_id: Hash,
+    ) -> Result<(), Error> {
+        let at = self.whole();
+        let row = ChunkRow {
+            at,
+            id: chunk_id,
+            first_event: header.first_event,
+            events: header.events,
+            first_icount: header.first_icount,
+            last_icount: header.last_icount,
+        };
+        let mut key = Key::page(self.group, kind, id, chain.page);
+        if self.rows.look(&key, is_page_full)? == Some(true) {
+            chain.page = header.first_event;
+            key = Key::page(self.group, kind, id, chain.page);
+        }
+        self.rows.extend(&key, |page| row.encode(page))?;
+        self.rows.refer(at);
+        chain.push(header, chunk_id, self.bulk.len());
+        Ok(())
+    }
+
+    fn append(&mut self, id: RecordingId, epoch: u64) -> Result<Outcome, Error> {
+        let mut row = match self.writable(id, epoch)? {
+            Ok(row) => row,
+            Err(refusal) => return refused(refusal),
+        };
+        let outcome = self.append_to(id, &mut row)?;
+        if !matches!(outcome, Outcome::Refused(_)) {
+            self.rows.put(&Key::recording(self.group, id), &row);
+        }
+        Ok(outcome)
+    }
+
+    /// Appends several chunks, reading and writing the recording's row only once.
+    fn append_many(&mut self, id: RecordingId, epoch: u64, lengths: &[u32]) -> Result<Outcome, Error> {
+        let mut row = match self.writable(id, epoch)? {
+            Ok(row) => row,
+            Err(refusal) => return refused(refusal),
+        };
+        let (all, all_from) = (self.bulk.clone(), self.bulk_from);
+        if lengths.iter().map(|length| *length as usize).sum::<usize>() != all.len() {
+            return refused(Refusal::Invalid("the chunk lengths do not match the data size".into()));
+        }
+        let mut outcome = Outcome::Committed { events: row.chain.events };
+        let mut from = 0;
+        for length in lengths {
+            let to = from + *length as usize;
+            (self.bulk, self.bulk_from) = (all.slice(from..to), all_from + from);
+            from = to;
+            outcome = self.append_to(id, &mut row)?;
+            if matches!(outcome, Outcome::Refused(_)) {
+                break;
+            }
+        }
+        self.rows.put(&Key::recording(self.group, id), &row);
+        Ok(outcome)
+    }
+
+    fn append_to(&mut self, id: RecordingId, row: &mut RecordingRow) -> Result<Outcome, Error> {
+        let (header, chunk_id) = match self.chunk_of(id) {
+            Ok(found) => found,
+            Err(refusal) => return refused(refusal),
+        };
+        if header.first_event < row.chain.events {
+            let from = Key::page(self.group, b'c', id, 0);
+            let page = self.rows.last(&from, &Key::page(self.group, b'c', id, header.first_event))?;
+            let page = page.map(|(_, page)| page).unwrap_or_default();
+            let existing = chunks_of(&page).find(|chunk| chunk.first_event == header.first_event);
+            return Ok(match existing {
+                Some(chunk) if chunk.id == chunk_id => Outcome::Committed { events: row.chain.events },
+                _ => Outcome::Refused(Refusal::Conflict(format!(
+                    "another chunk is committed at event {}",
+                    header.first_event
+                ))),
+            });
+        }
+        if row.state != RecordingState::Recording {
+            return refused(Refusal::Sealed);
+        }
+        if header.first_event > row.chain.events {
+            return refused(Refusal::Gap { events: row.chain.events });
+        }
+        if !row.chain.is_followed_by(&header) {
+            let message = "the chunk does not follow the last committed chunk".into();
+            return refused(Refusal::Conflict(message));
+        }
+        self.push_chunk(b'c', id, &mut row.chain, &header, chunk_id)?;
+        Ok(Outcome::Committed { events: row.chain.events })
+    }
+
+    fn seal(
+        &mut self,
+        id: RecordingId,
+        epoch: u64,
+        events: u64,
+        last: Hash,
+        cut: bool,
+    ) -> Result<Outcome, Error> {
+        let mut row = match self.writable(id, epoch)? {
+            Ok(row) => row,
+            Err(refusal) => return refused(refusal),
+        };
+        if events > row.chain.events {
+            return refused(Refusal::Gap { events: row.chain.events });
+        }
+        if events != row.chain.events || (last != row.chain.last_chunk && last != row.rewritten_from) {
+            let message = format!("{} events are committed, not {events}", row.chain.events);
+            return refused(Refusal::Conflict(message));
+        }
+        if row.state == RecordingState::Recording {
+            row.state = if cut { RecordingState::Cut } else { RecordingState::Sealed };
+            self.rows.put(&Key::recording(self.group, id), &row);
+        }
+        Ok(Outcome::Committed { events })
+    }
+
+    /// Adds a snapshot row. The root block may be in another shard, so the service has already checked that
+    /// the recording owns it. That remains true until the recording is deleted, which is checked here.
+    fn add_snapshot(&mut self, id: RecordingId, epoch: u64, row: SnapshotPlace) -> Result<Outcome, Error> {
+        if let Err(refusal) = self.writable(id, epoch)? {
+            return refused(refusal);
+        }
+        self.rows.put(&Key::snapshot(self.group, id, row.icount), &row);
+        Ok(Outcome::Done)
+    }
+
+    fn delete(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+        let key = Key::recording(self.group, id);
+        let Some(mut row) = self.rows.get::<RecordingRow>(&key)? else {
+            return refused(Refusal::NotFound);
+        };
+        if row.state == RecordingState::Recording {
+            let message = "the recording is still in progress; end it first".into();
+            return refused(Refusal::Conflict(message));
+        }
+        if row.state == RecordingState::Deleted {
+            return Ok(Outcome::Done);
+        }
+        for kind in [b'c', b'w', b's', b'g', b'z'] {
+            for (key, value) in self.rows.scan(Key::span_of(self.group, kind, &id.0))? {
+                self.rows.drop_row(key, &value)?;
+            }
+        }
+        self.rows.release(row.manifest);
+        row.state = RecordingState::Deleted;
+        row.manifest = Location::NONE;
+        row.rewriting = None;
+        self.rows.put(&key, &row);
+        Ok(Outcome::Done)
+    }
+
+    fn relabel(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+        let key = Key::recording(self.group, id);
+        match self.rows.get::<RecordingRow>(&key)? {
+            None => refused(Refusal::NotFound),
+            Some(row) if row.state == RecordingState::Deleted => refused(Refusal::NotFound),
+            Some(row) if row.state == RecordingState::Recording => {
+                refused(Refusal::Conflict("the recording is still in progress; end it first".into()))
+            }
+            Some(mut row) => {
+                self.rows.release(row.manifest);
+                row.manifest = self.whole();
+                self.rows.refer(row.manifest);
+                self.rows.put(&key, &row);
+                Ok(Outcome::Done)
+            }
+        }
+    }
+
+    fn forget(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+        let key = Key::recording(self.group, id);
+        match self.rows.get::<RecordingRow>(&key)? {
+            Some(row) if row.state != RecordingState::Deleted => {
+                return refused(Refusal::Conflict("the recording is not deleted".into()));
+            }
+            Some(_) => self.rows.remove(key.0),
+            None => {}
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn abandon(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+        let key = Key::recording(self.group, id);
+        if self.rows.has(&key)? {
+            return refused(Refusal::Conflict("cannot abandon a recording that was opened".into()));
+        }
+        let row = RecordingRow {
+            state: RecordingState::Deleted,
+            epoch: 0,
+            token: vec![],
+            manifest: Location::NONE,
+            chain: Chain::new(Hash::ZERO),
+            rewritten_from: Hash::ZERO,
+            rewriting: None,
+        };
+        self.rows.put(&key, &row);
+        Ok(Outcome::Done)
+    }
+
+    fn meta_write(
+        &mut self,
+        epoch: u64,
+        puts: Vec<(String, u32)>,
+        deletes: Vec<String>,
+    ) -> Result<Outcome, Error> {
+        let newest = self.rows.get::<u64>(&Key::epoch())?.unwrap_or(0);
+        if epoch != newest {
+            return refused(Refusal::Fenced { epoch: newest });
+        }
+        let total: usize = puts.iter().map(|(_, bytes)| *bytes as usize).sum();
+        if total != self.bulk.len() {
+            return refused(Refusal::Invalid("the value lengths do not match the data size".into()));
+        }
+        let mut from = 0;
+        for (key, bytes) in puts {
+            let key = Key::meta(&key);
+            let Some(at) = self.part(from, bytes as usize) else { continue };
+            self.drop_if_present(&key)?;
+            self.rows.put(&key, &at);
+            self.rows.refer(at);
+            from += bytes as usize;
+        }
+        for key in deletes {
+            self.drop_if_present(&Key::meta(&key))?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn drop_if_present(&mut self, key: &Key) -> Result<(), Error> {
+        match self.rows.get_raw(&key.0)? {
+            Some(value) => self.rows.drop_row(key.0.clone(), &value),
+            None => Ok(()),
+        }
+    }
+
+    fn member(&mut self, id: u64, address: String, wish: Wish) -> Result<Outcome, Error> {
+        if address.len() > ADDRESS_BYTES_MAX {
+            return refused(Refusal::Invalid("the replica's address is too long".into()));
+        }
+        let key = Key::member(id);
+        let known = self.rows.get::<MemberRow>(&key)?;
+        let is_gone = known.as_ref().is_some_and(|row| row.wish == Wish::Removed);
+        if is_gone && wish != Wish::Removed {
+            let message = format!("replica {id} was removed; a new replica needs a new id");
+            return refused(Refusal::Invalid(message));
+        }
+        let address = match known {
+            Some(row) if address.is_empty() => row.address,
+            None if address.is_empty() => {
+                return refused(Refusal::Invalid(format!("there is no replica {id}")));
+            }
+            _ => address,
+        };
+        self.rows.put(&key, &MemberRow { address, wish });
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,46 @@
+//! Feature levels, which allow a cluster to be upgraded while it runs.
+//!
+//! Every group starts at level 0, the format of release 0.4.0. Once the leader knows that every member
+//! supports a higher level, it commits an entry that raises the group's level. Commands of that level are
+//! accepted only after this entry. Until then, replicas can be downgraded to the older release.
+//!
+//! Afterwards, peers reject a replica that supports only a lower level, because release 0.4.0 would skip the
+//! entries that it does not understand. For the same reason, a replica raises the version of its data
+//! directory before it stores the first such entry.
+//!
+//! The effect of a released command must never change, because entries are applied again after a restart.
+
+use crate::error::Error;
+use crate::journal::{Frame, FrameKind};
+use crate::state::catalog::Catalog;
+use crate::state::checkpoint::decode_rows;
+use crate::state::command::newer_version;
+use crate::state::schema::Key;
+
+/// The highest feature level that this release supports.
+pub const LEVEL: u32 = 2;
+/// The feature level that adds packs of blocks.
+pub const PACKS: u32 = 1;
+/// The feature level that allows changing the labels of a recording.
+pub const LABELS: u32 = 1;
+/// The feature level that allows evicting data to the archive.
+pub const ARCHIVE: u32 = 2;
+/// Returns whether a release that supports only feature level 0 would misinterpret this frame.
+pub(crate) fn is_above_0(frame: &Frame) -> bool {
+    match frame.kind {
+        FrameKind::Entry => newer_version(&frame.data, 0).is_some(),
+        FrameKind::Rows => {
+            decode_rows(&frame.data).is_ok_and(|rows| rows.iter().any(|(key, _)| Key::is_level(key)))
+        }
+        _ => false,
+    }
+}
+
+/// Returns the highest feature level of any group on this replica.
+pub(crate) fn highest(catalog: &Catalog, groups: u32) -> Result<u32, Error> {
+    let mut highest = 0;
+    for group in 0..groups {
+        highest = highest.max(catalog.level(group)?);
+    }
+    Ok(highest)
+}

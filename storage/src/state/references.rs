@@ -1,0 +1,328 @@
+//! Applies the commands that store content-addressed blocks and packs, and tracks their owners.
+//!
+//! Each block has a set of owning recordings rather than a reference count, so adding or dropping a reference
+//! is idempotent.
+
+use crate::error::Error;
+use crate::state::apply::{Entry, Outcome, Planted, Refusal, refused};
+use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key, OWNED_BLOCKS, OWNED_PACKS, is_hashes_full};
+use heddle_proto::{Hash, RecordingId};
+
+impl Entry<'_, '_> {
+    /// Adds `owner` to the owners of a block or pack. Returns false if it already was an owner.
+    fn own(&mut self, hash: Hash, row: &BlockRow, owner: RecordingId) -> Result<bool, Error> {
+        let additional = Key::owner(self.group, hash, owner);
+        if row.owner == owner || self.rows.has(&additional)? {
+            return Ok(false);
+        }
+        if self.rows.has(&Key::shelved_owner(self.group, hash, owner))? {
+            return Ok(false);
+        }
+        if self.rows.has(&Key::shelved(self.group, owner))? {
+            self.rows.put(&Key::shelved_owner(self.group, hash, owner), &());
+        } else if self.rows.has(&Key::shelved(self.group, row.owner))? {
+            // The primary owner must be a non-evicted owner whenever there is one.
+            self.rows.put(&Key::shelved_owner(self.group, hash, row.owner), &());
+            self.rows.put(&Key::block(self.group, hash), &BlockRow { owner, ..*row });
+        } else {
+            self.rows.put(&additional, &());
+        }
+        Ok(true)
+    }
+
+    /// Records that this entry relies on the recording's blocks or shard assignment, which protects them from
+    /// a delayed cleanup of an earlier recording with the same id.
+    pub(crate) fn count_on(&mut self, id: RecordingId) {
+        self.rows.put(&Key::last(self.group, id), &self.index);
+    }
+
+    /// Returns whether an entry after index `until` relies on the recording's blocks or shard assignment.
+    pub(crate) fn is_counted_on(&self, id: RecordingId, until: u64) -> Result<bool, Error> {
+        let last = self.rows.get::<u64>(&Key::last(self.group, id))?;
+        Ok(last.is_some_and(|last| last > until))
+    }
+
+    /// Appends hashes to the owner's list, which is used to release all of its references on deletion.
+    fn add_to_owner_list(&mut self, kind: u8, owner: RecordingId, hashes: &[Hash]) -> Result<(), Error> {
+        let from = Key::owned(self.group, kind, owner, 0);
+        let last = self.rows.last(&from, &Key::owned(self.group, kind, owner, u32::MAX))?;
+        let page_of = |key: &[u8]| key.last_chunk::<4>().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+        let mut page = last.as_ref().map_or(0, |(key, _)| page_of(key));
+        let mut bytes = last.map(|(_, page)| page).unwrap_or_default();
+        for hash in hashes {
+            if is_hashes_full(&bytes) {
+                self.rows.put_raw(Key::owned(self.group, kind, owner, page).0, std::mem::take(&mut bytes));
+                page += 1;
+            }
+            bytes.extend_from_slice(&hash.0);
+        }
+        if !hashes.is_empty() {
+            self.rows.put_raw(Key::owned(self.group, kind, owner, page).0, bytes);
+        }
+        Ok(())
+    }
+
+    /// Adds references to stored blocks or packs, depending on `kind`, and reports which hashes are missing.
+    pub(crate) fn pin(&mut self, kind: u8, owner: RecordingId, hashes: Vec<Hash>) -> Result<Outcome, Error> {
+        let mut wanted = Vec::with_capacity(hashes.len());
+        let mut owned = vec![];
+        for hash in hashes {
+            let row = self.rows.get::<BlockRow>(&Key::block(self.group, hash))?;
+            if let Some(row) = &row
+                && self.own(hash, row, owner)?
+            {
+                owned.push(hash);
+            }
+            wanted.push(row.is_none());
+        }
+        self.add_to_owner_list(kind, owner, &owned)?;
+        if wanted.contains(&false) {
+            self.count_on(owner);
+        }
+        Ok(Outcome::Wanted(wanted))
+    }
+
+    pub(crate) fn put_blocks(
+        &mut self,
+        owner: RecordingId,
+        blocks: Vec<(Hash, u32, u32)>,
+    ) -> Result<Outcome, Error> {
+        let total: usize = blocks.iter().map(|(_, bytes, _)| *bytes as usize).sum();
+        if total != self.bulk.len() {
+            return refused(Refusal::Invalid("the block lengths do not match the data size".into()));
+        }
+        if !blocks.is_empty() {
+            self.count_on(owner);
+        }
+        let mut from = 0;
+        let mut owned = vec![];
+        for (hash, bytes, raw_bytes) in blocks {
+            let key = Key::block(self.group, hash);
+            match self.rows.get::<BlockRow>(&key)? {
+                // The block is already stored, so no row will point at this second copy.
+                Some(row) => {
+                    if self.own(hash, &row, owner)? {
+                        owned.push(hash);
+                    }
+                }
+                None => {
+                    if let Some(at) = self.part(from, bytes as usize) {
+                        self.rows.put(&key, &BlockRow { at, raw_bytes, owner });
+                        self.rows.refer(at);
+                        owned.push(hash);
+                    }
+                }
+            }
+            from += bytes as usize;
+        }
+        self.add_to_owner_list(OWNED_BLOCKS, owner, &owned)?;
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn put_pack(
+        &mut self,
+        owner: RecordingId,
+        pack: Hash,
+        hints: Vec<Hint>,
+    ) -> Result<Outcome, Error> {
+        if hints.len() > HINTS_MAX {
+            return refused(Refusal::Invalid(format!(
+                "too many hints: {}; the limit is {HINTS_MAX}",
+                hints.len()
+            )));
+        }
+        self.count_on(owner);
+        let key = Key::block(self.group, pack);
+        let is_new = match self.rows.get::<BlockRow>(&key)? {
+            Some(row) => {
+                let row = self.bring_back(&key, row)?;
+                self.own(pack, &row, owner)?
+            }
+            None => {
+                let at = self.whole();
+                self.rows.put(&key, &BlockRow { at, raw_bytes: at.bytes, owner });
+                self.rows.refer(at);
+                for hint in &hints {
+                    // The newest pack wins, because future recordings are most likely to resemble it.
+                    self.rows.put_raw(Key::hint(self.group, *hint).0, pack.to_vec());
+                }
+                self.rows.put_raw(Key::hints_of(self.group, pack).0, hints.into_flattened());
+                true
+            }
+        };
+        if is_new {
+            self.add_to_owner_list(OWNED_PACKS, owner, &[pack])?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn drop_owner(&mut self, owner: RecordingId, until: u64) -> Result<Outcome, Error> {
+        if self.is_counted_on(owner, until)? {
+            return refused(Refusal::BeingDeleted);
+        }
+        for kind in [OWNED_BLOCKS, OWNED_PACKS] {
+            for (page, hashes) in self.rows.scan(Key::span_of(self.group, kind, &owner.0))? {
+                for hash in hashes.chunks_exact(32) {
+                    let hash = Hash(hash.try_into().expect("chunks of 32"));
+                    if self.disown(hash, owner)? && kind == OWNED_PACKS {
+                        self.drop_hints(hash)?;
+                        self.drop_archived(hash)?;
+                    }
+                }
+                self.rows.remove(page);
+            }
+        }
+        self.rows.remove(Key::last(self.group, owner).0);
+        self.rows.remove(Key::shelved(self.group, owner).0);
+        Ok(Outcome::Done)
+    }
+
+    /// Removes the hints that point at a deleted pack.
+    fn drop_hints(&mut self, pack: Hash) -> Result<(), Error> {
+        let key = Key::hints_of(self.group, pack);
+        for hint in self.rows.get_raw(&key.0)?.unwrap_or_default().as_chunks().0 {
+            let hint = Key::hint(self.group, *hint);
+            // The hint may have been reassigned to a newer pack.
+            if self.rows.get_raw(&hint.0)?.is_some_and(|named| named == pack.0) {
+                self.rows.remove(hint.0);
+            }
+        }
+        self.rows.remove(key.0);
+        Ok(())
+    }
+
+    /// Removes `owner` from the owners of a block or pack. Returns whether that deleted the block or pack.
+    fn disown(&mut self, hash: Hash, owner: RecordingId) -> Result<bool, Error> {
+        let key = Key::block(self.group, hash);
+        let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(false) };
+        let is_first = row.owner == owner;
+        if !is_first {
+            self.rows.remove(Key::owner(self.group, hash, owner).0);
+            self.rows.remove(Key::shelved_owner(self.group, hash, owner).0);
+            if self.planted != Planted::ReferenceDroppedEarly {
+                return Ok(false);
+            }
+        }
+        match self.next_owner(hash)? {
+            Some((next, id)) if self.planted != Planted::ReferenceDroppedEarly => {
+                self.rows.put(&key, &BlockRow { owner: id, ..row });
+                self.rows.remove(next);
+                // If all remaining owners are evicted, the pack can be evicted too.
+                self.cool(hash)?;
+                Ok(false)
+            }
+            _ => {
+                self.rows.release(row.at);
+                self.rows.remove(key.0);
+                Ok(true)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::Location;
+    use crate::state::catalog::Catalog;
+    use crate::state::command::{Command, Proposal};
+    use crate::state::rows::MemRows;
+    use bytes::Bytes;
+    use std::sync::Arc;
+
+    const ID: RecordingId = RecordingId([7; 16]);
+
+    fn apply(catalog: &Catalog, group: u32, index: u64, command: Command, bulk: &'static [u8]) -> Outcome {
+        let (bulk, planted) = (Bytes::from_static(bulk), Planted::None);
+        let entry_at = Location { segment: 1, offset: 4096, bytes: 100, crc: 0 };
+        let rows = &mut catalog.begin();
+        let entry = Entry { group, index, bulk: bulk.clone(), entry_at, bulk_from: 20, rows, planted };
+        entry.apply(Proposal { command, bulk }).unwrap()
+    }
+
+    fn late() -> Outcome {
+        Outcome::Refused(Refusal::BeingDeleted)
+    }
+
+    /// Two replicas finish the same deletion. The second one is delayed until the id is in use again.
+    #[test]
+    fn delayed_cleanup_keeps_blocks_of_a_new_recording_with_the_same_id() {
+        let catalog = Catalog::new(Arc::new(MemRows::default()));
+        let hash = Hash::of(b"block");
+        let put = || Command::PutBlocks { owner: ID, blocks: vec![(hash, 5, 5)] };
+        let drop_owner = |until| Command::DropOwner { owner: ID, until };
+        assert_eq!(apply(&catalog, 1, 10, put(), b"block"), Outcome::Done);
+        assert_eq!(
+            apply(&catalog, 1, 11, drop_owner(9), b""),
+            late(),
+            "`until` is before the blocks were stored"
+        );
+        assert_eq!(apply(&catalog, 1, 12, drop_owner(10), b""), Outcome::Done);
+        assert!(!catalog.owns(1, hash, ID).unwrap());
+        assert_eq!(catalog.raw(&Key::last(1, ID).0).unwrap(), None, "no row of the owner remains");
+        assert_eq!(apply(&catalog, 1, 13, put(), b"block"), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 14, drop_owner(10), b""), late());
+        assert!(catalog.owns(1, hash, ID).unwrap());
+        // Pinning a block that the recording already owns also protects it.
+        let pin = Command::Pin { owner: ID, hashes: vec![hash] };
+        assert_eq!(apply(&catalog, 1, 15, pin, b""), Outcome::Wanted(vec![false]));
+        assert_eq!(apply(&catalog, 1, 16, drop_owner(14), b""), late());
+    }
+
+    /// Clients send each block once, but a duplicate must be harmless.
+    #[test]
+    fn duplicate_block_is_stored_once() {
+        let catalog = Catalog::new(Arc::new(MemRows::default()));
+        let hash = Hash::of(b"block");
+        let pin = || Command::Pin { owner: ID, hashes: vec![hash, hash] };
+        let put = Command::PutBlocks { owner: ID, blocks: vec![(hash, 5, 5), (hash, 5, 5)] };
+        assert_eq!(apply(&catalog, 1, 10, pin(), b""), Outcome::Wanted(vec![true, true]));
+        assert_eq!(apply(&catalog, 1, 11, put, b"blockblock"), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 12, pin(), b""), Outcome::Wanted(vec![false, false]));
+        let drop_owner = Command::DropOwner { owner: ID, until: 12 };
+        assert_eq!(apply(&catalog, 1, 13, drop_owner, b""), Outcome::Done);
+        assert_eq!(catalog.raw(&Key::block(1, hash).0).unwrap(), None, "the block has no owner left");
+    }
+
+    #[test]
+    fn pack_and_hints_are_removed_with_the_last_owner() {
+        let catalog = Catalog::new(Arc::new(MemRows::default()));
+        let (other, first, second) = (RecordingId([8; 16]), Hash::of(b"first"), Hash::of(b"second"));
+        let hint = |number| [number; 8];
+        let put = |pack, hints: &[u8]| Command::PutPack {
+            owner: ID,
+            pack,
+            hints: hints.iter().map(|number| hint(*number)).collect(),
+        };
+        let early = apply(&catalog, 1, 9, put(first, &[1, 2]), b"first");
+        assert!(matches!(early, Outcome::Refused(Refusal::Invalid(_))), "packs need feature level 1");
+        assert_eq!(apply(&catalog, 1, 9, Command::Level { level: 1 }, b""), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 10, put(first, &[1, 2]), b"first"), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 11, put(second, &[2, 3]), b"second"), Outcome::Done);
+        let pin = Command::PinPacks { owner: other, packs: vec![first, Hash::ZERO] };
+        assert_eq!(apply(&catalog, 1, 12, pin, b""), Outcome::Wanted(vec![false, true]));
+        assert_eq!(catalog.packs_of(1, ID).unwrap(), [first, second]);
+        let found = || [1, 2, 3].map(|number| catalog.hinted(1, hint(number)).unwrap());
+        assert_eq!(found(), [Some(first), Some(second), Some(second)]);
+        let drop_owner = |owner| Command::DropOwner { owner, until: 12 };
+        assert_eq!(apply(&catalog, 1, 13, drop_owner(ID), b""), Outcome::Done);
+        assert_eq!(found(), [Some(first), None, None]);
+        assert!(catalog.owns(1, first, other).unwrap() && !catalog.owns(1, second, ID).unwrap());
+        assert_eq!(apply(&catalog, 1, 14, drop_owner(other), b""), Outcome::Done);
+        let (rows, _) = catalog.range(&[], &[0xff; 8], 100).unwrap();
+        assert_eq!(rows.len(), 1, "only the level row should remain: {rows:?}");
+    }
+
+    #[test]
+    fn delayed_cleanup_keeps_the_shard_of_a_new_recording_with_the_same_id() {
+        let catalog = Catalog::new(Arc::new(MemRows::default()));
+        let place = || Command::Place { recording: ID, shard: 3 };
+        let unplace = |until| Command::Unplace { recording: ID, until };
+        assert_eq!(apply(&catalog, 0, 10, place(), b""), Outcome::Placed(3));
+        assert_eq!(apply(&catalog, 0, 12, place(), b""), Outcome::Placed(3));
+        assert_eq!(apply(&catalog, 0, 13, unplace(11), b""), late());
+        assert_eq!(catalog.get::<u32>(&Key::placed(ID)).unwrap(), Some(3));
+        assert_eq!(apply(&catalog, 0, 14, unplace(13), b""), Outcome::Done);
+        assert_eq!(catalog.get::<u32>(&Key::placed(ID)).unwrap(), None);
+    }
+}
