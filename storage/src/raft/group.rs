@@ -501,7 +501,7 @@ impl Group {
             Err(error) => {
                 // Every replica fails to decode the entry in the same way, so skipping it is safe.
                 tracing::error!(%error, index = entry.index, "cannot decode a committed entry");
-                return Ok(vec![Outcome::Refused(Refusal::Invalid(error))]);
+                return Ok(vec![Outcome::Refused(Refusal::Invalid(error.to_string()))]);
             }
         };
         let at = self.node.store().location(entry.index);

@@ -10,11 +10,12 @@ use crate::state::schema::{Key, RecordingState};
 use bytes::Bytes;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
+use heddle_link::clock;
 use heddle_proto::archive::{DELETED_NOTES, Deletion, Extent, HoldRelease, RELEASED_NOTES};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use serde::Serialize;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tonic::{Code, Status};
 
 /// The cluster has an archive or a backup if a metadata key starts with one of these prefixes.
@@ -62,7 +63,7 @@ impl StoreService {
         let row = self.describe(shard, recording, row)?;
         let (generation, archived_unix_ms) =
             row.archived.as_ref().map_or((0, 0), |archived| (archived.generation, archived.unix_ms));
-        let (at_unix_ms, extent) = (now_unix_ms(), Extent::of_row(&row));
+        let (at_unix_ms, extent) = (clock::unix_ms(), Extent::of_row(&row));
         let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
         match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
             // Deletions must work on a full disk. Without the record, sweeps keep the archived copy and
@@ -77,7 +78,7 @@ impl StoreService {
 
     /// Records that a recording's legal hold was removed.
     pub(crate) async fn record_hold_release(&self, recording: RecordingId) -> Result<(), Status> {
-        let release = HoldRelease { recording, at_unix_ms: now_unix_ms() };
+        let release = HoldRelease { recording, at_unix_ms: clock::unix_ms() };
         self.write_record(format!("{RELEASED_NOTES}{recording}"), &release).await
     }
 
@@ -102,8 +103,4 @@ impl StoreService {
             Err(error) => Err(Status::unavailable(format!("cannot write {note}: {error}"))),
         }
     }
-}
-
-fn now_unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

@@ -12,26 +12,32 @@ use heddle_proto::{Manifest, v1};
 use serde_json::Value;
 use tonic::Status;
 
+fn invalid(reason: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("cannot change the labels: {reason}"))
+}
+
 /// Returns the manifest with the requested label changes. Fields added by later releases are preserved.
-fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, String> {
-    let mut manifest: Value = serde_json::from_slice(manifest).map_err(|error| error.to_string())?;
-    let labels = manifest.as_object_mut().ok_or("the manifest is no object")?.entry("labels");
+fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, Status> {
+    let mut manifest: Value = serde_json::from_slice(manifest).map_err(invalid)?;
+    let labels =
+        manifest.as_object_mut().ok_or_else(|| invalid("the manifest is not a JSON object"))?.entry("labels");
     let labels = labels.or_insert_with(|| Value::Object(Default::default()));
-    let labels = labels.as_object_mut().ok_or("the manifest's labels are no object")?;
+    let labels =
+        labels.as_object_mut().ok_or_else(|| invalid("the manifest's labels are not a JSON object"))?;
     for key in &request.remove {
         labels.remove(key);
     }
     for (key, value) in &request.set {
         if key.is_empty() {
-            return Err("a label has no name".into());
+            return Err(invalid("a label has no name"));
         }
         labels.insert(key.clone(), value.clone().into());
     }
-    let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
+    let manifest = serde_json::to_vec(&manifest).map_err(invalid)?;
     // Check that readers will be able to decode the new manifest.
-    Manifest::decode(&manifest).map_err(|error| error.to_string())?;
+    Manifest::decode(&manifest).map_err(invalid)?;
     match manifest.len() > MANIFEST_BYTES_MAX {
-        true => Err("the labels are too long".into()),
+        true => Err(invalid("the labels are too long")),
         false => Ok(manifest),
     }
 }
@@ -59,7 +65,7 @@ impl StoreService {
             return Err(Status::not_found("no such recording"));
         };
         let old = self.manifest(shard, recording, &row).await?;
-        let manifest = relabelled(&old, &request).map_err(Status::invalid_argument)?;
+        let manifest = relabelled(&old, &request)?;
         if !caller.has(Role::Operator) && alters_hold(&old, &manifest) {
             return Err(Status::permission_denied(format!(
                 "removing or changing the label {HOLD} of recording {} needs the role operator",

@@ -310,36 +310,53 @@ pub fn newer_version(data: &[u8], level: u32) -> Option<u8> {
     data.first().copied().filter(|version| u32::from(*version) > known)
 }
 
+/// The reason why the data of a Raft entry cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// The entry has this unsupported format version.
+    #[error("the entry has version {0}; this release reads {min} to {max}", min = VERSION_MIN, max = VERSION)]
+    Version(u8),
+    /// The entry is shorter than its length fields require.
+    #[error("the entry is truncated")]
+    Truncated,
+    /// A command in the entry is not valid postcard data.
+    #[error("the entry contains an invalid command: {0}")]
+    Command(postcard::Error),
+    /// The entry is longer than its commands.
+    #[error("the entry has unexpected data after its last command")]
+    TrailingData,
+}
+
 /// Decodes an entry into its proposals, each with the offset of its bulk data in the entry.
-pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, String> {
-    let prefix = data.get(..PREFIX).ok_or("entry is shorter than its prefix")?;
+pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, DecodeError> {
+    let prefix = data.get(..PREFIX).ok_or(DecodeError::Truncated)?;
     let version = prefix[0];
     if !(VERSION_MIN..=VERSION).contains(&version) {
-        return Err(format!("entry has version {version}; this build reads {VERSION_MIN} to {VERSION}"));
+        return Err(DecodeError::Version(version));
     }
     let u32_at = |at: usize| {
-        let bytes = data.get(at..at + 4).ok_or("entry is cut short")?;
-        Ok::<_, String>(u32::from_le_bytes(bytes.try_into().expect("4 bytes")) as usize)
+        let bytes = data.get(at..at + 4).ok_or(DecodeError::Truncated)?;
+        Ok::<_, DecodeError>(u32::from_le_bytes(bytes.try_into().expect("4 bytes")) as usize)
     };
     let mut proposals = vec![];
     let mut at = PREFIX;
     for _ in 0..u32_at(4)? {
         let (head_bytes, bulk_bytes) = (u32_at(at)?, u32_at(at + 4)?);
         let bulk_at = at + 8 + head_bytes;
-        let head = data.get(at + 8..bulk_at).ok_or("entry is shorter than a head")?;
+        let head = data.get(at + 8..bulk_at).ok_or(DecodeError::Truncated)?;
         let command = match version {
             VERSION_MIN => postcard::from_bytes(&[head, &UNTIL_MAX[..]].concat()),
             _ => postcard::from_bytes(head),
         };
-        let command = command.map_err(|e| format!("a head: {e}"))?;
+        let command = command.map_err(DecodeError::Command)?;
         at = bulk_at + bulk_bytes;
         if at > data.len() {
-            return Err("entry is shorter than a bulk".into());
+            return Err(DecodeError::Truncated);
         }
         proposals.push((Proposal { command, bulk: data.slice(bulk_at..at) }, bulk_at));
     }
     if at != data.len() {
-        return Err("entry has bytes behind its last command".into());
+        return Err(DecodeError::TrailingData);
     }
     Ok(proposals)
 }
