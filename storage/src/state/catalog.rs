@@ -336,7 +336,7 @@ fn range_in(
         let changed = layer.range(from.to_vec()..=end.clone());
         merged.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
     }
-    let next = is_truncated.resume_at(|| [&end[..], &[0]].concat());
+    let next = is_truncated.then(|| [&end[..], &[0]].concat());
     Ok((merged.into_iter().filter_map(|(key, value)| Some((key, value?))).collect(), next))
 }
 
