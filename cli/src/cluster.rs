@@ -255,8 +255,7 @@ impl Cluster {
             Some(Embedded { replica, worker, users: dir.join("users"), _lock: lock }),
         )?;
         for message in
-            heddle_node::delivery::recover::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir)
-                .await
+            heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await
         {
             eprintln!("heddle: {message}");
         }

@@ -3,7 +3,7 @@
 use heddle_coordinator_client::Error as ClientError;
 use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
-use heddle_node::given::BadFile;
+use heddle_node::input_file::BadFile;
 use heddle_node::worker::needs_another_build;
 use heddle_proto::manifest::ManifestError;
 use heddle_qemu::command::Refusals;

@@ -23,16 +23,16 @@ mod replacement;
 pub mod serve;
 
 use clap::Parser;
-use heddle_node::qemu::room;
+use heddle_node::qemu::process::namespace;
 use std::process::ExitCode;
 
 /// Runs the command on the process's command line and returns its exit code.
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|first| first == room::ENTER) {
+    if arguments.next().is_some_and(|first| first == namespace::ENTER) {
         // This must run before any other thread starts, because namespaces and capabilities belong to a
         // single thread.
-        let Err(error) = room::enter(&arguments.collect::<Vec<_>>());
+        let Err(error) = namespace::enter(&arguments.collect::<Vec<_>>());
         output::say(format_args!("heddle: cannot enter the emulator's sandbox: {error:#}"));
         return ExitCode::from(exit::UNEXPECTED);
     }

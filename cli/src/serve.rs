@@ -12,7 +12,7 @@ use heddle_link::access::Rules;
 use heddle_link::channel::each;
 use heddle_link::serve::Listener;
 use heddle_link::{audit, tls};
-use heddle_node::qemu::builds::{self, QemuBuild};
+use heddle_node::qemu::install::builds::{self, QemuBuild};
 use std::net::SocketAddr;
 use tokio::net::TcpSocket;
 

@@ -17,8 +17,3 @@ pub mod service;
 pub mod work;
 
 pub use service::{Coordinator, CoordinatorConfig, Keeps};
-
-// TEMPORARY: the old module paths, until the CLI and the tests use the new ones.
-pub use schedule as scheduler;
-pub use service::ended;
-pub use work::{batch, hunt, job};

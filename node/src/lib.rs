@@ -34,6 +34,3 @@ pub mod slots;
 pub mod transfer;
 pub mod worker;
 pub mod xdg;
-
-// TEMPORARY: old path.
-pub use input_file as given;

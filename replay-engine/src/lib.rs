@@ -35,6 +35,3 @@ pub use page_tree::BlockSource;
 pub use queue::AsyncQueue;
 pub use replayer::{EventSource, LogEnd, Replayer};
 pub use state::{Snapshot, snapshot_blocks};
-
-// TEMPORARY: the old module path, until all callers use the new one.
-pub use standalone as bare;

@@ -26,15 +26,3 @@ pub mod state;
 
 pub use repair::reader::{Archive, Probing, Reading};
 pub use server::{End, Replica, ReplicaConfig};
-
-// TEMPORARY: the old module paths, until the test crate imports the new ones.
-pub use crate::journal::disk;
-pub use crate::raft::{self as core, self as group, recover, writer};
-pub use crate::repair::reader as mend;
-pub use crate::server::transport;
-pub use crate::state::{apply, catalog, command, levels, maintenance as keeper, rows, schema};
-#[doc(hidden)]
-pub mod install {
-    pub use crate::raft::snapshot::*;
-    pub use crate::state::checkpoint::*;
-}

@@ -9,7 +9,7 @@ use heddle_cli::commands::recordings;
 use heddle_cli::exit::{OK, USAGE, coded};
 use heddle_cli::local::LocalCluster;
 use heddle_node::delivery::rewrite::LARGE_BYTES;
-use heddle_node::qemu::builds::QemuBuild;
+use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_proto::{ChunkBuilder, RecordingId};
 use heddle_qemu::log::encode;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use super::{HARTS_MAX, values};
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_node::builtin::network::Netdev;
-use heddle_node::delivery::out::Length;
+use heddle_node::delivery::writer::Length;
 use heddle_proto::units::{parse_count, parse_size};
 use heddle_replay_engine::machine::MachineVersion;
 use std::path::PathBuf;

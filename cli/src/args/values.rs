@@ -1,6 +1,6 @@
 //! Parsers for option values that add rules to the sizes, counts and durations of [`heddle_proto::units`].
 
-use heddle_node::delivery::out::Length;
+use heddle_node::delivery::writer::Length;
 use heddle_proto::units::{self, UnitError};
 use heddle_replay_engine::machine::MachineVersion;
 use std::fmt;

@@ -17,7 +17,7 @@ use heddle_archive::sweep::Options;
 use heddle_archive::{Archive, Catalog, Settings, location};
 use heddle_node::archive::{keep_emulator, pack};
 use heddle_node::blocks::BlockCache;
-use heddle_node::qemu::builds::offered;
+use heddle_node::qemu::install::builds::offered;
 use heddle_proto::view::BackupView;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
@@ -142,7 +142,7 @@ async fn ended_recordings(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     for row in cluster.store.list().await? {
         // `add_all` reports the invalid manifest when it backs up this recording.
         let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
-        let is_emulator = manifest.labels.contains_key(heddle_node::qemu::brought::EMULATOR);
+        let is_emulator = manifest.labels.contains_key(heddle_node::qemu::install::uploaded::EMULATOR);
         if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
             let builds = builds.get_or_insert_with(|| offered(&[]).0);
             if let Err(error) = keep_emulator(&cluster.store, builds, &manifest).await {
@@ -165,7 +165,7 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     // Results are read before recordings, so that each result belongs to a recording that is either listed or
     // deleted.
     let mut all = notes::read_from_cluster(catalog).await?;
-    let ended = heddle_coordinator::ended::rows(&cluster.store).await?;
+    let ended = heddle_coordinator::service::ended::rows(&cluster.store).await?;
     all.extend(ended.into_iter().map(|row| (format!("{}{}", notes::ENDED, row.key), row.value.to_vec())));
     let mut totals = add_all(cluster, &mut backup).await?;
     notes::save(catalog, &archive, &all).await?;

@@ -5,9 +5,9 @@ use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
 use crate::output;
 use crate::serve::offered;
 use anyhow::Result;
-use heddle_node::qemu::builds::QemuBuild;
 use heddle_node::qemu::doctor::{examine, has_guest, remember};
-use heddle_node::qemu::sandbox;
+use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_node::qemu::process::sandbox;
 use serde::Serialize;
 
 /// The result of one check of one QEMU build.

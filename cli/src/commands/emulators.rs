@@ -4,7 +4,7 @@ use super::recordings::parse_labels;
 use crate::cluster::Cluster;
 use crate::exit::{USAGE, coded};
 use anyhow::Result;
-use heddle_node::qemu::brought::pack;
+use heddle_node::qemu::install::uploaded::pack;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

@@ -9,7 +9,7 @@ use crate::output::{self, counted, grouped, quoted};
 use anyhow::Result;
 use heddle_coordinator_client::{JobSpec, log};
 use heddle_node::blocks::put_image;
-use heddle_node::given;
+use heddle_node::input_file;
 use heddle_proto::Event;
 use heddle_proto::report::{Card, EventLine, Hunted, Interval, Repeated};
 use heddle_proto::verdict::{Masked, SideB, on_hart};
@@ -65,7 +65,7 @@ async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hun
         let (name, path) = argument
             .split_once('=')
             .ok_or_else(|| coded(USAGE, format!("--with {argument}: expected NAME=FILE")))?;
-        let bytes = given::read(path.as_ref())?;
+        let bytes = input_file::read(path.as_ref())?;
         let image = put_image(&cluster.store, recording.manifest.id, name, &bytes.into()).await?;
         if let Some(number) = spec.files.iter().position(|file| file.name == name) {
             overrides.files.push((number, image));

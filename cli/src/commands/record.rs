@@ -13,7 +13,7 @@ use bytes::Bytes;
 use heddle_link::private::private_dir;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
 use heddle_node::console::Watermarks;
-use heddle_node::given;
+use heddle_node::input_file;
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
 use heddle_proto::{Hash, Position, RecordingId};
 use heddle_replay_engine::guest;
@@ -102,7 +102,7 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         instructions: recorded.end.icount,
         events: recorded.end.event,
         committed_events: watermarks.committed.load(Ordering::Relaxed),
-        digest: Some(recorded.digest),
+        digest: recorded.digest,
         exit_code: recorded.exit_code,
         seconds: started.elapsed().as_secs_f64(),
         extra: BuiltinKeys { begins_at: recorded.from.icount },
@@ -138,7 +138,7 @@ pub async fn prepare_outbox(cluster: &Cluster, common: &RecordCommon) -> Result<
     }
     let dir =
         std::path::absolute(&dir).with_context(|| format!("cannot resolve the path {}", dir.display()))?;
-    for message in heddle_node::delivery::recover::recover(&cluster.store, &cluster.coordinator, &dir).await {
+    for message in heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &dir).await {
         eprintln!("heddle: {message}");
     }
     Ok(dir)
@@ -228,7 +228,7 @@ fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
         }
         _ => {}
     }
-    command.bios.iter().chain(&command.kernel).try_for_each(|path| given::judge_program(path))?;
+    command.bios.iter().chain(&command.kernel).try_for_each(|path| input_file::judge_program(path))?;
     Ok(command)
 }
 
@@ -324,7 +324,7 @@ fn read_drive(path: &Path) -> Result<NamedFile> {
 }
 
 fn read_file(path: &Path) -> Result<NamedFile> {
-    let bytes = given::read(path)?;
+    let bytes = input_file::read(path)?;
     let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned();
     Ok((name, Bytes::from(bytes)))
 }

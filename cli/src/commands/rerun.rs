@@ -10,7 +10,7 @@ use crate::output::plain;
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::blocks::put_image;
-use heddle_node::given;
+use heddle_node::input_file;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
 use heddle_store::StoreClient;
@@ -65,7 +65,7 @@ async fn store_replacements(
                 return Err(coded(USAGE, text));
             }
         }
-        let bytes = given::read(path.as_ref())?;
+        let bytes = input_file::read(path.as_ref())?;
         let is_kernel = |recording: &Recording| {
             recording.manifest.builtin().is_some()
                 && slot_of(&recording.manifest, name).as_deref() == Some("kernel")

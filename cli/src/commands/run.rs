@@ -8,12 +8,12 @@ use crate::process::write_for_user;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_node::builtin::record::BadRequest;
-use heddle_node::given;
+use heddle_node::input_file;
 use heddle_proto::manifest::{MachineSpec, Sleep};
 use heddle_proto::verdict::on_hart;
-use heddle_replay_engine::bare::{Bare, Pause};
 use heddle_replay_engine::machine::loader::{self, Images, LoadError};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
+use heddle_replay_engine::standalone::{Bare, Pause};
 use std::io::{ErrorKind, Read, Write};
 use std::ops::Range;
 use std::path::Path;
@@ -104,7 +104,7 @@ fn invalid_file(path: &Path, reason: &str) -> anyhow::Error {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
-    let bytes = given::read(path)?;
+    let bytes = input_file::read(path)?;
     if !bytes.starts_with(b"\x7fELF") {
         let head: Vec<String> = bytes.chunks(1).take(4).map(hex::encode).collect();
         let found: String =

@@ -10,7 +10,7 @@ use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::Result;
 use heddle_coordinator_client::log;
 use heddle_node::container::Container;
-use heddle_node::given;
+use heddle_node::input_file;
 use heddle_node::qemu::log_file::{self, LogImport};
 use heddle_node::qemu::record::plan;
 use heddle_node::transfer;
@@ -93,7 +93,7 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
 async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
     let path = command.qemu_log.unwrap_or_default();
     let io_error = |error: std::io::Error| coded(USAGE, format!("cannot read {}: {error}", path.display()));
-    given::finite(&path)?;
+    input_file::finite(&path)?;
     let log = std::fs::read(&path).map_err(io_error)?;
     let arguments = command.command;
     let planned = tokio::task::spawn_blocking(move || plan(&arguments, true, Manner::Recorded))

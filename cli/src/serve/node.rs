@@ -42,7 +42,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     } = options;
     check_urls(replicas.iter().chain([&coordinator]))?;
     if emulators.is_some() {
-        heddle_node::qemu::brought::has_rooms()
+        heddle_node::qemu::install::uploaded::has_rooms()
             .map_err(|error| coded(USAGE, format!("--emulators: {error:#}")))?;
     }
     let listener = bind(listen, with_parent)?;

@@ -11,7 +11,7 @@ use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::run::{GuestPlan, TEMPLATE, slot_of};
-use heddle_qemu::allowed;
+use heddle_qemu::allowlist;
 use heddle_qemu::command::{Begin, Disk, Plan};
 use heddle_replay_engine::Build;
 use std::collections::BTreeMap;
@@ -142,8 +142,8 @@ pub(super) async fn qemu(
     rerun: &Rerun<'_>,
 ) -> Result<QemuRequest> {
     // Whatever stands in a recording may have been written by anybody.
-    allowed::check(&spec.arguments)?;
-    allowed::check_icount(&spec.icount)?;
+    allowlist::check(&spec.arguments)?;
+    allowlist::check_icount(&spec.icount)?;
     let blocks = &blocks.reading(manifest.id);
     let put = async |slot: String, image: &Image| -> Result<PathBuf> {
         let dir = rerun.dir.join(&slot);

@@ -8,8 +8,3 @@ pub mod network;
 pub mod range;
 pub mod record;
 pub mod replay;
-
-/// TEMPORARY: old path.
-pub mod debugger {
-    pub use super::debug::RecordingOrigin as Recorded;
-}

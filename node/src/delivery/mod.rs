@@ -13,9 +13,6 @@ pub mod series;
 pub mod upload;
 pub mod writer;
 
-// TEMPORARY: old paths.
-pub use {crate::recovery as recover, heartbeat as life, writer as out};
-
 use anyhow::{Context, Result};
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
 use heddle_store::StoreClient;

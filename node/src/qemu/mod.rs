@@ -17,9 +17,3 @@ pub mod snapshot;
 pub mod span;
 pub mod stepper;
 pub(crate) mod timeline;
-
-// TEMPORARY: old paths.
-pub use {
-    install::builds, install::uploaded as brought, process::namespace as room, process::ring,
-    process::sandbox, snapshot::qcow2,
-};

@@ -31,7 +31,7 @@ use heddle_proto::manifest::{Image, MANIFEST_VERSION};
 use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::{EmulatorSpec, Manifest, Position, RecordingId};
-use heddle_qemu::allowed;
+use heddle_qemu::allowlist;
 use heddle_qemu::command::{self, Begin, Manner, Plan, Target};
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
@@ -167,7 +167,7 @@ pub(super) async fn prepare(
         memory_bytes: plan.memory_bytes,
     };
     // A replay anywhere must be able to run it: the same checks as theirs.
-    allowed::check(&spec.arguments)?;
+    allowlist::check(&spec.arguments)?;
     let (watched, planned, shape) = (build.clone(), plan.clone(), spec.clone());
     let taken = move || firmware::taken(&watched, &shape, scratch_of(&shape, &planned)?);
     for (name, bytes) in tokio::task::spawn_blocking(taken).await?? {

@@ -16,8 +16,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::{Hash, Position, SnapshotPlace};
-use heddle_qemu::begin;
 use heddle_qemu::log::Dialect;
+use heddle_qemu::saved_state;
 use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
 use heddle_replay_engine::page_hash::{page_hash, page_hashes};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
@@ -296,7 +296,7 @@ pub fn restore(
     }
     .for_loading(&spec.version)?;
     if Dialect::of_version(&spec.version) >= Some(Dialect::Qemu11) {
-        begin::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
+        saved_state::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
     }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
     let names: Vec<(String, u64)> = root.ram.iter().map(|(name, bytes, _)| (name.clone(), *bytes)).collect();

@@ -15,7 +15,7 @@ use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::verdict::SideB;
 use heddle_proto::{Body, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
-use heddle_qemu::allowed;
+use heddle_qemu::allowlist;
 use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
@@ -79,8 +79,8 @@ impl QemuSpan {
         let manifest = Manifest::decode(&row.manifest)?;
         let bounds = from_beginning(&manifest, &row, bounds)?;
         let spec = manifest.qemu().context("the recording is not QEMU's")?;
-        allowed::check(&spec.arguments)?;
-        allowed::check_icount(&spec.icount)?;
+        allowlist::check(&spec.arguments)?;
+        allowlist::check_icount(&spec.icount)?;
         let mut contents = Contents::default();
         for file in &spec.files {
             contents.files.push(blocks.image(file).await?);

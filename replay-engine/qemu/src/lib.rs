@@ -12,6 +12,3 @@ pub mod recorded;
 pub mod roles;
 pub mod saved_state;
 pub mod vmstate;
-
-// TEMPORARY: the old module paths, until all callers use the new ones.
-pub use {allowlist as allowed, saved_state as begin};

@@ -15,7 +15,7 @@ pub mod registers;
 mod session;
 mod snapshot_cache;
 
-pub use crate::machine::lookout::{AccessKind, Found, Watchpoint};
+pub use crate::machine::debug_hook::{AccessKind, Found, Watchpoint};
 pub use error::SessionError;
 pub use session::{Session, Stop};
 

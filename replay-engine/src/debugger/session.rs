@@ -4,7 +4,7 @@ use super::snapshot_cache::SnapshotCache;
 use super::{Found, Origin, Points, SessionError};
 use crate::emulator::{Emulator, Step};
 use crate::machine::Machine;
-use crate::machine::lookout::{Lookout, Search};
+use crate::machine::debug_hook::{Lookout, Search};
 use crate::replayer::ReplayEnd;
 use crate::role;
 use heddle_proto::{Hash, Position, Role};

@@ -36,9 +36,6 @@ pub use version::MachineVersion;
 pub use virtio_net::FRAME_BYTES_MAX;
 pub(crate) use virtio_slots::Card;
 
-// TEMPORARY: old module paths.
-pub(crate) use self::{debug_hook as lookout, scheduler as harts};
-
 use crate::stored::stored;
 use crate::timer::Timers;
 use clint::Clint;

@@ -5,7 +5,7 @@
 
 use super::Rest;
 use crate::machine::hart::{Hart, TLB_ENTRIES};
-use crate::machine::harts::Turn;
+use crate::machine::scheduler::Turn;
 use crate::machine::{BottomHalf, Card, Machine, MachineVersion};
 use crate::stored::{Stored, decode, encode, stored};
 use serde::Serialize;
@@ -172,7 +172,9 @@ pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Re
     }
     if count > 1 {
         // Restore the time slice last, because it is validated against the icount and the harts.
-        machine.set_turn(turn.ok_or("the snapshot lacks the leaf \"turn\"")?)?;
+        machine
+            .restore_time_slice(turn.ok_or("the snapshot lacks the leaf \"turn\"")?)
+            .map_err(|error| error.to_string())?;
     }
     control.ok_or_else(|| "the snapshot lacks the leaf \"rest\"".into())
 }

@@ -2,12 +2,12 @@
 
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{Body, CheckpointKind, ClockKind, DivergenceKind, Event, Hash, Position, Role};
-use heddle_replay_engine::bare::{Bare, Pause};
 use heddle_replay_engine::io::{self, RecordSink, ReplayOptions};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
+use heddle_replay_engine::standalone::{Bare, Pause};
 use heddle_replay_engine::timer::TimerClock;
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer, Snapshot, schedule};
 use std::sync::{Arc, Mutex};

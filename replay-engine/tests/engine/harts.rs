@@ -6,13 +6,13 @@ mod recorded;
 use guest::{BY_AMO, BY_LR, DONE, IPIS, weaving};
 use heddle_proto::{AsyncEvent, Block, Hash};
 use heddle_replay_engine::Snapshot;
-use heddle_replay_engine::bare::{Bare, Pause};
 use heddle_replay_engine::checks::Checks;
 use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg, irq, status};
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Exit, Machine, Nobody, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
 use heddle_replay_engine::schedule::Seeded;
+use heddle_replay_engine::standalone::{Bare, Pause};
 use heddle_replay_engine::state::{Rest, StateTree};
 use heddle_replay_engine::warp::Warp;
 

@@ -1,7 +1,7 @@
 //! Runs simulated clusters: `cargo run --release -p heddle-tests --bin sim -- --seeds 1000`.
 #![forbid(unsafe_code)]
 
-use heddle_storage::apply::Planted;
+use heddle_storage::state::apply::Planted;
 use heddle_tests::sim::run;
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -2,8 +2,8 @@
 
 use super::{Blocks, join, split};
 use bytes::Bytes;
-use heddle_node::qemu::qcow2::{self, CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
-use heddle_node::qemu::ring::{Mode, Ring};
+use heddle_node::qemu::process::ring::{Mode, Ring};
+use heddle_node::qemu::snapshot::qcow2::{self, CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
 use heddle_node::qemu::snapshot::{self, Tracker};
 use heddle_proto::{Event, Hash, Position, Role};
 use heddle_qemu::log::{self, Decoder, Dialect, HEADER_BYTES};

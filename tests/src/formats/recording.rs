@@ -2,8 +2,8 @@
 
 use super::machine::{Over, image_of, snapshot_of};
 use bytes::Bytes;
-use heddle_coordinator::hunt;
-use heddle_coordinator::job::{Job, JobKind, JobState, Span, Task, TaskState, Work};
+use heddle_coordinator::work::hunt;
+use heddle_coordinator::work::job::{Job, JobKind, JobState, Span, Task, TaskState, Work};
 use heddle_node::container::{Container, Summary, Writer};
 use heddle_node::delivery::outbox::{Outbox, read_left_behind};
 use heddle_proto::chunk::{ChunkHeader, HEADER_BYTES, RAW_BYTES_MAX};
@@ -21,7 +21,7 @@ use heddle_proto::{
     Block, Chunk, Divergence, DivergenceKind, Hash, Outcome, Pack, QemuEvent, QemuSpec, RecordingId,
     SnapshotPlace, Verdict,
 };
-use heddle_qemu::{allowed, recorded};
+use heddle_qemu::{allowlist, recorded};
 use heddle_replay_engine::guest;
 use heddle_store::wire::BLOCK_BYTES_MAX;
 use std::io::Write;
@@ -195,7 +195,7 @@ pub(super) fn check_manifest(bytes: &[u8]) -> bool {
         }
     }
     if let Some(spec) = manifest.qemu() {
-        let _ = (allowed::check(&spec.arguments), allowed::check_icount(&spec.icount));
+        let _ = (allowlist::check(&spec.arguments), allowlist::check_icount(&spec.icount));
         let paths = [PathBuf::from("/a"), PathBuf::from("/b")];
         let _ = recorded::arguments(spec, &paths, &paths, Path::new("/s"));
     }

@@ -4,19 +4,20 @@ use crate::sim::disk::SimDisk;
 use bytes::Bytes;
 use heddle_proto::event::{Body, Event, Role};
 use heddle_proto::{Chunk, Hash, RecordingId, SnapshotPlace, v1};
-use heddle_storage::apply::{Entry, Planted};
-use heddle_storage::catalog::Catalog;
-use heddle_storage::command::{self, Command, Proposal};
-use heddle_storage::core::Envelope;
-use heddle_storage::disk::Disk;
-use heddle_storage::install::{Fetch, Page, PageRow, checkpoint_frames, decode_rows};
+use heddle_storage::journal::disk::Disk;
 use heddle_storage::journal::{Frame, FrameKind, Journal, JournalConfig, Location};
-use heddle_storage::rows::MemRows;
-use heddle_storage::schema::{
+use heddle_storage::raft::Envelope;
+use heddle_storage::raft::snapshot::{Fetch, Page, PageRow};
+use heddle_storage::server::transport;
+use heddle_storage::state::apply::{Entry, Planted};
+use heddle_storage::state::catalog::Catalog;
+use heddle_storage::state::checkpoint::{checkpoint_frames, decode_rows};
+use heddle_storage::state::command::{self, Command, Proposal};
+use heddle_storage::state::rows::MemRows;
+use heddle_storage::state::schema::{
     self, BlockRow, Chain, ChunkRow, GroupRow, MemberRow, RecordingRow, RecordingState, VALUE_BYTES_MAX,
     Wish, chunks_of, is_hashes_full, is_page_full, locations, relocated,
 };
-use heddle_storage::transport;
 use prost::Message as _;
 use raft::eraftpb::{self, Message, MessageType};
 use std::io::IoSlice;

@@ -6,12 +6,12 @@ use crate::recording_model::{Input as Asked, Output as Said, Progress, Recording
 use bytes::Bytes;
 use heddle_proto::compress::compress;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role};
-use heddle_storage::apply::{Outcome, Refusal};
-use heddle_storage::command::{Command, Proposal};
-use heddle_storage::core::Input;
-use heddle_storage::group::{Answer, NotDone};
-use heddle_storage::levels;
-use heddle_storage::schema::{Key, RecordingRow, RecordingState};
+use heddle_storage::raft::Input;
+use heddle_storage::raft::{Answer, NotDone};
+use heddle_storage::state::apply::{Outcome, Refusal};
+use heddle_storage::state::command::{Command, Proposal};
+use heddle_storage::state::levels;
+use heddle_storage::state::schema::{Key, RecordingRow, RecordingState};
 use heddle_store::placement::{block_shard, placement};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;

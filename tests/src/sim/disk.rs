@@ -1,8 +1,8 @@
 //! A simulated disk: what was not synced may be lost, in part or whole, when it is cut, and
 //! what was synced may rot.
 
-use heddle_storage::disk::{Disk, DiskFile};
 use heddle_storage::error::Error;
+use heddle_storage::journal::disk::{Disk, DiskFile};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;

@@ -4,8 +4,10 @@
 //! replaced, with the last changes written or lost; clocks jump. Always checked: every recording of a batch has one
 //! result, from a node that had its lease, and the counts are those of the results.
 
-use heddle_coordinator::batch::{Batch, ResultsRow, decode_results, encode_results, of_job, results_prefix};
-use heddle_coordinator::scheduler::{Changes, Scheduler};
+use heddle_coordinator::schedule::{Changes, Scheduler};
+use heddle_coordinator::work::batch::{
+    Batch, ResultsRow, decode_results, encode_results, of_job, results_prefix,
+};
 use heddle_proto::v1;
 use heddle_proto::verdict::{Outcome, Proof, TaskResult, Verdict};
 use heddle_proto::wire::{BatchState, JobKind};

@@ -4,9 +4,9 @@
 use super::replica::SimReplica;
 use super::world::World;
 use bytes::Bytes;
-use heddle_storage::command::{Command, Proposal};
-use heddle_storage::core::Input;
-use heddle_storage::schema::Wish;
+use heddle_storage::raft::Input;
+use heddle_storage::state::command::{Command, Proposal};
+use heddle_storage::state::schema::Wish;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;

@@ -1,15 +1,15 @@
 //! A simulated replica: the shipped core, writer, keeper and recovery over a simulated disk.
 
 use super::disk::SimDisk;
-use heddle_storage::apply::Planted;
-use heddle_storage::core::{Core, CoreConfig, Input, Output};
 use heddle_storage::error::Error;
 use heddle_storage::journal::{Frame, Journal, JournalConfig, Location};
-use heddle_storage::keeper::{self, Job, Sink};
-use heddle_storage::levels::LEVEL;
-use heddle_storage::recover;
-use heddle_storage::rows::MemRows;
-use heddle_storage::writer::{Waiter, Writer};
+use heddle_storage::raft::recover;
+use heddle_storage::raft::writer::{Waiter, Writer};
+use heddle_storage::raft::{Core, CoreConfig, Input, Output};
+use heddle_storage::state::apply::Planted;
+use heddle_storage::state::levels::LEVEL;
+use heddle_storage::state::maintenance::{self, Job, Sink};
+use heddle_storage::state::rows::MemRows;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::VecDeque;
@@ -169,7 +169,7 @@ impl SimReplica {
         let Some(job) = running.jobs.front() else { return Ok(false) };
         let catalog = running.core.catalog().clone();
         let segments = running.writer.journal.segments();
-        match keeper::run(job, &catalog, &segments, &mut Direct(&mut running.writer.journal)) {
+        match maintenance::run(job, &catalog, &segments, &mut Direct(&mut running.writer.journal)) {
             Ok(kept) => {
                 running.jobs.pop_front();
                 running.core.take(Input::Kept(Box::new(kept)))?;

@@ -10,8 +10,8 @@ use super::world::World;
 use bytes::Bytes;
 use heddle_storage::error::Error;
 use heddle_storage::journal::{FRAME_BYTES, FrameKind, Location};
-use heddle_storage::mend;
-use heddle_storage::schema::locations;
+use heddle_storage::repair::reader;
+use heddle_storage::state::schema::locations;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
@@ -139,7 +139,7 @@ impl World {
         let found = (0..self.replicas.len()).filter(is_reached).find_map(|peer| {
             let running = self.replicas[peer].running.as_ref()?;
             let segments = running.writer.journal.segments();
-            mend::part_at(mend::parts(running.core.catalog(), &segments, key).ok()??, at)
+            reader::part_at(mend::parts(running.core.catalog(), &segments, key).ok()??, at)
         });
         let bytes = found?;
         if self.replicas[index].disk.is_failing() {
@@ -147,7 +147,7 @@ impl World {
         }
         let running = self.replicas[index].running.as_mut()?;
         let sink = &mut Direct(&mut running.writer.journal);
-        match mend::store(sink, key.to_vec(), at, bytes.clone()) {
+        match reader::store(sink, key.to_vec(), at, bytes.clone()) {
             Ok(input) => self.input(index, input),
             Err(Error::Full { .. }) => return None,
             Err(error) => {

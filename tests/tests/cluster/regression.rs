@@ -352,7 +352,7 @@ async fn a_patched_emulator_is_judged_by_the_recordings_that_notice_it() {
     let Ok(mut program) = std::fs::read(original) else {
         return skip(format_args!("{} is not there", original.display()));
     };
-    if let Err(error) = heddle_node::qemu::brought::has_rooms() {
+    if let Err(error) = heddle_node::qemu::install::uploaded::has_rooms() {
         return skip(format_args!("{error:#}"));
     }
     // Whether a byte has an even number of ones: what x86's parity flag says. Of zero that is wrong now.

@@ -5,7 +5,7 @@ mod interfaces;
 mod json;
 
 use heddle_cli::cluster::ClusterFile;
-use heddle_node::qemu::builds::QemuBuild;
+use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_tests::{Embedded, leave_out, root, run};
 use serde_json::Value;
 use std::collections::BTreeSet;

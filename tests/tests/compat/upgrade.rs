@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
-use heddle_storage::levels::{LEVEL, PACKS};
+use heddle_storage::state::levels::{LEVEL, PACKS};
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
 use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, three_replicas, until};

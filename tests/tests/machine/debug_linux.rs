@@ -6,7 +6,7 @@
 //! says so and is skipped.
 
 use heddle_node::blocks::BlockCache;
-use heddle_node::builtin::debugger::Recorded;
+use heddle_node::builtin::debug::RecordingOrigin;
 use heddle_proto::Manifest;
 use heddle_replay_engine::debugger::{AccessKind, Points, Session as Replay, Stop, Watchpoint};
 use heddle_replay_engine::machine::hart::Mode;
@@ -114,7 +114,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(origin: Recorded, snapshots: &[u64], end: u64) -> Plan {
+    fn new(origin: RecordingOrigin, snapshots: &[u64], end: u64) -> Plan {
         let mut replay = Replay::new(Box::new(origin)).unwrap();
         let is_within = |snapshot: &&u64| **snapshot > AROUND && **snapshot + AROUND < end;
         let plan = snapshots.iter().filter(is_within).find_map(|at| Plan::around(&mut replay, *at));
@@ -228,7 +228,7 @@ async fn gdb_stops_in_the_kernel_forwards_and_backwards_over_a_snapshot() {
     let row = p.row(NAME).await.unwrap();
     let id = Manifest::decode(&row.manifest).unwrap().id;
     let blocks = BlockCache::new(p.client.store.clone());
-    let origin = Recorded::fetch(&p.client.store, &blocks, id).await.unwrap();
+    let origin = RecordingOrigin::fetch(&p.client.store, &blocks, id).await.unwrap();
     let snapshots: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
     let end = row.committed_icount;
     let plan = tokio::task::spawn_blocking(move || Plan::new(origin, &snapshots, end)).await.unwrap();

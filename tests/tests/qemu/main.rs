@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod architectures;
+mod backends;
 mod devices;
 mod lines;
 mod record_replay;

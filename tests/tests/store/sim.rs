@@ -1,6 +1,6 @@
 //! The simulated cluster: seeds that must find nothing, and planted faults that must be found.
 
-use heddle_storage::apply::Planted;
+use heddle_storage::state::apply::Planted;
 use heddle_tests::count;
 use heddle_tests::sim::run;
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Recordings in files: out of one cluster and into another, also where an import broke off.
 
-use heddle_node::delivery::life::SignsOfLife;
+use heddle_node::delivery::heartbeat::SignsOfLife;
 use heddle_node::delivery::outbox::Outbox;
-use heddle_node::delivery::recover::Recovery;
+use heddle_node::recovery::Recovery;
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
 use heddle_tests::{Processes, append, chunks, copy, count, new_id, until};
 

@@ -22,7 +22,7 @@ use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Bucket, Settings, entries, location, sweep};
 use heddle_link::clock::unix_ms;
 use heddle_node::archive::restore::{adopt, copy};
-use heddle_node::qemu::brought::EMULATOR;
+use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::selector::Selector;
 use heddle_proto::view::{RestoreView, View};
 use heddle_proto::{RecordingId, v1};

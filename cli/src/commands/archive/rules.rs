@@ -18,7 +18,7 @@ use heddle_archive::history::History;
 use heddle_archive::holds;
 use heddle_archive::sweep::Options;
 use heddle_link::clock::unix_ms;
-use heddle_node::qemu::brought::EMULATOR;
+use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::view::RetentionPlanView;

@@ -11,7 +11,7 @@ use crate::commands::recordings::{self, Recording};
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, grouped};
 use anyhow::Result;
-use heddle_node::qemu::brought::EMULATOR;
+use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::qemu::BROUGHT;
 use heddle_proto::v1;

@@ -3,8 +3,8 @@
 use crate::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
-use heddle_qemu::begin::of_saved;
 use heddle_qemu::command::{Begin, Disk, Manner, Plan, Refusals, Refused};
+use heddle_qemu::saved_state::of_saved;
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -220,9 +220,4 @@ impl Machine {
         self.scheduler.slice_end = end;
         Ok(())
     }
-
-    // TEMPORARY: callers should use `restore_time_slice`.
-    pub(crate) fn set_turn(&mut self, slice: Turn) -> Result<(), String> {
-        self.restore_time_slice(slice).map_err(|error| error.to_string())
-    }
 }

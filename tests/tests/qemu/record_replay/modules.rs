@@ -3,8 +3,8 @@
 use super::{Files, X86};
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_node::qemu::brought::{has_rooms, keep, pack};
-use heddle_node::qemu::builds::QemuBuild;
+use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_node::qemu::install::uploaded::{has_rooms, keep, pack};
 use heddle_proto::{Manifest, v1};
 use heddle_tests::{program, run, skip, three_replicas};
 use std::path::Path;

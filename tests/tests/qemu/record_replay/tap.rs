@@ -1,6 +1,6 @@
 //! The tap must load into a QEMU whose glibc is older or newer than that of the build host.
 
-use heddle_node::qemu::ring::write_tap;
+use heddle_node::qemu::process::ring::write_tap;
 use heddle_tests::run;
 use std::collections::BTreeMap;
 use std::path::Path;

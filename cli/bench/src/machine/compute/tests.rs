@@ -2,7 +2,7 @@
 
 use super::super::engine::{Guest, bare};
 use super::checksum;
-use heddle_replay_engine::bare::{Bare, Pause};
+use heddle_replay_engine::standalone::{Bare, Pause};
 
 const TEXT: usize = 4096;
 const SIDE: usize = 16;

@@ -1,1 +1,0 @@
-//! TEMPORARY: empty, because `debug` now serves both emulators.
