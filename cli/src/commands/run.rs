@@ -206,7 +206,8 @@ fn guest_exit_code(machine: &mut Machine) -> Result<u8> {
     let process_code = from_guest_code(machine.shutdown().unwrap_or(0));
     if code != u64::from(process_code) {
         eprintln!(
-            "heddle: the guest's exit code is {code}, which does not fit in a process exit code; exiting with {process_code}"
+            "heddle: the guest's exit code is {code}, which does not fit in a process exit code; \
+             exiting with {process_code}"
         );
     }
     Ok(process_code)

@@ -70,5 +70,6 @@ async fn users_of_single_jobs_share_the_nodes() {
         ("dan", "hunt guest"),
     ])
     .await;
-    assert_eq!(order[4..], [1, 2], "each user gets one task before alice gets her second: {order:?}");
+    let is_fair = [3, 4, 5].iter().all(|job| order[..4].contains(job));
+    assert!(is_fair, "each user must get one task before alice gets her second: {order:?}");
 }
