@@ -170,11 +170,12 @@ impl Session {
     /// Runs backwards to icount `to`, and leaves the session settled. Stops early at the last breakpoint
     /// before the current icount, or just after the last access to watched memory. This mirrors
     /// [`Session::run_forward`].
+    // TEMPORARY: returns `String` to match `run_forward`.
     pub fn run_backward(
         &mut self,
         to: u64,
         is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, SessionError> {
+    ) -> Result<Stop, String> {
         let to = to.max(self.first_icount);
         // Everything from `end` onwards has been searched without a hit. The search window doubles in each
         // iteration, because each iteration costs a restore.
