@@ -97,7 +97,7 @@ pub enum Error {
 
 impl Error {
     /// Returns whether the error concerns the catalog, which can be rebuilt from the journal.
-    pub fn is_of_catalog(&self) -> bool {
+    pub fn is_catalog_error(&self) -> bool {
         matches!(self, Error::Catalog(_) | Error::Row(_))
     }
 

@@ -14,7 +14,7 @@ fn kind(file: &File) -> FsWord {
 
 /// On btrfs, disables copy-on-write for files that are later created in `dir`. This also disables btrfs's
 /// checksums, which is safe because the journal has its own.
-pub(crate) fn write_in_place(dir: &File) {
+pub(crate) fn disable_copy_on_write(dir: &File) {
     if kind(dir) == BTRFS
         && let Ok(flags) = ioctl_getflags(dir)
         && !flags.contains(IFlags::NOCOW)
@@ -25,7 +25,7 @@ pub(crate) fn write_in_place(dir: &File) {
 }
 
 /// Returns whether the file is overwritten in place, so that overwriting it cannot run out of space.
-pub(crate) fn keeps_room(file: &File) -> bool {
+pub(crate) fn overwrites_in_place(file: &File) -> bool {
     match kind(file) {
         BTRFS => ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW)),
         ZFS | BCACHEFS => false,

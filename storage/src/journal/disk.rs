@@ -2,7 +2,7 @@
 //! that loses, tears and rejects writes.
 
 use crate::error::{Error, IoContext};
-use crate::journal::copy_on_write::{keeps_room, write_in_place};
+use crate::journal::copy_on_write::{disable_copy_on_write, overwrites_in_place};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions};
@@ -49,7 +49,7 @@ pub trait DiskFile: Send + Sync + std::fmt::Debug {
     /// Makes all previous writes durable.
     fn sync(&self) -> io::Result<()>;
     /// Returns whether the file can still be overwritten when other programs have filled the disk.
-    fn keeps_room(&self) -> bool {
+    fn overwrites_in_place(&self) -> bool {
         true
     }
 }
@@ -62,7 +62,7 @@ impl Directory {
     /// Opens the directory, creating it if necessary.
     pub fn open(path: &Path) -> Result<Directory, Error> {
         fs::create_dir_all(path).at("create", path)?;
-        write_in_place(&File::open(path).at("open", path)?);
+        disable_copy_on_write(&File::open(path).at("open", path)?);
         Ok(Directory(path.to_path_buf()))
     }
 
@@ -201,7 +201,7 @@ impl DiskFile for RealFile {
         self.file.sync_data()
     }
 
-    fn keeps_room(&self) -> bool {
-        keeps_room(&self.file)
+    fn overwrites_in_place(&self) -> bool {
+        overwrites_in_place(&self.file)
     }
 }

@@ -121,12 +121,12 @@ impl Frame {
     /// Decodes the frame at the start of `bytes`. Returns the frame, its log sequence number, and whether its
     /// data matches the checksum. Returns `None` if the header is invalid or the data is truncated.
     pub fn decode(bytes: &Bytes) -> Option<(Frame, u64, bool)> {
-        let head = FrameHead::decode(bytes)?;
+        let head = FrameHeader::decode(bytes)?;
         let len = head.bytes as usize;
         let data = bytes.get(FRAME_BYTES..FRAME_BYTES + len)?;
         let is_whole = crc32c::crc32c(data) == head.data_crc;
         let data = bytes.slice(FRAME_BYTES..FRAME_BYTES + len);
-        let FrameHead { kind, group, term, index, .. } = head;
+        let FrameHeader { kind, group, term, index, .. } = head;
         Some((Frame { kind, group, term, index, data }, head.lsn, is_whole))
     }
 }
@@ -138,7 +138,7 @@ pub fn bulk_frame(group: u32, data: Bytes) -> Frame {
 
 /// The header that precedes a frame's data.
 #[derive(Clone, Copy, Debug)]
-pub struct FrameHead {
+pub struct FrameHeader {
     /// The frame's type.
     pub kind: FrameKind,
     /// The Raft group.
@@ -155,9 +155,9 @@ pub struct FrameHead {
     pub data_crc: u32,
 }
 
-impl FrameHead {
+impl FrameHeader {
     /// Decodes the frame header at the start of `bytes`, or returns `None` if it is invalid.
-    pub fn decode(bytes: &[u8]) -> Option<FrameHead> {
+    pub fn decode(bytes: &[u8]) -> Option<FrameHeader> {
         let head = bytes.get(..FRAME_BYTES)?;
         if u32_at(head, 0) != FRAME_MAGIC || u32_at(head, 4) != crc32c::crc32c(&head[8..]) {
             return None;
@@ -166,7 +166,7 @@ impl FrameHead {
         if bytes as usize > DATA_BYTES_MAX {
             return None;
         }
-        Some(FrameHead {
+        Some(FrameHeader {
             kind: FrameKind::from_code(head[16])?,
             group: u32_at(head, 20),
             lsn: u64_at(head, 24),
@@ -180,7 +180,7 @@ impl FrameHead {
 
 /// The header of a batch, which is a sequence of frames that were written together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BatchHead {
+pub struct BatchHeader {
     /// The number of the segment that the batch was written to.
     pub segment: u64,
     /// The log sequence number of the batch's first frame.
@@ -193,7 +193,7 @@ pub struct BatchHead {
     pub frames: u32,
 }
 
-impl BatchHead {
+impl BatchHeader {
     /// Encodes the batch header.
     pub fn encode(&self) -> [u8; BATCH_BYTES] {
         let mut head = [0; BATCH_BYTES];
@@ -209,10 +209,10 @@ impl BatchHead {
     }
 
     /// Decodes the batch header at the start of `bytes`, if it is valid and was written to `segment`.
-    pub fn decode(bytes: &[u8], segment: u64) -> Option<BatchHead> {
+    pub fn decode(bytes: &[u8], segment: u64) -> Option<BatchHeader> {
         let head = bytes.get(..BATCH_BYTES)?;
         let is_intact = u32_at(head, 0) == BATCH_MAGIC && u32_at(head, 4) == crc32c::crc32c(&head[8..]);
-        let batch = BatchHead {
+        let batch = BatchHeader {
             segment: u64_at(head, 8),
             first_lsn: u64_at(head, 16),
             synced_lsn: u64_at(head, 24),

@@ -35,7 +35,7 @@ use crate::error::{Error, IoContext};
 use crate::journal::disk::{Disk, DiskFile};
 use bytes::Bytes;
 use files::{Files, lock};
-use frame::{BATCH_BYTES, BLOCK, BatchHead, segment_header};
+use frame::{BATCH_BYTES, BLOCK, BatchHeader, segment_header};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use space::Space;
@@ -110,7 +110,7 @@ pub struct Segments {
     scan_from: Arc<AtomicU64>,
     segment_bytes: u64,
     /// The unused capacity of the current segment, in bytes.
-    room: Arc<AtomicU64>,
+    remaining_capacity: Arc<AtomicU64>,
     space: Arc<Space>,
 }
 
@@ -202,8 +202,8 @@ impl Segments {
     }
 
     /// Returns the unused capacity of the current segment, in bytes.
-    pub fn room(&self) -> u64 {
-        self.room.load(Ordering::Relaxed)
+    pub fn remaining_capacity(&self) -> u64 {
+        self.remaining_capacity.load(Ordering::Relaxed)
     }
 
     /// Records that recovery can start at `segment`, because checkpoints cover all older segments. The first
@@ -273,7 +273,7 @@ impl Segments {
 
 /// The state of the segment that will follow the current one.
 #[derive(Debug)]
-enum Next {
+enum NextSegment {
     None,
     Preparing(JoinHandle<Result<Arc<dyn DiskFile>, Error>>),
     Ready(Arc<dyn DiskFile>),
@@ -293,8 +293,8 @@ pub struct Journal {
     /// Whether the current segment ends in a torn tail and therefore accepts no more batches.
     is_closed: bool,
     /// Whether the current segment is overwritten in place, so that its space is already allocated.
-    keeps_room: bool,
-    next: Next,
+    overwrites_in_place: bool,
+    next: NextSegment,
     next_lsn: u64,
     synced_lsn: u64,
     /// The highest log sequence number (LSN) that a batch header records as synced.
@@ -334,11 +334,11 @@ impl Journal {
         let mut locations = Vec::with_capacity(frames.len());
         let mut from = 0;
         let bytes: usize = frames.iter().map(Frame::bytes).sum();
-        if self.is_short_of(SPARE_BYTES + bytes as u64)? {
+        if self.lacks_free_space(SPARE_BYTES + bytes as u64)? {
             let path = self.segments.disk.path(&segment_name(self.number));
             return Err(Error::Full { path, needed: SPARE_BYTES + bytes as u64 });
         }
-        self.close_if_asked()?;
+        self.close_if_requested()?;
         // The next segment must exist before anything is written.
         if self.count_that_fit(frames) < frames.len() {
             self.prepare_next(bytes)?;
@@ -360,11 +360,11 @@ impl Journal {
     /// distinguish damage to an idle journal's last batch from a torn tail. The marker itself is not synced.
     pub fn mark(&mut self) -> Result<(), Error> {
         self.measure();
-        if self.is_short_of(SPARE_BYTES)? {
+        if self.lacks_free_space(SPARE_BYTES)? {
             return Ok(());
         }
-        self.close_if_asked()?;
-        if self.marked_lsn >= self.synced_lsn || self.room() < BLOCK as u64 {
+        self.close_if_requested()?;
+        if self.marked_lsn >= self.synced_lsn || self.remaining_capacity() < BLOCK as u64 {
             return Ok(());
         }
         self.write_batch(&[], &mut vec![])
@@ -373,7 +373,7 @@ impl Journal {
     /// Returns whether the disk is too full for the next segment, and retries creating that segment. While
     /// the disk is full, appends use the rest of the current segment and then the reserve.
     pub fn is_full(&mut self) -> bool {
-        if let Next::Preparing(thread) = &self.next
+        if let NextSegment::Preparing(thread) = &self.next
             && thread.is_finished()
         {
             let prepared = self.join_next();
@@ -384,48 +384,49 @@ impl Journal {
         }
         let is_short = self.capacity < self.segments.regular_length(self.number);
         match &self.next {
-            Next::Ready(_) => self.next_failed = false,
-            Next::Preparing(_) => {}
+            NextSegment::Ready(_) => self.next_failed = false,
+            NextSegment::Preparing(_) => {}
             // Wait until the segment is half used, so that a small store does not zero-fill a second one.
-            Next::None if self.room() > self.capacity / 2 && !self.next_failed && !is_short => {}
-            Next::None if self.config.in_background => self.start_preparing_next(),
-            Next::None => {
+            NextSegment::None
+                if self.remaining_capacity() > self.capacity / 2 && !self.next_failed && !is_short => {}
+            NextSegment::None if self.config.in_background => self.start_preparing_next(),
+            NextSegment::None => {
                 let prepared = self.segments.prepare(self.number + 1);
                 self.next_failed = counts_as_full(&prepared);
-                self.next = prepared.map_or(Next::None, Next::Ready);
+                self.next = prepared.map_or(NextSegment::None, NextSegment::Ready);
             }
         }
-        self.next_failed || self.is_short_of(SPARE_BYTES * SPARE_APPENDS).unwrap_or(true)
+        self.next_failed || self.lacks_free_space(SPARE_BYTES * SPARE_APPENDS).unwrap_or(true)
     }
 
     /// Returns whether the current segment is copy-on-write and the disk has less than `bytes` bytes free.
-    fn is_short_of(&self, bytes: u64) -> Result<bool, Error> {
-        Ok(!self.keeps_room && self.segments.disk.free_bytes()? < bytes)
+    fn lacks_free_space(&self, bytes: u64) -> Result<bool, Error> {
+        Ok(!self.overwrites_in_place && self.segments.disk.free_bytes()? < bytes)
     }
 
     /// Returns the unused capacity of the current segment, in bytes.
-    pub fn room(&self) -> u64 {
+    pub fn remaining_capacity(&self) -> u64 {
         if self.is_closed { 0 } else { self.capacity - self.end }
     }
 
     /// Returns whether frames with a total size of `bytes` fit in the current segment.
     pub fn fits(&self, bytes: usize) -> bool {
-        (BATCH_BYTES + bytes) as u64 <= self.room()
+        (BATCH_BYTES + bytes) as u64 <= self.remaining_capacity()
     }
 
     fn start_preparing_next(&mut self) {
         let (segments, number) = (self.segments.clone(), self.number + 1);
         let thread = std::thread::Builder::new().name("segment".into());
         if let Ok(thread) = thread.spawn(move || segments.prepare(number)) {
-            self.next = Next::Preparing(thread);
+            self.next = NextSegment::Preparing(thread);
         }
     }
 
     fn join_next(&mut self) -> Result<(), Error> {
-        self.next = match std::mem::replace(&mut self.next, Next::None) {
-            Next::Preparing(thread) => {
+        self.next = match std::mem::replace(&mut self.next, NextSegment::None) {
+            NextSegment::Preparing(thread) => {
                 let died = || Error::Full { path: self.segments.disk.path("next"), needed: 0 };
-                Next::Ready(thread.join().map_err(|_| died())??)
+                NextSegment::Ready(thread.join().map_err(|_| died())??)
             }
             other => other,
         };
@@ -433,7 +434,7 @@ impl Journal {
     }
 
     fn count_that_fit(&self, frames: &[Frame]) -> usize {
-        let room = self.room() as usize;
+        let room = self.remaining_capacity() as usize;
         let mut bytes = BATCH_BYTES;
         let fits = |frame: &&Frame| {
             bytes += frame.bytes();
@@ -446,8 +447,8 @@ impl Journal {
     fn roll(&mut self) -> Result<(), Error> {
         self.sync()?;
         self.join_next()?;
-        let file = match std::mem::replace(&mut self.next, Next::None) {
-            Next::Ready(file) => file,
+        let file = match std::mem::replace(&mut self.next, NextSegment::None) {
+            NextSegment::Ready(file) => file,
             _ => self.segments.prepare(self.number + 1)?,
         };
         let opening = Opening {
@@ -460,7 +461,7 @@ impl Journal {
         self.number += 1;
         self.capacity = file.len().at("inspect", &self.segments.disk.path(&segment_name(self.number)))?;
         lock(&self.segments.files).insert(self.number, self.capacity, Some(file.clone()));
-        self.keeps_room = file.keeps_room();
+        self.overwrites_in_place = file.overwrites_in_place();
         (self.file, self.end, self.is_closed) = (file, BLOCK as u64, false);
         self.segments.current.store(self.number, Ordering::Release);
         self.write_batch(&[opening.frame()], &mut vec![])
@@ -468,7 +469,7 @@ impl Journal {
 
     fn write_batch(&mut self, frames: &[Frame], locations: &mut Vec<Location>) -> Result<(), Error> {
         let bytes: usize = frames.iter().map(Frame::bytes).sum();
-        let head = BatchHead {
+        let head = BatchHeader {
             segment: self.number,
             first_lsn: self.next_lsn,
             synced_lsn: self.synced_lsn,
@@ -503,7 +504,7 @@ impl Journal {
         let path = self.segments.disk.path(&segment_name(self.number));
         self.file.write(&parts, self.end).at("write to", &path)?;
         self.end = end as u64;
-        self.segments.room.store(self.room(), Ordering::Relaxed);
+        self.segments.remaining_capacity.store(self.remaining_capacity(), Ordering::Relaxed);
         self.is_dirty = true;
         self.next_lsn += frames.len() as u64;
         self.marked_lsn = head.synced_lsn;
@@ -539,14 +540,14 @@ fn segment_name(number: u64) -> String {
 }
 
 /// Returns the number of the segment that has exactly this file name.
-pub(crate) fn number_of(name: &str) -> Option<u64> {
+pub(crate) fn parse_segment_name(name: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_suffix(".seg")?, 16).ok()?;
     (segment_name(number) == name).then_some(number)
 }
 
 /// Returns whether a file is a segment whose creation was interrupted.
 pub(crate) fn is_partial_segment(name: &str) -> bool {
-    name.strip_suffix(".part").is_some_and(|stem| number_of(&format!("{stem}.seg")).is_some())
+    name.strip_suffix(".part").is_some_and(|stem| parse_segment_name(&format!("{stem}.seg")).is_some())
 }
 
 #[cfg(test)]

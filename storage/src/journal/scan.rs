@@ -1,11 +1,12 @@
 //! Opens a journal: lists its segments, validates their batches, and finds the end of the valid data.
 
 use super::files::lock;
-use super::frame::{BLOCK, BatchHead, Frame, FrameKind};
+use super::frame::{BLOCK, BatchHeader, Frame, FrameKind};
 use super::space::Space;
-use super::window::{Data, Window};
+use super::window::{ReadData, Window};
 use super::{
-    Journal, JournalConfig, Location, Next, Opening, Segments, is_partial_segment, number_of, segment_name,
+    Journal, JournalConfig, Location, NextSegment, Opening, Segments, is_partial_segment, parse_segment_name,
+    segment_name,
 };
 use crate::error::{Error, IoContext};
 use crate::journal::disk::Disk;
@@ -28,7 +29,7 @@ pub struct Scanned {
 }
 
 /// The end of the valid data in the newest segment.
-struct End {
+struct ValidEnd {
     at: usize,
     next_lsn: u64,
     is_torn: bool,
@@ -45,7 +46,7 @@ pub(super) fn open(
     for part in names.iter().filter(|name| is_partial_segment(name)) {
         disk.remove(part)?;
     }
-    let numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
+    let numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_name(name)).collect();
     let segments = Segments {
         disk: disk.clone(),
         files: Arc::default(),
@@ -54,7 +55,7 @@ pub(super) fn open(
         current: Arc::new(AtomicU64::new(0)),
         scan_from: Arc::new(AtomicU64::new(1)),
         segment_bytes: config.segment_bytes,
-        room: Arc::default(),
+        remaining_capacity: Arc::default(),
         space: Arc::new(Space::new(config.reserve_bytes)),
     };
     // Find the newest segment that has an opening frame, skipping those that were prepared but never written.
@@ -66,7 +67,7 @@ pub(super) fn open(
             last = Some((window, opening));
             break;
         }
-        let follows_sync = |head: &BatchHead| head.synced_lsn + 1 >= head.first_lsn;
+        let follows_sync = |head: &BatchHeader| head.synced_lsn + 1 >= head.first_lsn;
         if window.find(BLOCK, |_| true)?.is_none() {
             segments.pool.lock().push(segment_name(number));
             segments.bytes.fetch_add(window.len as u64, Ordering::AcqRel);
@@ -79,7 +80,7 @@ pub(super) fn open(
         }
     }
     let Some((mut newest, opening)) = last else {
-        return first(config, segments);
+        return create_empty(config, segments);
     };
     let begin = scan_from(&mut newest, opening.scan_from)?.min(newest.number);
     segments.set_scan_from(begin);
@@ -142,13 +143,13 @@ pub(super) fn open(
     Ok(Journal {
         segments,
         config,
-        keeps_room: newest.file.keeps_room(),
+        overwrites_in_place: newest.file.overwrites_in_place(),
         file: newest.file,
         number: newest.number,
         capacity: bytes,
         end: end.at as u64,
         is_closed: end.is_torn,
-        next: Next::None,
+        next: NextSegment::None,
         next_lsn: end.next_lsn,
         synced_lsn: end.next_lsn - 1,
         marked_lsn: end.marked_lsn,
@@ -160,7 +161,7 @@ pub(super) fn open(
 }
 
 /// Creates an empty journal. This also happens if the first batch of a journal never became durable.
-fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
+fn create_empty(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
     // Segment numbers restart at 1, and a recycled file may contain stale batches with those same numbers.
     for name in segments.pool.lock().drain(..) {
         segments.disk.remove(&name)?;
@@ -173,13 +174,13 @@ fn first(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
     let mut journal = Journal {
         segments,
         config,
-        keeps_room: file.keeps_room(),
+        overwrites_in_place: file.overwrites_in_place(),
         file,
         number: 1,
         capacity,
         end: BLOCK as u64,
         is_closed: false,
-        next: Next::None,
+        next: NextSegment::None,
         next_lsn: 1,
         synced_lsn: 0,
         marked_lsn: 0,
@@ -201,7 +202,7 @@ pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String)
 fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
     let (mut at, mut found) = (BLOCK, first);
     while let Some(head) = newest.head(at)?.filter(|head| head.end(at) <= newest.len)
-        && let Some(frames) = newest.frames(&head, at, Data::Short)?
+        && let Some(frames) = newest.frames(&head, at, ReadData::Short)?
     {
         let marks = frames.iter().filter(|f| f.is_whole && f.frame.kind == FrameKind::ScanFrom);
         found = marks.map(|mark| mark.frame.index).fold(found, u64::max);
@@ -224,7 +225,7 @@ fn scan_closed(
     while at < limit {
         let head = window.head(at)?.filter(|head| next_lsn == 0 || head.first_lsn == next_lsn);
         let frames = match &head {
-            Some(head) => window.frames(head, at, Data::Short)?,
+            Some(head) => window.frames(head, at, ReadData::Short)?,
             None => None,
         };
         let (Some(head), Some(frames)) = (head, frames) else {
@@ -247,9 +248,9 @@ fn scan_newest(
     newest: &mut Window,
     next_lsn: u64,
     take: &mut impl FnMut(Scanned),
-) -> Result<End, Error> {
+) -> Result<ValidEnd, Error> {
     let number = newest.number;
-    let mut end = End { at: BLOCK, next_lsn, is_torn: false, marked_lsn: 0 };
+    let mut end = ValidEnd { at: BLOCK, next_lsn, is_torn: false, marked_lsn: 0 };
     while end.at < newest.len {
         let at = end.at;
         let head = newest.head(at)?.filter(|head| {
@@ -257,7 +258,7 @@ fn scan_newest(
             follows && head.end(at) <= newest.len
         });
         let frames = match &head {
-            Some(head) => newest.frames(head, at, Data::All)?,
+            Some(head) => newest.frames(head, at, ReadData::All)?,
             None => None,
         };
         if let (Some(head), Some(frames)) = (&head, frames)
@@ -291,7 +292,7 @@ fn scan_newest(
 
 /// Returns whether a batch belongs to the journal rather than to a torn tail. A batch with damaged frame data
 /// belongs to the journal only if a later batch proves that it was synced.
-fn is_sound(frames: &[Scanned], head: &BatchHead, newest: &mut Window, at: usize) -> Result<bool, Error> {
+fn is_sound(frames: &[Scanned], head: &BatchHeader, newest: &mut Window, at: usize) -> Result<bool, Error> {
     Ok(frames.iter().all(|frame| frame.is_whole)
         || batch_that_saw_synced(newest, at, head.first_lsn + u64::from(head.frames) - 1)?.is_some())
 }

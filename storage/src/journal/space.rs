@@ -5,7 +5,7 @@
 //! reserve. These are reclaimed like any other, so a replica can stay full indefinitely and still make progress.
 
 use super::frame::BLOCK;
-use super::{FIRST_SEGMENT_BYTES, Journal, Next, Segments, files::lock};
+use super::{FIRST_SEGMENT_BYTES, Journal, NextSegment, Segments, files::lock};
 use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +41,7 @@ impl Segments {
 
     /// Returns how many bytes can still be written if the reserve is used too.
     pub fn writable_bytes(&self) -> u64 {
-        self.room().saturating_add(self.space.short_bytes.load(Ordering::Relaxed))
+        self.remaining_capacity().saturating_add(self.space.short_bytes.load(Ordering::Relaxed))
     }
 
     /// Sets the size of the last checkpoint. The reserve keeps space for the next one.
@@ -99,14 +99,14 @@ impl Journal {
         let (length, floor) = self.segments.short_segment();
         let free = self.segments.disk.free_bytes().unwrap_or(0).saturating_sub(floor);
         self.segments.space.short_bytes.store(free - free % length, Ordering::Relaxed);
-        self.segments.room.store(self.room(), Ordering::Relaxed);
+        self.segments.remaining_capacity.store(self.remaining_capacity(), Ordering::Relaxed);
         self.measured_in = self.number;
     }
 
     /// Prepares the next segment for frames of `bytes` bytes, from the reserve if necessary.
     pub(super) fn prepare_next(&mut self, bytes: usize) -> Result<(), Error> {
         match self.join_next() {
-            Ok(()) if matches!(self.next, Next::Ready(_)) => return Ok(()),
+            Ok(()) if matches!(self.next, NextSegment::Ready(_)) => return Ok(()),
             // The background attempt may have failed before space was freed.
             Ok(()) | Err(Error::Full { .. }) => {}
             Err(error) => return Err(error),
@@ -120,12 +120,12 @@ impl Journal {
             Err(Error::Full { .. }) if fits => self.segments.prepare_sized(self.number + 1, length, floor),
             prepared => prepared,
         };
-        self.next = Next::Ready(file?);
+        self.next = NextSegment::Ready(file?);
         Ok(())
     }
 
     /// Continues in a new segment if [`Segments::close_early`] asked for it and there is space.
-    pub(super) fn close_if_asked(&mut self) -> Result<(), Error> {
+    pub(super) fn close_if_requested(&mut self) -> Result<(), Error> {
         if self.segments.space.to_close.swap(0, Ordering::Relaxed) != self.number {
             return Ok(());
         }

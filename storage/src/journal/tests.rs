@@ -60,7 +60,7 @@ fn tries_the_next_segment_again_after_a_failed_background_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let full = Error::Full { path: dir.path().into(), needed: SEGMENT };
-    (journal.next, journal.next_failed) = (Next::Preparing(std::thread::spawn(|| Err(full))), true);
+    (journal.next, journal.next_failed) = (NextSegment::Preparing(std::thread::spawn(|| Err(full))), true);
     journal.segments().close_early(1);
     journal.mark().unwrap();
     assert_eq!(journal.segments().current(), 2);
@@ -344,7 +344,7 @@ impl DiskFile for CopyOnWriteFile {
     fn sync(&self) -> std::io::Result<()> {
         self.0.sync()
     }
-    fn keeps_room(&self) -> bool {
+    fn overwrites_in_place(&self) -> bool {
         false
     }
 }

@@ -1,6 +1,8 @@
 //! Reads a segment during recovery through a sliding window, which bounds memory use.
 
-use super::frame::{BATCH_BYTES, BLOCK, BatchHead, FRAME_BYTES, Frame, FrameHead, FrameKind, segment_number};
+use super::frame::{
+    BATCH_BYTES, BLOCK, BatchHeader, FRAME_BYTES, Frame, FrameHeader, FrameKind, segment_number,
+};
 use super::scan::{Scanned, corrupt};
 use super::{Location, Opening, segment_name};
 use crate::error::{Error, IoContext};
@@ -16,7 +18,7 @@ const WINDOW_MAX: usize = 1 << 20;
 
 /// Selects the frames whose data is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Data {
+pub(super) enum ReadData {
     /// Read the data of every frame.
     All,
     /// Skip the data of long entry and bulk frames, which is read later if it is needed.
@@ -63,16 +65,16 @@ impl Window {
     }
 
     /// Returns the batch header at offset `at`, if it is valid and belongs to this segment.
-    pub fn head(&mut self, at: usize) -> Result<Option<BatchHead>, Error> {
-        Ok(self.get(at, BATCH_BYTES)?.and_then(|bytes| BatchHead::decode(&bytes, self.number)))
+    pub fn head(&mut self, at: usize) -> Result<Option<BatchHeader>, Error> {
+        Ok(self.get(at, BATCH_BYTES)?.and_then(|bytes| BatchHeader::decode(&bytes, self.number)))
     }
 
     /// Returns the offset and header of the first batch at or after offset `at` that satisfies `wanted`.
     pub fn find(
         &mut self,
         at: usize,
-        wanted: impl Fn(&BatchHead) -> bool,
-    ) -> Result<Option<(usize, BatchHead)>, Error> {
+        wanted: impl Fn(&BatchHeader) -> bool,
+    ) -> Result<Option<(usize, BatchHeader)>, Error> {
         for at in (at..self.len).step_by(BLOCK) {
             if let Some(head) = self.head(at)?.filter(&wanted) {
                 return Ok(Some((at, head)));
@@ -82,7 +84,12 @@ impl Window {
     }
 
     /// Returns the frames of the batch at offset `at`, or `None` if the batch is damaged.
-    pub fn frames(&mut self, head: &BatchHead, at: usize, data: Data) -> Result<Option<Vec<Scanned>>, Error> {
+    pub fn frames(
+        &mut self,
+        head: &BatchHeader,
+        at: usize,
+        data: ReadData,
+    ) -> Result<Option<Vec<Scanned>>, Error> {
         let mut frames = vec![];
         let mut from = at + BATCH_BYTES;
         let end = from + head.bytes as usize;
@@ -97,8 +104,8 @@ impl Window {
         Ok((from == end).then_some(frames))
     }
 
-    fn frame(&mut self, at: usize, wanted: Data) -> Result<Option<(Scanned, u64)>, Error> {
-        let Some(head) = self.get(at, FRAME_BYTES)?.and_then(|bytes| FrameHead::decode(&bytes)) else {
+    fn frame(&mut self, at: usize, wanted: ReadData) -> Result<Option<(Scanned, u64)>, Error> {
+        let Some(head) = self.get(at, FRAME_BYTES)?.and_then(|bytes| FrameHeader::decode(&bytes)) else {
             return Ok(None);
         };
         let bytes = head.bytes as usize;
@@ -109,7 +116,7 @@ impl Window {
             crc: head.data_crc,
         };
         let is_entry = matches!(head.kind, FrameKind::Entry | FrameKind::Bulk);
-        let is_read = wanted == Data::All || !is_entry || bytes < WINDOW;
+        let is_read = wanted == ReadData::All || !is_entry || bytes < WINDOW;
         let data = if is_read { self.get(at + FRAME_BYTES, bytes)? } else { Some(Bytes::new()) };
         let Some(data) = data else { return Ok(None) };
         let is_whole = !is_read || crc32c::crc32c(&data) == head.data_crc;
@@ -122,7 +129,7 @@ impl Window {
         if self.head(BLOCK)?.is_none() {
             return Ok(None);
         }
-        let first = self.frame(BLOCK + BATCH_BYTES, Data::All)?;
+        let first = self.frame(BLOCK + BATCH_BYTES, ReadData::All)?;
         let first = first.filter(|(found, _)| found.is_whole && found.frame.kind == FrameKind::Opening);
         Ok(first.and_then(|(found, _)| postcard::from_bytes(&found.frame.data).ok()))
     }

@@ -69,12 +69,12 @@ impl Addresses {
     }
 
     /// Returns whether a replica is known to be in no group. Returns false while the membership is unknown.
-    pub(crate) fn is_stranger(&self, id: u64) -> bool {
+    pub(crate) fn is_non_member(&self, id: u64) -> bool {
         self.read().members.as_ref().is_some_and(|members| !members.contains(&id))
     }
 
     /// Records the address that a replica has announced for itself.
-    pub(crate) fn tell(&self, id: u64, address: &str) {
+    pub(crate) fn record_announced(&self, id: u64, address: &str) {
         if !address.is_empty() && self.read().announced.get(&id).is_none_or(|announced| announced != address)
         {
             self.write().announced.insert(id, address.into());
@@ -82,7 +82,7 @@ impl Addresses {
     }
 
     /// Records that a replica was reached at `address`.
-    pub(crate) fn reached(&self, id: u64, address: &str) {
+    pub(crate) fn record_reached(&self, id: u64, address: &str) {
         self.write().reached.insert(id, address.into());
     }
 
@@ -127,13 +127,13 @@ mod tests {
     fn moved_replica_is_dialed_at_its_new_address() {
         let text = |text: &str| text.to_string();
         let addresses = Addresses::new(BTreeMap::from([(1, text("a")), (2, text("b"))]));
-        addresses.tell(2, "c");
+        addresses.record_announced(2, "c");
         let row = |wish| MemberRow { address: text("b"), wish };
         let (rows, members) = (BTreeMap::from([(2, row(Wish::Member))]), Some(BTreeSet::from([1, 2])));
         addresses.update(&rows, members.clone());
         assert_eq!(addresses.wanted()[&2], ["b", "c"]);
         assert_eq!(addresses.get(2), Some(text("b")), "the old address is used until the new one works");
-        addresses.reached(2, "c");
+        addresses.record_reached(2, "c");
         assert_eq!(addresses.all(), BTreeMap::from([(1, text("a")), (2, text("c"))]));
         // A replica that is being removed keeps its address until it has left every group.
         let rows = BTreeMap::from([(2, row(Wish::Removed))]);
@@ -142,6 +142,6 @@ mod tests {
             assert!(addresses.get(2).is_some() && !addresses.is_removed(2));
         }
         addresses.update(&rows, Some(BTreeSet::from([1])));
-        assert!(addresses.get(2).is_none() && addresses.is_removed(2) && addresses.is_stranger(2));
+        assert!(addresses.get(2).is_none() && addresses.is_removed(2) && addresses.is_non_member(2));
     }
 }

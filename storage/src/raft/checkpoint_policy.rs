@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::raft::reclaim::{Budget, Usage};
-use crate::raft::snapshot::{Fetch, View};
+use crate::raft::snapshot::{Fetch, SnapshotSource};
 use crate::raft::{Core, Group, Output};
 use crate::state::maintenance::{Checkpoint, Job, Kept};
 use crate::state::schema::GroupRow;
@@ -48,11 +48,11 @@ impl Reclaiming {
 
 impl Core {
     /// Starts a maintenance job, if one is due and none is running.
-    pub(crate) fn keep(&mut self) {
-        if self.is_keeping {
+    pub(crate) fn schedule_maintenance(&mut self) {
+        if self.is_job_running {
             return;
         }
-        let (rows, bytes) = self.catalog.waiting();
+        let (rows, bytes) = self.catalog.pending_changes();
         let is_old = self.now - self.last_flush >= self.config.flush_ticks && rows > 0;
         let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * self.checkpoint_size);
         let is_last = self.wants_last_checkpoint();
@@ -69,22 +69,22 @@ impl Core {
                 self.now + if self.is_full { RECLAIM_TICKS_WHEN_FULL } else { RECLAIM_TICKS };
         }
         let is_regular = !self.is_full && (self.since_checkpoint >= due || is_last);
-        let follows_move = self.is_moved && (!self.is_full || self.budget().fits_checkpoint());
+        let follows_move = self.is_compacted && (!self.is_full || self.budget().fits_checkpoint());
         let is_checkpoint = (is_regular || reclaims || follows_move)
             && !self.groups.iter().any(|group| group.fetch.as_ref().is_some_and(Fetch::is_installing));
-        let views: Vec<u32> = std::mem::take(&mut self.views_asked)
+        let snapshots: Vec<u32> = std::mem::take(&mut self.snapshot_requests)
             .into_iter()
-            .filter(|id| !self.views.contains_key(id))
+            .filter(|id| !self.snapshots.contains_key(id))
             .collect();
         let is_due = rows >= self.config.flush_rows || bytes > 8 << 20 || is_old;
-        if !is_due && !is_checkpoint && !releases_pool && views.is_empty() {
+        if !is_due && !is_checkpoint && !releases_pool && snapshots.is_empty() {
             return;
         }
         let Some(changes) = self.catalog.freeze() else { return };
-        self.is_keeping = true;
+        self.is_job_running = true;
         self.last_flush = self.now;
-        let views = views.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
-        let mut job = Job { changes, views, victims: BTreeSet::new(), checkpoint: None, releases_pool };
+        let snapshots = snapshots.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
+        let mut job = Job { changes, snapshots, victims: BTreeSet::new(), checkpoint: None, releases_pool };
         if is_checkpoint {
             // Truncating only affects memory. Doing it first lets this checkpoint free the logs' segments too.
             if reclaims {
@@ -100,16 +100,16 @@ impl Core {
             let first_kept = |group: &Group| group.node.store().segment_from(0);
             let below = self.groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
             let live = self.catalog.live();
-            let may_recycle = self.may_recycle() && job.views.is_empty();
+            let may_recycle = self.may_recycle() && job.snapshots.is_empty();
             job.releases_pool = self.reclaiming.is_quiet;
-            if !self.is_moved && (reclaims || !is_last) {
+            if !self.is_compacted && (reclaims || !is_last) {
                 job.victims = self.choose_victims(below);
-                self.is_moved = true;
+                self.is_compacted = true;
             }
             if job.victims.is_empty() {
                 self.checkpoint_number += 1;
                 let number = self.checkpoint_number;
-                self.is_moved = false;
+                self.is_compacted = false;
                 self.since_checkpoint = 0;
                 job.checkpoint =
                     Some(Checkpoint { number, groups: rows, scan_from, below, may_recycle, live });
@@ -142,10 +142,11 @@ impl Core {
         if budget.is_worthwhile(&budget.plan(&usage)) {
             return true;
         }
-        // Older segments are reclaimed first: their space may spare the journal a short segment.
+        // Close the current segment only after older ones are reclaimed, so that the next segment need not
+        // come from the reserve.
         if let Some(current) = current
             && self.reclaiming.current_segment == self.newest_segment
-            && budget.should_close(current, current.length.saturating_sub(self.segments.room()))
+            && budget.should_close(current, current.length.saturating_sub(self.segments.remaining_capacity()))
         {
             self.segments.close_early(self.newest_segment);
         }
@@ -155,7 +156,7 @@ impl Core {
     /// Returns whether the catalog holds all references to segments. A snapshot that is being fetched is not
     /// in the catalog yet, and a snapshot that is being sent has its own copy of the rows.
     fn may_recycle(&self) -> bool {
-        self.views.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
+        self.snapshots.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
     }
 
     fn budget(&self) -> Budget {
@@ -187,11 +188,11 @@ impl Core {
     fn truncation_index(&self, group: &Group, applied: u64) -> u64 {
         // Keep the entries that lagging followers need, unless they are too large. Then they get a snapshot.
         let mut to = applied.min(slowest_follower(group));
-        if group.node.store().bytes_behind(to) > self.config.retain_bytes / self.groups.len() as u64 {
+        if group.node.store().bytes_after(to) > self.config.retain_bytes / self.groups.len() as u64 {
             to = applied;
         }
         // A follower that is being sent a snapshot continues from its index.
-        self.views.get(&group.id).map_or(to, |view| to.min(view.index))
+        self.snapshots.get(&group.id).map_or(to, |view| to.min(view.index))
     }
 
     fn truncate_log(&mut self, id: u32, applied: u64) {
@@ -199,15 +200,15 @@ impl Core {
         self.groups[id as usize].node.mut_store().truncate(to);
     }
 
-    pub(crate) fn take_kept(&mut self, result: Kept) -> Result<(), Error> {
-        self.is_keeping = false;
+    pub(crate) fn finish_maintenance(&mut self, result: Kept) -> Result<(), Error> {
+        self.is_job_running = false;
         self.since_checkpoint += if result.checkpoint.is_some() { 0 } else { result.bytes };
-        for (id, row, rows) in result.views {
+        for (id, row, rows) in result.snapshots {
             let mut conf = ConfState::default();
             let _ = conf.merge_from_bytes(&row.conf);
             let group = &mut self.groups[id as usize];
             group.node.mut_store().set_offer(Some((row.applied, row.term, conf.clone())));
-            let view = View {
+            let view = SnapshotSource {
                 index: row.applied,
                 term: row.term,
                 conf,
@@ -215,7 +216,7 @@ impl Core {
                 used: self.now,
                 pulled: 0,
             };
-            self.views.insert(id, view);
+            self.snapshots.insert(id, view);
         }
         if !result.moved_rows.is_empty() {
             let mut rows = self.catalog.begin();
@@ -226,7 +227,7 @@ impl Core {
         if let Some(groups) = result.checkpoint {
             self.checkpoint_size = result.bytes;
             self.segments.set_checkpoint_bytes(result.bytes);
-            // Recorders are waiting for a full replica, so its passes follow each other without a pause.
+            // On a full disk, start the next pass immediately, because recorders are waiting for space.
             if self.is_full {
                 self.reclaiming.check_now();
             }

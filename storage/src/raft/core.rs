@@ -10,8 +10,10 @@ use crate::raft::attempts::Attempts;
 use crate::raft::checkpoint_policy::Reclaiming;
 use crate::raft::group::{ELECTION_TICKS, Round};
 use crate::raft::recover::FIRST;
-use crate::raft::snapshot::{Fetch, ServePage, VIEW_TICKS, View};
-use crate::raft::{Envelope, Group, GroupStatus, Input, Leaving, Mark, NotDone, Output, Status};
+use crate::raft::snapshot::{Fetch, SNAPSHOT_IDLE_TICKS, ServePage, SnapshotSource};
+use crate::raft::{
+    Envelope, Group, GroupStatus, Input, NotDone, Output, ShutdownRequest, Status, WriteToken,
+};
 use crate::state::apply::Planted;
 use crate::state::catalog::Catalog;
 use crate::state::levels::LEVEL;
@@ -82,20 +84,20 @@ pub struct Core {
     /// The newest segment that is known to hold durable data.
     pub(crate) newest_segment: u64,
     pub(crate) is_full: bool,
-    pub(crate) views: BTreeMap<u32, View>,
-    pub(crate) views_asked: BTreeSet<u32>,
-    pub(crate) is_keeping: bool,
+    pub(crate) snapshots: BTreeMap<u32, SnapshotSource>,
+    pub(crate) snapshot_requests: BTreeSet<u32>,
+    pub(crate) is_job_running: bool,
     pub(crate) last_flush: u64,
     /// The bytes written to the journal since the last checkpoint.
     pub(crate) since_checkpoint: u64,
     pub(crate) checkpoint_size: u64,
     pub(crate) checkpoint_number: u64,
     /// Whether the victim segments have been compacted, so that the next job is the checkpoint.
-    pub(crate) is_moved: bool,
+    pub(crate) is_compacted: bool,
     pub(crate) reclaiming: Reclaiming,
     /// The number of write tokens whose frames are not durable yet.
     unwritten: usize,
-    pub(crate) leaving: Option<Leaving>,
+    pub(crate) leaving: Option<ShutdownRequest>,
     /// The feature level that each peer has announced.
     pub(crate) levels: BTreeMap<u64, u32>,
     /// The tick at which `levels` last changed.
@@ -125,14 +127,14 @@ impl Core {
             fetches: 0,
             newest_segment: 0,
             is_full: false,
-            views: BTreeMap::new(),
-            views_asked: BTreeSet::new(),
-            is_keeping: false,
+            snapshots: BTreeMap::new(),
+            snapshot_requests: BTreeSet::new(),
+            is_job_running: false,
             last_flush: 0,
             since_checkpoint,
             checkpoint_size,
             checkpoint_number,
-            is_moved: false,
+            is_compacted: false,
             reclaiming: Reclaiming::default(),
             unwritten: 0,
             leaving: None,
@@ -143,7 +145,7 @@ impl Core {
         core.newest_segment = core.segments.current();
         core.segments.set_checkpoint_bytes(checkpoint_size);
         for group in &mut core.groups {
-            group.campaign_alone();
+            group.campaign_if_sole_voter();
             core.touched.insert(group.id);
         }
         core
@@ -185,7 +187,7 @@ impl Core {
                     let _ = reply.send(Err(NotDone::Stale(self.stamp())));
                 }
             }
-            Input::Message(from, envelope) => self.take_message(from, envelope)?,
+            Input::Message(from, envelope) => self.handle_message(from, envelope)?,
             Input::ReadIndex(group, reply) => {
                 if let Some(group) = self.touch(group) {
                     group.read_index(reply);
@@ -196,13 +198,13 @@ impl Core {
                     group.node.report_unreachable(peer);
                 }
             }
-            Input::Reads(peer, level) => self.note_level(peer, level),
+            Input::Reads(peer, level) => self.record_peer_level(peer, level),
             Input::Written(marks) => {
                 self.unwritten -= marks.len();
                 for (mark, places) in marks {
                     let newest = places.iter().map(|at| at.segment).max().unwrap_or(0);
                     self.newest_segment = self.newest_segment.max(newest);
-                    self.take_mark(mark, &places)?;
+                    self.handle_durable_write(mark, &places)?;
                 }
             }
             Input::Full(is_full) => {
@@ -211,8 +213,8 @@ impl Core {
                 }
                 self.is_full = is_full;
             }
-            Input::Kept(result) => self.take_kept(*result)?,
-            Input::Mended(key, moved) => self.catalog.begin().relocate(&key, &moved)?,
+            Input::Kept(result) => self.finish_maintenance(*result)?,
+            Input::Repaired(key, moved) => self.catalog.begin().relocate(&key, &moved)?,
             Input::Tick => self.tick()?,
             Input::Status(sender) => drop(sender.send(self.status())),
             Input::Refused(why) => return Err(Error::Refused(why)),
@@ -241,7 +243,7 @@ impl Core {
         }
     }
 
-    fn take_message(&mut self, from: u64, envelope: Envelope) -> Result<(), Error> {
+    fn handle_message(&mut self, from: u64, envelope: Envelope) -> Result<(), Error> {
         match envelope {
             Envelope::Raft { group, message } => {
                 let kind = message.get_msg_type();
@@ -253,11 +255,11 @@ impl Core {
                     }
                 }
                 if kind == MessageType::MsgSnapshot {
-                    return self.take_snapshot(group, *message);
+                    return self.handle_snapshot_offer(group, *message);
                 }
                 self.with_group(group, |group, random_timeout| group.step(*message, random_timeout));
             }
-            Envelope::Pull { group, index, from: first } => match self.views.get_mut(&group) {
+            Envelope::Pull { group, index, from: first } => match self.snapshots.get_mut(&group) {
                 Some(view) if view.index == index => {
                     // Only progress keeps the snapshot alive, so repeated requests cannot pin it forever.
                     if first >= view.pulled {
@@ -279,7 +281,7 @@ impl Core {
                 let serial = fetch.serial;
                 if let Some(frames) = fetch.take(page) {
                     let count = frames.len();
-                    let marks = vec![(Mark::Page { group: id, serial }, count)];
+                    let marks = vec![(WriteToken::Page { group: id, serial }, count)];
                     self.write(frames, marks);
                 }
             }
@@ -287,14 +289,14 @@ impl Core {
         Ok(())
     }
 
-    fn write(&mut self, frames: Vec<Frame>, marks: Vec<(Mark, usize)>) {
+    fn write(&mut self, frames: Vec<Frame>, marks: Vec<(WriteToken, usize)>) {
         self.since_checkpoint += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
         self.unwritten += marks.len();
         self.outputs.push(Output::Write(frames, marks));
     }
 
     /// Handles a snapshot offer from the leader. All of its data is fetched before Raft sees the message.
-    fn take_snapshot(&mut self, id: u32, message: Message) -> Result<(), Error> {
+    fn handle_snapshot_offer(&mut self, id: u32, message: Message) -> Result<(), Error> {
         let now = self.now;
         let planted = self.config.planted;
         let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
@@ -319,21 +321,21 @@ impl Core {
         Ok(())
     }
 
-    fn take_mark(&mut self, mark: Mark, places: &[Location]) -> Result<(), Error> {
+    fn handle_durable_write(&mut self, mark: WriteToken, places: &[Location]) -> Result<(), Error> {
         match mark {
-            Mark::Ready { group, number, entries, after } => {
+            WriteToken::Ready { group, number, entries, after } => {
                 if let Some(group) = self.touch(group) {
                     group.persisted(number, &entries, places);
                 }
                 self.send(group, after);
             }
-            Mark::Commit { group: id, commit } => {
+            WriteToken::Commit { group: id, commit } => {
                 let catalog = self.catalog.clone();
                 if let Some(group) = self.touch(id) {
                     group.commit_is_durable(commit, &catalog)?;
                 }
             }
-            Mark::Page { group: id, serial } => {
+            WriteToken::Page { group: id, serial } => {
                 let now = self.now;
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
                 let fetch = group.fetch.as_mut().filter(|fetch| fetch.serial == serial);
@@ -342,12 +344,12 @@ impl Core {
                 let from = fetch.message.from;
                 if let Some(frames) = fetch.finish(id) {
                     let count = frames.len();
-                    self.write(frames, vec![(Mark::Installed { group: id, serial }, count)]);
+                    self.write(frames, vec![(WriteToken::Installed { group: id, serial }, count)]);
                 } else if let Some(pull) = fetch.pull(id, now, true) {
                     self.outputs.push(Output::Send(from, pull));
                 }
             }
-            Mark::Installed { group: id, serial } => {
+            WriteToken::Installed { group: id, serial } => {
                 let planted = self.config.planted;
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
                 let fetch = group.fetch.as_ref().filter(|fetch| fetch.serial == serial);
@@ -385,8 +387,8 @@ impl Core {
         for id in 0..self.groups.len() as u32 {
             self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));
             let group = &mut self.groups[id as usize];
-            if group.leads() && group.node.store().take_asked() {
-                self.views_asked.insert(id);
+            if group.leads() && group.node.store().take_snapshot_request() {
+                self.snapshot_requests.insert(id);
             }
             let pull = group
                 .fetch
@@ -394,10 +396,14 @@ impl Core {
                 .and_then(|fetch| Some((fetch.message.from, fetch.pull(id, now, false)?)));
             self.outputs.extend(pull.map(|(from, pull)| Output::Send(from, pull)));
         }
-        let old: Vec<u32> =
-            self.views.iter().filter(|(_, view)| now - view.used > VIEW_TICKS).map(|(id, _)| *id).collect();
+        let old: Vec<u32> = self
+            .snapshots
+            .iter()
+            .filter(|(_, view)| now - view.used > SNAPSHOT_IDLE_TICKS)
+            .map(|(id, _)| *id)
+            .collect();
         for id in old {
-            self.views.remove(&id);
+            self.snapshots.remove(&id);
             let group = &mut self.groups[id as usize];
             group.node.mut_store().set_offer(None);
             let waiting: Vec<u64> = group
@@ -417,9 +423,9 @@ impl Core {
         if self.unwritten == 0 {
             self.newest_segment = self.segments.current();
         }
-        self.keep();
+        self.schedule_maintenance();
         if !is_moving
-            && !self.is_keeping
+            && !self.is_job_running
             && !self.wants_last_checkpoint()
             && let Some(leaving) = self.leaving.take()
         {
@@ -432,7 +438,7 @@ impl Core {
     pub fn work(&mut self) -> Result<Vec<Output>, Error> {
         let mut round = Round::default();
         for id in std::mem::take(&mut self.touched) {
-            self.raise(id)?;
+            self.raise_level(id)?;
             let group = &mut self.groups[id as usize];
             group.round(self.now, &self.catalog, &mut round)?;
             let messages = std::mem::take(&mut round.messages);
@@ -487,7 +493,7 @@ impl Core {
 
     /// Returns the replicas that belong to any group, or `None` if the membership of a group is still
     /// unknown.
-    pub fn in_groups(&self) -> Option<BTreeSet<u64>> {
+    pub fn active_members(&self) -> Option<BTreeSet<u64>> {
         let confs = self.groups.iter().map(|group| group.node.store().conf_state());
         if confs.clone().any(|conf| conf.voters.is_empty()) {
             return None;

@@ -8,7 +8,7 @@ use crate::state::command::{Command, Proposal};
 
 /// A follower always accepts entries up to this fraction of a segment.
 const SMALL_ENTRY_FRACTION: u64 = 256;
-/// Rows below this size may use more of the reserve than larger ones.
+/// Metadata writes below this many bytes may use more of the reserved disk space than larger ones.
 const SMALL_ROW_BYTES: u64 = 64 << 10;
 /// The space that each kind of write must leave, in eighths of a segment.
 const LEFT_BY_SMALL_ROWS: u64 = 1;
@@ -22,7 +22,7 @@ impl Core {
         match proposal.command {
             _ if bytes == 0 => true,
             Command::MetaWrite { .. } | Command::Relabel { .. } if bytes < SMALL_ROW_BYTES => {
-                self.segments.room() > self.eighths(LEFT_BY_SMALL_ROWS)
+                self.segments.remaining_capacity() > self.eighths(LEFT_BY_SMALL_ROWS)
                     || self.leaves(bytes, LEFT_BY_SMALL_ROWS)
             }
             Command::MetaWrite { .. } => self.leaves(bytes, LEFT_BY_LARGE_ROWS),

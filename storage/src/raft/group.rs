@@ -5,8 +5,8 @@ use crate::error::Error;
 use crate::journal::{Frame, Location};
 use crate::raft::log::{RaftLog, entry_frame, hard_state_frame};
 use crate::raft::snapshot::Fetch;
-use crate::raft::upgrade::Rise;
-use crate::raft::{CoreConfig, Mark, NotDone, ReadReply, Reply};
+use crate::raft::upgrade::UpgradeProgress;
+use crate::raft::{CoreConfig, NotDone, ReadReply, Reply, WriteToken};
 use crate::state::apply::{Entry as ApplyContext, Outcome, Planted, Refusal};
 use crate::state::catalog::Catalog;
 use crate::state::command::{self, ENTRY_BYTES, Proposal};
@@ -29,7 +29,7 @@ pub struct Round {
     /// The frames to write to the journal.
     pub frames: Vec<Frame>,
     /// The write tokens in the order of `frames`, each with the number of frames that it covers.
-    pub marks: Vec<(Mark, usize)>,
+    pub marks: Vec<(WriteToken, usize)>,
 }
 
 /// A replica's state for one Raft group.
@@ -48,7 +48,7 @@ pub struct Group {
     pub is_handed_over: bool,
     /// Whether a leader has shown that this replica has lost entries that it once acknowledged.
     pub has_forgotten: bool,
-    pub(crate) rise: Rise,
+    pub(crate) upgrade: UpgradeProgress,
     proposals: Vec<(Proposal, Reply)>,
     waiting: BTreeMap<u64, (u64, Vec<Reply>)>,
     new_reads: Vec<ReadReply>,
@@ -108,7 +108,7 @@ impl Group {
             led_since: None,
             is_handed_over: false,
             has_forgotten: false,
-            rise: Rise::default(),
+            upgrade: UpgradeProgress::default(),
             proposals: vec![],
             waiting: BTreeMap::new(),
             new_reads: vec![],
@@ -171,7 +171,7 @@ impl Group {
     }
 
     /// Starts an election immediately if this replica is the only voter.
-    pub fn campaign_alone(&mut self) {
+    pub fn campaign_if_sole_voter(&mut self) {
         let voters = self.node.store().conf_state().voters.clone();
         if voters == [self.node.raft.id] {
             let _ = self.node.campaign();
@@ -199,12 +199,12 @@ impl Group {
         }
         self.reset_election_timeout(before, random_timeout);
         if self.planted == Planted::CommitOfOldTerm && self.leads() {
-            self.commit_by_count_alone();
+            self.commit_ignoring_term();
         }
     }
 
     /// Injects a bug: commits any entry that a majority has, even if it is from an earlier term.
-    fn commit_by_count_alone(&mut self) {
+    fn commit_ignoring_term(&mut self) {
         let mut matched: Vec<u64> =
             self.node.raft.prs().iter().map(|(_, progress)| progress.matched).collect();
         matched.sort_unstable();
@@ -357,7 +357,7 @@ impl Group {
                 self.durable(number);
             } else {
                 self.unwritten += 1;
-                let mark = Mark::Ready { group: self.id, number, entries: indexes, after };
+                let mark = WriteToken::Ready { group: self.id, number, entries: indexes, after };
                 round.marks.push((mark, count));
                 if self.planted == Planted::AckBeforeFsync {
                     self.durable(number);
@@ -411,7 +411,7 @@ impl Group {
         if must_write {
             let hard_state = self.node.raft.hard_state();
             round.frames.push(hard_state_frame(self.id, &hard_state));
-            round.marks.push((Mark::Commit { group: self.id, commit }, 1));
+            round.marks.push((WriteToken::Commit { group: self.id, commit }, 1));
         }
         if must_write || !self.held.is_empty() {
             self.held.extend(committed);
@@ -528,7 +528,7 @@ impl Group {
         // The snapshot already includes the entries that were held back.
         self.held.clear();
         let log = self.node.mut_store();
-        log.begin_behind(index, term);
+        log.start_after(index, term);
         log.set_conf_state(metadata.get_conf_state().clone());
         log.set_applied(index);
         self.applied = (index, term);

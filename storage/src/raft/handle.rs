@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, Location};
-use crate::raft::{Answer, Input, Mark, NotDone, Status};
+use crate::raft::{Answer, Input, NotDone, Status, WriteToken};
 use crate::state::command::Proposal;
 use crate::state::maintenance::Sink;
 use heddle_store::wire::Attempt;
@@ -55,7 +55,7 @@ impl Handle {
 
 /// A request to the journal's writer thread.
 pub(crate) enum WriteRequest {
-    Core(Vec<Frame>, Vec<(Mark, usize)>),
+    Core(Vec<Frame>, Vec<(WriteToken, usize)>),
     Other(Vec<Frame>, Sender<Vec<Location>>),
     Stop,
 }

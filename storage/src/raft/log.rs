@@ -18,7 +18,7 @@ pub struct RaftLog {
     before: (u64, u64),
     slots: VecDeque<Slot>,
     /// Whether the start of the log is still unknown, because recovery has not found a checkpoint yet.
-    is_floating: bool,
+    is_start_unknown: bool,
     /// The index of the first entry whose data is cached in memory.
     cached_from: u64,
     cached_bytes: usize,
@@ -28,7 +28,7 @@ pub struct RaftLog {
     /// The index, term and membership of the snapshot that is available for lagging followers.
     offer: Option<(u64, u64, ConfState)>,
     /// Whether a follower needs a newer snapshot than `offer`.
-    is_asked: Cell<bool>,
+    needs_snapshot: Cell<bool>,
     /// The first error that occurred while reading an entry.
     failed: RefCell<Option<Error>>,
 }
@@ -37,7 +37,7 @@ pub struct RaftLog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
     /// The entry was added to the log.
-    Taken,
+    Added,
     /// The entry was ignored because it precedes the start of the log.
     Old,
     /// The entry was not added because earlier entries are missing.
@@ -62,20 +62,20 @@ impl RaftLog {
             conf_state: ConfState::default(),
             before,
             slots: VecDeque::new(),
-            is_floating: true,
+            is_start_unknown: true,
             cached_from: before.0 + 1,
             cached_bytes: 0,
             cache_bytes_max,
             applied: 0,
             offer: None,
-            is_asked: Cell::new(false),
+            needs_snapshot: Cell::new(false),
             failed: RefCell::new(None),
         }
     }
 
     /// Adds an entry that recovery found, replacing any entry at the same index and all later entries.
     pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) -> Fit {
-        if self.is_floating && (self.slots.is_empty() || index <= self.before.0) {
+        if self.is_start_unknown && (self.slots.is_empty() || index <= self.before.0) {
             // The journal scan started in the middle of this log.
             self.slots.clear();
             self.before = (index - 1, 0);
@@ -90,23 +90,23 @@ impl RaftLog {
         self.slots.truncate(keep);
         self.slots.push_back(Slot { term, kind, at: Some(at), data: None });
         self.cached_from = self.last() + 1;
-        Fit::Taken
+        Fit::Added
     }
 
     /// Returns whether the entry with this index and term is in the log, or immediately precedes it.
     pub fn leads_to(&self, index: u64, term: u64) -> bool {
-        self.term_at(index) == Some(term) || (self.is_floating && index == self.before.0)
+        self.term_at(index) == Some(term) || (self.is_start_unknown && index == self.before.0)
     }
 
     /// Makes the log start after `index`. Later entries are kept only if the entry at `index` has this term.
-    pub fn begin_behind(&mut self, index: u64, term: u64) {
+    pub fn start_after(&mut self, index: u64, term: u64) {
         if index < self.before.0 && !self.slots.is_empty() {
             return;
         }
-        if self.is_floating && index == self.before.0 {
+        if self.is_start_unknown && index == self.before.0 {
             self.before.1 = term;
         }
-        self.is_floating = false;
+        self.is_start_unknown = false;
         if self.term_at(index) == Some(term) {
             self.truncate(index);
         } else {
@@ -162,7 +162,7 @@ impl RaftLog {
     }
 
     /// Returns the total size of the durable entries after `index`, in bytes.
-    pub fn bytes_behind(&self, index: u64) -> u64 {
+    pub fn bytes_after(&self, index: u64) -> u64 {
         let skip = index.saturating_sub(self.before.0) as usize;
         self.slots.iter().skip(skip).filter_map(|slot| slot.at).map(|at| u64::from(at.bytes)).sum()
     }
@@ -198,8 +198,8 @@ impl RaftLog {
     }
 
     /// Returns whether a follower has needed a new snapshot since the last call.
-    pub fn take_asked(&self) -> bool {
-        self.is_asked.replace(false)
+    pub fn take_snapshot_request(&self) -> bool {
+        self.needs_snapshot.replace(false)
     }
 
     /// Returns and clears the error of a failed entry read, if there was one.
@@ -273,7 +273,7 @@ pub fn hard_state_frame(group: u32, hard_state: &HardState) -> Frame {
 }
 
 /// Decodes the hard state in a frame.
-pub fn hard_state_of(frame: &Frame) -> HardState {
+pub fn decode_hard_state(frame: &Frame) -> HardState {
     let (term, vote, commit) = frame.hard_state();
     HardState { term, vote, commit, ..HardState::default() }
 }
@@ -352,7 +352,7 @@ impl Storage for RaftLog {
             metadata.set_conf_state(conf.clone());
             return Ok(snapshot);
         }
-        self.is_asked.set(true);
+        self.needs_snapshot.set(true);
         Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }

@@ -9,50 +9,50 @@ use crate::journal::{FrameKind, Location, Segments};
 use crate::raft::log::{Fit, RaftLog};
 
 /// A Raft log that is being recovered, together with any entries that were found after a gap.
-pub(crate) struct FoundLog {
+pub(crate) struct RecoveredLog {
     /// The contiguous log that has been recovered so far.
     pub kept: RaftLog,
-    ahead: Option<RaftLog>,
+    after_gap: Option<RaftLog>,
     segments: Segments,
     cache_bytes: usize,
 }
 
-impl FoundLog {
+impl RecoveredLog {
     /// Creates an empty log.
-    pub fn new(segments: Segments, cache_bytes: usize) -> FoundLog {
+    pub fn new(segments: Segments, cache_bytes: usize) -> RecoveredLog {
         let kept = RaftLog::new(segments.clone(), (0, 0), cache_bytes);
-        FoundLog { kept, ahead: None, segments, cache_bytes }
+        RecoveredLog { kept, after_gap: None, segments, cache_bytes }
     }
 
     /// Adds an entry, replacing any entry at the same index and all later entries.
     pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) {
         match self.kept.found(index, term, kind, at) {
-            Fit::Taken => self.ahead = None,
+            Fit::Added => self.after_gap = None,
             Fit::Old => {}
             Fit::Gap => {
                 let new = || RaftLog::new(self.segments.clone(), (0, 0), self.cache_bytes);
-                let ahead = self.ahead.get_or_insert_with(new);
-                if ahead.found(index, term, kind, at) == Fit::Gap {
-                    *ahead = new();
-                    ahead.found(index, term, kind, at);
+                let after_gap = self.after_gap.get_or_insert_with(new);
+                if after_gap.found(index, term, kind, at) == Fit::Gap {
+                    *after_gap = new();
+                    after_gap.found(index, term, kind, at);
                 }
             }
         }
     }
 
     /// Applies a checkpoint at `index` and `term`. Keeps only the entries that follow on from it.
-    pub fn begin_behind(&mut self, index: u64, term: u64) {
+    pub fn start_after(&mut self, index: u64, term: u64) {
         if !self.kept.leads_to(index, term) {
-            match self.ahead.take() {
-                Some(mut ahead) if ahead.leads_to(index, term) => {
-                    ahead.set_hard_state(self.kept.hard_state().clone());
-                    self.kept = ahead;
+            match self.after_gap.take() {
+                Some(mut after_gap) if after_gap.leads_to(index, term) => {
+                    after_gap.set_hard_state(self.kept.hard_state().clone());
+                    self.kept = after_gap;
                 }
                 // Keep the entries after the gap if a later checkpoint could still reach them.
-                other => self.ahead = other.filter(|ahead| ahead.before().0 > index),
+                other => self.after_gap = other.filter(|after_gap| after_gap.before().0 > index),
             }
         }
-        self.kept.begin_behind(index, term);
+        self.kept.start_after(index, term);
     }
 }
 
@@ -64,18 +64,18 @@ mod tests {
     use raft::Storage as _;
     use std::sync::Arc;
 
-    fn log() -> FoundLog {
+    fn log() -> RecoveredLog {
         let dir = tempfile::tempdir().unwrap();
         let config = JournalConfig { segment_bytes: 256 << 10, reserve_bytes: 0, in_background: false };
         let disk = Arc::new(Directory::open(dir.path()).unwrap());
-        FoundLog::new(Journal::open(disk, config, |_| {}).unwrap().segments(), 1 << 20)
+        RecoveredLog::new(Journal::open(disk, config, |_| {}).unwrap().segments(), 1 << 20)
     }
 
-    fn entries(log: &mut FoundLog, term: u64, indexes: std::ops::RangeInclusive<u64>) {
+    fn entries(log: &mut RecoveredLog, term: u64, indexes: std::ops::RangeInclusive<u64>) {
         indexes.for_each(|index| log.found(index, term, FrameKind::Entry, Location::NONE));
     }
 
-    fn bounds(log: &FoundLog) -> ((u64, u64), u64) {
+    fn bounds(log: &RecoveredLog) -> ((u64, u64), u64) {
         (log.kept.before(), log.kept.last())
     }
 
@@ -83,12 +83,12 @@ mod tests {
     fn keeps_entries_after_a_gap_once_a_checkpoint_reaches_them() {
         for checkpoint in [177, 180, 190] {
             let mut log = log();
-            log.begin_behind(130, 6);
+            log.start_after(130, 6);
             entries(&mut log, 7, 178..=185);
             entries(&mut log, 8, 186..=190);
             assert_eq!(bounds(&log), ((130, 6), 130));
             let term = if checkpoint < 186 { 7 } else { 8 };
-            log.begin_behind(checkpoint, term);
+            log.start_after(checkpoint, term);
             entries(&mut log, 9, 191..=200);
             assert_eq!(bounds(&log), ((checkpoint, term), 200));
             assert_eq!(log.kept.term(200).unwrap(), 9);
@@ -98,29 +98,29 @@ mod tests {
     #[test]
     fn later_leader_replaces_entries_after_a_gap() {
         let mut log = log();
-        log.begin_behind(130, 6);
+        log.start_after(130, 6);
         entries(&mut log, 7, 178..=190);
         entries(&mut log, 8, 185..=186);
-        log.begin_behind(180, 7);
+        log.start_after(180, 7);
         assert_eq!(bounds(&log), ((180, 7), 186));
         // A leader that continues the contiguous log discards the entries after the gap.
         let mut log = self::log();
-        log.begin_behind(130, 6);
+        log.start_after(130, 6);
         entries(&mut log, 7, 178..=190);
         entries(&mut log, 8, 131..=132);
-        log.begin_behind(132, 8);
+        log.start_after(132, 8);
         assert_eq!(bounds(&log), ((132, 8), 132));
     }
 
     #[test]
     fn discards_entries_after_a_gap_that_no_checkpoint_reaches() {
         let mut log = log();
-        log.begin_behind(130, 6);
+        log.start_after(130, 6);
         entries(&mut log, 6, 131..=135);
         entries(&mut log, 7, 178..=190);
         assert_eq!(bounds(&log), ((130, 6), 135));
         // A fetched snapshot has a different term than the entries after the gap.
-        log.begin_behind(180, 9);
+        log.start_after(180, 9);
         assert_eq!(bounds(&log), ((180, 9), 180));
         entries(&mut log, 9, 181..=181);
         assert_eq!(bounds(&log), ((180, 9), 181));

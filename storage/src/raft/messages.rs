@@ -49,13 +49,13 @@ pub enum Input {
     /// A peer (first field) has announced the feature level that it supports (second field).
     Reads(u64, u32),
     /// The frames of earlier [`Output::Write`]s are durable, at the given locations.
-    Written(Vec<(Mark, Vec<Location>)>),
+    Written(Vec<(WriteToken, Vec<Location>)>),
     /// The disk has become full (true), or has free space again (false).
     Full(bool),
     /// A maintenance job has finished.
     Kept(Box<Kept>),
     /// The data of the row with this key was repaired. The map gives the new location of each old range.
-    Mended(Vec<u8>, BTreeMap<(u64, u32), Location>),
+    Repaired(Vec<u8>, BTreeMap<(u64, u32), Location>),
     /// Advances Raft's logical clock by one tick.
     Tick,
     /// Requests the replica's status.
@@ -63,14 +63,14 @@ pub enum Input {
     /// A peer has rejected this replica for the given reason.
     Refused(String),
     /// Asks the replica to prepare for a graceful shutdown.
-    Leave(Leaving),
+    Leave(ShutdownRequest),
     /// Stops the replica immediately.
     Stop,
 }
 
 /// A request to prepare for a graceful shutdown.
 #[derive(Debug)]
-pub struct Leaving {
+pub struct ShutdownRequest {
     /// Whether to transfer the leadership of all groups to other replicas first.
     pub hands_over: bool,
     /// Signalled when the replica is ready to stop.
@@ -83,7 +83,7 @@ pub enum Output {
     /// Send a message to the peer with the given id.
     Send(u64, Envelope),
     /// Write and sync the frames, then return their tokens in [`Input::Written`].
-    Write(Vec<Frame>, Vec<(Mark, usize)>),
+    Write(Vec<Frame>, Vec<(WriteToken, usize)>),
     /// Run a maintenance job in the background.
     Keep(Job),
     /// Read a page of a Raft snapshot and send it to the peer that requested it.
@@ -145,7 +145,7 @@ pub type ReadReply = oneshot::Sender<Result<(), NotDone>>;
 
 /// Accompanies a journal write, and tells the core how to continue once the write is durable.
 #[derive(Debug)]
-pub enum Mark {
+pub enum WriteToken {
     /// The write holds the entries and hard state of a raft-rs `Ready`.
     Ready {
         /// The Raft group that produced the `Ready`.

@@ -20,5 +20,6 @@ pub mod writer;
 pub use self::core::{Core, CoreConfig};
 pub use group::Group;
 pub use messages::{
-    Answer, Envelope, GroupStatus, Input, Leaving, Mark, NotDone, Output, ReadReply, Reply, Status,
+    Answer, Envelope, GroupStatus, Input, NotDone, Output, ReadReply, Reply, ShutdownRequest, Status,
+    WriteToken,
 };

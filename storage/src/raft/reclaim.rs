@@ -41,7 +41,7 @@ pub(crate) struct Plan {
 impl Budget {
     /// Plans a pass over the segments that no Raft log needs. The emptiest ones are moved first.
     pub(crate) fn plan(&self, segments: &BTreeMap<u64, Usage>) -> Plan {
-        // On a full disk, moving three bytes to free a fourth is worthwhile.
+        // On a full disk, compact segments that are up to three quarters live, instead of half.
         let live_quarters = if self.is_full { 3 } else { 2 };
         let is_sparse = |usage: &Usage| usage.live < usage.length / 4 * live_quarters;
         let mut sparse: Vec<_> = segments.iter().filter(|(_, usage)| is_sparse(usage)).collect();
@@ -66,7 +66,7 @@ impl Budget {
     }
 
     /// Returns whether the current segment, of which `written` bytes are used, should be closed to reclaim it.
-    /// Before it is half used, the next segment does not exist yet, and closing it would free nothing.
+    /// Closing it before it is half used would free nothing, because the next segment does not exist yet.
     pub(crate) fn should_close(&self, current: Usage, written: u64) -> bool {
         written >= current.length / 2
             && current.live < current.length / 3

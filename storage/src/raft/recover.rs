@@ -7,8 +7,8 @@
 use crate::error::Error;
 use crate::journal::disk::Disk;
 use crate::journal::{Frame, FrameKind, Journal, JournalConfig, Location, Scanned, Segments};
-use crate::raft::log::hard_state_of;
-use crate::raft::log_recovery::FoundLog;
+use crate::raft::log::decode_hard_state;
+use crate::raft::log_recovery::RecoveredLog;
 use crate::raft::{Core, CoreConfig, Group};
 use crate::state::apply::Planted;
 use crate::state::catalog::{Catalog, Changes};
@@ -35,7 +35,7 @@ struct ScannedGroup {
     rows: Vec<(Location, bool)>,
     /// The newest completed checkpoint, with the locations of its `Rows` frames.
     base: Option<(CheckpointEnd, Vec<Location>)>,
-    log: FoundLog,
+    log: RecoveredLog,
     /// The index and location of each entry whose data is damaged or was not read.
     unverified: Vec<(u64, Location)>,
 }
@@ -70,7 +70,7 @@ pub fn open(
     let new = |_| ScannedGroup {
         rows: vec![],
         base: None,
-        log: FoundLog::new(segments.clone(), cache),
+        log: RecoveredLog::new(segments.clone(), cache),
         unverified: vec![],
     };
     let mut found: Vec<ScannedGroup> = (0..groups).map(new).collect();
@@ -154,7 +154,7 @@ fn take(
             if !is_whole {
                 return Err(damaged("a hard state"));
             }
-            group.log.kept.set_hard_state(hard_state_of(&frame));
+            group.log.kept.set_hard_state(decode_hard_state(&frame));
         }
         FrameKind::Rows => group.rows.push((at, is_whole)),
         FrameKind::Checkpoint => {
@@ -184,7 +184,7 @@ fn take(
                 group.base.as_ref().is_none_or(|(base, _)| base.group.applied <= end.group.applied);
             if is_newer {
                 // If this is a fetched snapshot that the log does not lead to, the log is discarded.
-                group.log.begin_behind(end.group.applied, end.group.term);
+                group.log.start_after(end.group.applied, end.group.term);
                 group.base = Some((end, rows));
             }
         }
@@ -258,7 +258,7 @@ fn rebuild(catalog: &Catalog, found: &[ScannedGroup], segments: &Segments, numbe
         let row = Changes::from([(Key::group(id as u32).0, Some(encode(&end.group)))]);
         rows.apply(&row)?;
     }
-    maintenance::name_checkpoint(&**rows, number)?;
+    maintenance::store_checkpoint_number(&**rows, number)?;
     // Sync now, so that a full disk is noticed while the caller can still fall back to a catalog in memory.
     rows.sync()
 }

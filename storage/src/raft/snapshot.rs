@@ -9,7 +9,7 @@ use crate::journal::{Frame, Location, bulk_frame};
 use crate::raft::Envelope;
 use crate::state::checkpoint::checkpoint_frames;
 use crate::state::rows::Row;
-use crate::state::schema::{GroupRow, locations_here, relocated};
+use crate::state::schema::{GroupRow, journal_locations, relocated};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Message};
@@ -20,10 +20,10 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The number of ticks after which an unanswered request for a page is repeated.
 const PULL_TICKS: u64 = 20;
 /// The leader discards a snapshot after this many ticks in which no follower has made progress on it.
-pub const VIEW_TICKS: u64 = 200;
+pub const SNAPSHOT_IDLE_TICKS: u64 = 200;
 /// The leader's copy of a group's rows at one applied index.
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct SnapshotSource {
     /// The index of the last entry that the snapshot includes.
     pub index: u64,
     /// The term of the entry at `index`.
@@ -72,7 +72,7 @@ pub struct ServePage {
     /// The Raft group that the snapshot belongs to.
     pub group: u32,
     /// The snapshot to read from.
-    pub view: View,
+    pub view: SnapshotSource,
     /// The position of the first requested row.
     pub from: u64,
 }
@@ -90,7 +90,7 @@ impl ServePage {
         let mut bytes = 0;
         for (key, value) in self.view.rows.iter().skip(self.from as usize) {
             let parts: Result<Vec<Bytes>, Error> =
-                locations_here(key, value)?.into_iter().map(|at| part(key, at)).collect();
+                journal_locations(key, value)?.into_iter().map(|at| part(key, at)).collect();
             let parts = parts?;
             bytes += key.len() + value.len() + parts.iter().map(Bytes::len).sum::<usize>();
             page.rows.push(PageRow { key: key.clone(), value: value.clone(), parts });
@@ -112,7 +112,7 @@ pub struct Fetch {
     /// The rows whose data is currently being written to the journal.
     pub writing: Vec<PageRow>,
     /// The tick at which the last page was requested.
-    asked: u64,
+    requested_at: u64,
     total: Option<u64>,
     is_installing: bool,
     /// A number that distinguishes this fetch from the replica's other fetches.
@@ -123,7 +123,7 @@ impl Fetch {
     /// Starts fetching the snapshot that `message` announces.
     pub fn new(message: Message, serial: u64) -> Fetch {
         let (rows, writing) = (vec![], vec![]);
-        Fetch { message, rows, writing, asked: 0, total: None, is_installing: false, serial }
+        Fetch { message, rows, writing, requested_at: 0, total: None, is_installing: false, serial }
     }
 
     /// Returns whether all pages have arrived and the snapshot is being written and passed to Raft.
@@ -140,10 +140,10 @@ impl Fetch {
     /// Returns a request for the next page, if `is_due` is set or the last request has timed out.
     pub fn pull(&mut self, group: u32, now: u64, is_due: bool) -> Option<Envelope> {
         let is_busy = !self.writing.is_empty() || self.is_installing;
-        if is_busy || !(is_due || now.saturating_sub(self.asked) >= PULL_TICKS) {
+        if is_busy || !(is_due || now.saturating_sub(self.requested_at) >= PULL_TICKS) {
             return None;
         }
-        self.asked = now;
+        self.requested_at = now;
         Some(Envelope::Pull { group, index: self.at().0, from: self.rows.len() as u64 })
     }
 
@@ -160,7 +160,7 @@ impl Fetch {
         }
         // Reject a page whose data does not match the checksums in its rows. It will be requested again.
         let is_sound = page.rows.iter().all(|row| {
-            locations_here(&row.key, &row.value).is_ok_and(|named| {
+            journal_locations(&row.key, &row.value).is_ok_and(|named| {
                 named.len() == row.parts.len()
                     && named
                         .iter()

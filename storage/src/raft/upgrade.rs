@@ -14,15 +14,15 @@ const UPGRADE_TICKS: u64 = 80;
 
 /// A leader's progress in raising its group's feature level.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Rise {
-    is_over: bool,
+pub(crate) struct UpgradeProgress {
+    is_done: bool,
     /// The tick at which the level is checked next.
     next: u64,
 }
 
 impl Core {
     /// Records the feature level that a peer supports.
-    pub(crate) fn note_level(&mut self, peer: u64, level: u32) {
+    pub(crate) fn record_peer_level(&mut self, peer: u64, level: u32) {
         if self.levels.insert(peer, level) != Some(level) {
             self.levels_changed = self.now;
         }
@@ -36,17 +36,17 @@ impl Core {
     }
 
     /// Proposes raising a group's level, if this replica is the leader and all members support the new level.
-    pub(crate) fn raise(&mut self, id: u32) -> Result<(), Error> {
+    pub(crate) fn raise_level(&mut self, id: u32) -> Result<(), Error> {
         let (now, supported) = (self.now, self.config.level);
         let group = &mut self.groups[id as usize];
-        if group.rise.is_over || !group.leads() || now < group.rise.next {
+        if group.upgrade.is_done || !group.leads() || now < group.upgrade.next {
             return Ok(());
         }
-        group.rise.next = now + 1;
+        group.upgrade.next = now + 1;
         if self.catalog.level(id)? >= supported {
-            group.rise.is_over = true;
+            group.upgrade.is_done = true;
         } else if all_members_support(group, &self.levels, supported) {
-            group.rise.next = now + RETRY_TICKS;
+            group.upgrade.next = now + RETRY_TICKS;
             let (reply, _) = oneshot::channel();
             group.propose(
                 Proposal { command: Command::Level { level: supported }, bulk: Bytes::new() },

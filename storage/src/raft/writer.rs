@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, Journal, Location};
-use crate::raft::Mark;
+use crate::raft::WriteToken;
 use std::collections::VecDeque;
 
 /// The approximate maximum size of one group commit, in bytes.
@@ -12,7 +12,7 @@ const COMMIT_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub enum Waiter<T> {
     /// The replica's core. Each token is paired with the number of frames that it covers.
-    Core(Vec<(Mark, usize)>),
+    Core(Vec<(WriteToken, usize)>),
     /// Another writer, such as a maintenance job or a repair.
     Other(T),
 }
@@ -21,7 +21,7 @@ pub enum Waiter<T> {
 #[derive(Debug)]
 pub struct Durable<T> {
     /// The core's write tokens, each with the locations of its frames.
-    pub marks: Vec<(Mark, Vec<Location>)>,
+    pub marks: Vec<(WriteToken, Vec<Location>)>,
     /// The other waiters, each with the locations of its frames.
     pub others: Vec<(T, Vec<Location>)>,
 }
@@ -141,12 +141,12 @@ mod tests {
     }
 
     fn core(commit: u64) -> Waiter<&'static str> {
-        Waiter::Core(vec![(Mark::Commit { group: 0, commit }, 1)])
+        Waiter::Core(vec![(WriteToken::Commit { group: 0, commit }, 1)])
     }
 
     fn commits(durable: &Durable<&'static str>) -> Vec<u64> {
-        let commit = |(mark, _): &(Mark, Vec<Location>)| match mark {
-            Mark::Commit { commit, .. } => *commit,
+        let commit = |(mark, _): &(WriteToken, Vec<Location>)| match mark {
+            WriteToken::Commit { commit, .. } => *commit,
             other => panic!("{other:?}"),
         };
         durable.marks.iter().map(commit).collect()

@@ -7,7 +7,7 @@ use crate::raft::addresses::Addresses;
 use crate::raft::handle::{Handle, WriterHandle};
 use crate::state::catalog::Catalog;
 use crate::state::maintenance::Sink;
-use crate::state::schema::{Key, locations, locations_here};
+use crate::state::schema::{Key, journal_locations, locations};
 use bytes::Bytes;
 use heddle_link::channel::{MESSAGE_BYTES_MAX, connect};
 use heddle_proto::v1;
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Repairs the data at `at` with an identical copy from a client, if no replica can provide it.
-    pub(crate) async fn mend_with(&self, key: &[u8], at: Location, bytes: &Bytes) -> Result<(), Error> {
+    pub(crate) async fn repair_with(&self, key: &[u8], at: Location, bytes: &Bytes) -> Result<(), Error> {
         let is_same =
             at.object().is_none() && bytes.len() == at.bytes as usize && crc32c::crc32c(bytes) == at.crc;
         if is_same && self.read(key, at).await.is_err() {
@@ -170,7 +170,7 @@ impl Reader {
 /// Reads all journal data that a row points at, for a peer's repair. Returns `None` if there is no such row.
 pub fn parts(catalog: &Catalog, segments: &Segments, key: &[u8]) -> Result<Option<Vec<Bytes>>, Error> {
     let Some(value) = catalog.raw(key)? else { return Ok(None) };
-    let here = locations_here(key, &value)?.into_iter();
+    let here = journal_locations(key, &value)?.into_iter();
     let parts: Result<_, Error> = here.map(|at| segments.read(at)).collect();
     parts.map(Some)
 }
@@ -184,5 +184,5 @@ pub fn part_at(parts: Vec<Bytes>, at: Location) -> Option<Bytes> {
 pub fn store(sink: &mut dyn Sink, key: Vec<u8>, at: Location, bytes: Bytes) -> Result<Input, Error> {
     let places = sink.write(vec![bulk_frame(Key::group_of(&key), bytes)])?;
     let moved: BTreeMap<_, _> = places.into_iter().map(|place| ((at.segment, at.offset), place)).collect();
-    Ok(Input::Mended(key, moved))
+    Ok(Input::Repaired(key, moved))
 }

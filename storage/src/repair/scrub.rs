@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::repair::reader::Reader;
-use crate::state::schema::locations_here;
+use crate::state::schema::journal_locations;
 use heddle_proto::v1::ScrubReply;
 use std::time::Duration;
 use tokio::sync::mpsc::Sender;
@@ -37,13 +37,13 @@ async fn run(
         let (rows, resume_at) = reader.catalog.range(&from, &[0xff; 8], SCAN_ROWS)?;
         for (key, value) in rows {
             report.rows += 1;
-            for at in locations_here(&key, &value)? {
+            for at in journal_locations(&key, &value)? {
                 report.parts += 1;
                 report.bytes += u64::from(at.bytes);
                 if reader.segments.read(at).is_err() {
                     // It is not corruption if the row has changed and no longer points at this location.
                     let is_still = reader.catalog.raw(&key)?.is_some_and(|now| {
-                        locations_here(&key, &now).is_ok_and(|places| places.contains(&at))
+                        journal_locations(&key, &now).is_ok_and(|places| places.contains(&at))
                     });
                     if is_still {
                         report.damaged += 1;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use tonic::Status;
 
 pub(crate) const INCARNATIONS: &str = "peers.json";
-pub(crate) const LIVES: &str = "lives.json";
+pub(crate) const RUNS: &str = "lives.json";
 const RECOVERY_ADVICE: &str =
     "restore its most recent directory, or start it once with an empty one and --replace";
 
@@ -36,7 +36,7 @@ pub struct KnownPeers {
 #[derive(Debug)]
 struct Known {
     incarnations: BTreeMap<u64, u64>,
-    lives: BTreeMap<u64, PeerRun>,
+    runs: BTreeMap<u64, PeerRun>,
     /// The runs on copied directories that have greeted but not sent a message yet. They are not persisted,
     /// because another peer may still reject the copy.
     greeted: BTreeMap<u64, PeerRun>,
@@ -45,8 +45,8 @@ struct Known {
 impl KnownPeers {
     /// Loads the records that are stored in the data directory `dir`.
     pub fn open(dir: &Path) -> Result<KnownPeers, Error> {
-        let (incarnations, lives) = (read(&dir.join(INCARNATIONS))?, read(&dir.join(LIVES))?);
-        let known = Known { incarnations, lives, greeted: BTreeMap::new() };
+        let (incarnations, runs) = (read(&dir.join(INCARNATIONS))?, read(&dir.join(RUNS))?);
+        let known = Known { incarnations, runs, greeted: BTreeMap::new() };
         Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
     }
 
@@ -56,13 +56,13 @@ impl KnownPeers {
         let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
         // Release 0.4.0 does not track runs, and sends 0.
-        if life == 0 || known.lives.get(&peer).is_some_and(|seen| seen.name == life) {
+        if life == 0 || known.runs.get(&peer).is_some_and(|seen| seen.name == life) {
             return Ok(());
         }
         match known.greeted.get(&peer).copied().filter(|greeted| greeted.name == life) {
             Some(seen) => {
-                known.lives.insert(peer, seen);
-                self.write(LIVES, &known.lives)
+                known.runs.insert(peer, seen);
+                self.write(RUNS, &known.runs)
             }
             None => Err(Status::unavailable("the sending replica has not greeted since it started")),
         }
@@ -72,7 +72,7 @@ impl KnownPeers {
     pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
         let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
-        let seen = known.lives.get(&peer).copied();
+        let seen = known.runs.get(&peer).copied();
         if seen.is_some_and(|seen| seen.name == life.name) {
             return Ok(());
         }
@@ -81,15 +81,15 @@ impl KnownPeers {
                 peer = number(peer),
                 "rejecting a replica that restarted with an older copy of its directory"
             );
-            return Err(Status::data_loss(older_copy(peer)));
+            return Err(Status::data_loss(older_copy_message(peer)));
         }
         let seen = PeerRun { number: life.number, name: life.name };
         if life.name == 0 || !life.copied.is_empty() {
             known.greeted.insert(peer, seen);
             return Ok(());
         }
-        known.lives.insert(peer, seen);
-        self.write(LIVES, &known.lives)
+        known.runs.insert(peer, seen);
+        self.write(RUNS, &known.runs)
     }
 
     fn check_incarnation(&self, known: &mut Known, peer: u64, incarnation: u64) -> Result<(), Status> {
@@ -117,7 +117,7 @@ impl KnownPeers {
 }
 
 /// Returns the message that rejects a replica whose directory is an outdated copy.
-pub(crate) fn older_copy(replica: u64) -> String {
+pub(crate) fn older_copy_message(replica: u64) -> String {
     format!(
         "the directory of replica {} is an older copy, which lacks data that the replica has acknowledged: {RECOVERY_ADVICE}",
         number(replica)
@@ -125,8 +125,8 @@ pub(crate) fn older_copy(replica: u64) -> String {
 }
 
 /// Deletes the recorded runs of all peers. In a copied directory, these records may be outdated.
-pub(crate) fn forget_lives(dir: &Path) -> Result<(), Error> {
-    let path = dir.join(LIVES);
+pub(crate) fn forget_peer_runs(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(RUNS);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).at("remove", &path),
         _ => Ok(()),
@@ -159,7 +159,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<u64, T>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::run_history::Life;
+    use crate::server::run_history::Run;
     use std::collections::BTreeSet;
     use std::fs;
     use std::process::Command;
@@ -176,8 +176,8 @@ mod tests {
             Directory(dir)
         }
 
-        fn begin(&self) -> Life {
-            Life::begin(self.0.path(), BTreeSet::from([1, 3]), false).unwrap()
+        fn start(&self) -> Run {
+            Run::start(self.0.path(), BTreeSet::from([1, 3]), false).unwrap()
         }
 
         /// Copies the directory with `cp -a`, as an operator would.
@@ -195,7 +195,7 @@ mod tests {
     }
 
     /// Returns whether `peer` accepts a greeting and a message from this run.
-    fn is_accepted(peer: &KnownPeers, life: &Life) -> bool {
+    fn is_accepted(peer: &KnownPeers, life: &Run) -> bool {
         peer.greet(PEER, 7, &life.greeting()).is_ok() && peer.check(PEER, 7, life.name()).is_ok()
     }
 
@@ -204,26 +204,26 @@ mod tests {
         let memory = tempfile::tempdir().unwrap();
         let open = || KnownPeers::open(memory.path()).unwrap();
         let dir = Directory::new();
-        let first = dir.begin();
-        assert!(first.takes_part() && is_accepted(&open(), &first) && is_accepted(&open(), &first));
+        let first = dir.start();
+        assert!(first.may_participate() && is_accepted(&open(), &first) && is_accepted(&open(), &first));
         let in_use = dir.copy();
         first.end();
         let stopped = dir.copy();
         // A copy taken while the replica was running may lack data.
-        assert!(!is_accepted(&open(), &in_use.begin()));
+        assert!(!is_accepted(&open(), &in_use.start()));
         // A copy taken after a clean shutdown is complete, so it can continue from the first run.
-        let moved = stopped.begin();
+        let moved = stopped.start();
         assert!(open().greet(PEER, 7, &moved.greeting()).is_ok());
         assert!(is_accepted(&open(), &first), "a greeting alone is not persisted");
-        assert!(!moved.takes_part() && is_accepted(&open(), &moved));
+        assert!(!moved.may_participate() && is_accepted(&open(), &moved));
         // The original directory is now outdated, however often it is restarted.
         for _ in 0..4 {
-            assert!(!is_accepted(&open(), &dir.begin()));
+            assert!(!is_accepted(&open(), &dir.start()));
         }
         for member in [1, 3] {
-            moved.let_in_by(member).unwrap();
+            moved.record_acceptance(member).unwrap();
         }
-        let next = stopped.begin();
+        let next = stopped.start();
         assert!(is_accepted(&open(), &next), "a restart after a crash is accepted");
         assert!(open().check(PEER, 7, next.name()).is_ok() && open().check(PEER, 7, moved.name()).is_err());
         assert!(open().check(PEER, 7, 0).is_ok(), "a release without run ids is accepted");
@@ -232,38 +232,38 @@ mod tests {
 
     #[test]
     fn detects_copy_restored_over_the_original() {
-        let advance: [fn(&Life); 2] = [Life::end, Life::renew];
+        let advance: [fn(&Run); 2] = [Run::end, Run::renew];
         for advance in advance {
             let memory = tempfile::tempdir().unwrap();
             let peer = KnownPeers::open(memory.path()).unwrap();
             let dir = Directory::new();
-            dir.begin().renew();
-            let life = dir.begin();
-            assert!(life.takes_part() && is_accepted(&peer, &life));
+            dir.start().renew();
+            let life = dir.start();
+            assert!(life.may_participate() && is_accepted(&peer, &life));
             let copy = dir.copy();
             advance(&life);
             copy.copy_over(&dir);
-            let older = dir.begin();
-            assert!(!older.takes_part() && !is_accepted(&peer, &older));
+            let older = dir.start();
+            assert!(!older.may_participate() && !is_accepted(&peer, &older));
         }
     }
 
     #[test]
     fn copy_participates_once_all_peers_accept_it() {
         let dir = Directory::new();
-        dir.begin().end();
+        dir.start().end();
         let copy = dir.copy();
-        copy.begin().let_in_by(1).unwrap();
+        copy.start().record_acceptance(1).unwrap();
         // After a crash, the directory is still known to be an unaccepted copy.
-        let life = copy.begin();
-        life.let_in_by(1).unwrap();
-        assert!(!life.takes_part());
-        life.let_in_by(3).unwrap();
-        assert!(life.takes_part());
-        assert!(copy.begin().takes_part());
+        let life = copy.start();
+        life.record_acceptance(1).unwrap();
+        assert!(!life.may_participate());
+        life.record_acceptance(3).unwrap();
+        assert!(life.may_participate());
+        assert!(copy.start().may_participate());
         // A copy needs no acceptance if the replica has no peers, or if the operator trusts the copy.
         for (others, trusted) in [(BTreeSet::new(), false), (BTreeSet::from([1]), true)] {
-            assert!(Life::begin(dir.copy().0.path(), others, trusted).unwrap().takes_part());
+            assert!(Run::start(dir.copy().0.path(), others, trusted).unwrap().may_participate());
         }
     }
 }

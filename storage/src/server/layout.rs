@@ -1,8 +1,8 @@
 //! The files of a replica's directory. Anything else in that directory belongs to the user and is left alone.
 
 use crate::error::{Error, IoContext};
-use crate::journal::{is_partial_segment, number_of};
-use crate::server::known_peers::{INCARNATIONS, LIVES};
+use crate::journal::{is_partial_segment, parse_segment_name};
+use crate::server::known_peers::{INCARNATIONS, RUNS};
 use crate::server::run_history;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -15,14 +15,16 @@ pub(crate) const CATALOG: &str = "catalog";
 /// The subdirectory that holds the journal's segments.
 pub(crate) const JOURNAL: &str = "journal";
 /// An empty marker file which records that the catalog ran out of disk space.
-pub(crate) const NO_ROOM: &str = "no-room";
+pub(crate) const NO_SPACE: &str = "no-room";
 /// The other files that a replica overwrites or removes.
-const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, LIVES, NO_ROOM];
+const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, RUNS, NO_SPACE];
 
 /// Fails if `dir` is not a replica's directory yet, and a replica would overwrite or delete something in it.
 pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
     // Segments identify a replica that has lost its identity file.
-    if dir.join(IDENTITY).exists() || names(&dir.join(JOURNAL)).iter().any(|name| number_of(name).is_some()) {
+    if dir.join(IDENTITY).exists()
+        || names(&dir.join(JOURNAL)).iter().any(|name| parse_segment_name(name).is_some())
+    {
         return Ok(());
     }
     // An empty directory may be a mount point.
@@ -48,7 +50,7 @@ pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
     ignore_missing(fs::remove_dir_all(&catalog)).at("remove", &catalog)?;
     // Newest first, because a journal with a gap does not open.
     for name in names(&journal).iter().rev() {
-        if number_of(name).is_some() || is_partial_segment(name) {
+        if parse_segment_name(name).is_some() || is_partial_segment(name) {
             remove(&journal.join(name))?;
         }
     }
@@ -106,7 +108,7 @@ mod tests {
     #[test]
     fn opening_and_removing_a_replica_keep_foreign_files() {
         let foreign = ["notes.txt", "journal/1.seg", "journal/download.part"];
-        let own = [IDENTITY, LIVES, "catalog/db", "journal/0000000000000002.part"];
+        let own = [IDENTITY, RUNS, "catalog/db", "journal/0000000000000002.part"];
         let dir = directory_with(&[&foreign[..], &own].concat());
         let journal = dir.path().join(JOURNAL);
         let config = JournalConfig { segment_bytes: 64 << 10, reserve_bytes: 0, in_background: false };

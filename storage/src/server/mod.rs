@@ -14,17 +14,17 @@ pub use threads::End;
 use crate::error::{Error, IoContext};
 use crate::raft::addresses::Addresses;
 use crate::raft::handle::Handle;
-use crate::raft::{CoreConfig, Input, Leaving};
+use crate::raft::{CoreConfig, Input, ShutdownRequest};
 use crate::repair::reader::Archive;
 use crate::server::atomic_file::write_synced;
 use crate::server::identity::{IDENTITY_VERSION_MAX, Identity, check_identity, read_identity};
 use crate::server::known_peers::KnownPeers;
 use crate::server::layout::IDENTITY;
-use crate::server::run_history::Life;
+use crate::server::run_history::Run;
 use crate::server::transport::{Outbound, TransportService};
 use crate::service::StoreService;
-use crate::service::name_index::Directory;
-use crate::service::packs::Packs;
+use crate::service::name_index::NameIndex;
+use crate::service::packs::PackIndexCache;
 use crate::state::schema::Wish;
 use heddle_link::boxed;
 use heddle_link::channel::MESSAGE_BYTES_MAX;
@@ -85,7 +85,7 @@ pub struct Replica {
     /// The reason why the replica stopped, or `None` while it runs.
     stopped: watch::Receiver<Option<End>>,
     known: Arc<KnownPeers>,
-    life: Arc<Life>,
+    life: Arc<Run>,
     is_ready: watch::Receiver<Ready>,
     dir: PathBuf,
     _lock: File,
@@ -106,11 +106,11 @@ impl Replica {
         let groups = shards + 1;
         let opened = threads::open(&dir, CoreConfig::new(id, rand::random()), groups, &voters)?;
         let handle = opened.handle();
-        let (rows, members) = (opened.catalog().members()?, opened.in_groups());
+        let (rows, members) = (opened.catalog().members()?, opened.active_members());
         let is_gone = |other: &u64| rows.get(other).is_some_and(|row| row.wish == Wish::Removed);
         let others = members.iter().flatten().chain(peers.keys()).copied();
         let others = others.filter(|other| *other != id && !is_gone(other)).collect();
-        let life = Arc::new(Life::begin(&dir, others, trusts_copy)?);
+        let life = Arc::new(Run::start(&dir, others, trusts_copy)?);
         let known = Arc::new(KnownPeers::open(&dir)?);
         let replicas: Vec<String> = peers.values().cloned().collect();
         let addresses = Arc::new(Addresses::new(peers));
@@ -151,13 +151,13 @@ impl Replica {
             addresses,
             peers: StoreClient::new(replicas),
             budget: StoreService::new_budget(),
-            directory: Directory::default(),
-            packs: Packs::default(),
+            name_index: NameIndex::default(),
+            packs: PackIndexCache::default(),
             labelling: Default::default(),
             attempt: None,
         };
         tokio::spawn(service.clone().reconcile_all());
-        tokio::spawn(Life::keep_renewed(Arc::downgrade(&life)));
+        tokio::spawn(Run::renew_periodically(Arc::downgrade(&life)));
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
         let segments = service.reader.segments.clone();
         tokio::spawn(ready::watch(service.replica.clone(), segments, life.clone(), readiness));
@@ -227,7 +227,7 @@ impl Replica {
     #[boxed]
     pub async fn leave(&self, hands_over: bool, timeout: Duration) {
         let (ready, is_ready) = oneshot::channel();
-        self.handle.send(Input::Leave(Leaving { hands_over, ready }));
+        self.handle.send(Input::Leave(ShutdownRequest { hands_over, ready }));
         let _ = tokio::time::timeout(timeout, is_ready).await;
     }
 
@@ -236,13 +236,13 @@ impl Replica {
         self.join();
         let (has_failed, wants_room) = match *self.stopped.borrow() {
             Some(End::Catalog { wants_room, .. }) => (true, wants_room),
-            _ => (self.service.catalog.rows().given_up().is_some(), false),
+            _ => (self.service.catalog.rows().fault().is_some(), false),
         };
         // Remove a failed catalog now, because startup reads only some rows and could miss the damage.
         if has_failed && let Err(error) = threads::remove_catalog(&self.dir) {
             tracing::error!(%error, "cannot remove the damaged catalog; remove it by hand so that it is rebuilt");
         }
-        if wants_room && let Err(error) = threads::note_no_room(&self.dir) {
+        if wants_room && let Err(error) = threads::record_no_space(&self.dir) {
             tracing::warn!(%error, "cannot record that the catalog ran out of space; the next start will try the disk again");
         }
     }

@@ -3,7 +3,7 @@
 use crate::journal::Segments;
 use crate::raft::Status;
 use crate::raft::handle::Handle;
-use crate::server::run_history::Life;
+use crate::server::run_history::Run;
 use crate::service::metrics::METRICS;
 use heddle_link::serve::Ready;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ const WARN_AFTER: Duration = Duration::from_secs(3);
 pub(crate) async fn watch(
     replica: Handle,
     segments: Segments,
-    life: Arc<Life>,
+    life: Arc<Run>,
     is_ready: watch::Sender<Ready>,
 ) {
     let mut ready_until = Instant::now();
     let mut logged = None;
     while let Some(status) = replica.status().await {
-        METRICS.stands(&status, &segments);
-        let why = unready_reason(&status, life.takes_part());
+        METRICS.record_status(&status, &segments);
+        let why = unready_reason(&status, life.may_participate());
         let now = why.clone().map_or(Ok(()), Err);
         is_ready.send_if_modified(|known| {
             let is_new = *known != now;
@@ -47,8 +47,8 @@ pub(crate) async fn watch(
     let _before = is_ready.send_replace(Err("the replica has stopped".into()));
 }
 
-fn unready_reason(status: &Status, takes_part: bool) -> Option<String> {
-    if !takes_part {
+fn unready_reason(status: &Status, may_participate: bool) -> Option<String> {
+    if !may_participate {
         return Some("its directory is a copy that not all members have accepted yet".into());
     }
     let without: Vec<u32> =

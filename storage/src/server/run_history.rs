@@ -108,24 +108,24 @@ impl RunRecord {
 
 /// The current run of this replica.
 #[derive(Debug)]
-pub(crate) struct Life {
+pub(crate) struct Run {
     dir: PathBuf,
     stored: Mutex<RunRecord>,
     /// The members that have not yet accepted this copied directory.
     waits_for: Mutex<BTreeSet<u64>>,
-    takes_part: AtomicBool,
+    may_participate: AtomicBool,
     started: Instant,
 }
 
-impl Life {
+impl Run {
     /// Starts a new run in `dir`, whose journal must already exist. `others` are the ids of the other
     /// replicas. `trusted` means that the operator guarantees that nothing was written since the directory
     /// was copied.
-    pub(crate) fn begin(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<Life, Error> {
+    pub(crate) fn start(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<Run, Error> {
         let (path, journal) = (dir.join(FILE), dir.join("journal"));
         if others.is_empty() && !path.exists() {
             // A replica without peers has made no promises that a copy could break.
-            return Ok(Life::new(dir, RunRecord { name: 0, ..RunRecord::first(0) }, BTreeSet::new()));
+            return Ok(Run::new(dir, RunRecord { name: 0, ..RunRecord::first(0) }, BTreeSet::new()));
         }
         let place = inode_fingerprint(&journal)?;
         let last: Option<RunRecord> = match fs::read(&path) {
@@ -141,7 +141,7 @@ impl Life {
             last => last.as_ref().is_some_and(|last| last.place != place),
         };
         if is_moved {
-            known_peers::forget_lives(dir)?;
+            known_peers::forget_peer_runs(dir)?;
         }
         let copied = last.as_ref().and_then(|last| match last.copied {
             None if is_moved => Some(if last.has_ended { Copied::Stopped } else { Copied::Running }),
@@ -164,14 +164,14 @@ impl Life {
                 "this directory is a copy; the replica will participate once all other members have accepted it"
             );
         }
-        Ok(Life::new(dir, stored, waits_for))
+        Ok(Run::new(dir, stored, waits_for))
     }
 
-    fn new(dir: &Path, stored: RunRecord, waits_for: BTreeSet<u64>) -> Life {
-        Life {
+    fn new(dir: &Path, stored: RunRecord, waits_for: BTreeSet<u64>) -> Run {
+        Run {
             dir: dir.into(),
             stored: Mutex::new(stored),
-            takes_part: AtomicBool::new(waits_for.is_empty()),
+            may_participate: AtomicBool::new(waits_for.is_empty()),
             waits_for: Mutex::new(waits_for),
             started: Instant::now(),
         }
@@ -198,27 +198,27 @@ impl Life {
     }
 
     /// Returns whether the replica may vote and acknowledge entries.
-    pub(crate) fn takes_part(&self) -> bool {
-        self.takes_part.load(Ordering::Acquire)
+    pub(crate) fn may_participate(&self) -> bool {
+        self.may_participate.load(Ordering::Acquire)
     }
 
     /// Records that `peer` has accepted this run. The replica participates once all members have done so.
-    pub(crate) fn let_in_by(&self, peer: u64) -> Result<(), Error> {
-        if self.takes_part() {
+    pub(crate) fn record_acceptance(&self, peer: u64) -> Result<(), Error> {
+        if self.may_participate() {
             return Ok(());
         }
         let mut waits_for = self.waits_for.lock();
         waits_for.remove(&peer);
         if waits_for.is_empty() {
             self.change(|stored| stored.copied = None)?;
-            self.takes_part.store(true, Ordering::Release);
+            self.may_participate.store(true, Ordering::Release);
             tracing::info!("all other members have accepted this copied directory");
         }
         Ok(())
     }
 
     /// Records that a peer has rejected this run because it saw a later one.
-    pub(crate) fn refused(&self) {
+    pub(crate) fn record_rejection(&self) {
         if let Err(error) = self.change(|stored| stored.is_refused = true) {
             tracing::debug!(%error, "cannot record that a peer rejected this run");
         }
@@ -232,7 +232,7 @@ impl Life {
     }
 
     /// Periodically replaces `life.json`, until the run ends or is dropped.
-    pub(crate) async fn keep_renewed(life: Weak<Life>) {
+    pub(crate) async fn renew_periodically(life: Weak<Run>) {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
             let Some(life) = life.upgrade().filter(|life| !life.record().has_ended) else { return };

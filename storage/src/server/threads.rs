@@ -12,11 +12,11 @@ use crate::raft::snapshot::ServePage;
 use crate::raft::writer::{Waiter, Writer};
 use crate::raft::{Core, CoreConfig, Envelope, Input, Output, recover};
 use crate::repair::reader::{Archive, Reader};
-use crate::server::known_peers::older_copy;
-use crate::server::layout::{CATALOG, JOURNAL, NO_ROOM};
+use crate::server::known_peers::older_copy_message;
+use crate::server::layout::{CATALOG, JOURNAL, NO_SPACE};
 use crate::server::transport::{Outbound, REMOVED};
 use crate::service::metrics::METRICS;
-use crate::state::levels::is_above_0;
+use crate::state::levels::is_above_level_0;
 use crate::state::maintenance::{self, Job};
 use crate::state::rows::{MemRows, Rows, SledRows};
 use parking_lot::Mutex;
@@ -85,11 +85,11 @@ pub enum End {
 }
 
 impl End {
-    fn of(error: Error) -> End {
+    fn from_error(error: Error) -> End {
         match error {
             Error::Refused(why) if why.starts_with(REMOVED) => End::Removed(why),
             Error::RefusedEmpty(why) => End::RefusedEmpty { is_removed: why.starts_with(REMOVED), why },
-            error if error.is_of_catalog() => {
+            error if error.is_catalog_error() => {
                 End::Catalog { why: error.to_string(), wants_room: error.is_no_space() }
             }
             error => End::Failed(error.to_string()),
@@ -108,20 +108,20 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
         let rows = rows?;
         let opened = recover::open(disk, JournalConfig::default(), rows.clone(), config, groups, voters);
         let (core, journal) = opened?;
-        if let Some(why) = rows.given_up() {
+        if let Some(why) = rows.fault() {
             return Err(why);
         }
         let (sender, inputs) = channel();
         Ok(Opened { core, journal, inputs, handle: Handle(sender) })
     };
-    let was_full_at_exit = fs::remove_file(dir.join(NO_ROOM)).is_ok();
+    let was_full_at_exit = fs::remove_file(dir.join(NO_SPACE)).is_ok();
     let has_space = !was_full_at_exit && Directory::open(dir)?.free_bytes()? >= CATALOG_FREE_BYTES_MIN;
     let stored = || match has_space {
         true => SledRows::open(&catalog).map(|rows| Arc::new(rows) as Arc<dyn Rows>),
         false => Err(Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into()))),
     };
     let on_disk = match open_with(stored()) {
-        Err(error) if error.is_of_catalog() && !error.is_no_space() => {
+        Err(error) if error.is_catalog_error() && !error.is_no_space() => {
             tracing::warn!(%error, "the catalog is damaged; rebuilding it from the journal");
             remove_catalog(dir)?;
             open_with(stored())
@@ -129,7 +129,7 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
         done => done,
     };
     match on_disk {
-        Err(error) if error.is_of_catalog() && error.is_no_space() => {
+        Err(error) if error.is_catalog_error() && error.is_no_space() => {
             tracing::warn!(%error, "no disk space for the catalog; keeping it in memory until the next start");
             open_with(Ok(Arc::<MemRows>::default()))
         }
@@ -145,8 +145,8 @@ pub(crate) fn remove_catalog(dir: &Path) -> Result<(), Error> {
 
 /// Makes the next start keep the catalog in memory. The checkpoint's rows alone might fit on the disk, but
 /// applying the later entries would fill it again.
-pub(crate) fn note_no_room(dir: &Path) -> Result<(), Error> {
-    let path = dir.join(NO_ROOM);
+pub(crate) fn record_no_space(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(NO_SPACE);
     fs::File::create(&path).map(drop).at("create", &path)
 }
 
@@ -162,8 +162,8 @@ impl Opened {
     }
 
     /// Returns the replicas that belong to any group, or `None` if that is not known yet.
-    pub fn in_groups(&self) -> Option<BTreeSet<u64>> {
-        self.core.in_groups()
+    pub fn active_members(&self) -> Option<BTreeSet<u64>> {
+        self.core.active_members()
     }
 
     /// Starts the replica's threads.
@@ -196,7 +196,7 @@ impl Opened {
                     Ok(Err(Error::Stopped)) => None,
                     Ok(Err(error)) => {
                         tracing::error!(%error, thread = name, "stopping the replica after an error");
-                        Some(End::of(error))
+                        Some(End::from_error(error))
                     }
                     Err(_) => Some(End::Failed(format!("the replica's thread `{name}` panicked"))),
                 };
@@ -286,17 +286,17 @@ impl CoreLoop {
             }
             if Instant::now() >= next_tick {
                 // Poll for catalog faults, because the thread that hit one may be unable to stop the replica.
-                if let Some(why) = self.core.catalog().rows().given_up() {
+                if let Some(why) = self.core.catalog().rows().fault() {
                     return Err(why);
                 }
                 if self.core.groups().iter().any(|group| group.has_forgotten) {
-                    return Err(Error::Refused(older_copy(self.outbound.identity().1)));
+                    return Err(Error::Refused(older_copy_message(self.outbound.identity().1)));
                 }
                 self.take(Input::Tick)?;
                 ticks += 1;
                 if ticks % 20 == 0 {
                     let addresses = self.outbound.addresses();
-                    addresses.update(&self.core.members()?, self.core.in_groups());
+                    addresses.update(&self.core.members()?, self.core.active_members());
                     self.outbound.update();
                     self.core.propose_members(addresses.configured())?;
                 }
@@ -312,7 +312,7 @@ impl CoreLoop {
         // A replica on a copied directory must not vote, acknowledge or serve until all peers have accepted
         // it. Dropping the input closes its reply channel, which tells the caller.
         let is_always_allowed = matches!(input, Input::Status(_) | Input::Refused(_) | Input::Reads(..));
-        if !is_always_allowed && !self.outbound.takes_part() {
+        if !is_always_allowed && !self.outbound.may_participate() {
             return Ok(());
         }
         self.core.take(input)
@@ -396,7 +396,7 @@ fn write_loop(
         while let Some(request) = next {
             match request {
                 WriteRequest::Core(frames, marks) => {
-                    if !is_raised && frames.iter().any(is_above_0) {
+                    if !is_raised && frames.iter().any(is_above_level_0) {
                         raise_version()?;
                         is_raised = true;
                     }

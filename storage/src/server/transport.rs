@@ -9,9 +9,9 @@ use crate::raft::snapshot::{Page, PageRow};
 use crate::raft::{Envelope, Input};
 use crate::repair::reader;
 use crate::server::known_peers::KnownPeers;
-use crate::server::run_history::Life;
+use crate::server::run_history::Run;
 use crate::state::catalog::Catalog;
-use crate::state::levels::{LEVEL, highest};
+use crate::state::levels::{LEVEL, highest_level};
 use crate::state::schema::{Key, VALUE_BYTES_MAX};
 use bytes::Bytes;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect};
@@ -51,7 +51,7 @@ pub(crate) struct Identity {
     pub incarnation: u64,
     /// Whether the replica is one of the cluster's initial members.
     pub founds: bool,
-    pub life: Arc<Life>,
+    pub life: Arc<Run>,
 }
 
 /// A shared handle to the outgoing streams to all peers.
@@ -126,8 +126,8 @@ impl Outbound {
     }
 
     /// Returns whether this replica may vote and acknowledge entries.
-    pub(crate) fn takes_part(&self) -> bool {
-        self.0.context.identity.life.takes_part()
+    pub(crate) fn may_participate(&self) -> bool {
+        self.0.context.identity.life.may_participate()
     }
 
     /// Returns the runtime that the sending tasks run on.
@@ -243,7 +243,7 @@ async fn exchange(
         Ok(reply) => context.replica.send(Input::Reads(peer, reply.into_inner().level)),
         // Release 0.4.0 has no `Greet` RPC. It may participate while all groups are at feature level 0.
         Err(status) if status.code() == Code::Unimplemented => {
-            if highest(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
+            if highest_level(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
                 tracing::error!(
                     peer = number(peer),
                     "not replicating to a peer whose release is too old; upgrade it"
@@ -259,7 +259,7 @@ async fn exchange(
         }
         // The peer has seen a later run of this replica, so this directory is an outdated copy.
         Err(status) if status.code() == Code::DataLoss => {
-            life.refused();
+            life.record_rejection();
             return Ended::Refused(status.message().into());
         }
         // At its first start, a replica probably has the wrong ids. Later, the peer may be misconfigured.
@@ -268,8 +268,8 @@ async fn exchange(
         }
         Err(_) => return Ended::Unavailable,
     }
-    context.addresses.reached(peer, peer_address);
-    if let Err(error) = life.let_in_by(peer) {
+    context.addresses.record_reached(peer, peer_address);
+    if let Err(error) = life.record_acceptance(peer) {
         tracing::error!(%error, "cannot record that the peers accepted this copied directory");
         return Ended::Lost;
     }
@@ -277,7 +277,7 @@ async fn exchange(
     let stream = client.stream(ReceiverStream::new(batches));
     let pump = async {
         while let Some(first) = messages.recv().await {
-            if is_old && !highest(&context.catalog, context.groups).is_ok_and(|level| level == 0) {
+            if is_old && !highest_level(&context.catalog, context.groups).is_ok_and(|level| level == 0) {
                 return Ended::Lost;
             }
             let mut batch = RaftBatch {
@@ -344,7 +344,7 @@ impl RaftTransport for TransportService {
         if self.addresses.is_removed(peer) {
             return Err(Status::failed_precondition(format!("{REMOVED}: replica {}", number(peer))));
         }
-        if request.founds && self.addresses.is_stranger(peer) {
+        if request.founds && self.addresses.is_non_member(peer) {
             return Err(Status::failed_precondition(format!(
                 "replica {} is not a member of this cluster: start it with --join, and add it with \
                  `heddle replica add`",
@@ -352,7 +352,7 @@ impl RaftTransport for TransportService {
             )));
         }
         let level =
-            highest(&self.catalog, self.groups).map_err(|error| Status::internal(error.to_string()))?;
+            highest_level(&self.catalog, self.groups).map_err(|error| Status::internal(error.to_string()))?;
         if request.level < level {
             return Err(Status::failed_precondition(format!(
                 "replica {} supports feature level {}, but the cluster is at level {level}: upgrade it to the release \
@@ -363,7 +363,7 @@ impl RaftTransport for TransportService {
         }
         let life = request.life.unwrap_or_default();
         self.known.greet(peer, request.incarnation, &life)?;
-        self.addresses.tell(peer, &request.address);
+        self.addresses.record_announced(peer, &request.address);
         self.greeted().insert(peer);
         self.replica.send(Input::Reads(peer, request.level));
         Ok(Response::new(v1::GreetReply { level: LEVEL }))
@@ -376,7 +376,7 @@ impl RaftTransport for TransportService {
             self.check_recipient(batch.cluster, batch.to)?;
             // Release 0.4.0 does not greet. Check every batch, because the level may have been raised.
             if batch.life == 0 && !self.greeted().contains(&batch.from) {
-                let level = highest(&self.catalog, self.groups);
+                let level = highest_level(&self.catalog, self.groups);
                 if level.map_err(|error| Status::internal(error.to_string()))? > 0 {
                     return Err(Status::failed_precondition(
                         "the sender's release is too old for the cluster's feature level",

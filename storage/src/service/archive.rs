@@ -3,7 +3,7 @@
 
 use crate::journal::Location;
 use crate::repair::reader::SETTINGS;
-use crate::service::levels::not_yet;
+use crate::service::levels::feature_unavailable;
 use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
 use crate::state::command::Command;
 use crate::state::levels::ARCHIVE;
@@ -40,24 +40,24 @@ impl StoreService {
             revision: row.revision.to_vec().into(),
             unix_ms: row.unix_ms,
             bytes: row.bytes,
-            shelved: row.is_shelved,
+            shelved: row.is_evicted,
         }))
     }
 
-    async fn can_archive(&self, shard: u32) -> Result<(), Status> {
+    async fn require_archive(&self, shard: u32) -> Result<(), Status> {
         match self.has_level(shard, ARCHIVE).await? {
             true => Ok(()),
-            false => Err(not_yet("does not support archives")),
+            false => Err(feature_unavailable("does not support archives")),
         }
     }
 
-    pub(crate) async fn list_packs_here(
+    pub(crate) async fn handle_list_packs(
         &self,
         request: v1::ListPacksRequest,
     ) -> Result<v1::ListPacksReply, Status> {
         let (shard, id) = (self.shard(request.shard)?, recording_id(&request.recording)?);
         self.read_index(shard).await?;
-        self.can_archive(shard).await?;
+        self.require_archive(shard).await?;
         let mut packs = vec![];
         for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
             let row = self.catalog.get::<BlockRow>(&Key::block(shard, pack)).map_err(internal)?;
@@ -79,7 +79,7 @@ impl StoreService {
         Ok(v1::ListPacksReply { packs, has_blocks: !blocks.is_empty() })
     }
 
-    pub(crate) fn read_packs_here(
+    pub(crate) fn handle_read_packs(
         &self,
         request: v1::ReadPacksRequest,
     ) -> Result<ReplyStream<v1::ReadPacksReply>, Status> {
@@ -112,7 +112,7 @@ impl StoreService {
         self.reader.read(&Key::block(shard, name).0, row.at).await.map_err(internal)
     }
 
-    pub(crate) async fn set_archived_here(
+    pub(crate) async fn handle_set_archived(
         &self,
         request: v1::SetArchivedRequest,
     ) -> Result<v1::SetArchivedReply, Status> {
@@ -123,7 +123,7 @@ impl StoreService {
         }
         let Some(archived) = request.archived else {
             let shard = self.shard(request.shard)?;
-            self.can_archive(shard).await?;
+            self.require_archive(shard).await?;
             let packs = request.packs.iter().map(|place| Ok((hash(&place.pack)?, place.object, place.from)));
             let packs = packs.collect::<Result<_, Status>>()?;
             self.propose(shard, Command::ArchivePacks { packs }, Bytes::new()).await?;
@@ -131,7 +131,7 @@ impl StoreService {
         };
         let recording = recording_id(&request.recording)?;
         let shard = self.shard_of(recording, false).await?;
-        self.can_archive(shard).await?;
+        self.require_archive(shard).await?;
         let command = Command::Archive {
             recording,
             archived: ArchivedRow {
@@ -139,7 +139,7 @@ impl StoreService {
                 revision: hash(&archived.revision)?,
                 unix_ms: archived.unix_ms,
                 bytes: archived.bytes,
-                is_shelved: false,
+                is_evicted: false,
             },
             last_chunk: hash(&request.last_chunk)?,
             log: request.log.iter().map(|part| (part.object, part.from, part.chunks)).collect(),
@@ -148,9 +148,9 @@ impl StoreService {
         Ok(v1::SetArchivedReply {})
     }
 
-    pub(crate) async fn shelve_here(&self, request: v1::ShelveRequest) -> Result<v1::ShelveReply, Status> {
+    pub(crate) async fn handle_shelve(&self, request: v1::ShelveRequest) -> Result<v1::ShelveReply, Status> {
         let (shard, recording) = (self.shard(request.shard)?, recording_id(&request.recording)?);
-        self.can_archive(shard).await?;
+        self.require_archive(shard).await?;
         let home = self.shard_of(recording, false).await?;
         self.read_index(home).await?;
         let row = self.catalog.get::<RecordingRow>(&Key::recording(home, recording)).map_err(internal)?;
@@ -164,7 +164,7 @@ impl StoreService {
             self.propose(shard, Command::Shelve { recording }, Bytes::new()).await?;
             return Ok(v1::ShelveReply {});
         }
-        self.propose(shard, Command::Unshelve { recording }, Bytes::new()).await?;
+        self.propose(shard, Command::Restore { recording }, Bytes::new()).await?;
         self.restore_packs(shard, recording).await?;
         if shard == home {
             self.restore_log(shard, recording).await?;
@@ -172,7 +172,7 @@ impl StoreService {
         Ok(v1::ShelveReply {})
     }
 
-    pub(crate) async fn probe_archive_here(
+    pub(crate) async fn handle_probe_archive(
         &self,
         caller: &Caller,
         request: v1::ProbeArchiveRequest,
@@ -183,9 +183,9 @@ impl StoreService {
         match request.recording.is_empty() || !request.objects.is_empty() {
             // The archive as a whole has no labels, so this refuses label-scoped callers.
             true => caller.may(&Default::default())?,
-            false => self.allow(caller, recording_id(&request.recording)?).await?,
+            false => self.authorize(caller, recording_id(&request.recording)?).await?,
         }
-        // The settings may have changed a moment ago.
+        // Wait for the latest committed metadata, because the archive settings may have just changed.
         self.read_index(0).await?;
         if self.catalog.meta(SETTINGS).map_err(internal)?.is_empty() {
             return Ok(v1::ProbeArchiveReply { state: "none".into(), ..Default::default() });

@@ -18,13 +18,13 @@ struct Labelled {
 
 impl StoreService {
     /// Fails unless the caller may access this recording.
-    pub(crate) async fn allow(&self, caller: &Caller, id: RecordingId) -> Result<(), Status> {
+    pub(crate) async fn authorize(&self, caller: &Caller, id: RecordingId) -> Result<(), Status> {
         caller.touches(id);
         if caller.only().is_none() {
             return Ok(());
         }
         match self.current_manifest(id).await? {
-            Some(manifest) => self.allow_new(caller, &manifest),
+            Some(manifest) => self.authorize_manifest(caller, &manifest),
             // Allow a recording that does not exist yet, because blocks are uploaded before it is opened.
             None => Ok(()),
         }
@@ -45,7 +45,7 @@ impl StoreService {
 
     /// Fails if the recording has a legal hold. A recording with a corrupt manifest is treated as having
     /// none.
-    pub(crate) async fn refuse_held(&self, id: RecordingId) -> Result<(), Status> {
+    pub(crate) async fn reject_legal_hold(&self, id: RecordingId) -> Result<(), Status> {
         let manifest = match self.current_manifest(id).await {
             Err(status) if status.code() == Code::DataLoss => None,
             manifest => manifest?,
@@ -63,7 +63,7 @@ impl StoreService {
     }
 
     /// Fails unless the caller may access a recording that has this manifest.
-    pub(crate) fn allow_new(&self, caller: &Caller, manifest: &[u8]) -> Result<(), Status> {
+    pub(crate) fn authorize_manifest(&self, caller: &Caller, manifest: &[u8]) -> Result<(), Status> {
         if caller.only().is_none() {
             return Ok(());
         }
@@ -74,7 +74,12 @@ impl StoreService {
     }
 
     /// Fails unless `token` is the token of the recording's most recent writer.
-    pub(crate) async fn allow_writer(&self, shard: u32, id: RecordingId, token: &[u8]) -> Result<(), Status> {
+    pub(crate) async fn authorize_writer(
+        &self,
+        shard: u32,
+        id: RecordingId,
+        token: &[u8],
+    ) -> Result<(), Status> {
         self.read_index(shard).await?;
         if !token.is_empty() && self.recording_row(shard, id)?.token == token {
             return Ok(());

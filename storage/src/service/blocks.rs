@@ -4,7 +4,7 @@
 //! Reads look in both.
 
 use crate::error::Error;
-use crate::service::packs::Rows;
+use crate::service::packs::Lookup;
 use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
 use crate::state::apply::Outcome;
 use crate::state::command::Command;
@@ -21,7 +21,7 @@ use tonic::Status;
 impl StoreService {
     /// Pins blocks or packs. Unless `may_share` is set, everything that the recording does not already own is
     /// reported as missing, so that the caller cannot gain access to the data of other recordings.
-    pub(crate) async fn pin_blocks_here(
+    pub(crate) async fn handle_pin_blocks(
         &self,
         r: v1::PinRequest,
         may_share: bool,
@@ -29,7 +29,7 @@ impl StoreService {
         let (shard, owner) = (self.shard(r.shard)?, recording_id(&r.owner)?);
         let hashes = self.parse_hashes(shard, &r.hashes)?;
         if r.packs {
-            self.can_pack().await?;
+            self.require_packs().await?;
         }
         if !may_share {
             let is_missing = hashes.iter().map(|hash| Ok(!self.catalog.owns(shard, *hash, owner)?));
@@ -46,7 +46,7 @@ impl StoreService {
         }
     }
 
-    pub(crate) async fn put_blocks_here(
+    pub(crate) async fn handle_put_blocks(
         &self,
         r: v1::PutBlocksRequest,
     ) -> Result<v1::PutBlocksReply, Status> {
@@ -162,11 +162,11 @@ impl StoreService {
         let mut data = self.find_block(recording, is_strict, hash).await?;
         if data.is_none() {
             // The block may be committed but not yet applied on this replica.
-            self.read_all().await?;
+            self.read_index_all().await?;
             data = self.find_block(recording, is_strict, hash).await?;
         }
         if data.is_none() && recording.is_none() {
-            data = self.packed_anywhere(&hash).await?;
+            data = self.search_all_packs(&hash).await?;
         }
         if let Some(data) = data {
             return Ok(v1::Block { hash: hash.to_vec().into(), data });
@@ -188,12 +188,12 @@ impl StoreService {
         is_strict: bool,
         hash: Hash,
     ) -> Result<Option<Bytes>, Status> {
-        let packed = match recording {
-            Some(id) => self.packed(id, &hash, Rows::AsKnown).await?,
-            None => self.packed_lately(&hash).await?,
+        let read_packed = match recording {
+            Some(id) => self.read_packed(id, &hash, Lookup::Cached).await?,
+            None => self.search_cached_indexes(&hash).await?,
         };
-        if packed.is_some() {
-            return Ok(packed);
+        if read_packed.is_some() {
+            return Ok(read_packed);
         }
         let home = block_shard(hash, self.shards);
         let key = Key::block(home, hash);
@@ -205,7 +205,7 @@ impl StoreService {
         };
         match (row.map_err(internal)?, recording) {
             (Some(row), _) => self.reader.read(&key.0, row.at).await.map(Some).map_err(internal),
-            (None, Some(id)) => self.packed(id, &hash, Rows::AsTheyAre).await,
+            (None, Some(id)) => self.read_packed(id, &hash, Lookup::Refresh).await,
             (None, None) => Ok(None),
         }
     }
@@ -214,6 +214,6 @@ impl StoreService {
     pub(crate) async fn owns(&self, id: RecordingId, hash: Hash) -> Result<bool, Status> {
         let home = block_shard(hash, self.shards);
         Ok(self.catalog.owns(home, hash, id).map_err(internal)?
-            || self.packed(id, &hash, Rows::AsTheyAre).await?.is_some())
+            || self.read_packed(id, &hash, Lookup::Refresh).await?.is_some())
     }
 }

@@ -27,20 +27,20 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl StoreService {
-    pub(crate) async fn delete_here(
+    pub(crate) async fn handle_delete(
         &self,
         caller: &Caller,
         request: v1::DeleteRequest,
     ) -> Result<(), Status> {
         let recording = recording_id(&request.recording)?;
-        self.allow(caller, recording).await?;
+        self.authorize(caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         if !caller.has(Role::Operator) {
-            self.allow_writer(shard, recording, &request.token).await?;
+            self.authorize_writer(shard, recording, &request.token).await?;
         }
         {
             let _labels = self.labelling.read().await;
-            self.refuse_held(recording).await?;
+            self.reject_legal_hold(recording).await?;
             self.record_deletion(shard, recording).await?;
             self.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
         }

@@ -34,13 +34,13 @@ impl LogStore for StoreService {
         let service = self.for_attempt(&request);
         let request = request.into_inner();
         let (recording, is_new) = (recording_id(&request.recording)?, !request.fence);
-        self.allow(&caller, recording).await?;
+        self.authorize(&caller, recording).await?;
         if is_new {
-            self.allow_new(&caller, &request.manifest)?;
+            self.authorize_manifest(&caller, &request.manifest)?;
         } else if !caller.has(Role::Operator) {
             // A recorder may resume its own recording, but only an operator may take over another's.
             let shard = self.shard_of(recording, false).await?;
-            self.allow_writer(shard, recording, &request.token).await?;
+            self.authorize_writer(shard, recording, &request.token).await?;
         }
         if request.manifest.len() > MANIFEST_BYTES_MAX || request.token.len() > TOKEN_BYTES_MAX {
             return Err(Status::invalid_argument("the manifest or the writer's token is too long"));
@@ -51,7 +51,7 @@ impl LogStore for StoreService {
             Outcome::Opened { epoch, events, last_chunk } => {
                 // Place the recording again, in case the cleanup of a deletion is about to remove its shard.
                 if is_new && events == 0 {
-                    self.have_placed(recording).await?;
+                    self.request_placement(recording).await?;
                 }
                 let last_chunk = last_chunk.to_vec().into();
                 Ok(Response::new(v1::OpenReply { epoch, committed_events: events, last_chunk }))
@@ -72,7 +72,7 @@ impl LogStore for StoreService {
         let caller = Caller::of(&request);
         let r = request.into_inner();
         let recording = recording_id(&r.recording)?;
-        self.allow(&caller, recording).await?;
+        self.authorize(&caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         let command = Command::Seal {
             recording,
@@ -91,7 +91,7 @@ impl LogStore for StoreService {
         let caller = Caller::of(&request);
         let r = request.into_inner();
         let (recording, epoch) = (recording_id(&r.recording)?, r.epoch);
-        self.allow(&caller, recording).await?;
+        self.authorize(&caller, recording).await?;
         let command = Command::Adopt { recording, epoch, old: hash(&r.old)?, new: hash(&r.new)? };
         let shard = self.shard_of(recording, false).await?;
         self.propose(shard, command, Bytes::new()).await?;
@@ -106,11 +106,11 @@ impl LogStore for StoreService {
         let r = request.into_inner();
         let row = r.snapshot.ok_or_else(|| Status::invalid_argument("the request contains no snapshot"))?;
         let (recording, root) = (recording_id(&r.recording)?, hash(&row.root)?);
-        self.allow(&caller, recording).await?;
+        self.authorize(&caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         // A recording keeps its blocks until it is deleted, so this check stays valid until the commit.
         if !self.owns(recording, root).await? {
-            self.read_all().await?;
+            self.read_index_all().await?;
             if !self.owns(recording, root).await? {
                 let message = "the snapshot's root block is not stored for this recording";
                 return Err(Status::invalid_argument(message));
@@ -130,7 +130,7 @@ impl LogStore for StoreService {
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
         let (caller, service) = (Caller::of(&request), self.for_attempt(&request));
-        service.delete_here(&caller, request.into_inner()).await.map(|()| Response::new(v1::DeleteReply {}))
+        service.handle_delete(&caller, request.into_inner()).await.map(|()| Response::new(v1::DeleteReply {}))
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
@@ -143,8 +143,8 @@ impl LogStore for StoreService {
             }
         }
         let after = if request.after.is_empty() { None } else { Some(recording_id(&request.after)?) };
-        self.read_all().await?;
-        let found = self.directory.find(&self.reader, request, after).await.map_err(internal)?;
+        self.read_index_all().await?;
+        let found = self.name_index.find(&self.reader, request, after).await.map_err(internal)?;
         let (mut recordings, mut bytes) = (vec![], 0);
         for (id, shard) in found {
             if bytes > LISTED_BYTES {
@@ -157,7 +157,7 @@ impl LogStore for StoreService {
             };
             // A manifest that is corrupt on all replicas must not prevent listing other recordings.
             let manifest = self.manifest(shard, id, &row).await.unwrap_or_default();
-            if self.allow_new(&caller, &manifest).is_err() {
+            if self.authorize_manifest(&caller, &manifest).is_err() {
                 continue;
             }
             let described = v1::RecordingRow { manifest, ..self.describe(shard, id, row)? };
@@ -170,7 +170,7 @@ impl LogStore for StoreService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::RecordingRow>, Status> {
         let caller = Caller::of(&request);
         let id = recording_id(&request.into_inner().recording)?;
-        self.allow(&caller, id).await?;
+        self.authorize(&caller, id).await?;
         let shard = self.shard_of(id, false).await?;
         self.read_index(shard).await?;
         let row = self.recording_row(shard, id)?;
@@ -181,15 +181,15 @@ impl LogStore for StoreService {
     async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<Self::ReadStream>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.allow(&caller, recording_id(&request.recording)?).await?;
+        self.authorize(&caller, recording_id(&request.recording)?).await?;
         self.read_stream(request).await.map(Response::new)
     }
 
     async fn pin_blocks(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.allow(&caller, recording_id(&request.owner)?).await?;
-        self.pin_blocks_here(request, caller.only().is_none()).await.map(Response::new)
+        self.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.handle_pin_blocks(request, caller.only().is_none()).await.map(Response::new)
     }
 
     async fn put_blocks(
@@ -198,8 +198,8 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::PutBlocksReply>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.allow(&caller, recording_id(&request.owner)?).await?;
-        self.put_blocks_here(request).await.map(Response::new)
+        self.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.handle_put_blocks(request).await.map(Response::new)
     }
 
     async fn find_blocks(
@@ -208,9 +208,9 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::FindReply>, Status> {
         let (service, caller) = (self.clone(), Caller::of(&request));
         let request = request.into_inner();
-        self.allow(&caller, recording_id(&request.owner)?).await?;
+        self.authorize(&caller, recording_id(&request.owner)?).await?;
         let may_share = caller.only().is_none();
-        run_blocking(async move { service.find_blocks_here(request, may_share).await }).await
+        run_blocking(async move { service.handle_find_blocks(request, may_share).await }).await
     }
 
     async fn put_pack(
@@ -219,8 +219,8 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::PutPackReply>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.allow(&caller, recording_id(&request.owner)?).await?;
-        self.put_pack_here(request).await.map(Response::new)
+        self.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.handle_put_pack(request).await.map(Response::new)
     }
 
     type ReadPacksStream = ReplyStream<v1::ReadPacksReply>;
@@ -229,32 +229,32 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::ListPacksRequest>,
     ) -> Result<Response<v1::ListPacksReply>, Status> {
-        self.list_packs_here(request.into_inner()).await.map(Response::new)
+        self.handle_list_packs(request.into_inner()).await.map(Response::new)
     }
 
     async fn read_packs(
         &self,
         request: Request<v1::ReadPacksRequest>,
     ) -> Result<Response<Self::ReadPacksStream>, Status> {
-        self.read_packs_here(request.into_inner()).map(Response::new)
+        self.handle_read_packs(request.into_inner()).map(Response::new)
     }
 
     async fn set_archived(
         &self,
         request: Request<v1::SetArchivedRequest>,
     ) -> Result<Response<v1::SetArchivedReply>, Status> {
-        self.for_attempt(&request).set_archived_here(request.into_inner()).await.map(Response::new)
+        self.for_attempt(&request).handle_set_archived(request.into_inner()).await.map(Response::new)
     }
 
     async fn shelve(&self, request: Request<v1::ShelveRequest>) -> Result<Response<v1::ShelveReply>, Status> {
-        self.for_attempt(&request).shelve_here(request.into_inner()).await.map(Response::new)
+        self.for_attempt(&request).handle_shelve(request.into_inner()).await.map(Response::new)
     }
 
     async fn archive_objects(
         &self,
         request: Request<v1::ArchiveObjectsRequest>,
     ) -> Result<Response<v1::ArchiveObjectsReply>, Status> {
-        self.read_all().await?;
+        self.read_index_all().await?;
         let live = self.catalog.live_objects();
         let named = request.into_inner().objects.into_iter().filter(|object| live.contains(object));
         Ok(Response::new(v1::ArchiveObjectsReply { named: named.collect() }))
@@ -264,7 +264,7 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::ProbeArchiveRequest>,
     ) -> Result<Response<v1::ProbeArchiveReply>, Status> {
-        self.probe_archive_here(&Caller::of(&request), request.into_inner()).await.map(Response::new)
+        self.handle_probe_archive(&Caller::of(&request), request.into_inner()).await.map(Response::new)
     }
 
     async fn get_blocks(
@@ -276,7 +276,7 @@ impl LogStore for StoreService {
         let recording =
             if request.recording.is_empty() { None } else { Some(recording_id(&request.recording)?) };
         match recording {
-            Some(id) => self.allow(&caller, id).await?,
+            Some(id) => self.authorize(&caller, id).await?,
             // Label-scoped callers must name a recording, or a known hash would expose others' blocks.
             None => caller.may(&BTreeMap::new())?,
         }
@@ -340,7 +340,7 @@ impl LogStore for StoreService {
     }
 
     async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {
-        self.standing().await
+        self.handle_replicas().await
     }
 
     async fn set_member(
@@ -375,18 +375,18 @@ impl LogStore for StoreService {
     }
 
     async fn place(&self, request: Request<v1::PlaceRequest>) -> Result<Response<v1::PlaceReply>, Status> {
-        self.place_here(request.into_inner()).await.map(Response::new)
+        self.handle_place(request.into_inner()).await.map(Response::new)
     }
 
     async fn drop_owner(
         &self,
         request: Request<v1::DropOwnerRequest>,
     ) -> Result<Response<v1::DropOwnerReply>, Status> {
-        self.drop_owner_here(request.into_inner()).await.map(Response::new)
+        self.handle_drop_owner(request.into_inner()).await.map(Response::new)
     }
 
     async fn forget(&self, request: Request<v1::ForgetRequest>) -> Result<Response<v1::ForgetReply>, Status> {
-        self.forget_here(request.into_inner()).await.map(Response::new)
+        self.handle_forget(request.into_inner()).await.map(Response::new)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Changes the labels of a finished recording. Labels are the only part of a manifest that can change.
 
-use crate::service::levels::not_yet;
+use crate::service::levels::feature_unavailable;
 use crate::service::{StoreService, internal, recording_id};
 use crate::state::command::Command;
 use crate::state::levels::LABELS;
@@ -52,13 +52,13 @@ impl StoreService {
     pub(crate) async fn relabel(&self, caller: &Caller, request: v1::LabelRequest) -> Result<(), Status> {
         let recording = recording_id(&request.recording)?;
         caller.audit_labels(&request);
-        self.allow(caller, recording).await?;
+        self.authorize(caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         // Serialize label changes, because each one reads the manifest that the previous one wrote.
         let _guard = self.labelling.write().await;
         self.read_index(shard).await?;
         if !self.has_level(shard, LABELS).await? {
-            return Err(not_yet("cannot change labels"));
+            return Err(feature_unavailable("cannot change labels"));
         }
         let row = self.catalog.get::<RecordingRow>(&Key::recording(shard, recording)).map_err(internal)?;
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
@@ -73,7 +73,7 @@ impl StoreService {
             )));
         }
         // A label-scoped caller must still have access to the recording with its new labels.
-        self.allow_new(caller, &manifest)?;
+        self.authorize_manifest(caller, &manifest)?;
         self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
         // The hold may be absent here and still be in a backup, so the record does not depend on the old labels.
         let removes_hold = request.remove.iter().any(|key| key == HOLD) && !request.set.contains_key(HOLD);

@@ -20,7 +20,7 @@ impl StoreService {
 
 /// Returns the error for a request that needs a higher feature level. `limitation` describes what older
 /// releases cannot do, for example "cannot read packs".
-pub(crate) fn not_yet(limitation: &str) -> Status {
+pub(crate) fn feature_unavailable(limitation: &str) -> Status {
     let why = format!("a replica runs a release that {limitation}, or has not been reached yet");
     Status::unimplemented(format!("{why}: see `heddle get replicas`"))
 }

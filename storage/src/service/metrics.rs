@@ -63,7 +63,7 @@ impl Metrics {
     }
 
     /// Updates the gauges from the replica's current status.
-    pub(crate) fn stands(&self, status: &Status, segments: &Segments) {
+    pub(crate) fn record_status(&self, status: &Status, segments: &Segments) {
         for group in &status.groups {
             let shard = [KeyValue::new("shard", i64::from(group.group))];
             self.leads.record(u64::from(group.role == "leader"), &shard);

@@ -20,8 +20,8 @@ use crate::raft::addresses::Addresses;
 use crate::raft::handle::Handle;
 use crate::raft::{Answer, NotDone};
 use crate::repair::reader::Reader;
-use crate::service::name_index::{Directory, word};
-use crate::service::packs::Packs;
+use crate::service::name_index::{NameIndex, state_name};
+use crate::service::packs::PackIndexCache;
 use crate::state::apply::{Outcome, Refusal};
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
@@ -39,7 +39,7 @@ use tonic::{Request, Status};
 /// The maximum total size of the writes that are in flight, in bytes over all clients.
 const BUDGET_BYTES: usize = 128 << 20;
 /// How long a read is retried while its group has no stable leader.
-pub(crate) const READ_PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum encoded size of a command, excluding its bulk data.
 const HEAD_BYTES_MAX: usize = 512 << 10;
 
@@ -65,9 +65,9 @@ pub struct StoreService {
     /// Limits the bytes of in-flight writes, with one permit per byte.
     pub budget: Arc<Semaphore>,
     /// The in-memory index of recordings by name, label, state and age.
-    pub(crate) directory: Directory,
+    pub(crate) name_index: NameIndex,
     /// The cached block indexes of recently used recordings.
-    pub(crate) packs: Packs,
+    pub(crate) packs: PackIndexCache,
     /// Held exclusively while labels change. A deletion shares it, so that it cannot miss a new legal hold.
     pub(crate) labelling: Arc<tokio::sync::RwLock<()>>,
     /// The attempt that this copy of the service proposes for, if any.
@@ -116,7 +116,7 @@ impl StoreService {
         if self.catalog.members().map_err(internal)?.contains_key(&id) {
             return Ok(());
         }
-        let status = self.replica.status().await.ok_or_else(|| self.not_done(NotDone::Stopped))?;
+        let status = self.replica.status().await.ok_or_else(|| self.error_status(NotDone::Stopped))?;
         let votes = status.groups.first().is_some_and(|meta| meta.voters.contains(&id));
         let Some(address) = self.addresses.get(id).filter(|_| votes) else { return Ok(()) };
         self.propose(0, Command::Member { id, address, wish: Wish::Member }, Bytes::new()).await?;
@@ -133,12 +133,12 @@ impl StoreService {
         match answer {
             Ok(Outcome::Refused(refusal)) => Err(refusal_status(refusal)),
             Ok(outcome) => Ok(outcome),
-            Err(not_done) => Err(self.not_done(not_done)),
+            Err(error_status) => Err(self.error_status(error_status)),
         }
     }
 
-    pub(crate) fn not_done(&self, not_done: NotDone) -> Status {
-        match not_done {
+    pub(crate) fn error_status(&self, error_status: NotDone) -> Status {
+        match error_status {
             NotDone::NotLeader(leader) => {
                 let mut status = Status::unavailable("this replica is not the leader");
                 if let Some(address) = self.addresses.get(leader).and_then(|a| a.parse().ok()) {
@@ -187,7 +187,7 @@ impl StoreService {
         Ok(v1::RecordingRow {
             recording: id.to_vec().into(),
             manifest: Bytes::new(),
-            state: word(row.state),
+            state: state_name(row.state),
             committed_events: row.chain.events,
             committed_icount: row.chain.icount,
             chunks: row.chain.chunks,

@@ -23,7 +23,7 @@ const LISTED_MAX: usize = 64 << 10;
 
 /// A shared handle to the index of recordings.
 #[derive(Clone, Default)]
-pub struct Directory(Arc<Mutex<Index>>);
+pub struct NameIndex(Arc<Mutex<Index>>);
 
 #[derive(Default)]
 struct Index {
@@ -55,7 +55,7 @@ struct ManifestFields {
     created_unix_ms: u64,
 }
 
-impl Directory {
+impl NameIndex {
     /// Returns the id and shard of each matching recording with an id greater than `after`, ordered by id.
     pub(crate) async fn find(
         &self,
@@ -93,7 +93,7 @@ impl Index {
         let changed = catalog.take_changed_recordings();
         if self.is_built {
             for (shard, id) in changed {
-                self.take(segments, shard, id, catalog.get(&Key::recording(shard, id))?);
+                self.update_recording(segments, shard, id, catalog.get(&Key::recording(shard, id))?);
             }
             return Ok(());
         }
@@ -105,7 +105,7 @@ impl Index {
         // Read the manifests in the order in which they are stored on disk.
         rows.sort_unstable_by_key(|(_, _, row)| (row.manifest.segment, row.manifest.offset));
         for (shard, id, row) in rows {
-            self.take(segments, shard, id, Some(row));
+            self.update_recording(segments, shard, id, Some(row));
         }
         self.is_built = true;
         Ok(())
@@ -118,7 +118,7 @@ impl Index {
             // A recording with an unreadable manifest might have the labels, so include it.
             let has_labels = self.unreadable.contains(id)
                 || request.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
-            let is_in_state = request.state.is_empty() || request.state == word(entry.state);
+            let is_in_state = request.state.is_empty() || request.state == state_name(entry.state);
             (has_labels && is_in_state).then_some((*id, entry.shard))
         };
         let is_after = |id: &RecordingId| after.is_none_or(|after| *id > after);
@@ -138,7 +138,13 @@ impl Index {
         found
     }
 
-    fn take(&mut self, segments: &Segments, shard: u32, id: RecordingId, row: Option<RecordingRow>) {
+    fn update_recording(
+        &mut self,
+        segments: &Segments,
+        shard: u32,
+        id: RecordingId,
+        row: Option<RecordingRow>,
+    ) {
         if row.as_ref().is_some_and(|row| row.state == RecordingState::Deleted) {
             self.deleted.insert((id, shard));
         } else {
@@ -207,7 +213,7 @@ impl Index {
 }
 
 /// Returns the name of a recording state in the gRPC API.
-pub(crate) fn word(state: RecordingState) -> String {
+pub(crate) fn state_name(state: RecordingState) -> String {
     match state {
         RecordingState::Recording => wire::RecordingState::Recording,
         RecordingState::Sealed => wire::RecordingState::Sealed,

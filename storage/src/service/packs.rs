@@ -8,7 +8,7 @@
 //! shares a pack only if it needs at least half of the pack's bytes. Every live pack is therefore at least
 //! half used, and packs never need to be rewritten.
 
-use crate::service::levels::not_yet;
+use crate::service::levels::feature_unavailable;
 use crate::service::{StoreService, internal, recording_id};
 use crate::state::apply::Outcome;
 use crate::state::command::Command;
@@ -42,7 +42,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A shared cache of the block indexes of recently used recordings.
 #[derive(Clone)]
-pub struct Packs(Arc<Shared>);
+pub struct PackIndexCache(Arc<Shared>);
 
 struct Shared {
     indexes: Mutex<LruCache<RecordingId, Arc<Index>>>,
@@ -69,11 +69,11 @@ struct IndexEntries {
 
 /// Whether a lookup may refresh the cached block index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rows {
+pub(crate) enum Lookup {
     /// Use only the cached index.
-    AsKnown,
+    Cached,
     /// Refresh the index from the catalog if it does not contain the block.
-    AsTheyAre,
+    Refresh,
 }
 
 /// Returns a prefix of a hash that is long enough to distinguish the blocks of one recording.
@@ -91,9 +91,9 @@ fn hints<'a>(every: u32, hashes: impl Iterator<Item = &'a Hash>) -> impl Iterato
     hashes.enumerate().filter(move |(at, hash)| is_sampled(*at, hash)).map(|(_, hash)| hint(hash))
 }
 
-impl Default for Packs {
-    fn default() -> Packs {
-        Packs(Arc::new(Shared {
+impl Default for PackIndexCache {
+    fn default() -> PackIndexCache {
+        PackIndexCache(Arc::new(Shared {
             indexes: Mutex::new(LruCache::new(INDEXES_MAX)),
             is_enabled: AtomicBool::new(false),
             search: tokio::sync::Mutex::default(),
@@ -101,7 +101,7 @@ impl Default for Packs {
     }
 }
 
-impl Packs {
+impl PackIndexCache {
     fn indexes(&self) -> MutexGuard<'_, LruCache<RecordingId, Arc<Index>>> {
         self.0.indexes.lock()
     }
@@ -123,12 +123,12 @@ impl Packs {
 
 impl StoreService {
     /// Fails unless all groups have the feature level for packs.
-    pub(crate) async fn can_pack(&self) -> Result<(), Status> {
+    pub(crate) async fn require_packs(&self) -> Result<(), Status> {
         let known = &self.packs.0.is_enabled;
         if !known.load(Ordering::Relaxed) {
             for group in 1..=self.shards {
                 if !self.has_level(group, PACKS).await? {
-                    return Err(not_yet("cannot read packs"));
+                    return Err(feature_unavailable("cannot read packs"));
                 }
             }
             known.store(true, Ordering::Relaxed);
@@ -203,17 +203,17 @@ impl StoreService {
     }
 
     /// Returns a compressed block from one of a recording's packs, if this replica has it.
-    pub(crate) async fn packed(
+    pub(crate) async fn read_packed(
         &self,
         id: RecordingId,
         hash: &Hash,
-        rows: Rows,
+        rows: Lookup,
     ) -> Result<Option<Bytes>, Status> {
         let index = self.packs.index(id);
         let mut known = index.known.lock().await;
         for is_updated in [false, true] {
             if is_updated {
-                if rows == Rows::AsKnown {
+                if rows == Lookup::Cached {
                     return Ok(None);
                 }
                 self.update(id, &index, &mut known).await?;
@@ -232,12 +232,12 @@ impl StoreService {
     }
 
     /// Searches the cached indexes for a block. Clients of release 0.4.0 do not name the block's recording.
-    pub(crate) async fn packed_lately(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
+    pub(crate) async fn search_cached_indexes(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
         let indexes: Vec<(RecordingId, Arc<Index>)> =
             self.packs.indexes().iter().map(|(id, index)| (*id, index.clone())).collect();
         for (id, index) in indexes {
             if index.known.lock().await.blocks.contains_key(&short(hash)) {
-                let found = self.packed(id, hash, Rows::AsKnown).await?;
+                let found = self.read_packed(id, hash, Lookup::Cached).await?;
                 if found.is_some() {
                     return Ok(found);
                 }
@@ -247,7 +247,7 @@ impl StoreService {
     }
 
     /// Searches the directories of all packs for a block, which is slow.
-    pub(crate) async fn packed_anywhere(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
+    pub(crate) async fn search_all_packs(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
         let _one_at_a_time = self.packs.0.search.lock().await;
         for group in 1..=self.shards {
             let (mut next, to) = Key::all_hints_of(group);
@@ -276,7 +276,7 @@ impl StoreService {
 
     /// Finds the packs that contain the requested blocks. Unless `may_share` is set, searches only the
     /// recording's own packs.
-    pub(crate) async fn find_blocks_here(
+    pub(crate) async fn handle_find_blocks(
         &self,
         r: v1::FindRequest,
         may_share: bool,
@@ -291,7 +291,7 @@ impl StoreService {
             );
             return Err(Status::invalid_argument(message));
         }
-        self.can_pack().await?;
+        self.require_packs().await?;
         let hashes: Vec<Hash> = hashes.iter().copied().map(Hash).collect();
         self.wait_for(id, after).await?;
         let index = self.packs.index(id);
@@ -343,7 +343,7 @@ impl StoreService {
         let mut hits: HashMap<Hash, usize> = HashMap::new();
         for hint in hints(hint_every, missing.keys()).take(1 + HINT_READS_MAX / self.shards as usize) {
             for group in 1..=self.shards {
-                if let Some(pack) = self.catalog.hinted(group, hint).map_err(internal)? {
+                if let Some(pack) = self.catalog.pack_for_hint(group, hint).map_err(internal)? {
                     *hits.entry(pack).or_default() += 1;
                 }
             }
@@ -370,7 +370,7 @@ impl StoreService {
         Ok(())
     }
 
-    pub(crate) async fn put_pack_here(&self, r: v1::PutPackRequest) -> Result<v1::PutPackReply, Status> {
+    pub(crate) async fn handle_put_pack(&self, r: v1::PutPackRequest) -> Result<v1::PutPackReply, Status> {
         let (shard, owner, name) = (self.shard(r.shard)?, recording_id(&r.owner)?, Hash::of(&r.pack));
         let bad = |message: String| Err(Status::invalid_argument(message));
         if block_shard(name, self.shards) != shard {
@@ -397,10 +397,10 @@ impl StoreService {
         }
         let every = hint_every(raw_bytes, hashes.len());
         let hints = hints(every, hashes.iter()).take(HINTS_MAX).collect();
-        self.can_pack().await?;
+        self.require_packs().await?;
         // If this pack is already stored but corrupt on all replicas, the client's copy repairs it.
         if let Some((key, row)) = self.pack_row(name)? {
-            self.reader.mend_with(&key.0, row.at, &r.pack).await.map_err(internal)?;
+            self.reader.repair_with(&key.0, row.at, &r.pack).await.map_err(internal)?;
         }
         match self.propose(shard, Command::PutPack { owner, pack: name, hints }, r.pack).await? {
             Outcome::Done => Ok(v1::PutPackReply {}),

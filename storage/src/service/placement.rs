@@ -27,7 +27,7 @@ impl StoreService {
             return Ok(shard);
         }
         if is_new {
-            return self.have_placed(id).await;
+            return self.request_placement(id).await;
         }
         // The assignment may be committed but not yet applied on this replica.
         self.read_index(0).await?;
@@ -35,7 +35,7 @@ impl StoreService {
     }
 
     /// Asks shard 0 to assign the recording to a shard, or to protect its existing assignment from cleanup.
-    pub(crate) async fn have_placed(&self, id: RecordingId) -> Result<u32, Status> {
+    pub(crate) async fn request_placement(&self, id: RecordingId) -> Result<u32, Status> {
         let peers = self.peers.with_patience(PLACE_TIMEOUT);
         // Use a separate task, so that the client still detects unresponsive replicas if the caller cancels.
         let placing = tokio::spawn(async move { peers.place(id).await });
@@ -43,7 +43,7 @@ impl StoreService {
         placed.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    pub(crate) async fn place_here(&self, request: v1::PlaceRequest) -> Result<v1::PlaceReply, Status> {
+    pub(crate) async fn handle_place(&self, request: v1::PlaceRequest) -> Result<v1::PlaceReply, Status> {
         let recording = recording_id(&request.recording)?;
         let shard = placement(recording, self.shards);
         match self.propose(0, Command::Place { recording, shard }, Bytes::new()).await? {
@@ -52,7 +52,7 @@ impl StoreService {
         }
     }
 
-    pub(crate) async fn drop_owner_here(
+    pub(crate) async fn handle_drop_owner(
         &self,
         request: v1::DropOwnerRequest,
     ) -> Result<v1::DropOwnerReply, Status> {
@@ -69,7 +69,7 @@ impl StoreService {
         Ok(v1::DropOwnerReply {})
     }
 
-    pub(crate) async fn forget_here(&self, request: v1::ForgetRequest) -> Result<v1::ForgetReply, Status> {
+    pub(crate) async fn handle_forget(&self, request: v1::ForgetRequest) -> Result<v1::ForgetReply, Status> {
         let recording = recording_id(&request.recording)?;
         match request.step.as_str() {
             "recording" => {

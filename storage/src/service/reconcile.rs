@@ -56,7 +56,7 @@ impl StoreService {
     }
 
     async fn finish_deletions(&self, led: &BTreeSet<u32>) -> Result<(), Status> {
-        let deleted = self.directory.deleted(&self.reader).await.map_err(internal)?;
+        let deleted = self.name_index.deleted(&self.reader).await.map_err(internal)?;
         for (id, _) in deleted.into_iter().filter(|(_, shard)| led.contains(shard)) {
             self.reconcile(id).await?;
         }
@@ -99,7 +99,7 @@ impl StoreService {
     }
 
     /// Waits until this replica has applied all committed entries of every data shard.
-    pub(crate) async fn read_all(&self) -> Result<(), Status> {
+    pub(crate) async fn read_index_all(&self) -> Result<(), Status> {
         let mut waiting = tokio::task::JoinSet::new();
         for shard in 1..=self.shards {
             let service = self.clone();
@@ -113,12 +113,12 @@ impl StoreService {
 
     /// Waits until this replica has applied all committed entries of a group, which makes reads linearizable.
     pub(crate) async fn read_index(&self, group: u32) -> Result<(), Status> {
-        let deadline = Instant::now() + crate::service::READ_PATIENCE;
+        let deadline = Instant::now() + crate::service::READ_TIMEOUT;
         loop {
             match self.replica.read_index(group).await {
                 Ok(()) => return Ok(()),
                 Err(NotDone::Retry) if Instant::now() < deadline => {}
-                Err(other) => return Err(self.not_done(other)),
+                Err(other) => return Err(self.error_status(other)),
             }
         }
     }

@@ -8,8 +8,8 @@ use heddle_store::wire::STAMP_KEY;
 use tonic::{Response, Status};
 
 impl StoreService {
-    pub(crate) async fn standing(&self) -> Result<Response<v1::ReplicasReply>, Status> {
-        let status = self.replica.status().await.ok_or_else(|| self.not_done(NotDone::Stopped))?;
+    pub(crate) async fn handle_replicas(&self) -> Result<Response<v1::ReplicasReply>, Status> {
+        let status = self.replica.status().await.ok_or_else(|| self.error_status(NotDone::Stopped))?;
         let members = self.catalog.members().map_err(internal)?;
         let row = |id: u64, address: String| v1::ReplicaRow {
             id,

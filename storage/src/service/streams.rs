@@ -86,7 +86,7 @@ impl StoreService {
         let shard = match writer.last_target {
             Some((id, shard)) if id == recording => shard,
             _ => {
-                self.allow(&writer.caller, recording).await?;
+                self.authorize(&writer.caller, recording).await?;
                 self.shard_of(recording, false).await?
             }
         };

@@ -152,8 +152,8 @@ impl Entry<'_, '_> {
             Command::Archive { recording, archived, last_chunk, log } => {
                 self.archive(recording, archived, last_chunk, log)
             }
-            Command::Shelve { recording } => self.shelve(recording),
-            Command::Unshelve { recording } => self.unshelve(recording),
+            Command::Shelve { recording } => self.evict(recording),
+            Command::Restore { recording } => self.restore(recording),
             Command::PutChunks { recording, first_event } => self.put_chunks(recording, first_event),
             Command::Forget { recording } => self.forget(recording),
             Command::Abandon { recording } => self.abandon(recording),
@@ -165,11 +165,11 @@ impl Entry<'_, '_> {
                 if placed.is_none() {
                     self.rows.put(&key, &shard);
                 }
-                self.count_on(recording);
+                self.record_use(recording);
                 Ok(Outcome::Placed(placed.unwrap_or(shard)))
             }
             Command::Unplace { recording, until } => {
-                if self.is_counted_on(recording, until)? {
+                if self.is_used_after(recording, until)? {
                     return refused(Refusal::BeingDeleted);
                 }
                 self.rows.remove(Key::placed(recording).0);
@@ -187,7 +187,7 @@ impl Entry<'_, '_> {
     }
 
     /// Returns the journal location of the entire bulk data.
-    pub(crate) fn whole(&self) -> Location {
+    pub(crate) fn bulk_location(&self) -> Location {
         self.entry_at.part(self.bulk_from, &self.bulk)
     }
 
@@ -212,8 +212,8 @@ impl Entry<'_, '_> {
             Some(row) => RecordingRow { epoch: row.epoch + 1, token, ..row },
             None if fence => return refused(Refusal::NotFound),
             None => {
-                let manifest = self.whole();
-                self.rows.refer(manifest);
+                let manifest = self.bulk_location();
+                self.rows.retain(manifest);
                 RecordingRow {
                     state: RecordingState::Recording,
                     epoch: 1,
@@ -243,7 +243,7 @@ impl Entry<'_, '_> {
     }
 
     /// Parses the bulk data as a chunk of recording `id`, and returns the chunk's header and id.
-    pub(crate) fn chunk_of(&self, id: RecordingId) -> Result<(ChunkHeader, Hash), Refusal> {
+    pub(crate) fn parse_chunk(&self, id: RecordingId) -> Result<(ChunkHeader, Hash), Refusal> {
         let header = ChunkHeader::decode(&self.bulk).map_err(|error| Refusal::Invalid(error.to_string()))?;
         if header.recording != id {
             return Err(Refusal::Invalid("the chunk belongs to another recording".into()));
@@ -260,7 +260,7 @@ impl Entry<'_, '_> {
         header: &ChunkHeader,
         chunk_id: Hash,
     ) -> Result<(), Error> {
-        let at = self.whole();
+        let at = self.bulk_location();
         let row = ChunkRow {
             at,
             id: chunk_id,
@@ -270,12 +270,12 @@ impl Entry<'_, '_> {
             last_icount: header.last_icount,
         };
         let mut key = Key::page(self.group, kind, id, chain.page);
-        if self.rows.look(&key, is_page_full)? == Some(true) {
+        if self.rows.inspect(&key, is_page_full)? == Some(true) {
             chain.page = header.first_event;
             key = Key::page(self.group, kind, id, chain.page);
         }
         self.rows.extend(&key, |page| row.encode(page))?;
-        self.rows.refer(at);
+        self.rows.retain(at);
         chain.push(header, chunk_id, self.bulk.len());
         Ok(())
     }
@@ -318,7 +318,7 @@ impl Entry<'_, '_> {
     }
 
     fn append_to(&mut self, id: RecordingId, row: &mut RecordingRow) -> Result<Outcome, Error> {
-        let (header, chunk_id) = match self.chunk_of(id) {
+        let (header, chunk_id) = match self.parse_chunk(id) {
             Ok(found) => found,
             Err(refusal) => return refused(refusal),
         };
@@ -420,8 +420,8 @@ impl Entry<'_, '_> {
             }
             Some(mut row) => {
                 self.rows.release(row.manifest);
-                row.manifest = self.whole();
-                self.rows.refer(row.manifest);
+                row.manifest = self.bulk_location();
+                self.rows.retain(row.manifest);
                 self.rows.put(&key, &row);
                 Ok(Outcome::Done)
             }
@@ -478,7 +478,7 @@ impl Entry<'_, '_> {
             let Some(at) = self.part(from, bytes as usize) else { continue };
             self.drop_if_present(&key)?;
             self.rows.put(&key, &at);
-            self.rows.refer(at);
+            self.rows.retain(at);
             from += bytes as usize;
         }
         for key in deletes {

@@ -8,8 +8,8 @@ use crate::error::Error;
 use crate::journal::{Location, object_of};
 use crate::state::rows::{Row, Rows};
 use crate::state::schema::{
-    BlockRow, ChunkRow, GroupRow, Hint, Key, MemberRow, NO_GROUP, OWNED_PACKS, PLACING, RecordingRow,
-    chunks_of, decode, encode, locations, relocated,
+    BlockRow, ChunkRow, GroupRow, Hint, KINDS_WITH_LOCATIONS, Key, MemberRow, NO_GROUP, OWNED_PACKS,
+    RecordingRow, chunks_of, decode, encode, locations, relocated,
 };
 use heddle_proto::{Hash, RecordingId, SnapshotPlace};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -84,7 +84,7 @@ impl Catalog {
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, Error> {
         let value = get_in(&*self.rows, &self.read(), &key.0)?;
         let row = value.map(|value| decode(&key.0, &value)).transpose();
-        row.inspect_err(|error| self.rows.give_up(error))
+        row.inspect_err(|error| self.rows.record_fault(error))
     }
 
     /// Returns the encoded value of a row.
@@ -237,7 +237,7 @@ impl Catalog {
         let Some(row) = self.get::<BlockRow>(&Key::block(group, hash))? else { return Ok(None) };
         let refers = row.owner == owner
             || self.raw(&Key::owner(group, hash, owner).0)?.is_some()
-            || self.raw(&Key::shelved_owner(group, hash, owner).0)?.is_some();
+            || self.raw(&Key::evicted_owner(group, hash, owner).0)?.is_some();
         Ok(refers.then_some(row))
     }
 
@@ -257,7 +257,7 @@ impl Catalog {
     }
 
     /// Returns the pack in a group that `hint` points at.
-    pub fn hinted(&self, group: u32, hint: Hint) -> Result<Option<Hash>, Error> {
+    pub fn pack_for_hint(&self, group: u32, hint: Hint) -> Result<Option<Hash>, Error> {
         let name = self.raw(&Key::hint(group, hint).0)?;
         Ok(name.and_then(|name| Hash::from_slice(&name).ok()))
     }
@@ -277,7 +277,7 @@ impl Catalog {
     /// Recomputes the live bytes of each segment by scanning the rows.
     pub fn count_live(&self) -> Result<(), Error> {
         let mut live: BTreeMap<u64, u64> = BTreeMap::new();
-        self.visit_kinds(&PLACING, |key, value| {
+        self.visit_kinds(&KINDS_WITH_LOCATIONS, |key, value| {
             for at in locations(key, value)? {
                 *live.entry(at.segment).or_default() += u64::from(at.bytes);
             }
@@ -289,7 +289,7 @@ impl Catalog {
 
     /// Returns the number of changed rows that are waiting to be written, and their approximate size in
     /// bytes.
-    pub fn waiting(&self) -> (usize, usize) {
+    pub fn pending_changes(&self) -> (usize, usize) {
         let overlay = self.read();
         (overlay.active.len(), overlay.bytes)
     }
@@ -427,7 +427,7 @@ impl Txn<'_> {
     }
 
     /// Calls `inspect` on a row's value and returns the result. This avoids copying a value in the overlay.
-    pub fn look<T>(&self, key: &Key, inspect: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, Error> {
+    pub fn inspect<T>(&self, key: &Key, inspect: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, Error> {
         Ok(match self.overlay.get(&key.0) {
             Some(value) => value.as_deref().map(inspect),
             None => self.rows.get(&key.0)?.as_deref().map(inspect),
@@ -465,7 +465,7 @@ impl Txn<'_> {
     }
 
     /// Counts the bytes at `at` as live, because a row now points at them.
-    pub fn refer(&mut self, at: Location) {
+    pub fn retain(&mut self, at: Location) {
         *self.overlay.live.entry(at.segment).or_default() += u64::from(at.bytes);
     }
 
@@ -492,7 +492,7 @@ impl Txn<'_> {
         }
         for (key, value) in rows {
             for at in locations(&key, &value)? {
-                self.refer(at);
+                self.retain(at);
             }
             self.put_raw(key, value);
         }
@@ -516,7 +516,7 @@ impl Txn<'_> {
         }
         for (from, to) in changes {
             self.release(from);
-            self.refer(to);
+            self.retain(to);
         }
         self.put_raw(key.to_vec(), value);
         Ok(())

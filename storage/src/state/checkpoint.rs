@@ -58,14 +58,14 @@ pub fn checkpoint_frames(
     row: &GroupRow,
     rows: impl Iterator<Item = Row>,
 ) -> Vec<Frame> {
-    let mut dump = Dump::new(group, row);
+    let mut dump = CheckpointEncoder::new(group, row);
     let mut frames: Vec<Frame> = rows.filter_map(|row| dump.add(row)).collect();
     frames.extend(dump.end(number));
     frames
 }
 
 /// Encodes a group's checkpoint incrementally, so that its rows need not all be in memory.
-pub(crate) struct Dump<'a> {
+pub(crate) struct CheckpointEncoder<'a> {
     group: u32,
     row: &'a GroupRow,
     part: Vec<Row>,
@@ -73,9 +73,9 @@ pub(crate) struct Dump<'a> {
     frames: u32,
 }
 
-impl Dump<'_> {
-    pub(crate) fn new(group: u32, row: &GroupRow) -> Dump<'_> {
-        Dump { group, row, part: vec![], bytes: 0, frames: 0 }
+impl CheckpointEncoder<'_> {
+    pub(crate) fn new(group: u32, row: &GroupRow) -> CheckpointEncoder<'_> {
+        CheckpointEncoder { group, row, part: vec![], bytes: 0, frames: 0 }
     }
 
     /// Adds a row, and returns a frame if enough rows have accumulated.

@@ -228,7 +228,7 @@ pub enum Command {
         recording: RecordingId,
     },
     /// Marks an evicted recording as local again. `PutPack` and `PutChunks` then restore its data.
-    Unshelve {
+    Restore {
         /// The recording to restore.
         recording: RecordingId,
     },
@@ -250,7 +250,7 @@ impl Command {
             Command::ArchivePacks { .. }
             | Command::Archive { .. }
             | Command::Shelve { .. }
-            | Command::Unshelve { .. }
+            | Command::Restore { .. }
             | Command::PutChunks { .. } => levels::ARCHIVE,
             _ => 0,
         }

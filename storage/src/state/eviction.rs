@@ -22,7 +22,7 @@ impl Entry<'_, '_> {
             let location = Location::in_archive(object, from, row.at.bytes, row.at.crc);
             self.drop_archived(pack)?;
             self.rows.put(&Key::archived_pack(self.group, pack), &location);
-            self.rows.refer(location);
+            self.rows.retain(location);
             if row.at.object().is_some() {
                 self.move_row(&row_key, row, location);
             }
@@ -33,7 +33,7 @@ impl Entry<'_, '_> {
     fn move_row(&mut self, key: &Key, row: BlockRow, to: Location) {
         self.rows.release(row.at);
         self.rows.put(key, &BlockRow { at: to, ..row });
-        self.rows.refer(to);
+        self.rows.retain(to);
     }
 
     pub(crate) fn archive(
@@ -78,11 +78,11 @@ impl Entry<'_, '_> {
                 }
                 let location = Location::in_archive(object, at, chunk.at.bytes, chunk.at.crc);
                 ChunkRow { at: location, ..chunk }.encode(&mut archived_page);
-                self.rows.refer(location);
+                self.rows.retain(location);
                 // An evicted chunk switches to its new archive location, because the old copy may be damaged.
                 let now = if chunk.at.object().is_some() { location } else { chunk.at };
                 self.rows.release(chunk.at);
-                self.rows.refer(now);
+                self.rows.retain(now);
                 ChunkRow { at: now, ..chunk }.encode(&mut current_page);
                 at = at.saturating_add(chunk.at.bytes);
                 left -= 1;
@@ -91,23 +91,23 @@ impl Entry<'_, '_> {
             self.rows.put_raw(key, current_page);
         }
         let key = Key::archived(self.group, id);
-        let is_shelved = self.rows.has(&Key::shelved(self.group, id))?;
-        self.rows.put(&key, &ArchivedRow { is_shelved, ..archived });
+        let is_evicted = self.rows.has(&Key::evicted(self.group, id))?;
+        self.rows.put(&key, &ArchivedRow { is_evicted, ..archived });
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn shelve(&mut self, id: RecordingId) -> Result<Outcome, Error> {
-        self.rows.put(&Key::shelved(self.group, id), &());
+    pub(crate) fn evict(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+        self.rows.put(&Key::evicted(self.group, id), &());
         // Do this even if the recording is already evicted, because it may have gained packs since then.
         for pack in self.packs_of(id)? {
             self.demote_owner(pack, id)?;
-            self.cool(pack)?;
+            self.evict_pack_if_unneeded(pack)?;
         }
-        self.shelve_log(id)
+        self.evict_log(id)
     }
 
     /// Points the recording's chunks at the archive. Does nothing unless this is the recording's own shard.
-    fn shelve_log(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    fn evict_log(&mut self, id: RecordingId) -> Result<Outcome, Error> {
         let key = Key::archived(self.group, id);
         let Some(archived) = self.rows.get::<ArchivedRow>(&key)? else { return Ok(Outcome::Done) };
         for (_, page) in self.rows.scan(Key::span_of(self.group, b'g', &id.0))? {
@@ -117,16 +117,16 @@ impl Entry<'_, '_> {
             let is_same = chunks_of(&before).map(|chunk| chunk.id).eq(chunks_of(&page).map(|chunk| chunk.id));
             if is_same {
                 chunks_of(&before).for_each(|chunk| self.rows.release(chunk.at));
-                chunks_of(&page).for_each(|chunk| self.rows.refer(chunk.at));
+                chunks_of(&page).for_each(|chunk| self.rows.retain(chunk.at));
                 self.rows.put_raw(key_of_page.0, page);
             }
         }
-        self.rows.put(&key, &ArchivedRow { is_shelved: true, ..archived });
+        self.rows.put(&key, &ArchivedRow { is_evicted: true, ..archived });
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn unshelve(&mut self, id: RecordingId) -> Result<Outcome, Error> {
-        let mark = Key::shelved(self.group, id);
+    pub(crate) fn restore(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+        let mark = Key::evicted(self.group, id);
         if self.rows.has(&mark)? {
             self.rows.remove(mark.0);
             for pack in self.packs_of(id)? {
@@ -135,7 +135,7 @@ impl Entry<'_, '_> {
         }
         let key = Key::archived(self.group, id);
         if let Some(archived) = self.rows.get::<ArchivedRow>(&key)? {
-            self.rows.put(&key, &ArchivedRow { is_shelved: false, ..archived });
+            self.rows.put(&key, &ArchivedRow { is_evicted: false, ..archived });
         }
         Ok(Outcome::Done)
     }
@@ -156,7 +156,7 @@ impl Entry<'_, '_> {
             match location.filter(|_| chunk.at.object().is_some()) {
                 Some(location) => {
                     self.rows.release(chunk.at);
-                    self.rows.refer(location);
+                    self.rows.retain(location);
                     ChunkRow { at: location, ..chunk }.encode(&mut new_page);
                 }
                 None => chunk.encode(&mut new_page),
@@ -167,8 +167,8 @@ impl Entry<'_, '_> {
     }
 
     /// Points an evicted pack's row at the bulk data, if that is an identical copy. Returns the current row.
-    pub(crate) fn bring_back(&mut self, key: &Key, row: BlockRow) -> Result<BlockRow, Error> {
-        let at = self.whole();
+    pub(crate) fn restore_pack(&mut self, key: &Key, row: BlockRow) -> Result<BlockRow, Error> {
+        let at = self.bulk_location();
         if row.at.object().is_none() || (at.bytes, at.crc) != (row.at.bytes, row.at.crc) {
             return Ok(row);
         }
@@ -177,7 +177,7 @@ impl Entry<'_, '_> {
     }
 
     /// Points a pack's row at the archive, if the pack is archived and all of its owners are evicted.
-    pub(crate) fn cool(&mut self, pack: Hash) -> Result<(), Error> {
+    pub(crate) fn evict_pack_if_unneeded(&mut self, pack: Hash) -> Result<(), Error> {
         let key = Key::block(self.group, pack);
         let Some(row) = self.rows.get::<BlockRow>(&key)?.filter(|row| row.at.object().is_none()) else {
             return Ok(());
@@ -185,7 +185,7 @@ impl Entry<'_, '_> {
         let Some(location) = self.rows.get::<Location>(&Key::archived_pack(self.group, pack))? else {
             return Ok(());
         };
-        if self.rows.has(&Key::shelved(self.group, row.owner))? {
+        if self.rows.has(&Key::evicted(self.group, row.owner))? {
             self.move_row(&key, row, location);
         }
         Ok(())
@@ -222,7 +222,7 @@ impl Entry<'_, '_> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(()) };
         let additional_key = Key::owner(self.group, hash, owner);
-        let evicted_key = Key::shelved_owner(self.group, hash, owner);
+        let evicted_key = Key::evicted_owner(self.group, hash, owner);
         if row.owner != owner {
             if self.rows.has(&additional_key)? {
                 self.rows.remove(additional_key.0);
@@ -241,13 +241,13 @@ impl Entry<'_, '_> {
     fn promote_owner(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(()) };
-        let evicted_key = Key::shelved_owner(self.group, hash, owner);
+        let evicted_key = Key::evicted_owner(self.group, hash, owner);
         if row.owner == owner || !self.rows.has(&evicted_key)? {
             return Ok(());
         }
         self.rows.remove(evicted_key.0);
-        if self.rows.has(&Key::shelved(self.group, row.owner))? {
-            self.rows.put(&Key::shelved_owner(self.group, hash, row.owner), &());
+        if self.rows.has(&Key::evicted(self.group, row.owner))? {
+            self.rows.put(&Key::evicted_owner(self.group, hash, row.owner), &());
             self.rows.put(&key, &BlockRow { owner, ..row });
         } else {
             self.rows.put(&Key::owner(self.group, hash, owner), &());
@@ -321,7 +321,7 @@ mod tests {
                         shelved.insert(owner);
                     }
                     4 => {
-                        apply(&catalog, index, Command::Unshelve { recording: id }, b"");
+                        apply(&catalog, index, Command::Restore { recording: id }, b"");
                         shelved.remove(&owner);
                     }
                     _ => {

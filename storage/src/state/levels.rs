@@ -26,7 +26,7 @@ pub const LABELS: u32 = 1;
 /// The feature level that allows evicting data to the archive.
 pub const ARCHIVE: u32 = 2;
 /// Returns whether a release that supports only feature level 0 would misinterpret this frame.
-pub(crate) fn is_above_0(frame: &Frame) -> bool {
+pub(crate) fn is_above_level_0(frame: &Frame) -> bool {
     match frame.kind {
         FrameKind::Entry => newer_version(&frame.data, 0).is_some(),
         FrameKind::Rows => {
@@ -37,10 +37,10 @@ pub(crate) fn is_above_0(frame: &Frame) -> bool {
 }
 
 /// Returns the highest feature level of any group on this replica.
-pub(crate) fn highest(catalog: &Catalog, groups: u32) -> Result<u32, Error> {
-    let mut highest = 0;
+pub(crate) fn highest_level(catalog: &Catalog, groups: u32) -> Result<u32, Error> {
+    let mut highest_level = 0;
     for group in 0..groups {
-        highest = highest.max(catalog.level(group)?);
+        highest_level = highest_level.max(catalog.level(group)?);
     }
-    Ok(highest)
+    Ok(highest_level)
 }

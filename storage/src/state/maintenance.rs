@@ -7,7 +7,7 @@
 use crate::error::Error;
 use crate::journal::{Frame, FrameKind, Location, Segments, bulk_frame};
 use crate::state::catalog::{Catalog, Changes};
-use crate::state::checkpoint::Dump;
+use crate::state::checkpoint::CheckpointEncoder;
 use crate::state::rows::{Row, Rows};
 use crate::state::schema::{GroupRow, Key, VERSION, encode, locations};
 use bytes::Bytes;
@@ -16,12 +16,12 @@ use std::sync::Arc;
 
 /// The number of rows that a scan reads at a time.
 const SCAN_ROWS: usize = 512;
-/// One write moves this fraction of a segment, so that it also fits in a short segment.
+/// Compaction writes 1/N of a segment at a time, so that each write also fits in a short segment.
 const MOVE_FRACTION: u64 = 16;
 /// Small ranges are combined into frames of about this many bytes when they are moved.
 const MOVE_FRAME_BYTES: usize = 256 << 10;
 /// The number of checkpoint frames that are written in one journal append.
-const DUMP_FRAMES: usize = 16;
+const CHECKPOINT_BATCH_FRAMES: usize = 16;
 
 /// A blocking writer of journal frames.
 pub trait Sink {
@@ -52,7 +52,7 @@ pub struct Job {
     /// The frozen row changes, which are written to disk first.
     pub changes: Arc<Changes>,
     /// The groups whose rows are copied for a Raft snapshot, each with its applied index and membership.
-    pub views: Vec<(u32, GroupRow)>,
+    pub snapshots: Vec<(u32, GroupRow)>,
     /// The segments whose live bytes are moved to the end of the journal.
     pub victims: BTreeSet<u64>,
     /// The checkpoint to write, if one is due.
@@ -65,7 +65,7 @@ pub struct Job {
 #[derive(Debug, Default)]
 pub struct Kept {
     /// The copied rows of each group for which a Raft snapshot was requested.
-    pub views: Vec<(u32, GroupRow, Vec<Row>)>,
+    pub snapshots: Vec<(u32, GroupRow, Vec<Row>)>,
     /// The keys of the rows whose data was moved.
     pub moved_rows: Vec<Vec<u8>>,
     /// The new location of each moved range, by its old segment and offset.
@@ -84,7 +84,7 @@ pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sin
         rows.apply(&job.changes)?;
         rows.check()?;
     }
-    for (group, row) in &job.views {
+    for (group, row) in &job.snapshots {
         let mut copy = vec![];
         visit(&**rows, Key::span_of_group(*group), |key, value| {
             if key != Key::group(*group).0 {
@@ -92,7 +92,7 @@ pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sin
             }
             Ok(())
         })?;
-        result.views.push((*group, row.clone(), copy));
+        result.snapshots.push((*group, row.clone(), copy));
     }
     if !job.victims.is_empty() {
         let mut mover = Mover { segments, sink, result: &mut result, parts: vec![], bytes: 0 };
@@ -141,7 +141,7 @@ pub fn visit(
 }
 
 /// Stores the checkpoint number and the schema version in the rows.
-pub fn name_checkpoint(rows: &dyn Rows, number: u64) -> Result<(), Error> {
+pub fn store_checkpoint_number(rows: &dyn Rows, number: u64) -> Result<(), Error> {
     rows.apply(&Changes::from([
         (Key::checkpoint().0, Some(encode(&number))),
         (Key::version().0, Some(encode(&VERSION))),
@@ -160,16 +160,16 @@ fn write_checkpoint(
         sink.write(frames).map(drop)
     };
     for (group, row) in &checkpoint.groups {
-        let (mut dump, mut frames) = (Dump::new(*group, row), vec![]);
+        let (mut dump, mut frames) = (CheckpointEncoder::new(*group, row), vec![]);
         visit(rows, Key::span_of_group(*group), |key, value| {
             frames.extend(dump.add((key, value)));
-            if frames.len() < DUMP_FRAMES { Ok(()) } else { write(std::mem::take(&mut frames)) }
+            if frames.len() < CHECKPOINT_BATCH_FRAMES { Ok(()) } else { write(std::mem::take(&mut frames)) }
         })?;
         frames.extend(dump.end(checkpoint.number));
         write(frames)?;
     }
     // Store the checkpoint number, so that recovery can detect an outdated copy of the catalog.
-    name_checkpoint(rows, checkpoint.number)?;
+    store_checkpoint_number(rows, checkpoint.number)?;
     rows.sync()?;
     let frame = Frame {
         kind: FrameKind::ScanFrom,

@@ -10,19 +10,19 @@ use heddle_proto::{Hash, RecordingId};
 
 impl Entry<'_, '_> {
     /// Adds `owner` to the owners of a block or pack. Returns false if it already was an owner.
-    fn own(&mut self, hash: Hash, row: &BlockRow, owner: RecordingId) -> Result<bool, Error> {
+    fn add_owner(&mut self, hash: Hash, row: &BlockRow, owner: RecordingId) -> Result<bool, Error> {
         let additional = Key::owner(self.group, hash, owner);
         if row.owner == owner || self.rows.has(&additional)? {
             return Ok(false);
         }
-        if self.rows.has(&Key::shelved_owner(self.group, hash, owner))? {
+        if self.rows.has(&Key::evicted_owner(self.group, hash, owner))? {
             return Ok(false);
         }
-        if self.rows.has(&Key::shelved(self.group, owner))? {
-            self.rows.put(&Key::shelved_owner(self.group, hash, owner), &());
-        } else if self.rows.has(&Key::shelved(self.group, row.owner))? {
+        if self.rows.has(&Key::evicted(self.group, owner))? {
+            self.rows.put(&Key::evicted_owner(self.group, hash, owner), &());
+        } else if self.rows.has(&Key::evicted(self.group, row.owner))? {
             // The primary owner must be a non-evicted owner whenever there is one.
-            self.rows.put(&Key::shelved_owner(self.group, hash, row.owner), &());
+            self.rows.put(&Key::evicted_owner(self.group, hash, row.owner), &());
             self.rows.put(&Key::block(self.group, hash), &BlockRow { owner, ..*row });
         } else {
             self.rows.put(&additional, &());
@@ -32,12 +32,12 @@ impl Entry<'_, '_> {
 
     /// Records that this entry relies on the recording's blocks or shard assignment, which protects them from
     /// a delayed cleanup of an earlier recording with the same id.
-    pub(crate) fn count_on(&mut self, id: RecordingId) {
+    pub(crate) fn record_use(&mut self, id: RecordingId) {
         self.rows.put(&Key::last(self.group, id), &self.index);
     }
 
     /// Returns whether an entry after index `until` relies on the recording's blocks or shard assignment.
-    pub(crate) fn is_counted_on(&self, id: RecordingId, until: u64) -> Result<bool, Error> {
+    pub(crate) fn is_used_after(&self, id: RecordingId, until: u64) -> Result<bool, Error> {
         let last = self.rows.get::<u64>(&Key::last(self.group, id))?;
         Ok(last.is_some_and(|last| last > until))
     }
@@ -69,7 +69,7 @@ impl Entry<'_, '_> {
         for hash in hashes {
             let row = self.rows.get::<BlockRow>(&Key::block(self.group, hash))?;
             if let Some(row) = &row
-                && self.own(hash, row, owner)?
+                && self.add_owner(hash, row, owner)?
             {
                 owned.push(hash);
             }
@@ -77,7 +77,7 @@ impl Entry<'_, '_> {
         }
         self.add_to_owner_list(kind, owner, &owned)?;
         if wanted.contains(&false) {
-            self.count_on(owner);
+            self.record_use(owner);
         }
         Ok(Outcome::Wanted(wanted))
     }
@@ -92,7 +92,7 @@ impl Entry<'_, '_> {
             return refused(Refusal::Invalid("the block lengths do not match the data size".into()));
         }
         if !blocks.is_empty() {
-            self.count_on(owner);
+            self.record_use(owner);
         }
         let mut from = 0;
         let mut owned = vec![];
@@ -101,14 +101,14 @@ impl Entry<'_, '_> {
             match self.rows.get::<BlockRow>(&key)? {
                 // The block is already stored, so no row will point at this second copy.
                 Some(row) => {
-                    if self.own(hash, &row, owner)? {
+                    if self.add_owner(hash, &row, owner)? {
                         owned.push(hash);
                     }
                 }
                 None => {
                     if let Some(at) = self.part(from, bytes as usize) {
                         self.rows.put(&key, &BlockRow { at, raw_bytes, owner });
-                        self.rows.refer(at);
+                        self.rows.retain(at);
                         owned.push(hash);
                     }
                 }
@@ -131,17 +131,17 @@ impl Entry<'_, '_> {
                 hints.len()
             )));
         }
-        self.count_on(owner);
+        self.record_use(owner);
         let key = Key::block(self.group, pack);
         let is_new = match self.rows.get::<BlockRow>(&key)? {
             Some(row) => {
-                let row = self.bring_back(&key, row)?;
-                self.own(pack, &row, owner)?
+                let row = self.restore_pack(&key, row)?;
+                self.add_owner(pack, &row, owner)?
             }
             None => {
-                let at = self.whole();
+                let at = self.bulk_location();
                 self.rows.put(&key, &BlockRow { at, raw_bytes: at.bytes, owner });
-                self.rows.refer(at);
+                self.rows.retain(at);
                 for hint in &hints {
                     // The newest pack wins, because future recordings are most likely to resemble it.
                     self.rows.put_raw(Key::hint(self.group, *hint).0, pack.to_vec());
@@ -157,14 +157,14 @@ impl Entry<'_, '_> {
     }
 
     pub(crate) fn drop_owner(&mut self, owner: RecordingId, until: u64) -> Result<Outcome, Error> {
-        if self.is_counted_on(owner, until)? {
+        if self.is_used_after(owner, until)? {
             return refused(Refusal::BeingDeleted);
         }
         for kind in [OWNED_BLOCKS, OWNED_PACKS] {
             for (page, hashes) in self.rows.scan(Key::span_of(self.group, kind, &owner.0))? {
                 for hash in hashes.chunks_exact(32) {
                     let hash = Hash(hash.try_into().expect("chunks of 32"));
-                    if self.disown(hash, owner)? && kind == OWNED_PACKS {
+                    if self.remove_owner(hash, owner)? && kind == OWNED_PACKS {
                         self.drop_hints(hash)?;
                         self.drop_archived(hash)?;
                     }
@@ -173,7 +173,7 @@ impl Entry<'_, '_> {
             }
         }
         self.rows.remove(Key::last(self.group, owner).0);
-        self.rows.remove(Key::shelved(self.group, owner).0);
+        self.rows.remove(Key::evicted(self.group, owner).0);
         Ok(Outcome::Done)
     }
 
@@ -192,13 +192,13 @@ impl Entry<'_, '_> {
     }
 
     /// Removes `owner` from the owners of a block or pack. Returns whether that deleted the block or pack.
-    fn disown(&mut self, hash: Hash, owner: RecordingId) -> Result<bool, Error> {
+    fn remove_owner(&mut self, hash: Hash, owner: RecordingId) -> Result<bool, Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(false) };
         let is_first = row.owner == owner;
         if !is_first {
             self.rows.remove(Key::owner(self.group, hash, owner).0);
-            self.rows.remove(Key::shelved_owner(self.group, hash, owner).0);
+            self.rows.remove(Key::evicted_owner(self.group, hash, owner).0);
             if self.planted != Planted::ReferenceDroppedEarly {
                 return Ok(false);
             }
@@ -208,7 +208,7 @@ impl Entry<'_, '_> {
                 self.rows.put(&key, &BlockRow { owner: id, ..row });
                 self.rows.remove(next);
                 // If all remaining owners are evicted, the pack can be evicted too.
-                self.cool(hash)?;
+                self.evict_pack_if_unneeded(hash)?;
                 Ok(false)
             }
             _ => {
@@ -302,7 +302,7 @@ mod tests {
         let pin = Command::PinPacks { owner: other, packs: vec![first, Hash::ZERO] };
         assert_eq!(apply(&catalog, 1, 12, pin, b""), Outcome::Wanted(vec![false, true]));
         assert_eq!(catalog.packs_of(1, ID).unwrap(), [first, second]);
-        let found = || [1, 2, 3].map(|number| catalog.hinted(1, hint(number)).unwrap());
+        let found = || [1, 2, 3].map(|number| catalog.pack_for_hint(1, hint(number)).unwrap());
         assert_eq!(found(), [Some(first), Some(second), Some(second)]);
         let drop_owner = |owner| Command::DropOwner { owner, until: 12 };
         assert_eq!(apply(&catalog, 1, 13, drop_owner(ID), b""), Outcome::Done);

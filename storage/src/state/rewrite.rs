@@ -23,7 +23,7 @@ impl Entry<'_, '_> {
             // Allow only one rewrite, so that the hash chain always continues from the acknowledged chunks.
             return refused(Refusal::Conflict("the recording was already rewritten".into()));
         }
-        let (header, chunk_id) = match self.chunk_of(id) {
+        let (header, chunk_id) = match self.parse_chunk(id) {
             Ok(found) => found,
             Err(refusal) => return refused(refusal),
         };

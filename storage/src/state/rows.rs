@@ -35,11 +35,11 @@ pub trait Rows: Send + Sync + std::fmt::Debug {
         Ok(())
     }
     /// Marks the store as damaged, so that it is rebuilt from the journal.
-    fn give_up(&self, why: &Error) {
+    fn record_fault(&self, why: &Error) {
         tracing::error!(%why, "the catalog's rows are damaged");
     }
     /// Returns the error that made the store unusable, if there was one.
-    fn given_up(&self) -> Option<Error> {
+    fn fault(&self) -> Option<Error> {
         None
     }
 }
@@ -93,7 +93,7 @@ impl SledRows {
         let done = std::panic::catch_unwind(AssertUnwindSafe(|| act(&self.tree)));
         let done = done.unwrap_or_else(|_| Err(Error::Row("sled panicked".into())));
         if let Err(error) = &done {
-            self.give_up(error);
+            self.record_fault(error);
         }
         done
     }
@@ -163,7 +163,7 @@ impl Rows for SledRows {
         self.with(|_| Ok(self.file.sync_data().map_err(sled::Error::Io)?))
     }
 
-    fn give_up(&self, why: &Error) {
+    fn record_fault(&self, why: &Error) {
         let fault = match why {
             _ if why.is_no_space() => Fault::NoSpace,
             Error::Catalog(error) => Fault::Other(error.to_string()),
@@ -175,7 +175,7 @@ impl Rows for SledRows {
         }
     }
 
-    fn given_up(&self) -> Option<Error> {
+    fn fault(&self) -> Option<Error> {
         // sled writes on background threads, and otherwise reports their errors only at the next write.
         let _ = self.with(|tree| Ok(tree.context.global_error()?));
         self.fault.get().map(|fault| match fault {
@@ -249,7 +249,7 @@ mod tests {
         let rows = SledRows::open(dir.path()).unwrap();
         fs::remove_dir(dir.path().join("blobs")).unwrap();
         let error = rows.apply(&BTreeMap::from([(vec![1], Some(vec![7; 1 << 20]))])).unwrap_err();
-        assert!(error.is_of_catalog() && rows.given_up().is_some(), "{error}");
+        assert!(error.is_catalog_error() && rows.fault().is_some(), "{error}");
         let (dropped, is_dropped) = channel();
         std::thread::spawn(move || {
             drop(rows);

@@ -166,7 +166,7 @@ pub struct ArchivedRow {
     /// The size of the archived copy, in bytes.
     pub bytes: u64,
     /// Whether the recording is evicted, so that its data is read from the archive.
-    pub is_shelved: bool,
+    pub is_evicted: bool,
 }
 
 /// The location and the event range of one chunk.
@@ -267,7 +267,7 @@ pub enum Wish {
 pub struct Key(pub Vec<u8>);
 
 impl Key {
-    fn of(group: u32, kind: u8, rest: &[&[u8]]) -> Key {
+    fn new(group: u32, kind: u8, rest: &[&[u8]]) -> Key {
         let mut key = Vec::with_capacity(3 + rest.iter().map(|part| part.len()).sum::<usize>());
         key.extend_from_slice(&(group as u16).to_be_bytes());
         key.push(kind);
@@ -276,56 +276,56 @@ impl Key {
     }
     /// Returns the key of a group's [`GroupRow`].
     pub fn group(group: u32) -> Key {
-        Key::of(group, b'a', &[])
+        Key::new(group, b'a', &[])
     }
     /// Returns the key of a recording's [`RecordingRow`].
     pub fn recording(group: u32, id: RecordingId) -> Key {
-        Key::of(group, b'r', &[&id.0])
+        Key::new(group, b'r', &[&id.0])
     }
     /// Returns the key of the page of chunks that starts at `first_event`. `kind` is `c` for current chunks,
     /// `w` for rewritten chunks, or `g` for archived chunks.
     pub fn page(group: u32, kind: u8, id: RecordingId, first_event: u64) -> Key {
-        Key::of(group, kind, &[&id.0, &first_event.to_be_bytes()])
+        Key::new(group, kind, &[&id.0, &first_event.to_be_bytes()])
     }
     /// Returns the key of a recording's snapshot at `icount`.
     pub fn snapshot(group: u32, id: RecordingId, icount: u64) -> Key {
-        Key::of(group, b's', &[&id.0, &icount.to_be_bytes()])
+        Key::new(group, b's', &[&id.0, &icount.to_be_bytes()])
     }
     /// Returns the key of the [`BlockRow`] of a block or pack.
     pub fn block(group: u32, hash: Hash) -> Key {
-        Key::of(group, b'b', &[&hash.0])
+        Key::new(group, b'b', &[&hash.0])
     }
     /// Returns the key that records an additional owner of a block or pack.
     pub fn owner(group: u32, hash: Hash, owner: RecordingId) -> Key {
-        Key::of(group, b'o', &[&hash.0, &owner.0])
+        Key::new(group, b'o', &[&hash.0, &owner.0])
     }
     /// Returns the key that records an additional owner that is evicted.
-    pub fn shelved_owner(group: u32, hash: Hash, owner: RecordingId) -> Key {
-        Key::of(group, b'u', &[&hash.0, &owner.0])
+    pub fn evicted_owner(group: u32, hash: Hash, owner: RecordingId) -> Key {
+        Key::new(group, b'u', &[&hash.0, &owner.0])
     }
     /// Returns the key of a pack's location in the archive.
     pub fn archived_pack(group: u32, pack: Hash) -> Key {
-        Key::of(group, b'y', &[&pack.0])
+        Key::new(group, b'y', &[&pack.0])
     }
     /// Returns the key of a recording's [`ArchivedRow`].
     pub fn archived(group: u32, id: RecordingId) -> Key {
-        Key::of(group, b'z', &[&id.0])
+        Key::new(group, b'z', &[&id.0])
     }
     /// Returns the key that exists while a recording is evicted.
-    pub fn shelved(group: u32, owner: RecordingId) -> Key {
-        Key::of(group, b'j', &[&owner.0])
+    pub fn evicted(group: u32, owner: RecordingId) -> Key {
+        Key::new(group, b'j', &[&owner.0])
     }
     /// Returns the key of a page of an owner's hashes. `kind` is [`OWNED_BLOCKS`] or [`OWNED_PACKS`].
     pub fn owned(group: u32, kind: u8, owner: RecordingId, page: u32) -> Key {
-        Key::of(group, kind, &[&owner.0, &page.to_be_bytes()])
+        Key::new(group, kind, &[&owner.0, &page.to_be_bytes()])
     }
     /// Returns the key that maps a hint to a pack.
     pub fn hint(group: u32, hint: Hint) -> Key {
-        Key::of(group, b'h', &[&hint])
+        Key::new(group, b'h', &[&hint])
     }
     /// Returns the key of a pack's list of hints.
     pub fn hints_of(group: u32, pack: Hash) -> Key {
-        Key::of(group, b'i', &[&pack.0])
+        Key::new(group, b'i', &[&pack.0])
     }
     /// Returns the inclusive key range of the hint lists of all packs in a group.
     pub fn all_hints_of(group: u32) -> (Vec<u8>, Vec<u8>) {
@@ -333,36 +333,36 @@ impl Key {
     }
     /// Returns the key of a group's feature level.
     pub fn level(group: u32) -> Key {
-        Key::of(group, b'x', &[])
+        Key::new(group, b'x', &[])
     }
     /// Returns the key that holds the index of the last entry that used a recording's blocks or shard
     /// assignment.
     pub fn last(group: u32, id: RecordingId) -> Key {
-        Key::of(group, b'l', &[&id.0])
+        Key::new(group, b'l', &[&id.0])
     }
     /// Returns the key of one of the coordinator's metadata values.
     pub fn meta(key: &str) -> Key {
-        Key::of(0, b'm', &[key.as_bytes()])
+        Key::new(0, b'm', &[key.as_bytes()])
     }
     /// Returns the key of the coordinator's epoch.
     pub fn epoch() -> Key {
-        Key::of(0, b'e', &[])
+        Key::new(0, b'e', &[])
     }
     /// Returns the key of a recording's shard assignment.
     pub fn placed(id: RecordingId) -> Key {
-        Key::of(0, b'p', &[&id.0])
+        Key::new(0, b'p', &[&id.0])
     }
     /// Returns the key of a replica's [`MemberRow`].
     pub fn member(id: u64) -> Key {
-        Key::of(0, b'n', &[&id.to_be_bytes()])
+        Key::new(0, b'n', &[&id.to_be_bytes()])
     }
     /// Returns the key of the schema version.
     pub fn version() -> Key {
-        Key::of(NO_GROUP, b'v', &[])
+        Key::new(NO_GROUP, b'v', &[])
     }
     /// Returns the key of the newest checkpoint's number.
     pub fn checkpoint() -> Key {
-        Key::of(NO_GROUP, b'k', &[])
+        Key::new(NO_GROUP, b'k', &[])
     }
 
     /// Returns the inclusive range of all keys that start with this key.
@@ -379,7 +379,7 @@ impl Key {
 
     /// Returns the inclusive range of a group's keys of one kind that continue with the prefix `rest`.
     pub fn span_of(group: u32, kind: u8, rest: &[u8]) -> (Vec<u8>, Vec<u8>) {
-        Key::of(group, kind, &[rest]).span()
+        Key::new(group, kind, &[rest]).span()
     }
 
     /// Returns the group that a key belongs to.
@@ -423,11 +423,11 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 /// The kinds of rows that contain a [`Location`]. Scanning only these skips the hints, which are most rows.
-pub const PLACING: [u8; 7] = *b"bcgmrwy";
+pub const KINDS_WITH_LOCATIONS: [u8; 7] = *b"bcgmrwy";
 
 /// Returns the locations that a row points at, in the journal or in the archive.
 pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
-    Ok(match key.get(2).filter(|kind| PLACING.contains(kind)) {
+    Ok(match key.get(2).filter(|kind| KINDS_WITH_LOCATIONS.contains(kind)) {
         Some(b'r') => {
             let row = decode::<RecordingRow>(key, value)?;
             if row.state == RecordingState::Deleted { vec![] } else { vec![row.manifest] }
@@ -440,7 +440,7 @@ pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
 }
 
 /// Returns the journal locations that a row points at.
-pub fn locations_here(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
+pub fn journal_locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
     let mut all = locations(key, value)?;
     all.retain(|at| at.object().is_none());
     Ok(all)

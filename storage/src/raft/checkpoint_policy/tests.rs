@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::journal::disk::{Directory, Disk, DiskFile};
 use crate::journal::{Frame, Journal, JournalConfig, Location};
 use crate::raft::writer::{Waiter, Writer};
-use crate::raft::{Answer, Core, CoreConfig, Input, Leaving, NotDone, Output, recover};
+use crate::raft::{Answer, Core, CoreConfig, Input, NotDone, Output, ShutdownRequest, recover};
 use crate::state::command::{Command, Proposal};
 use crate::state::maintenance::{self, Sink};
 use crate::state::rows::MemRows;
@@ -201,7 +201,7 @@ fn an_embedded_replica_frees_disk_space_before_it_stops() {
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
     (1..48).for_each(|number| replica.delete(number));
     let (ready, mut is_ready) = oneshot::channel();
-    replica.core.take(Input::Leave(Leaving { hands_over: false, ready })).unwrap();
+    replica.core.take(Input::Leave(ShutdownRequest { hands_over: false, ready })).unwrap();
     while is_ready.try_recv().is_err() {
         replica.tick(1);
     }
