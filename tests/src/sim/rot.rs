@@ -139,7 +139,7 @@ impl World {
         let found = (0..self.replicas.len()).filter(is_reached).find_map(|peer| {
             let running = self.replicas[peer].running.as_ref()?;
             let segments = running.writer.journal.segments();
-            reader::part_at(mend::parts(running.core.catalog(), &segments, key).ok()??, at)
+            reader::part_at(reader::parts(running.core.catalog(), &segments, key).ok()??, at)
         });
         let bytes = found?;
         if self.replicas[index].disk.is_failing() {
