@@ -124,10 +124,10 @@ impl Frame {
         let head = FrameHeader::decode(bytes)?;
         let len = head.bytes as usize;
         let data = bytes.get(FRAME_BYTES..FRAME_BYTES + len)?;
-        let is_whole = crc32c::crc32c(data) == head.data_crc;
+        let is_intact = crc32c::crc32c(data) == head.data_crc;
         let data = bytes.slice(FRAME_BYTES..FRAME_BYTES + len);
         let FrameHeader { kind, group, term, index, .. } = head;
-        Some((Frame { kind, group, term, index, data }, head.lsn, is_whole))
+        Some((Frame { kind, group, term, index, data }, head.lsn, is_intact))
     }
 }
 

@@ -38,7 +38,7 @@ impl Location {
     }
 
     /// Returns the location of the subrange that starts at offset `from` and contains the bytes `part`.
-    pub fn part(&self, from: usize, part: &[u8]) -> Location {
+    pub fn subrange(&self, from: usize, part: &[u8]) -> Location {
         Location {
             segment: self.segment,
             offset: self.offset + from as u32,

@@ -23,7 +23,7 @@ pub struct Scanned {
     /// The location of the frame's data.
     pub at: Location,
     /// Whether the data matches its checksum. This is also true if the data was not read.
-    pub is_whole: bool,
+    pub is_intact: bool,
     /// Whether the data was read. The scan skips the data of long entries in closed segments.
     pub is_read: bool,
 }
@@ -137,7 +137,7 @@ pub(super) fn open(
     newest.file.sync().at("sync", &disk.path(&segment_name(newest.number)))?;
     for (group, hard_state) in &hard_states {
         let frame = Frame::of_hard_state(*group, *hard_state);
-        visit(Scanned { frame, at: Location::NONE, is_whole: true, is_read: true });
+        visit(Scanned { frame, at: Location::NONE, is_intact: true, is_read: true });
     }
     segments.current.store(newest.number, Ordering::Release);
     Ok(Journal {
@@ -204,7 +204,7 @@ fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
     while let Some(head) = newest.head(at)?.filter(|head| head.end(at) <= newest.len)
         && let Some(frames) = newest.frames(&head, at, ReadData::Short)?
     {
-        let marks = frames.iter().filter(|f| f.is_whole && f.frame.kind == FrameKind::ScanFrom);
+        let marks = frames.iter().filter(|f| f.is_intact && f.frame.kind == FrameKind::ScanFrom);
         found = marks.map(|mark| mark.frame.index).fold(found, u64::max);
         at = head.end(at);
     }
@@ -293,7 +293,7 @@ fn scan_newest(
 /// Returns whether a batch belongs to the journal rather than to a torn tail. A batch with damaged frame data
 /// belongs to the journal only if a later batch proves that it was synced.
 fn is_sound(frames: &[Scanned], head: &BatchHeader, newest: &mut Window, at: usize) -> Result<bool, Error> {
-    Ok(frames.iter().all(|frame| frame.is_whole)
+    Ok(frames.iter().all(|frame| frame.is_intact)
         || batch_that_saw_synced(newest, at, head.first_lsn + u64::from(head.frames) - 1)?.is_some())
 }
 

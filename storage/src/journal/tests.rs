@@ -18,7 +18,7 @@ fn reopen(dir: &Path) -> Result<(Vec<Frame>, Journal), Error> {
     let config = JournalConfig { segment_bytes: SEGMENT, reserve_bytes: 0, in_background: false };
     let journal = Journal::open(Arc::new(Directory::open(dir)?), config, |found| {
         if found.frame.kind == FrameKind::Entry {
-            assert!(found.is_whole);
+            assert!(found.is_intact);
             frames.push(found.frame);
         }
     })?;
@@ -198,7 +198,7 @@ fn reports_synced_frame_with_damaged_data() {
     let mut damaged = vec![];
     let config = JournalConfig { segment_bytes: SEGMENT, reserve_bytes: 0, in_background: false };
     Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |found| {
-        if !found.is_whole {
+        if !found.is_intact {
             damaged.push(found.frame.index);
         }
     })

@@ -119,9 +119,9 @@ impl Window {
         let is_read = wanted == ReadData::All || !is_entry || bytes < WINDOW;
         let data = if is_read { self.get(at + FRAME_BYTES, bytes)? } else { Some(Bytes::new()) };
         let Some(data) = data else { return Ok(None) };
-        let is_whole = !is_read || crc32c::crc32c(&data) == head.data_crc;
+        let is_intact = !is_read || crc32c::crc32c(&data) == head.data_crc;
         let frame = Frame { kind: head.kind, group: head.group, term: head.term, index: head.index, data };
-        Ok(Some((Scanned { frame, at: location, is_whole, is_read }, head.lsn)))
+        Ok(Some((Scanned { frame, at: location, is_intact, is_read }, head.lsn)))
     }
 
     /// Returns the contents of the segment's opening frame, or `None` if it is missing or damaged.
@@ -130,7 +130,7 @@ impl Window {
             return Ok(None);
         }
         let first = self.frame(BLOCK + BATCH_BYTES, ReadData::All)?;
-        let first = first.filter(|(found, _)| found.is_whole && found.frame.kind == FrameKind::Opening);
+        let first = first.filter(|(found, _)| found.is_intact && found.frame.kind == FrameKind::Opening);
         Ok(first.and_then(|(found, _)| postcard::from_bytes(&found.frame.data).ok()))
     }
 }

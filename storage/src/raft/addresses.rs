@@ -19,7 +19,7 @@ struct Known {
     /// The address at which each replica was last reached.
     reached: BTreeMap<u64, String>,
     /// The candidate addresses of each replica, with the most likely one first.
-    wanted: BTreeMap<u64, Vec<String>>,
+    candidates: BTreeMap<u64, Vec<String>>,
     /// The replicas that are voters or learners in any group, if that is known.
     members: Option<BTreeSet<u64>>,
     /// The replicas that have permanently left all groups.
@@ -45,7 +45,7 @@ impl Addresses {
     /// Returns the most likely address of every replica that has not been removed.
     pub fn all(&self) -> BTreeMap<u64, String> {
         let known = self.read();
-        known.wanted.keys().filter_map(|id| Some((*id, known.best_address(*id)?))).collect()
+        known.candidates.keys().filter_map(|id| Some((*id, known.best_address(*id)?))).collect()
     }
 
     /// Returns the most likely address of a replica.
@@ -59,8 +59,8 @@ impl Addresses {
     }
 
     /// Returns the candidate addresses of each replica, with the most likely one first.
-    pub(crate) fn wanted(&self) -> BTreeMap<u64, Vec<String>> {
-        self.read().wanted.clone()
+    pub(crate) fn candidates(&self) -> BTreeMap<u64, Vec<String>> {
+        self.read().candidates.clone()
     }
 
     /// Returns whether a replica has permanently left all groups.
@@ -105,7 +105,7 @@ impl Addresses {
                 candidates.push(address.clone());
             }
         }
-        known.wanted = wanted;
+        known.candidates = wanted;
         known.removed = rows.keys().filter(|id| is_removed(id)).copied().collect();
         known.members = members;
     }
@@ -113,7 +113,7 @@ impl Addresses {
 
 impl Known {
     fn best_address(&self, id: u64) -> Option<String> {
-        let wanted = self.wanted.get(&id)?;
+        let wanted = self.candidates.get(&id)?;
         let reached = self.reached.get(&id).filter(|reached| wanted.contains(reached));
         reached.or(wanted.first()).cloned()
     }
@@ -131,7 +131,7 @@ mod tests {
         let row = |wish| MemberRow { address: text("b"), wish };
         let (rows, members) = (BTreeMap::from([(2, row(Wish::Member))]), Some(BTreeSet::from([1, 2])));
         addresses.update(&rows, members.clone());
-        assert_eq!(addresses.wanted()[&2], ["b", "c"]);
+        assert_eq!(addresses.candidates()[&2], ["b", "c"]);
         assert_eq!(addresses.get(2), Some(text("b")), "the old address is used until the new one works");
         addresses.record_reached(2, "c");
         assert_eq!(addresses.all(), BTreeMap::from([(1, text("a")), (2, text("c"))]));

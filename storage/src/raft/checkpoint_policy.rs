@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::raft::reclaim::{Budget, Usage};
 use crate::raft::snapshot::{Fetch, SnapshotSource};
 use crate::raft::{Core, Group, Output};
-use crate::state::maintenance::{Checkpoint, Job, Kept};
+use crate::state::maintenance::{Checkpoint, Job, JobResult};
 use crate::state::schema::GroupRow;
 use protobuf::Message as _;
 use raft::eraftpb::ConfState;
@@ -200,7 +200,7 @@ impl Core {
         self.groups[id as usize].node.mut_store().truncate(to);
     }
 
-    pub(crate) fn finish_maintenance(&mut self, result: Kept) -> Result<(), Error> {
+    pub(crate) fn finish_maintenance(&mut self, result: JobResult) -> Result<(), Error> {
         self.is_job_running = false;
         self.since_checkpoint += if result.checkpoint.is_some() { 0 } else { result.bytes };
         for (id, row, rows) in result.snapshots {

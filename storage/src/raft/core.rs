@@ -444,8 +444,8 @@ impl Core {
             let messages = std::mem::take(&mut round.messages);
             self.send(id, messages);
         }
-        if !round.marks.is_empty() {
-            self.write(round.frames, round.marks);
+        if !round.tokens.is_empty() {
+            self.write(round.frames, round.tokens);
         }
         Ok(std::mem::take(&mut self.outputs))
     }

@@ -29,7 +29,7 @@ pub struct Round {
     /// The frames to write to the journal.
     pub frames: Vec<Frame>,
     /// The write tokens in the order of `frames`, each with the number of frames that it covers.
-    pub marks: Vec<(WriteToken, usize)>,
+    pub tokens: Vec<(WriteToken, usize)>,
 }
 
 /// A replica's state for one Raft group.
@@ -63,7 +63,7 @@ pub struct Group {
     durable_commit: u64,
     /// The `Ready` number and the index of an installed snapshot, until that `Ready` is durable.
     adopted: Option<(u64, u64)>,
-    planted: Planted,
+    injected_fault: Planted,
     /// The highest feature level that this replica supports.
     level: u32,
 }
@@ -121,7 +121,7 @@ impl Group {
             held: vec![],
             durable_commit: 0,
             adopted: None,
-            planted,
+            injected_fault: planted,
             level,
         })
     }
@@ -198,7 +198,7 @@ impl Group {
             tracing::debug!(%error, group = self.id, "raft rejected a message");
         }
         self.reset_election_timeout(before, random_timeout);
-        if self.planted == Planted::CommitOfOldTerm && self.leads() {
+        if self.injected_fault == Planted::CommitOfOldTerm && self.leads() {
             self.commit_ignoring_term();
         }
     }
@@ -339,7 +339,7 @@ impl Group {
             if let Some(hard_state) = ready.hs() {
                 self.node.mut_store().set_hard_state(hard_state.clone());
                 // A hard state that only advances the commit index does not need to be written.
-                if ready.must_sync() && self.planted != Planted::VoteNotPersisted {
+                if ready.must_sync() && self.injected_fault != Planted::VoteNotPersisted {
                     round.frames.push(hard_state_frame(self.id, hard_state));
                 }
             }
@@ -349,7 +349,7 @@ impl Group {
             }
             self.node.advance_append_async(ready);
             let count = round.frames.len() - frames_before;
-            if self.planted == Planted::AckBeforeFsync {
+            if self.injected_fault == Planted::AckBeforeFsync {
                 round.messages.append(&mut after);
             }
             if count == 0 && self.unwritten == 0 {
@@ -358,8 +358,8 @@ impl Group {
             } else {
                 self.unwritten += 1;
                 let mark = WriteToken::Ready { group: self.id, number, entries: indexes, after };
-                round.marks.push((mark, count));
-                if self.planted == Planted::AckBeforeFsync {
+                round.tokens.push((mark, count));
+                if self.injected_fault == Planted::AckBeforeFsync {
                     self.durable(number);
                 }
             }
@@ -411,7 +411,7 @@ impl Group {
         if must_write {
             let hard_state = self.node.raft.hard_state();
             round.frames.push(hard_state_frame(self.id, &hard_state));
-            round.marks.push((WriteToken::Commit { group: self.id, commit }, 1));
+            round.tokens.push((WriteToken::Commit { group: self.id, commit }, 1));
         }
         if must_write || !self.held.is_empty() {
             self.held.extend(committed);
@@ -506,7 +506,7 @@ impl Group {
         };
         let at = self.node.store().location(entry.index);
         // With the injected fault, an entry can be applied before it has been written.
-        let entry_at = match (at, self.planted) {
+        let entry_at = match (at, self.injected_fault) {
             (Some(at), _) => at,
             (None, Planted::AckBeforeFsync) => Location::NONE,
             (None, _) => return Err(raft::Error::Store(raft::StorageError::Unavailable).into()),
@@ -514,7 +514,7 @@ impl Group {
         let (group, index) = (self.id, entry.index);
         let apply = |(proposal, bulk_from): (Proposal, usize)| {
             let bulk = proposal.bulk.clone();
-            ApplyContext { group, index, bulk, entry_at, bulk_from, rows, planted: self.planted }
+            ApplyContext { group, index, bulk, entry_at, bulk_from, rows, planted: self.injected_fault }
                 .apply(proposal)
         };
         commands.into_iter().map(apply).collect()

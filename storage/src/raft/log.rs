@@ -74,7 +74,7 @@ impl RaftLog {
     }
 
     /// Adds an entry that recovery found, replacing any entry at the same index and all later entries.
-    pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) -> Fit {
+    pub fn add_recovered(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) -> Fit {
         if self.is_start_unknown && (self.slots.is_empty() || index <= self.before.0) {
             // The journal scan started in the middle of this log.
             self.slots.clear();

@@ -11,7 +11,7 @@ use crate::raft::log::{Fit, RaftLog};
 /// A Raft log that is being recovered, together with any entries that were found after a gap.
 pub(crate) struct RecoveredLog {
     /// The contiguous log that has been recovered so far.
-    pub kept: RaftLog,
+    pub contiguous: RaftLog,
     after_gap: Option<RaftLog>,
     segments: Segments,
     cache_bytes: usize,
@@ -21,20 +21,20 @@ impl RecoveredLog {
     /// Creates an empty log.
     pub fn new(segments: Segments, cache_bytes: usize) -> RecoveredLog {
         let kept = RaftLog::new(segments.clone(), (0, 0), cache_bytes);
-        RecoveredLog { kept, after_gap: None, segments, cache_bytes }
+        RecoveredLog { contiguous: kept, after_gap: None, segments, cache_bytes }
     }
 
     /// Adds an entry, replacing any entry at the same index and all later entries.
-    pub fn found(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) {
-        match self.kept.found(index, term, kind, at) {
+    pub fn add_recovered(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) {
+        match self.contiguous.add_recovered(index, term, kind, at) {
             Fit::Added => self.after_gap = None,
             Fit::Old => {}
             Fit::Gap => {
                 let new = || RaftLog::new(self.segments.clone(), (0, 0), self.cache_bytes);
                 let after_gap = self.after_gap.get_or_insert_with(new);
-                if after_gap.found(index, term, kind, at) == Fit::Gap {
+                if after_gap.add_recovered(index, term, kind, at) == Fit::Gap {
                     *after_gap = new();
-                    after_gap.found(index, term, kind, at);
+                    after_gap.add_recovered(index, term, kind, at);
                 }
             }
         }
@@ -42,17 +42,17 @@ impl RecoveredLog {
 
     /// Applies a checkpoint at `index` and `term`. Keeps only the entries that follow on from it.
     pub fn start_after(&mut self, index: u64, term: u64) {
-        if !self.kept.leads_to(index, term) {
+        if !self.contiguous.leads_to(index, term) {
             match self.after_gap.take() {
                 Some(mut after_gap) if after_gap.leads_to(index, term) => {
-                    after_gap.set_hard_state(self.kept.hard_state().clone());
-                    self.kept = after_gap;
+                    after_gap.set_hard_state(self.contiguous.hard_state().clone());
+                    self.contiguous = after_gap;
                 }
                 // Keep the entries after the gap if a later checkpoint could still reach them.
                 other => self.after_gap = other.filter(|after_gap| after_gap.before().0 > index),
             }
         }
-        self.kept.start_after(index, term);
+        self.contiguous.start_after(index, term);
     }
 }
 
@@ -72,11 +72,11 @@ mod tests {
     }
 
     fn entries(log: &mut RecoveredLog, term: u64, indexes: std::ops::RangeInclusive<u64>) {
-        indexes.for_each(|index| log.found(index, term, FrameKind::Entry, Location::NONE));
+        indexes.for_each(|index| log.add_recovered(index, term, FrameKind::Entry, Location::NONE));
     }
 
     fn bounds(log: &RecoveredLog) -> ((u64, u64), u64) {
-        (log.kept.before(), log.kept.last())
+        (log.contiguous.before(), log.contiguous.last())
     }
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
             log.start_after(checkpoint, term);
             entries(&mut log, 9, 191..=200);
             assert_eq!(bounds(&log), ((checkpoint, term), 200));
-            assert_eq!(log.kept.term(200).unwrap(), 9);
+            assert_eq!(log.contiguous.term(200).unwrap(), 9);
         }
     }
 

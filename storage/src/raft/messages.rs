@@ -4,7 +4,7 @@ use crate::journal::{Frame, Location};
 use crate::raft::snapshot::{Page, ServePage};
 use crate::state::apply::Outcome;
 use crate::state::command::Proposal;
-use crate::state::maintenance::{Job, Kept};
+use crate::state::maintenance::{Job, JobResult};
 use heddle_store::wire::Attempt;
 use raft::eraftpb::Message;
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ pub enum Input {
     /// The disk has become full (true), or has free space again (false).
     Full(bool),
     /// A maintenance job has finished.
-    Kept(Box<Kept>),
+    Kept(Box<JobResult>),
     /// The data of the row with this key was repaired. The map gives the new location of each old range.
     Repaired(Vec<u8>, BTreeMap<(u64, u32), Location>),
     /// Advances Raft's logical clock by one tick.

@@ -78,7 +78,7 @@ pub fn open(
     for scanned in scanned {
         // Injected bug: drop a damaged entry as if it had never been synced.
         let is_entry = matches!(scanned.frame.kind, FrameKind::Entry | FrameKind::ConfChange);
-        if config.planted == Planted::DamageTakenForTail && is_entry && !scanned.is_whole {
+        if config.planted == Planted::DamageTakenForTail && is_entry && !scanned.is_intact {
             continue;
         }
         take(&mut found, &mut numbers, scanned, groups)?;
@@ -95,8 +95,9 @@ pub fn open(
     for (id, group) in found.iter().enumerate() {
         let applied = catalog.group(id as u32)?.applied;
         // Damage does not matter in an entry that was applied, replaced or truncated.
-        let is_needed =
-            |(index, at): &&(u64, Location)| *index > applied && group.log.kept.location(*index) == Some(*at);
+        let is_needed = |(index, at): &&(u64, Location)| {
+            *index > applied && group.log.contiguous.location(*index) == Some(*at)
+        };
         for (index, at) in group.unverified.iter().filter(is_needed) {
             segments.read(*at).map_err(|error| match error {
                 Error::Corrupt { path, offset, .. } => {
@@ -115,7 +116,7 @@ pub fn open(
         .enumerate()
         .map(|(id, found)| {
             let row = catalog.group(id as u32)?;
-            Group::new(id as u32, &config, found.log.kept, &row)
+            Group::new(id as u32, &config, found.log.contiguous, &row)
         })
         .collect();
     let core = Core::new(config, groups?, catalog, segments, (number, checkpoint_size), since_checkpoint);
@@ -128,7 +129,7 @@ fn take(
     scanned: Scanned,
     groups: u32,
 ) -> Result<(), Error> {
-    let Scanned { frame, at, is_whole, is_read } = scanned;
+    let Scanned { frame, at, is_intact, is_read } = scanned;
     let Some(group) = found.get_mut(frame.group as usize) else {
         return Err(Error::Row(format!(
             "the journal has a frame of group {}, but there are {groups} groups",
@@ -145,20 +146,20 @@ fn take(
             if !(1..=INDEX_MAX).contains(&frame.index) {
                 return Err(damaged("an entry's index"));
             }
-            if !is_whole || !is_read {
+            if !is_intact || !is_read {
                 group.unverified.push((frame.index, at));
             }
-            group.log.found(frame.index, frame.term, frame.kind, at);
+            group.log.add_recovered(frame.index, frame.term, frame.kind, at);
         }
         FrameKind::HardState => {
-            if !is_whole {
+            if !is_intact {
                 return Err(damaged("a hard state"));
             }
-            group.log.kept.set_hard_state(decode_hard_state(&frame));
+            group.log.contiguous.set_hard_state(decode_hard_state(&frame));
         }
-        FrameKind::Rows => group.rows.push((at, is_whole)),
+        FrameKind::Rows => group.rows.push((at, is_intact)),
         FrameKind::Checkpoint => {
-            if !is_whole {
+            if !is_intact {
                 return Err(damaged("a checkpoint"));
             }
             let end: CheckpointEnd =
@@ -173,7 +174,7 @@ fn take(
             if rows.len() != end.frames as usize {
                 return Ok(());
             }
-            if rows.iter().any(|(_, is_whole)| !is_whole) {
+            if rows.iter().any(|(_, is_intact)| !is_intact) {
                 return Err(damaged("a checkpoint"));
             }
             let rows = rows.into_iter().map(|(at, _)| at).collect();
@@ -208,7 +209,7 @@ fn bootstrap(
         ids.clone().flat_map(|id| checkpoint_frames(id, 1, &row, std::iter::empty())).collect();
     let places = journal.append(&frames)?;
     for (frame, at) in frames.into_iter().zip(places) {
-        take(found, numbers, Scanned { frame, at, is_whole: true, is_read: true }, ids.end)?;
+        take(found, numbers, Scanned { frame, at, is_intact: true, is_read: true }, ids.end)?;
     }
     Ok(())
 }
@@ -227,7 +228,7 @@ fn is_catalog_usable(catalog: &Catalog, found: &[ScannedGroup], number: u64) -> 
     for (id, group) in found.iter().enumerate() {
         let Some(row) = row::<GroupRow>(catalog, &Key::group(id as u32)) else { return Ok(false) };
         let base = group.base.as_ref().map_or(0, |(end, _)| end.group.applied);
-        if row.applied > group.log.kept.last() || row.applied < base {
+        if row.applied > group.log.contiguous.last() || row.applied < base {
             return Ok(false);
         }
     }

@@ -85,7 +85,7 @@ pub struct Replica {
     /// The reason why the replica stopped, or `None` while it runs.
     stopped: watch::Receiver<Option<End>>,
     known: Arc<KnownPeers>,
-    life: Arc<Run>,
+    run: Arc<Run>,
     is_ready: watch::Receiver<Ready>,
     dir: PathBuf,
     _lock: File,
@@ -115,8 +115,8 @@ impl Replica {
         let replicas: Vec<String> = peers.values().cloned().collect();
         let addresses = Arc::new(Addresses::new(peers));
         addresses.update(&rows, members);
-        let founds = !voters.is_empty();
-        let identity = transport::Identity { cluster, me: id, incarnation, founds, life: life.clone() };
+        let is_founder = !voters.is_empty();
+        let identity = transport::Identity { cluster, me: id, incarnation, is_founder, run: life.clone() };
         let catalog = opened.catalog().clone();
         let outbound = Outbound::new(identity, addresses.clone(), handle.clone(), catalog, groups);
         let (stopping, stopped) = watch::channel(None);
@@ -170,7 +170,7 @@ impl Replica {
             groups,
             stopped,
             known,
-            life,
+            run: life,
             is_ready,
             dir,
             _lock: lock,
@@ -261,7 +261,7 @@ impl Replica {
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
-        self.life.end();
+        self.run.end();
     }
 }
 

@@ -50,8 +50,8 @@ pub(crate) struct Identity {
     pub me: u64,
     pub incarnation: u64,
     /// Whether the replica is one of the cluster's initial members.
-    pub founds: bool,
-    pub life: Arc<Run>,
+    pub is_founder: bool,
+    pub run: Arc<Run>,
 }
 
 /// A shared handle to the outgoing streams to all peers.
@@ -95,7 +95,7 @@ impl Outbound {
 
     /// Starts and stops streams to match the currently known peer addresses.
     pub fn update(&self) {
-        let wanted = self.0.context.addresses.wanted();
+        let wanted = self.0.context.addresses.candidates();
         let mut streams = self.0.streams.lock();
         // A removed replica may have nothing to send, and so would never be rejected. Reconnecting makes it
         // greet its peers, which then reject it.
@@ -127,7 +127,7 @@ impl Outbound {
 
     /// Returns whether this replica may vote and acknowledge entries.
     pub(crate) fn may_participate(&self) -> bool {
-        self.0.context.identity.life.may_participate()
+        self.0.context.identity.run.may_participate()
     }
 
     /// Returns the runtime that the sending tasks run on.
@@ -226,7 +226,7 @@ async fn exchange(
     channel: Channel,
     messages: &mut mpsc::Receiver<(u32, Envelope)>,
 ) -> Ended {
-    let Identity { cluster, me, incarnation, founds, life } = &context.identity;
+    let Identity { cluster, me, incarnation, is_founder, run: life } = &context.identity;
     let mut client = RaftTransportClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let greeting = v1::GreetRequest {
         cluster: *cluster,
@@ -235,7 +235,7 @@ async fn exchange(
         incarnation: *incarnation,
         life: Some(life.greeting()),
         address: context.addresses.configured().get(me).cloned().unwrap_or_default(),
-        founds: *founds,
+        founds: *is_founder,
         level: LEVEL,
     };
     let mut is_old = false;

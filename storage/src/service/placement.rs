@@ -22,7 +22,7 @@ const PLACE_TIMEOUT: Duration = Duration::from_secs(3);
 impl StoreService {
     /// Returns the shard of a recording. If it has none and `is_new` is set, assigns one.
     pub(crate) async fn shard_of(&self, id: RecordingId, is_new: bool) -> Result<u32, Status> {
-        let lookup = || self.catalog.get::<u32>(&Key::placed(id)).map_err(internal);
+        let lookup = || self.catalog.get::<u32>(&Key::placement(id)).map_err(internal);
         if let Some(shard) = lookup()? {
             return Ok(shard);
         }

@@ -79,7 +79,7 @@ impl StoreService {
             self.catalog.visit(Key::span_of(group, kind, &[]), visit).map_err(internal)?;
         }
         for owner in owners {
-            let shard = self.catalog.get::<u32>(&Key::placed(owner)).map_err(internal)?;
+            let shard = self.catalog.get::<u32>(&Key::placement(owner)).map_err(internal)?;
             let is_known = match shard {
                 Some(shard) => {
                     let row = self.catalog.get::<RecordingRow>(&Key::recording(shard, owner));

@@ -160,7 +160,7 @@ impl Entry<'_, '_> {
             Command::Rewrite { recording, epoch } => self.rewrite(recording, epoch),
             Command::Adopt { recording, epoch, old, new } => self.adopt(recording, epoch, old, new),
             Command::Place { recording, shard } => {
-                let key = Key::placed(recording);
+                let key = Key::placement(recording);
                 let placed = self.rows.get::<u32>(&key)?;
                 if placed.is_none() {
                     self.rows.put(&key, &shard);
@@ -172,8 +172,8 @@ impl Entry<'_, '_> {
                 if self.is_used_after(recording, until)? {
                     return refused(Refusal::BeingDeleted);
                 }
-                self.rows.remove(Key::placed(recording).0);
-                self.rows.remove(Key::last(self.group, recording).0);
+                self.rows.remove(Key::placement(recording).0);
+                self.rows.remove(Key::last_use(self.group, recording).0);
                 Ok(Outcome::Done)
             }
             Command::Member { id, address, wish } => self.member(id, address, wish),
@@ -181,14 +181,14 @@ impl Entry<'_, '_> {
     }
 
     /// Returns the journal location of a range of the bulk data, or `None` if the range is out of bounds.
-    pub(crate) fn part(&self, from: usize, bytes: usize) -> Option<Location> {
+    pub(crate) fn bulk_range_location(&self, from: usize, bytes: usize) -> Option<Location> {
         let part = self.bulk.get(from..from.checked_add(bytes)?)?;
-        Some(self.entry_at.part(self.bulk_from + from, part))
+        Some(self.entry_at.subrange(self.bulk_from + from, part))
     }
 
     /// Returns the journal location of the entire bulk data.
     pub(crate) fn bulk_location(&self) -> Location {
-        self.entry_at.part(self.bulk_from, &self.bulk)
+        self.entry_at.subrange(self.bulk_from, &self.bulk)
     }
 
     fn open(&mut self, id: RecordingId, token: Vec<u8>, fence: bool) -> Result<Outcome, Error> {
@@ -475,7 +475,7 @@ impl Entry<'_, '_> {
         let mut from = 0;
         for (key, bytes) in puts {
             let key = Key::meta(&key);
-            let Some(at) = self.part(from, bytes as usize) else { continue };
+            let Some(at) = self.bulk_range_location(from, bytes as usize) else { continue };
             self.drop_if_present(&key)?;
             self.rows.put(&key, &at);
             self.rows.retain(at);

@@ -149,7 +149,7 @@ impl Entry<'_, '_> {
         for chunk in chunks_of(&page) {
             let bytes = chunk.at.bytes as usize;
             let is_next = chunk.first_event >= first_event && at < self.bulk.len();
-            let location = if is_next { self.part(at, bytes) } else { None };
+            let location = if is_next { self.bulk_range_location(at, bytes) } else { None };
             // Ignore data that does not match the checksum of the archived chunk.
             let location = location.filter(|location| location.crc == chunk.at.crc);
             at += if is_next { bytes } else { 0 };

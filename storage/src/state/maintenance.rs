@@ -63,7 +63,7 @@ pub struct Job {
 
 /// The result of a maintenance job.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct JobResult {
     /// The copied rows of each group for which a Raft snapshot was requested.
     pub snapshots: Vec<(u32, GroupRow, Vec<Row>)>,
     /// The keys of the rows whose data was moved.
@@ -77,9 +77,14 @@ pub struct Kept {
 }
 
 /// Runs a maintenance job.
-pub fn run(job: &Job, catalog: &Catalog, segments: &Segments, sink: &mut dyn Sink) -> Result<Kept, Error> {
+pub fn run(
+    job: &Job,
+    catalog: &Catalog,
+    segments: &Segments,
+    sink: &mut dyn Sink,
+) -> Result<JobResult, Error> {
     let rows = catalog.rows();
-    let mut result = Kept::default();
+    let mut result = JobResult::default();
     if !job.changes.is_empty() {
         rows.apply(&job.changes)?;
         rows.check()?;
@@ -153,7 +158,7 @@ fn write_checkpoint(
     rows: &dyn Rows,
     segments: &Segments,
     sink: &mut dyn Sink,
-    result: &mut Kept,
+    result: &mut JobResult,
 ) -> Result<(), Error> {
     let mut write = |frames: Vec<Frame>| {
         result.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
@@ -194,7 +199,7 @@ fn write_checkpoint(
 struct Mover<'a> {
     segments: &'a Segments,
     sink: &'a mut dyn Sink,
-    result: &'a mut Kept,
+    result: &'a mut JobResult,
     parts: Vec<(Location, Bytes)>,
     bytes: usize,
 }
@@ -240,7 +245,7 @@ impl Mover<'_> {
         self.result.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
         let at = self.sink.write(frames)?;
         for ((old, bytes), (frame, from)) in parts.iter().zip(places) {
-            self.result.moved.insert((old.segment, old.offset), at[frame].part(from, bytes));
+            self.result.moved.insert((old.segment, old.offset), at[frame].subrange(from, bytes));
         }
         Ok(())
     }

@@ -33,12 +33,12 @@ impl Entry<'_, '_> {
     /// Records that this entry relies on the recording's blocks or shard assignment, which protects them from
     /// a delayed cleanup of an earlier recording with the same id.
     pub(crate) fn record_use(&mut self, id: RecordingId) {
-        self.rows.put(&Key::last(self.group, id), &self.index);
+        self.rows.put(&Key::last_use(self.group, id), &self.index);
     }
 
     /// Returns whether an entry after index `until` relies on the recording's blocks or shard assignment.
     pub(crate) fn is_used_after(&self, id: RecordingId, until: u64) -> Result<bool, Error> {
-        let last = self.rows.get::<u64>(&Key::last(self.group, id))?;
+        let last = self.rows.get::<u64>(&Key::last_use(self.group, id))?;
         Ok(last.is_some_and(|last| last > until))
     }
 
@@ -106,7 +106,7 @@ impl Entry<'_, '_> {
                     }
                 }
                 None => {
-                    if let Some(at) = self.part(from, bytes as usize) {
+                    if let Some(at) = self.bulk_range_location(from, bytes as usize) {
                         self.rows.put(&key, &BlockRow { at, raw_bytes, owner });
                         self.rows.retain(at);
                         owned.push(hash);
@@ -172,7 +172,7 @@ impl Entry<'_, '_> {
                 self.rows.remove(page);
             }
         }
-        self.rows.remove(Key::last(self.group, owner).0);
+        self.rows.remove(Key::last_use(self.group, owner).0);
         self.rows.remove(Key::evicted(self.group, owner).0);
         Ok(Outcome::Done)
     }
@@ -259,7 +259,7 @@ mod tests {
         );
         assert_eq!(apply(&catalog, 1, 12, drop_owner(10), b""), Outcome::Done);
         assert!(!catalog.owns(1, hash, ID).unwrap());
-        assert_eq!(catalog.raw(&Key::last(1, ID).0).unwrap(), None, "no row of the owner remains");
+        assert_eq!(catalog.raw(&Key::last_use(1, ID).0).unwrap(), None, "no row of the owner remains");
         assert_eq!(apply(&catalog, 1, 13, put(), b"block"), Outcome::Done);
         assert_eq!(apply(&catalog, 1, 14, drop_owner(10), b""), late());
         assert!(catalog.owns(1, hash, ID).unwrap());
@@ -321,8 +321,8 @@ mod tests {
         assert_eq!(apply(&catalog, 0, 10, place(), b""), Outcome::Placed(3));
         assert_eq!(apply(&catalog, 0, 12, place(), b""), Outcome::Placed(3));
         assert_eq!(apply(&catalog, 0, 13, unplace(11), b""), late());
-        assert_eq!(catalog.get::<u32>(&Key::placed(ID)).unwrap(), Some(3));
+        assert_eq!(catalog.get::<u32>(&Key::placement(ID)).unwrap(), Some(3));
         assert_eq!(apply(&catalog, 0, 14, unplace(13), b""), Outcome::Done);
-        assert_eq!(catalog.get::<u32>(&Key::placed(ID)).unwrap(), None);
+        assert_eq!(catalog.get::<u32>(&Key::placement(ID)).unwrap(), None);
     }
 }

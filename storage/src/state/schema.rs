@@ -337,7 +337,7 @@ impl Key {
     }
     /// Returns the key that holds the index of the last entry that used a recording's blocks or shard
     /// assignment.
-    pub fn last(group: u32, id: RecordingId) -> Key {
+    pub fn last_use(group: u32, id: RecordingId) -> Key {
         Key::new(group, b'l', &[&id.0])
     }
     /// Returns the key of one of the coordinator's metadata values.
@@ -349,7 +349,7 @@ impl Key {
         Key::new(0, b'e', &[])
     }
     /// Returns the key of a recording's shard assignment.
-    pub fn placed(id: RecordingId) -> Key {
+    pub fn placement(id: RecordingId) -> Key {
         Key::new(0, b'p', &[&id.0])
     }
     /// Returns the key of a replica's [`MemberRow`].
