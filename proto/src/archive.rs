@@ -4,36 +4,37 @@ use crate::wire::RecordingState;
 use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 
-/// Nodes that read and write archives offer this among their builds: it is the build of such tasks.
+/// The pseudo build name of archive tasks. A node that can access archives advertises it among its emulator
+/// builds.
 pub const ARCHIVER: &str = "archive";
 
-/// What is to be done with recordings.
+/// The operation that an archive task performs on a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ArchiveStep {
-    /// Put them into the archive.
+    /// Uploads the recording to the archive.
     Push {
-        /// Their bytes stay on the replicas' disks, too.
+        /// Whether the data also stays on the replicas' disks instead of being evicted.
         keeps_here: bool,
     },
-    /// Bring their bytes back to the replicas' disks.
+    /// Copies the recording's data back to the replicas' disks.
     Pull,
-    /// Read again what the archive has of them.
+    /// Reads the archived copy back and checks it.
     Verify,
 }
 
-/// What came of it for a recording.
+/// The result of an archive task for one recording.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Archived {
-    /// The number of its entry in the archive.
+    /// The generation of the recording's entry in the archive.
     pub generation: u64,
-    /// Bytes that it takes there.
+    /// The size of the recording in the archive, in bytes.
     pub bytes: u64,
-    /// Of these, what was sent or read now.
+    /// The number of bytes that this task uploaded or read.
     pub moved_bytes: u64,
-    /// Parts that were damaged there, and are written anew.
+    /// The number of damaged packs and logs that this task repaired.
     pub mended: u64,
-    /// The archive does not have the QEMU that replays it.
+    /// Whether the archive lacks the QEMU binary that is needed to replay the recording.
     pub lacks_emulator: bool,
 }
 

@@ -1,31 +1,31 @@
-//! A block's bytes, as those have them who make it, send it or keep it in memory.
+//! The in-memory form of a block, either uncompressed or compressed.
 
 use crate::compress::{compress_block, decompress};
 use crate::slabs::Slabs;
 use bytes::{Bytes, BytesMut};
 
-/// The bytes of a block.
+/// The contents of a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Block {
-    /// As they are.
+    /// Uncompressed contents.
     Plain(Bytes),
-    /// As they are sent and stored; see [`crate::compress`].
+    /// Contents in the form in which they are sent and stored; see [`crate::compress`].
     Compressed {
-        /// Those.
+        /// The compressed bytes.
         bytes: Bytes,
-        /// How many they are when decompressed.
+        /// The uncompressed length in bytes.
         plain_bytes: u32,
     },
 }
 
 impl Block {
-    /// Bytes that it takes in memory.
+    /// Returns the number of bytes that the block occupies in memory.
     pub fn held_bytes(&self) -> usize {
         let (Block::Plain(bytes) | Block::Compressed { bytes, .. }) = self;
         bytes.len()
     }
 
-    /// How many it has when it is not compressed.
+    /// Returns the uncompressed length in bytes.
     pub fn plain_bytes(&self) -> usize {
         match self {
             Block::Plain(bytes) => bytes.len(),
@@ -33,7 +33,7 @@ impl Block {
         }
     }
 
-    /// Its bytes as they are; `None`, if they do not decompress to as many as it says.
+    /// Returns the uncompressed contents, or `None` if they do not decompress to the declared length.
     pub fn plain(&self) -> Option<Bytes> {
         match self {
             Block::Plain(bytes) => Some(bytes.clone()),
@@ -44,7 +44,8 @@ impl Block {
         }
     }
 
-    /// All of these one behind the other, as they are sent and stored, and the length of each.
+    /// Concatenates the compressed forms of the blocks. Returns the length of each block and the
+    /// concatenation.
     pub fn pack<'a>(all: impl Iterator<Item = &'a Block> + Clone, memory: &mut Slabs) -> (Vec<u32>, Bytes) {
         let bytes = all.clone().map(Block::held_bytes).sum();
         let (mut lengths, mut compressed) = (vec![], vec![]);
@@ -53,8 +54,8 @@ impl Block {
         (lengths, packed)
     }
 
-    /// Puts it behind what `out` has, as it is sent and stored; its length then. `compressed` is a place
-    /// to compress in.
+    /// Appends the compressed form of the block to `out`, and returns its length. `compressed` is a scratch
+    /// buffer.
     pub(crate) fn put(&self, compressed: &mut Vec<u8>, out: &mut BytesMut) -> usize {
         let bytes = match self {
             Block::Plain(plain) => {
@@ -68,8 +69,8 @@ impl Block {
         bytes.len()
     }
 
-    /// The same in memory of its own: of many that were made together, one keeps the memory of
-    /// others.
+    /// Copies the block into its own allocation. Blocks that were created together share an allocation, so
+    /// keeping one of them keeps the memory of all.
     pub fn apart(&self) -> Block {
         match self {
             Block::Plain(bytes) => Block::Plain(Bytes::copy_from_slice(bytes)),
@@ -79,7 +80,7 @@ impl Block {
         }
     }
 
-    /// These, compressed.
+    /// Compresses each slice into a block, allocating from `memory`.
     pub fn compressed<'a>(all: impl IntoIterator<Item = &'a [u8]>, memory: &mut Slabs) -> Vec<Block> {
         let mut lengths = vec![];
         let packed = memory.made(all, |plain, out| {
@@ -106,7 +107,7 @@ mod tests {
     use crate::compress::SMALL_BYTES_MAX;
 
     #[test]
-    fn a_block_is_the_same_compressed_or_not() {
+    fn compressed_and_plain_blocks_are_equivalent() {
         let all = [vec![], vec![7; 4096], (0..255).collect(), vec![1; SMALL_BYTES_MAX + 1]];
         let compressed = Block::compressed(all.iter().map(Vec::as_slice), &mut Slabs::default());
         assert_eq!(compressed.len(), all.len());
@@ -123,9 +124,9 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_what_they_say_are_none() {
+    fn rejects_wrong_length_or_corrupt_data() {
         let blocks = Block::compressed([&[7; 4096][..]], &mut Slabs::default());
-        let Block::Compressed { bytes, .. } = &blocks[0] else { panic!("it is compressed") };
+        let Block::Compressed { bytes, .. } = &blocks[0] else { panic!("expected a compressed block") };
         for plain_bytes in [4095, 4097, 0, u32::MAX] {
             assert_eq!(Block::Compressed { bytes: bytes.clone(), plain_bytes }.plain(), None);
         }

@@ -1,4 +1,4 @@
-//! Chunks: runs of events, encoded by column and compressed.
+//! Chunks, which are consecutive events of a log, encoded by column and compressed.
 //!
 //! ```text
 //! header, little-endian                                   payload, zstd of
@@ -9,9 +9,10 @@
 //! payload BLAKE3 32 | previous chunk's id 32              bytes    varint length, then bytes
 //! counts by kind 35 x u32
 //! ```
-//! A chunk's id is the BLAKE3 of its header, which holds the payload's hash: the
-//! header alone shows order, integrity and chain. A chunk never splits a checkpoint
-//! from its async events. Every length is bounded before anything is allocated.
+//! A chunk's id is the BLAKE3 hash of its header. The header contains the hash of the payload and the id of
+//! the previous chunk, so headers are enough to verify the order and the hash chain. A checkpoint and its
+//! async events are always in the same chunk. Every length is checked against a limit before memory is
+//! allocated.
 
 use crate::compress::{compress, decompress};
 use crate::event::{AsyncEvent, Body, Event, KINDS};
@@ -21,99 +22,99 @@ use columns::Columns;
 
 mod columns;
 
-/// Bytes of a header.
+/// The size of a chunk header in bytes.
 pub const HEADER_BYTES: usize = 4 + 4 + 16 + 16 + 16 + 8 + 64 + KINDS * 4;
-/// Largest compressed payload.
+/// The maximum size of a compressed payload.
 pub const PAYLOAD_BYTES_MAX: usize = 4 << 20;
-/// Largest decompressed payload.
+/// The maximum size of a decompressed payload.
 pub const RAW_BYTES_MAX: usize = 32 << 20;
-/// Most events in a chunk.
+/// The maximum number of events in a chunk.
 pub const EVENTS_MAX: usize = 1 << 20;
 const MAGIC: &[u8; 4] = b"HDLC";
 const VERSION: u16 = 2;
 const CODEC_ZSTD: u8 = 1;
-/// Level 3: the live stream must not slow the guest; sealing may recompress.
+/// A fast level, because compressing a live log must not slow the guest. A sealed log may be recompressed.
 const ZSTD_LEVEL: i32 = 3;
 
-/// Why bytes are not a chunk.
+/// An error in decoding or validating a chunk.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ChunkError {
-    /// Fewer bytes than the format needs.
-    #[error("chunk is cut short: {what} needs {need} bytes, {have} are there")]
+    /// The input is shorter than the format requires.
+    #[error("chunk is truncated: expected {need} bytes of {what}, found {have}")]
     Truncated {
-        /// The part that is short.
+        /// The name of the truncated section.
         what: &'static str,
-        /// Bytes it needs.
+        /// The number of bytes required.
         need: usize,
-        /// Bytes it has.
+        /// The number of bytes available.
         have: usize,
     },
-    /// Not a chunk at all.
-    #[error("not a chunk: it does not begin with HDLC")]
+    /// The input does not start with the chunk magic number.
+    #[error("not a chunk: the data does not start with HDLC")]
     Magic,
-    /// A version or codec this build does not read.
-    #[error("chunk {what} {number} is not known to this build, which reads {known}")]
+    /// The chunk has a version or codec that this release cannot read.
+    #[error("unsupported chunk {what} {number}; this release reads {what} {known}")]
     Version {
-        /// "version" or "codec".
+        /// The unsupported header field, "version" or "codec".
         what: &'static str,
-        /// The number found.
+        /// The value in the header.
         number: u16,
-        /// The number this build reads.
+        /// The value that this release supports.
         known: u16,
     },
-    /// A length beyond its bound.
-    #[error("chunk's {what} is {value}, more than the bound of {bound}")]
+    /// A length or count exceeds its limit.
+    #[error("chunk's {what} is {value}, which exceeds the limit of {bound}")]
     TooLong {
-        /// The length's name.
+        /// The name of the header field.
         what: &'static str,
-        /// Its value.
+        /// The value in the header.
         value: u64,
-        /// Its bound.
+        /// The maximum allowed value.
         bound: u64,
     },
-    /// Payload and header disagree.
-    #[error("chunk's payload does not have the hash its header names: the bytes were changed")]
+    /// The payload does not match the hash in the header.
+    #[error("chunk is corrupt: its payload does not match the hash in its header")]
     Corrupt,
-    /// The payload's columns do not decode.
-    #[error("chunk's payload is malformed: {0}")]
+    /// The header or the payload's columns are invalid.
+    #[error("chunk is malformed: {0}")]
     Malformed(&'static str),
-    /// This chunk does not follow the one before.
-    #[error("chunk does not follow: {0}")]
+    /// The chunk does not continue the previous chunk.
+    #[error("chunk does not follow the previous chunk: {0}")]
     Chain(&'static str),
 }
 
-/// What a chunk says of itself; all that the store needs.
+/// The metadata of a chunk. The store reads only this header and never decodes the events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkHeader {
-    /// The recording it belongs to.
+    /// The recording that the chunk belongs to.
     pub recording: RecordingId,
-    /// Index of its first event.
+    /// The index in the log of the chunk's first event.
     pub first_event: u64,
-    /// Number of its events.
+    /// The number of events in the chunk.
     pub events: u32,
-    /// icount of its first event.
+    /// The instruction count of the first event.
     pub first_icount: u64,
-    /// icount of its last event.
+    /// The instruction count of the last event.
     pub last_icount: u64,
-    /// Compressed payload bytes.
+    /// The compressed size of the payload in bytes.
     pub payload_bytes: u32,
-    /// Payload bytes before compression.
+    /// The uncompressed size of the payload in bytes.
     pub raw_bytes: u32,
-    /// BLAKE3 of the compressed payload.
+    /// The BLAKE3 hash of the compressed payload.
     pub payload_hash: Hash,
-    /// Id of the chunk before, zero for the first.
+    /// The id of the previous chunk, or zero for the first chunk.
     pub previous: Hash,
-    /// Events by kind code.
+    /// The number of events of each kind, indexed by kind code.
     pub counts: [u32; KINDS],
 }
 
 impl ChunkHeader {
-    /// Index of the event after its last.
+    /// Returns the index of the first event after this chunk.
     pub fn end_event(&self) -> u64 {
         self.first_event.saturating_add(u64::from(self.events))
     }
 
-    /// The header's bytes.
+    /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(MAGIC);
@@ -133,7 +134,7 @@ impl ChunkHeader {
         out.try_into().expect("the fields add up to HEADER_BYTES")
     }
 
-    /// Reads and bounds a header.
+    /// Decodes a header and checks its fields against their limits.
     pub fn decode(bytes: &[u8]) -> Result<ChunkHeader, ChunkError> {
         let mut r = Reader { bytes, what: "header" };
         if r.have() < HEADER_BYTES {
@@ -194,31 +195,31 @@ impl ChunkHeader {
             }
         }
         if self.events == 0 || self.first_icount > self.last_icount {
-            return Err(ChunkError::Malformed("no events, or icounts that run backwards"));
+            return Err(ChunkError::Malformed("it has no events, or its first icount exceeds its last"));
         }
         if self.counts.iter().map(|n| u64::from(*n)).sum::<u64>() != u64::from(self.events) {
-            return Err(ChunkError::Malformed("counts by kind do not add up"));
+            return Err(ChunkError::Malformed("the counts by kind do not add up to the event count"));
         }
         Ok(())
     }
 
-    /// The chunk's id.
+    /// Returns the chunk's id, which is the hash of the encoded header.
     pub fn id(&self) -> Hash {
         Hash::of(&self.encode())
     }
 }
 
-/// An encoded chunk: header and payload, checked against each other.
+/// An encoded chunk whose payload matches its header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its header.
+    /// The decoded header.
     pub header: ChunkHeader,
-    /// Header and payload as they travel and are stored.
+    /// The encoded header and payload, as they are sent and stored.
     pub bytes: Bytes,
 }
 
 impl Chunk {
-    /// Takes a chunk from bytes; header, length and payload hash are checked.
+    /// Parses a chunk, and checks its header, length and payload hash.
     pub fn parse(bytes: Bytes) -> Result<Chunk, ChunkError> {
         let header = ChunkHeader::decode(&bytes)?;
         let (need, have) = (header.payload_bytes as usize, bytes.len() - HEADER_BYTES);
@@ -226,7 +227,7 @@ impl Chunk {
             return Err(ChunkError::Truncated { what: "payload", need, have });
         }
         if have > need {
-            return Err(ChunkError::Malformed("bytes after the payload"));
+            return Err(ChunkError::Malformed("unexpected bytes after the payload"));
         }
         if Hash::of(&bytes[HEADER_BYTES..]) != header.payload_hash {
             return Err(ChunkError::Corrupt);
@@ -236,17 +237,25 @@ impl Chunk {
 
     /// Encodes `events`, the first of which has index `first_event`.
     ///
-    /// Panics if there are none, or more than [`EVENTS_MAX`]: the builder holds both.
+    /// Panics if `events` is empty or longer than [`EVENTS_MAX`].
     pub fn encode(recording: RecordingId, first_event: u64, previous: Hash, events: &[Event]) -> Chunk {
         let mut columns = Columns::default();
         events.iter().for_each(|event| columns.push(event));
-        Chunk::of_columns(recording, first_event, previous, &mut columns)
+        Chunk::from_columns(recording, first_event, previous, &mut columns)
     }
 
-    fn of_columns(recording: RecordingId, first_event: u64, previous: Hash, columns: &mut Columns) -> Chunk {
+    fn from_columns(
+        recording: RecordingId,
+        first_event: u64,
+        previous: Hash,
+        columns: &mut Columns,
+    ) -> Chunk {
         let (events, counts) = (columns.events, columns.counts);
         let (first_icount, last_icount) = (columns.first_icount, columns.last_icount);
-        assert!(events > 0 && events as usize <= EVENTS_MAX, "builder bounds a chunk");
+        assert!(
+            events > 0 && events as usize <= EVENTS_MAX,
+            "a chunk must have between 1 and EVENTS_MAX events"
+        );
         let raw = columns.take();
         let payload = compress(&raw, ZSTD_LEVEL);
         assert!(payload.len() <= PAYLOAD_BYTES_MAX && raw.len() <= RAW_BYTES_MAX);
@@ -266,7 +275,7 @@ impl Chunk {
         Chunk { header, bytes }
     }
 
-    /// The chunk's id.
+    /// Returns the chunk's id, which is the hash of the encoded header.
     pub fn id(&self) -> Hash {
         Hash::of(&self.bytes[..HEADER_BYTES])
     }
@@ -275,7 +284,7 @@ impl Chunk {
     pub fn events(&self) -> Result<Vec<Event>, ChunkError> {
         let raw_bytes = self.header.raw_bytes as usize;
         let raw = decompress(&self.bytes[HEADER_BYTES..], raw_bytes)
-            .ok_or(ChunkError::Malformed("zstd refuses the payload"))?;
+            .ok_or(ChunkError::Malformed("cannot decompress the payload"))?;
         if raw.len() != raw_bytes {
             return Err(ChunkError::Malformed("raw length differs from the header's"));
         }
@@ -289,24 +298,25 @@ impl Chunk {
         Ok(events)
     }
 
-    /// Checks that this chunk follows `before`. `None`: that it is the first, which names
-    /// `anchor` as the one before: zero, or the last chunk of a chain that was written anew.
+    /// Checks that this chunk directly follows `before`. If `before` is `None`, this must be the first chunk,
+    /// and its `previous` must be `anchor`. The anchor is zero, except in a rewritten log, where it is the id
+    /// of the old log's last chunk.
     pub fn check_follows(&self, before: Option<&ChunkHeader>, anchor: Hash) -> Result<(), ChunkError> {
         let (event, id, icount) = before.map_or((0, anchor, 0), |b| (b.end_event(), b.id(), b.last_icount));
         if self.header.first_event != event {
             return Err(ChunkError::Chain("its first event index leaves a gap or overlaps"));
         }
         if self.header.previous != id {
-            return Err(ChunkError::Chain("it names another chunk as the one before"));
+            return Err(ChunkError::Chain("its header has the wrong id for the previous chunk"));
         }
         if self.header.first_icount < icount {
-            return Err(ChunkError::Chain("its icounts begin before the last chunk's end"));
+            return Err(ChunkError::Chain("its first icount is less than the previous chunk's last"));
         }
         Ok(())
     }
 }
 
-/// Gathers events into chunks; its borders are fixed when a chunk is taken.
+/// Collects events into chunks. Each call of [`ChunkBuilder::take`] ends a chunk.
 #[derive(Debug)]
 pub struct ChunkBuilder {
     recording: RecordingId,
@@ -317,12 +327,12 @@ pub struct ChunkBuilder {
 }
 
 impl ChunkBuilder {
-    /// Starts at the beginning of `recording`.
+    /// Creates a builder for the first chunk of `recording`.
     pub fn new(recording: RecordingId) -> Self {
         ChunkBuilder::resume(recording, 0, Hash::ZERO)
     }
 
-    /// Goes on behind chunks that are there: from event `next_event`, after chunk `previous`.
+    /// Creates a builder that continues a log at event `next_event`, after the chunk with id `previous`.
     pub fn resume(recording: RecordingId, next_event: u64, previous: Hash) -> Self {
         ChunkBuilder { recording, next_event, previous, columns: Columns::default(), bytes: 0 }
     }
@@ -338,41 +348,41 @@ impl ChunkBuilder {
         self.columns.push(event);
     }
 
-    /// Whether there is nothing to take.
+    /// Returns whether the current chunk has no events.
     pub fn is_empty(&self) -> bool {
         self.columns.events == 0
     }
 
-    /// Bytes of the payload before compression.
+    /// Returns the uncompressed size of the current chunk's columns in bytes.
     pub fn raw_bytes(&self) -> usize {
         self.columns.bytes()
     }
 
-    /// Rough encoded size, to decide when to close.
+    /// Returns an estimate of the encoded size, which callers use to decide when to end the chunk.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Events and the last chunk's id, of all chunks that were closed.
+    /// Returns the total number of events in finished chunks, and the id of the last finished chunk.
     pub fn end(&self) -> (u64, Hash) {
         (self.next_event, self.previous)
     }
 
-    /// Closes the chunk. The caller makes sure that no async event of the last
-    /// checkpoint is still to come.
+    /// Finishes and returns the current chunk, or `None` if it is empty. The caller must have added all async
+    /// events of the last checkpoint.
     pub fn take(&mut self) -> Option<Chunk> {
         if self.is_empty() {
             return None;
         }
         self.bytes = 0;
-        let chunk = Chunk::of_columns(self.recording, self.next_event, self.previous, &mut self.columns);
+        let chunk = Chunk::from_columns(self.recording, self.next_event, self.previous, &mut self.columns);
         self.next_event = chunk.header.end_event();
         self.previous = chunk.id();
         Some(chunk)
     }
 }
 
-/// Takes bytes apart, bounded.
+/// A bounds-checked cursor over a byte slice.
 struct Reader<'a> {
     bytes: &'a [u8],
     what: &'static str,
@@ -391,7 +401,7 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ChunkError> {
-        Ok(self.take(N)?.try_into().expect("take gives N bytes"))
+        Ok(self.take(N)?.try_into().expect("take returns N bytes"))
     }
     fn varint(&mut self) -> Result<u64, ChunkError> {
         let mut value = 0u64;

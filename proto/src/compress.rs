@@ -1,10 +1,11 @@
-//! zstd with contexts that a thread keeps, making one costs more than a small block; and two
-//! quick ways for small blocks: pages, of which a running guest makes thousands at a time.
+//! Compression of blocks and chunks. zstd contexts are cached per thread, because creating one costs more
+//! than compressing a small block. Small blocks use two faster codecs, because a running guest produces
+//! thousands of memory pages at a time. The first byte identifies the codec:
 //!
 //! ```text
-//! zstd    a frame; its magic number begins with 0x28
-//! LZ4     0x04 | bytes when decompressed u32, little-endian | an LZ4 block
-//! words   0x05 | a page, by its words: see words.rs
+//! zstd    a zstd frame, whose magic number starts with 0x28
+//! LZ4     0x04 | uncompressed length u32, little-endian | an LZ4 block
+//! words   0x05 | a page compressed word by word (see words.rs)
 //! ```
 
 use crate::words::{self, PAGE};
@@ -18,22 +19,23 @@ use zstd::bulk::{Compressor, Decompressor};
 #[cfg(target_endian = "big")]
 compile_error!("Heddle supports only little-endian hosts: its archive format depends on the byte order");
 
-/// First byte of what LZ4 has compressed.
+/// The first byte of a block that is compressed with LZ4.
 const LZ4: u8 = 4;
-/// First byte of a page that is told by its words.
+/// The first byte of a page that is compressed with the word codec.
 const WORDS: u8 = 5;
-/// Where a page takes more by its words, it is text or code rather than a kernel's data, and LZ4
-/// does better. A little worse is good enough for a third of the time: of a boot's snapshots,
-/// this takes 1.3 % more room than half a page less would.
-const BY_WORDS_MAX: usize = PAGE * 7 / 8;
-/// Longest input of [`compress_small`].
+/// A page that the word codec cannot shrink below this size uses LZ4 instead. Such a page is text or code
+/// rather than kernel data. The limit is generous because the word codec takes a third of the time: the
+/// snapshots of a boot are only 1.3% larger than with a limit of half a page.
+const WORD_CODEC_BYTES_MAX: usize = PAGE * 7 / 8;
+/// The maximum input size of [`compress_small`].
 pub const SMALL_BYTES_MAX: usize = 32 << 10;
 
-/// Of longer blocks, those of files: whoever records one waits for it.
+/// The zstd level for large blocks, which come from files. It is fast because a recording waits for the
+/// upload.
 const BLOCK_LEVEL: i32 = -1;
 
 thread_local! {
-    static BY_WORDS: RefCell<[u8; words::ROOM]> = const { RefCell::new([0; words::ROOM]) };
+    static WORD_CODEC_BUFFER: RefCell<[u8; words::BUFFER_BYTES]> = const { RefCell::new([0; words::BUFFER_BYTES]) };
     static SMALL: RefCell<(Vec<u8>, CompressTable)> = RefCell::new((
         vec![0; block::get_maximum_output_size(SMALL_BYTES_MAX)],
         CompressTable::small(),
@@ -42,8 +44,8 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// Compresses a block for the wire and the store, behind what `out` has. The guest stands still
-/// while the pages of a snapshot are.
+/// Compresses a block for sending and storing, and appends the result to `out`. This must be fast, because
+/// the guest is paused while the pages of a snapshot are compressed.
 pub fn compress_block(bytes: &[u8], out: &mut Vec<u8>) {
     if bytes.len() <= SMALL_BYTES_MAX {
         compress_small(bytes, out);
@@ -52,31 +54,32 @@ pub fn compress_block(bytes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Compresses at a level.
+/// Compresses `bytes` with zstd at the given level.
 ///
-/// Panics if zstd can't have memory.
+/// Panics if zstd cannot allocate memory.
 pub fn compress(bytes: &[u8], level: i32) -> Vec<u8> {
-    COMPRESSORS.with_borrow_mut(|kept| {
-        let at = kept.iter().position(|(of, _)| *of == level).unwrap_or_else(|| {
-            kept.push((level, Compressor::new(level).expect("zstd has memory for a context")));
-            kept.len() - 1
+    COMPRESSORS.with_borrow_mut(|cached| {
+        let at = cached.iter().position(|(cached_level, _)| *cached_level == level).unwrap_or_else(|| {
+            cached.push((level, Compressor::new(level).expect("cannot allocate a zstd context")));
+            cached.len() - 1
         });
-        kept[at].1.compress(bytes).expect("zstd compresses to memory")
+        cached[at].1.compress(bytes).expect("cannot compress with zstd")
     })
 }
 
-/// Compresses a small block in a third of the time of zstd's quickest level, and puts it behind
-/// what `out` has.
+/// Compresses a small block and appends the result to `out`. This takes a third of the time of zstd's fastest
+/// level.
 ///
-/// The bytes that it makes never change: dense objects of archives are read by compressing their blocks again.
+/// The output for a given input must never change, because reading a compacted archive object compresses its
+/// blocks again and checks the hash of the result.
 ///
-/// Panics if it is longer than [`SMALL_BYTES_MAX`].
+/// Panics if `bytes` is longer than [`SMALL_BYTES_MAX`].
 pub fn compress_small(bytes: &[u8], out: &mut Vec<u8>) {
-    assert!(bytes.len() <= SMALL_BYTES_MAX, "{} bytes are no small block", bytes.len());
+    assert!(bytes.len() <= SMALL_BYTES_MAX, "a block of {} bytes exceeds SMALL_BYTES_MAX", bytes.len());
     if let Ok(page) = bytes.try_into() {
-        let is_short = BY_WORDS.with_borrow_mut(|room| {
-            let compressed = words::compress(page, room);
-            let is_short = compressed.len() < BY_WORDS_MAX;
+        let is_short = WORD_CODEC_BUFFER.with_borrow_mut(|buffer| {
+            let compressed = words::compress(page, buffer);
+            let is_short = compressed.len() < WORD_CODEC_BYTES_MAX;
             if is_short {
                 out.push(WORDS);
                 out.extend_from_slice(compressed);
@@ -87,17 +90,17 @@ pub fn compress_small(bytes: &[u8], out: &mut Vec<u8>) {
             return;
         }
     }
-    SMALL.with_borrow_mut(|(room, table)| {
-        let length =
-            block::compress_into_with_table(bytes, room, table).expect("it has room for the longest");
+    SMALL.with_borrow_mut(|(buffer, table)| {
+        let length = block::compress_into_with_table(bytes, buffer, table)
+            .expect("the buffer fits the largest output");
         out.push(LZ4);
         out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-        out.extend_from_slice(&room[..length]);
+        out.extend_from_slice(&buffer[..length]);
     });
 }
 
-/// Decompresses what is at most `bytes_max` long; `None` if it is longer, or neither
-/// zstd's nor [`compress_small`]'s.
+/// Decompresses the output of any function in this module. Returns `None` if the input is invalid or the
+/// result would exceed `bytes_max`.
 pub fn decompress(bytes: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     if let [WORDS, page @ ..] = bytes {
         return (PAGE <= bytes_max).then(|| words::decompress(page))?;
@@ -108,14 +111,16 @@ pub fn decompress(bytes: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
         let mut raw = vec![0; (length <= bytes_max).then_some(length)?];
         return (block::decompress_into(block, &mut raw).ok()? == length).then_some(raw);
     }
-    DECOMPRESSOR.with_borrow_mut(|kept| {
-        if kept.is_none() {
-            *kept = Some(Decompressor::new().ok()?);
+    DECOMPRESSOR.with_borrow_mut(|cached| {
+        if cached.is_none() {
+            *cached = Some(Decompressor::new().ok()?);
         }
-        // What is said to be shorter is given no more: the bytes are kept as they come.
-        let said = zstd::zstd_safe::get_frame_content_size(bytes).ok().flatten();
-        let room = said.map_or(bytes_max, |said| bytes_max.min(usize::try_from(said).unwrap_or(bytes_max)));
-        kept.as_mut()?.decompress(bytes, room).ok()
+        // Allocate no more than the size that the frame declares, because callers keep the buffer without
+        // shrinking it.
+        let declared = zstd::zstd_safe::get_frame_content_size(bytes).ok().flatten();
+        let capacity = declared
+            .map_or(bytes_max, |declared| bytes_max.min(usize::try_from(declared).unwrap_or(bytes_max)));
+        cached.as_mut()?.decompress(bytes, capacity).ok()
     })
 }
 
@@ -129,16 +134,17 @@ mod tests {
         out
     }
 
-    /// If this fails, archives of earlier builds can't be read: keep the old compressor for them.
+    /// If this test fails, existing compacted archives are unreadable. Keep the old compressor for reading
+    /// them.
     #[test]
-    fn small_blocks_are_compressed_as_archives_have_them() {
+    fn small_block_output_is_stable() {
         let mut all = vec![];
         for (number, length) in (1..400).zip([PAGE, 7, PAGE, 300, PAGE, SMALL_BYTES_MAX].into_iter().cycle())
         {
-            // Words of any length from a vocabulary of any size, some with zeros behind them.
+            // Generate words of varying length from a vocabulary of varying size, some followed by zeros.
             let word = |at: usize| {
-                let drawn = usize::from(crate::Hash::of(format!("{number} {at}").as_bytes()).0[0]) % number;
-                let letters = crate::Hash::of(&[drawn as u8]).0.into_iter().take(1 + drawn % 32);
+                let choice = usize::from(crate::Hash::of(format!("{number} {at}").as_bytes()).0[0]) % number;
+                let letters = crate::Hash::of(&[choice as u8]).0.into_iter().take(1 + choice % 32);
                 letters.chain(std::iter::repeat_n(0, number % 17))
             };
             all.extend(compress_small(&Vec::from_iter((0..).flat_map(word).take(length))));
@@ -150,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_compressed_comes_back_and_no_more_than_is_allowed() {
+    fn round_trips_and_enforces_the_size_limit() {
         let noise = |i: u64| (i.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 53) as u8;
         let noise: Vec<u8> = (0..SMALL_BYTES_MAX as u64).map(noise).collect();
         let pages = [&[0; PAGE], &noise[..PAGE], &[&noise[..100], &[0; PAGE - 100]].concat()[..]];
@@ -162,7 +168,7 @@ mod tests {
                 assert!(decompress(&compressed[..compressed.len() - 1], SMALL_BYTES_MAX).is_none());
             }
         }
-        // A length that is not the block's.
+        // A wrong length in the LZ4 header must be rejected.
         for length in [99, 101, u32::MAX] {
             let mut compressed = compress_small(&noise[..100]);
             compressed[1..5].copy_from_slice(&length.to_le_bytes());

@@ -1,10 +1,10 @@
-//! Events: the non-deterministic happenings of an execution, and where they stand.
+//! Events, which are the non-deterministic inputs of an execution, and their positions in the log.
 
 use crate::{Hash, QemuEvent};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The logical thread a thing happens on. Never a physical core.
+/// The logical emulator thread that an event occurs on. It is unrelated to host CPU cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -15,7 +15,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The other role.
+    /// Returns the opposite role.
     pub fn other(self) -> Role {
         match self {
             Role::Vcpu => Role::Iothread,
@@ -33,12 +33,13 @@ impl fmt::Display for Role {
     }
 }
 
-/// A position in an execution: several events share one icount.
+/// A position in an execution. It includes the event index because several events can share one instruction
+/// count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// Instructions executed.
+    /// The number of instructions executed.
     pub icount: u64,
-    /// Index of the next event in the log.
+    /// The index of the next event in the log.
     pub event: u64,
 }
 
@@ -51,20 +52,21 @@ impl fmt::Display for Position {
 /// A clock whose every read is an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ClockKind {
-    /// Wall clock, nanoseconds since 1970.
+    /// The wall clock, in nanoseconds since 1970.
     Host,
-    /// Real time that grows the virtual clock while all vCPUs sleep.
+    /// The real-time clock that advances the virtual clock while all vCPUs sleep.
     VirtualRt,
 }
 
-/// A synchronisation point: async events are flushed here. Never a saved state.
+/// The kind of a checkpoint, which is a synchronization point where queued async events run. Unlike a
+/// snapshot, a checkpoint saves no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckpointKind {
-    /// Before the first instruction.
+    /// The start of the execution, before the first instruction.
     Init,
-    /// `start_warp_timer`, when every vCPU is idle.
+    /// The call of `start_warp_timer`, when every vCPU is idle.
     ClockWarpStart,
-    /// `account_warp_timer`, before guest code runs again.
+    /// The call of `account_warp_timer`, before guest code runs again.
     ClockWarpAccount,
     /// Timers of the virtual clock are due.
     ClockVirtual,
@@ -74,11 +76,11 @@ pub enum CheckpointKind {
     ClockVirtualRt,
     /// The machine is being switched off.
     Shutdown,
-    /// QEMU: a reset was asked for.
+    /// A reset was requested (QEMU only).
     ResetRequested,
-    /// QEMU: a suspend was asked for.
+    /// A suspend was requested (QEMU only).
     SuspendRequested,
-    /// QEMU: the machine is being reset.
+    /// The machine is being reset (QEMU only).
     Reset,
 }
 
@@ -96,7 +98,7 @@ impl CheckpointKind {
         CheckpointKind::SuspendRequested,
         CheckpointKind::Reset,
     ];
-    /// The kind with this name, as `Debug` prints it.
+    /// Returns the kind whose `Debug` output is `name`.
     pub fn by_name(name: &str) -> Option<CheckpointKind> {
         Self::ALL.into_iter().find(|kind| format!("{kind:?}") == name)
     }
@@ -105,14 +107,14 @@ impl CheckpointKind {
 /// An event that comes from outside the instruction stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum AsyncEvent {
-    /// Deferred work of a device, by the id it got when scheduled.
+    /// A bottom half (deferred device work) ran.
     BottomHalf {
-        /// Counts up from zero in one execution.
+        /// The id assigned when the work was scheduled. Ids count up from zero in each execution.
         id: u64,
     },
-    /// Completion of a block request.
+    /// A block device request completed.
     Block {
-        /// Counts up from zero in one execution.
+        /// The request's id. Ids count up from zero in each execution.
         id: u64,
     },
     /// Console input.
@@ -122,61 +124,62 @@ pub enum AsyncEvent {
     },
 }
 
-/// What an event is.
+/// The kind and payload of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Body {
     /// A read of a recorded clock, in nanoseconds.
     Clock {
-        /// Which clock.
+        /// The clock that was read.
         clock: ClockKind,
-        /// What it showed.
+        /// The value that the clock returned.
         value: i64,
     },
-    /// A checkpoint.
+    /// A synchronization point where queued async events run.
     Checkpoint(CheckpointKind),
-    /// An async event, flushed at the checkpoint before it.
+    /// An async event, which runs at the preceding checkpoint.
     Async(AsyncEvent),
     /// The guest, or the user, switched the machine off.
     Shutdown {
         /// The guest's exit code.
         code: u16,
     },
-    /// The running checks at a fixed position.
+    /// Cheap running checksums, logged at fixed instruction counts to detect a divergence early.
     Check {
-        /// pc and registers, folded at every event and fixed position so far.
+        /// The checksum of the pc and registers at every event and check so far.
         value: u64,
-        /// The console's bytes so far, folded.
+        /// The checksum of all console output so far.
         output: u64,
     },
-    /// The digests at a fixed position.
+    /// Cryptographic digests of the machine state, logged at fixed instruction counts.
     Digest {
-        /// Root of the state tree.
+        /// The root hash of the Merkle tree over the machine state.
         root: Hash,
-        /// `H(previous || events since || root)`: once different, always different.
+        /// `H(previous || events since || root)`. Once two executions differ, all their later history digests
+        /// differ.
         history: Hash,
     },
     /// The log is complete.
     End,
-    /// A kind that came with QEMU's log. Three of them, `Net`, `CharRead` and `Random`, the
-    /// built-in machine's virtio devices write too; the others only a QEMU log has.
+    /// An event kind from QEMU's log format. The built-in machine's virtio devices also use `Net`, `CharRead`
+    /// and `Random`. The other kinds occur only in QEMU recordings.
     Qemu(QemuEvent),
 }
 
-/// One non-deterministic happening.
+/// One entry of a recording's log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Event {
-    /// Where: instructions executed before it.
+    /// The number of instructions executed before the event.
     pub icount: u64,
-    /// On which thread.
+    /// The thread that the event occurred on.
     pub role: Role,
-    /// What.
+    /// The event's kind and payload.
     pub body: Body,
 }
 
-/// Number of kind codes; a chunk's header counts events by them.
+/// The number of kind codes. A chunk header has one event count for each code.
 pub const KINDS: usize = 19 + QemuEvent::KINDS;
 
-/// Names of the kind codes, for people.
+/// The display name of each kind code.
 pub const KIND_NAMES: [&str; KINDS] = {
     let mut names = [""; KINDS];
     let mut at = 0;
@@ -210,7 +213,7 @@ const OWN_NAMES: [&str; 19] = [
 ];
 
 impl Body {
-    /// The kind's code in a chunk, below [`KINDS`].
+    /// Returns the code of the event's kind in a chunk. The code is less than [`KINDS`].
     pub fn code(&self) -> u8 {
         match self {
             Body::Clock { clock: ClockKind::Host, .. } => 0,
@@ -228,7 +231,7 @@ impl Body {
         }
     }
 
-    /// Whether this belongs to the checkpoint before it.
+    /// Returns whether this is an async event, which belongs to the preceding checkpoint.
     pub fn is_async(&self) -> bool {
         match self {
             Body::Async(_) => true,
@@ -237,7 +240,8 @@ impl Body {
         }
     }
 
-    /// Whether this stands at a fixed position and only verifies.
+    /// Returns whether this is a check or digest event. Such events only verify the state and do not affect
+    /// the guest.
     pub fn is_mark(&self) -> bool {
         matches!(self, Body::Check { .. } | Body::Digest { .. })
     }

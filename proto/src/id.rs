@@ -3,27 +3,27 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{fmt, str::FromStr};
 
-/// A recording's id: 16 bytes made by the client that opens it.
+/// A recording's id, which is 16 bytes chosen by the client that opens the recording.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct RecordingId(pub [u8; 16]);
 
-/// A BLAKE3 hash: the name of a block or chunk, or a digest.
+/// A BLAKE3 hash, used as the id of a block, pack or chunk, and as a state digest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Hash(pub [u8; 32]);
 
-/// The text or bytes do not have an id's length or alphabet.
+/// The input has the wrong length for an id, or is not hexadecimal.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("not an id: expected {expected} hex digits, got {got:?}")]
+#[error("invalid id: expected {expected} hex digits, got {got:?}")]
 pub struct IdError {
     expected: usize,
     got: String,
 }
 
 impl Hash {
-    /// The hash that stands for "nothing there".
+    /// The all-zero hash, which means "none".
     pub const ZERO: Hash = Hash([0; 32]);
 
-    /// The BLAKE3 hash of `bytes`.
+    /// Returns the BLAKE3 hash of `bytes`.
     pub fn of(bytes: &[u8]) -> Hash {
         Hash(*blake3::hash(bytes).as_bytes())
     }
@@ -32,18 +32,18 @@ impl Hash {
 macro_rules! hex_id {
     ($name:ident, $len:expr) => {
         impl $name {
-            /// Takes the id from raw bytes, as they travel on the wire.
+            /// Creates an id from raw bytes, as they appear in gRPC messages.
             pub fn from_slice(bytes: &[u8]) -> Result<Self, IdError> {
                 bytes
                     .try_into()
                     .map($name)
                     .map_err(|_| IdError { expected: $len * 2, got: format!("{} bytes", bytes.len()) })
             }
-            /// The raw bytes.
+            /// Returns the raw bytes.
             pub fn to_vec(self) -> Vec<u8> {
                 self.0.to_vec()
             }
-            /// The first eight hex digits, enough for people.
+            /// Returns the first eight hex digits, for display.
             pub fn short(&self) -> String {
                 self.to_string()[..8].to_string()
             }
@@ -62,7 +62,7 @@ macro_rules! hex_id {
             type Err = IdError;
             fn from_str(text: &str) -> Result<Self, IdError> {
                 let bad = || IdError { expected: $len * 2, got: text.to_string() };
-                // A sign, which from_str_radix takes, is no digit.
+                // Check the digits first, because `from_str_radix` also accepts a sign.
                 if text.len() != $len * 2 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
                     return Err(bad());
                 }
@@ -75,7 +75,7 @@ macro_rules! hex_id {
         }
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-                // Text for people's formats, bytes for ours.
+                // Human-readable formats such as JSON get hex text, and binary formats get raw bytes.
                 if s.is_human_readable() { s.serialize_str(&self.to_string()) } else { self.0.serialize(s) }
             }
         }

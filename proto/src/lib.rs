@@ -1,6 +1,7 @@
-//! Heddle's vocabulary: what all parts say to each other and keep on disk.
+//! The data types and formats that Heddle's components exchange and store.
 //!
-//! Start at [`event`], then [`chunk`]. Knows no I/O, no async, no wall clock.
+//! Start with [`event`], then read [`chunk`]. This crate does no I/O, has no async code, and never reads a
+//! clock.
 #![forbid(unsafe_code)]
 
 pub mod archive;
@@ -34,8 +35,8 @@ pub use qemu::{QemuEvent, QemuSpec};
 pub use snapshot::SnapshotPlace;
 pub use verdict::{Divergence, DivergenceKind, Outcome, Verdict};
 
-/// The gRPC messages, clients and servers of `heddle.v1`, generated from `proto/proto`. They are kept in
-/// the repository, so that a build needs no generator; a test makes them anew and compares.
+/// The gRPC messages, clients and servers of `heddle.v1`, generated from `proto/proto`. The generated code is
+/// checked in, so that building needs no generator. A test regenerates it and fails if it is out of date.
 #[allow(missing_docs, clippy::all, clippy::pedantic, unused_qualifications)]
 pub mod v1 {
     include!("../generated/heddle.v1.inc");

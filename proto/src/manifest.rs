@@ -1,45 +1,46 @@
-//! The manifest: all that a replay needs to know beside the log.
+//! The manifest of a recording, which holds everything that a replay needs besides the log.
 
 use crate::v1::SnapshotRow;
 use crate::{Hash, QemuSpec, RecordingId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Largest encoded manifest.
+/// The maximum size of an encoded manifest.
 pub const MANIFEST_BYTES_MAX: usize = 64 << 10;
-/// The manifest's version. 3 added [`MachineSpec::devices`], 4 [`MachineSpec::harts`], 5
-/// [`MachineSpec::dtb`], 6 [`MachineSpec::seed`], 7 [`QemuSpec::firmware`] and 8 [`QemuSpec::state`] and
-/// [`Manifest::is_tail`], which a build that reads only older ones would pass over in silence; a newer one is refused
-/// by its number.
+/// The newest manifest version. A manifest with a higher version is rejected, because a reader would silently
+/// ignore fields that it does not know.
+///
+/// Version 3 added [`MachineSpec::devices`], 4 [`MachineSpec::harts`], 5 [`MachineSpec::dtb`], 6
+/// [`MachineSpec::seed`], 7 [`QemuSpec::firmware`], and 8 [`QemuSpec::state`] and [`Manifest::is_tail`].
 pub const MANIFEST_VERSION: u32 = 8;
-/// The oldest version that is still read: its machines have one hart, disks alone, and their own
-/// device tree without a seed.
+/// The oldest manifest version that can be read. Its machines have one hart, no virtio devices except disks,
+/// and a generated device tree without a seed.
 pub const MANIFEST_VERSION_OLDEST: u32 = 2;
 
-/// A recording with this label is not deleted, whoever asks.
+/// The legal hold label. No user can delete a recording while it has this label.
 pub const HOLD: &str = "legal-hold";
-/// The label that names the emulator which a recording without events holds.
+/// The label of a recording that has no events and only stores an emulator. Its value names the emulator.
 pub const EMULATOR: &str = "emulator";
 
-/// What was recorded, on what, and how.
+/// The description of a recording: its identity, emulator and machine configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// [`MANIFEST_VERSION`] where it was written.
+    /// The [`MANIFEST_VERSION`] of the release that wrote the manifest.
     pub version: u32,
     /// The recording's id.
     pub id: RecordingId,
-    /// The user's name for it.
+    /// The name that the user gave the recording.
     pub name: String,
     /// The user's labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// When it began, milliseconds since 1970.
+    /// The start time of the recording, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// The emulator build that recorded it; a plain replay runs only there.
+    /// The emulator version that made the recording. By default, a replay uses the same version.
     pub build: String,
-    /// What ran.
+    /// The emulator and its machine configuration.
     pub emulator: EmulatorSpec,
-    /// It has the last part of a guest alone, which begins at its first snapshot.
+    /// Whether only the end of the execution was kept. Such a recording starts at its first snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_tail: bool,
 }
@@ -50,46 +51,48 @@ pub struct Manifest {
 pub enum EmulatorSpec {
     /// The built-in machine.
     Builtin {
-        /// The machine.
+        /// The machine's configuration.
         machine: Box<MachineSpec>,
-        /// Where checks, digests and snapshots stand.
+        /// The instruction counts at which checks, digests and snapshots are taken.
         positions: Positions,
     },
-    /// A QEMU of the user's.
+    /// An external QEMU process.
     Qemu(QemuSpec),
 }
 
-/// The built-in machine as configured.
+/// The configuration of the built-in machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineSpec {
-    /// Harts, which take turns on one thread.
+    /// The number of harts (RISC-V cores). They run in time slices on one thread.
     #[serde(default = "one_hart")]
     pub harts: u32,
-    /// Guest RAM.
+    /// The size of guest RAM in bytes.
     pub memory_bytes: u64,
-    /// Nanoseconds an instruction, as a power of two.
+    /// Each instruction advances the virtual clock by 2^`shift` nanoseconds.
     pub shift: u32,
     /// Whether idle time passes in real time (`on`) or is jumped over (`off`).
     pub sleep: Sleep,
-    /// Firmware, entered first.
+    /// The firmware, which runs first.
     pub bios: Option<Image>,
-    /// Kernel, or an ELF to run bare.
+    /// The kernel, or a bare-metal ELF program.
     pub kernel: Option<Image>,
-    /// Initial RAM disk.
+    /// The initial RAM disk.
     pub initrd: Option<Image>,
-    /// Device tree, if not the machine's own.
+    /// A device tree that replaces the generated one.
     #[serde(default)]
     pub dtb: Option<Image>,
-    /// What the `rng-seed` of the machine's own device tree is made from; without it there is none.
+    /// The seed for the `rng-seed` property of the generated device tree. Without a seed, the property is
+    /// omitted.
     #[serde(default)]
     pub seed: Option<u64>,
-    /// Kernel command line.
+    /// The kernel command line.
     #[serde(default)]
     pub append: String,
-    /// Disks, in the order of their virtio slots, which they take from the first up.
+    /// The disks, which occupy the virtio slots from the first slot upwards.
     #[serde(default)]
     pub drives: Vec<Image>,
-    /// Other virtio devices, each at most once; they take the slots from the last down.
+    /// The other virtio devices, which occupy the slots from the last slot downwards. Each may appear only
+    /// once.
     #[serde(default)]
     pub devices: Vec<Device>,
 }
@@ -102,107 +105,110 @@ pub enum Device {
     Net,
     /// A source of entropy.
     Rng,
-    /// A console beside the UART.
+    /// A virtio console, in addition to the UART.
     Console,
 }
 
-/// Most harts, as on QEMU's `virt`.
+/// The maximum number of harts, as on QEMU's `virt` machine.
 pub const HARTS_MAX: u32 = 8;
 
-/// What a machine has of whom it is not said.
+/// Returns the number of harts for a manifest that does not specify it.
 fn one_hart() -> u32 {
     1
 }
 
-/// Slots for disks and devices together.
+/// The number of virtio slots, which disks and other devices share.
 pub const VIRTIO_SLOTS: usize = 8;
 
-/// What the virtual clock does while every vCPU is idle.
+/// The behaviour of the virtual clock while every vCPU is idle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Sleep {
-    /// It follows real time.
+    /// The virtual clock follows real time.
     On,
-    /// It jumps to the next deadline, but never past an outstanding completion.
+    /// The virtual clock jumps to the next timer deadline, but never past a pending I/O completion.
     Off,
 }
 
-/// A file, by content.
+/// A reference to a file in the content-addressed block store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// BLAKE3 of the whole.
+    /// The BLAKE3 hash of the whole file.
     pub hash: Hash,
-    /// Its length.
+    /// The file's length in bytes.
     pub bytes: u64,
-    /// The block that lists its blocks.
+    /// The hash of the index block, which lists the file's blocks.
     pub index: Hash,
-    /// The name the user gave, for people only.
+    /// The file name that the user gave. It is used only for display.
     pub name: String,
 }
 
-/// Fixed positions, in instructions. Any two runs can be compared there.
+/// The instruction counts at which checks, digests and snapshots are taken. Any two runs can be compared at
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Positions {
-    /// A check every so many instructions.
+    /// The number of instructions between checks.
     pub check_every: u64,
-    /// A state and history digest every so many; a multiple of `check_every`.
+    /// The number of instructions between digests. It must be a multiple of `check_every`.
     pub digest_every: u64,
-    /// A snapshot every so many, zero for none; a multiple of `digest_every`.
+    /// The number of instructions between snapshots, or zero for none. It must be a multiple of
+    /// `digest_every`.
     pub snapshot_every: u64,
-    /// Further digests and snapshots, ascending.
+    /// Additional instruction counts that get a digest and a snapshot, in ascending order.
     #[serde(default)]
     pub snapshots_at: Vec<u64>,
 }
 
 impl Positions {
-    /// The first position after `icount`.
+    /// Returns the next instruction count after `icount` that has a check, digest or snapshot.
     pub fn next_after(&self, icount: u64) -> u64 {
         let fixed = (icount / self.check_every + 1).saturating_mul(self.check_every);
         let extra = self.snapshots_at.iter().copied().find(|at| *at > icount);
         extra.map_or(fixed, |at| at.min(fixed))
     }
 
-    /// Whether a digest stands at `icount`.
+    /// Returns whether a digest is taken at `icount`.
     pub fn is_digest(&self, icount: u64) -> bool {
         icount % self.digest_every == 0 || self.snapshots_at.binary_search(&icount).is_ok()
     }
 
-    /// Whether a snapshot stands at `icount`.
+    /// Returns whether a snapshot is taken at `icount`.
     pub fn is_snapshot(&self, icount: u64) -> bool {
         (self.snapshot_every != 0 && icount % self.snapshot_every == 0)
             || self.snapshots_at.binary_search(&icount).is_ok()
     }
 }
 
-/// Why bytes are not a manifest.
+/// An error in decoding or validating a manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    /// Not JSON of the right shape.
-    #[error("manifest does not parse: {0}")]
+    /// The input is not JSON, or lacks a manifest's fields.
+    #[error("cannot parse the manifest: {0}")]
     Json(#[from] serde_json::Error),
-    /// A version this build does not read.
-    #[error("manifest has version {0}; this build reads {MANIFEST_VERSION_OLDEST} to {MANIFEST_VERSION}")]
+    /// The manifest has a version that this release cannot read.
+    #[error("manifest has version {0}; this release reads {MANIFEST_VERSION_OLDEST} to {MANIFEST_VERSION}")]
     Version(u32),
-    /// A value out of its bounds.
-    #[error("manifest's {what} is {value}: {rule}")]
+    /// A field has an invalid value.
+    #[error("invalid manifest: {what} is {value}; expected {rule}")]
     Bound {
-        /// The field.
+        /// The name of the field.
         what: &'static str,
-        /// Its value.
+        /// The invalid value, or the length of an invalid list.
         value: u64,
-        /// What it must be.
+        /// A description of the allowed values.
         rule: &'static str,
     },
 }
 
 impl Manifest {
-    /// The snapshot, among its own, at which it begins; `None`: it begins at power-on, or in a saved state.
+    /// Returns the snapshot at which a tail recording starts. Returns `None` for a recording that starts at
+    /// power-on or from a saved QEMU state.
     pub fn beginning<'s>(&self, snapshots: &'s [SnapshotRow]) -> Option<&'s SnapshotRow> {
         let first = || snapshots.iter().min_by_key(|snapshot| snapshot.event);
         self.is_tail.then(first).flatten()
     }
 
-    /// The built-in machine and its positions, if that is what ran.
+    /// Returns the machine configuration and check positions, or `None` for a QEMU recording.
     pub fn builtin(&self) -> Option<(&MachineSpec, &Positions)> {
         match &self.emulator {
             EmulatorSpec::Builtin { machine, positions } => Some((machine, positions)),
@@ -210,7 +216,7 @@ impl Manifest {
         }
     }
 
-    /// The QEMU recording, if that is what ran.
+    /// Returns the QEMU configuration, or `None` for a recording of the built-in machine.
     pub fn qemu(&self) -> Option<&QemuSpec> {
         match &self.emulator {
             EmulatorSpec::Builtin { .. } => None,
@@ -218,12 +224,12 @@ impl Manifest {
         }
     }
 
-    /// JSON bytes.
+    /// Encodes the manifest as JSON.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a manifest has string keys only")
     }
 
-    /// Reads and checks a manifest.
+    /// Decodes and validates a manifest.
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         #[derive(Deserialize)]
         struct Probe {
@@ -267,7 +273,7 @@ impl Manifest {
 }
 
 impl MachineSpec {
-    /// Whether there can be such a machine.
+    /// Validates the configuration against the limits of the built-in machine.
     pub fn check(&self) -> Result<(), ManifestError> {
         let m = self;
         let harts = u64::from(m.harts);
@@ -283,11 +289,11 @@ impl MachineSpec {
         bound(m.shift <= 10, "shift", u64::from(m.shift), "at most 10")?;
         let used = m.drives.len() + m.devices.len();
         bound(used <= VIRTIO_SLOTS, "drives and devices", used as u64, "at most 8 together")?;
-        let is_twice = (1..m.devices.len()).any(|i| m.devices[..i].contains(&m.devices[i]));
-        bound(!is_twice, "devices", m.devices.len() as u64, "each at most once")?;
-        // A tree that is given is taken as it is: the seed would be nowhere.
-        let is_nowhere = m.seed.is_some() && m.dtb.is_some();
-        bound(!is_nowhere, "seed", m.seed.unwrap_or(0), "none where a device tree is given")
+        let has_duplicate = (1..m.devices.len()).any(|i| m.devices[..i].contains(&m.devices[i]));
+        bound(!has_duplicate, "devices", m.devices.len() as u64, "each at most once")?;
+        // A user-supplied device tree is passed on unchanged, so a seed would have no effect.
+        let is_seed_unused = m.seed.is_some() && m.dtb.is_some();
+        bound(!is_seed_unused, "seed", m.seed.unwrap_or(0), "no seed when a device tree is given")
     }
 }
 
@@ -299,8 +305,8 @@ fn bound(ok: bool, what: &'static str, value: u64, rule: &'static str) -> Result
 mod tests {
     use super::*;
 
-    /// As a build of version 2 wrote it.
-    const OLDER: &str = r#"{"version":2,"id":"07070707070707070707070707070707","name":"older","labels":{},
+    /// A manifest in format version 2.
+    const VERSION_2: &str = r#"{"version":2,"id":"07070707070707070707070707070707","name":"older","labels":{},
         "created_unix_ms":1,"build":"builtin-0.1.0","emulator":{"builtin":{"machine":{"memory_bytes":16777216,
         "shift":3,"sleep":"on","bios":null,"kernel":null,"initrd":null,"append":"","drives":[]},
         "positions":{"check_every":1000000,"digest_every":10000000,"snapshot_every":0,"snapshots_at":[]}}}}"#;
@@ -310,7 +316,7 @@ mod tests {
     }
 
     fn with_devices(devices: &[Device], drives: usize) -> Result<Manifest, ManifestError> {
-        let mut manifest = Manifest::decode(OLDER.as_bytes()).unwrap();
+        let mut manifest = Manifest::decode(VERSION_2.as_bytes()).unwrap();
         manifest.version = MANIFEST_VERSION;
         if let EmulatorSpec::Builtin { machine, .. } = &mut manifest.emulator {
             machine.devices = devices.to_vec();
@@ -320,11 +326,12 @@ mod tests {
     }
 
     #[test]
-    fn an_older_manifest_has_one_hart_and_no_devices_and_others_are_refused_by_number() {
-        let older = Manifest::decode(OLDER.as_bytes()).unwrap();
+    fn reads_old_versions_with_defaults_and_rejects_unsupported_versions() {
+        let older = Manifest::decode(VERSION_2.as_bytes()).unwrap();
         assert_eq!(older.version, 2);
         assert!(older.builtin().unwrap().0.devices.is_empty());
-        let old = OLDER.replacen("2", "3", 1).replace("\"drives\":[]", "\"drives\":[],\"devices\":[\"rng\"]");
+        let old =
+            VERSION_2.replacen("2", "3", 1).replace("\"drives\":[]", "\"drives\":[],\"devices\":[\"rng\"]");
         let old = Manifest::decode(old.as_bytes()).unwrap();
         assert_eq!((old.version, &old.builtin().unwrap().0.devices[..]), (3, &[Device::Rng][..]));
         for manifest in [older, old] {
@@ -332,16 +339,16 @@ mod tests {
             assert_eq!((machine.harts, &machine.dtb, machine.seed), (1, &None, None));
         }
         for version in [1, MANIFEST_VERSION + 1] {
-            let other = OLDER.replacen("2", &version.to_string(), 1);
+            let other = VERSION_2.replacen("2", &version.to_string(), 1);
             let error = Manifest::decode(other.as_bytes()).unwrap_err().to_string();
-            assert!(error.contains(&format!("version {version}; this build reads 2 to 8")), "{error}");
+            assert!(error.contains(&format!("version {version}; this release reads 2 to 8")), "{error}");
         }
     }
 
     #[test]
-    fn harts_are_as_many_as_there_can_be() {
+    fn validates_the_number_of_harts() {
         let with = |harts: u32| {
-            let mut manifest = Manifest::decode(OLDER.as_bytes()).unwrap();
+            let mut manifest = Manifest::decode(VERSION_2.as_bytes()).unwrap();
             manifest.version = MANIFEST_VERSION;
             if let EmulatorSpec::Builtin { machine, .. } = &mut manifest.emulator {
                 machine.harts = harts;
@@ -351,23 +358,23 @@ mod tests {
         assert_eq!([1, 2, 8].map(|harts| with(harts).unwrap()), [1, 2, 8]);
         for harts in [0, 9, u32::MAX] {
             let error = with(harts).unwrap_err().to_string();
-            assert_eq!(error, format!("manifest's harts is {harts}: from 1 to 8"));
+            assert_eq!(error, format!("invalid manifest: harts is {harts}; expected from 1 to 8"));
         }
     }
 
     #[test]
     fn a_manifest_of_version_5_has_a_device_tree_and_no_seed() {
         let dtb = serde_json::to_string(&empty("dtb")).unwrap();
-        let old = OLDER.replacen("2", "5", 1).replace("\"append\"", &format!("\"dtb\":{dtb},\"append\""));
+        let old = VERSION_2.replacen("2", "5", 1).replace("\"append\"", &format!("\"dtb\":{dtb},\"append\""));
         let old = Manifest::decode(old.as_bytes()).unwrap();
         let (machine, _) = old.builtin().unwrap();
         assert_eq!((old.version, &machine.dtb, machine.seed), (5, &Some(empty("dtb")), None));
     }
 
     #[test]
-    fn a_seed_is_for_the_machines_own_device_tree() {
+    fn rejects_a_seed_with_a_custom_device_tree() {
         let with = |seed: u64, dtb: Option<Image>| {
-            let mut manifest = Manifest::decode(OLDER.as_bytes()).unwrap();
+            let mut manifest = Manifest::decode(VERSION_2.as_bytes()).unwrap();
             manifest.version = MANIFEST_VERSION;
             if let EmulatorSpec::Builtin { machine, .. } = &mut manifest.emulator {
                 machine.seed = Some(seed);
@@ -379,11 +386,11 @@ mod tests {
             assert_eq!(with(seed, None).unwrap(), Some(seed));
         }
         let error = with(7, Some(empty("dtb"))).unwrap_err().to_string();
-        assert_eq!(error, "manifest's seed is 7: none where a device tree is given");
+        assert_eq!(error, "invalid manifest: seed is 7; expected no seed when a device tree is given");
     }
 
     #[test]
-    fn devices_are_each_there_once_and_have_slots() {
+    fn rejects_duplicate_or_too_many_devices() {
         use Device::{Console, Net, Rng};
         let manifest = with_devices(&[Net, Rng, Console], 5).unwrap();
         assert_eq!(manifest.builtin().unwrap().0.devices, [Net, Rng, Console]);

@@ -1,13 +1,13 @@
-//! A pack: blocks that were stored together, behind a directory of them.
+//! The pack format, which stores several blocks together after a directory of them.
 //!
 //! ```text
 //! pack       "HDLP" | version u8 | 0 x3 | number of blocks u32 | CRC32C of the directory u32
-//! directory  of each block, by rising hash: hash (32 bytes) | where it begins u32 | its bytes u32 |
-//!            their CRC32C u32
-//!            the blocks, compressed (see compress.rs), one behind the other
+//! directory  for each block, sorted by hash: hash (32 bytes) | offset u32 | length u32 |
+//!            CRC32C of the stored bytes u32
+//! data       the compressed blocks (see compress.rs), concatenated
 //! ```
-//! Numbers are little-endian, and places are counted from the pack's first byte. A pack's name is the
-//! BLAKE3 hash of all of it; what it holds never changes. Directory and blocks can be read by themselves.
+//! Numbers are little-endian, and offsets count from the pack's first byte. A pack is immutable, and its id
+//! is the BLAKE3 hash of all its bytes. The directory and each block can be read and verified separately.
 
 use crate::block::Block;
 use crate::id::Hash;
@@ -16,36 +16,37 @@ use bytes::{BufMut, Bytes};
 
 const MAGIC: [u8; 4] = *b"HDLP";
 const VERSION: u8 = 1;
-/// Bytes before the directory.
+/// The size in bytes of the header that precedes the directory.
 pub const HEAD: usize = 16;
 const ENTRY: usize = 44;
 
-/// Where a block lies in its pack, and the CRC32C of its bytes there.
+/// The location and checksum of a block in its pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The first byte, from the pack's beginning.
+    /// The block's offset from the start of the pack.
     pub from: u32,
-    /// How many.
+    /// The block's compressed length in bytes.
     pub bytes: u32,
-    /// Of them.
+    /// The CRC32C of the compressed block.
     pub crc: u32,
 }
 
 impl Place {
-    /// Whether these are the block's bytes.
+    /// Returns whether `block` has the expected checksum.
     pub fn holds(&self, block: &[u8]) -> bool {
         crc32c::crc32c(block) == self.crc
     }
 }
 
-/// Bytes of the directory of a pack that begins like this; `None`, if none does.
+/// Returns the size of the directory that follows this header, or `None` if the header is invalid.
 pub fn directory_bytes(head: &[u8; HEAD]) -> Option<usize> {
-    let is_one = head[..4] == MAGIC && head[4..8] == [VERSION, 0, 0, 0];
+    let is_valid = head[..4] == MAGIC && head[4..8] == [VERSION, 0, 0, 0];
     let count = u32::from_le_bytes(head[8..12].try_into().expect("4 bytes")) as usize;
-    is_one.then(|| count.checked_mul(ENTRY))?
+    is_valid.then(|| count.checked_mul(ENTRY))?
 }
 
-/// A pack's blocks by rising hash, from its head and directory; `None`, if these are not whole.
+/// Parses a pack's directory into a list sorted by hash. Returns `None` if the directory is truncated or
+/// corrupt.
 pub fn directory(head: &[u8; HEAD], bytes: &[u8]) -> Option<Vec<(Hash, Place)>> {
     let crc = u32::from_le_bytes(head[12..].try_into().expect("4 bytes"));
     if directory_bytes(head)? != bytes.len() || crc32c::crc32c(bytes) != crc {
@@ -59,7 +60,7 @@ pub fn directory(head: &[u8; HEAD], bytes: &[u8]) -> Option<Vec<(Hash, Place)>> 
     Some(entries.collect())
 }
 
-/// A pack whose directory is in order.
+/// A pack whose directory and block checksums have been validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pack {
     bytes: Bytes,
@@ -67,19 +68,19 @@ pub struct Pack {
 }
 
 impl Pack {
-    /// The bytes of a pack of these blocks, each of which is named once.
+    /// Encodes the blocks as a pack. Their hashes must be distinct.
     pub fn of<'a>(blocks: impl Iterator<Item = &'a (Hash, Block)> + Clone, memory: &mut Slabs) -> Bytes {
         let count = blocks.clone().count();
         let held: usize = blocks.clone().map(|(_, block)| block.held_bytes()).sum();
         memory.joined(HEAD + count * ENTRY + held, [blocks], |blocks, out| {
-            let begin = out.len();
+            let start = out.len();
             out.put_bytes(0, HEAD + count * ENTRY);
             let mut compressed = vec![];
             let mut directory: Vec<[u8; ENTRY]> = blocks
                 .map(|(hash, block)| {
                     let from = out.len();
                     let bytes = block.put(&mut compressed, out);
-                    let words = [(from - begin) as u32, bytes as u32, crc32c::crc32c(&out[from..])];
+                    let words = [(from - start) as u32, bytes as u32, crc32c::crc32c(&out[from..])];
                     let mut entry = [0; ENTRY];
                     entry[..32].copy_from_slice(&hash.0);
                     entry[32..].copy_from_slice(words.map(u32::to_le_bytes).as_flattened());
@@ -88,7 +89,7 @@ impl Pack {
                 .collect();
             directory.sort_unstable();
             let directory = directory.as_flattened();
-            let head = &mut out[begin..];
+            let head = &mut out[start..];
             head[..4].copy_from_slice(&MAGIC);
             head[4] = VERSION;
             head[8..12].copy_from_slice(&(count as u32).to_le_bytes());
@@ -97,7 +98,8 @@ impl Pack {
         })
     }
 
-    /// A pack, if these bytes are one: a directory in order, and blocks that fill the rest.
+    /// Parses a pack. Returns `None` unless the directory is valid and intact blocks fill the rest of the
+    /// input.
     pub fn parse(bytes: Bytes) -> Option<Pack> {
         let (head, rest) = bytes.split_first_chunk::<HEAD>()?;
         let length = directory_bytes(head)?;
@@ -111,11 +113,11 @@ impl Pack {
                 return None;
             }
         }
-        let is_rising = blocks.is_sorted_by(|a, b| a.0 < b.0);
-        (is_rising && filled == bytes.len()).then_some(Pack { bytes, blocks })
+        let is_sorted = blocks.is_sorted_by(|a, b| a.0 < b.0);
+        (is_sorted && filled == bytes.len()).then_some(Pack { bytes, blocks })
     }
 
-    /// All blocks, compressed, by rising hash.
+    /// Returns the compressed blocks, sorted by hash.
     pub fn blocks(&self) -> impl Iterator<Item = (Hash, Bytes)> {
         let block =
             |place: &Place| self.bytes.slice(place.from as usize..(place.from + place.bytes) as usize);
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_gives_back_what_went_into_it() {
+    fn pack_round_trips() {
         let blocks = blocks();
         let bytes = Pack::of(blocks.iter(), &mut Slabs::default());
         let pack = Pack::parse(bytes.clone()).unwrap();
@@ -152,13 +154,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pack_is_refused() {
+    fn rejects_invalid_pack() {
         let bytes = Pack::of(blocks().iter(), &mut Slabs::default());
         for length in [0, 3, 15, 16, 59, 1000, bytes.len() - 1] {
             assert_eq!(Pack::parse(bytes.slice(..length)), None, "{length}");
         }
-        assert_eq!(Pack::parse([&bytes[..], &[0]].concat().into()), None, "bytes behind the last block");
-        // With the directory's checksum made good.
+        assert_eq!(Pack::parse([&bytes[..], &[0]].concat().into()), None, "trailing bytes");
+        // Changes some bytes, and then corrects the directory's checksum.
         let changed = |at: usize, to: &[u8]| {
             let mut bytes = bytes.to_vec();
             bytes[at..at + to.len()].copy_from_slice(to);
@@ -167,16 +169,16 @@ mod tests {
             Pack::parse(bytes.into())
         };
         assert!(changed(0, b"HDLP").is_some());
-        assert_eq!(changed(0, b"h"), None, "another beginning");
+        assert_eq!(changed(0, b"h"), None, "wrong magic number");
         assert_eq!(changed(4, &[2]), None, "a later version");
-        assert_eq!(changed(8, &[0xff; 4]), None, "more blocks than it has");
-        assert_eq!(changed(HEAD, &[0xff; 32]), None, "hashes that fall");
-        assert_eq!(changed(HEAD + 32, &[0; 4]), None, "a block in the directory");
-        assert_eq!(changed(HEAD + 32, &[0xff; 4]), None, "a block behind the end");
-        assert_eq!(changed(HEAD + 36, &[0xff; 4]), None, "a length behind the end");
-        assert_eq!(changed(bytes.len() - 1, &[bytes[bytes.len() - 1] ^ 1]), None, "a block's other bytes");
-        let mut rotten = bytes.to_vec();
-        rotten[HEAD + 5] ^= 1;
-        assert_eq!(Pack::parse(rotten.into()), None, "a directory without its checksum");
+        assert_eq!(changed(8, &[0xff; 4]), None, "block count too large");
+        assert_eq!(changed(HEAD, &[0xff; 32]), None, "unsorted hashes");
+        assert_eq!(changed(HEAD + 32, &[0; 4]), None, "offset inside the directory");
+        assert_eq!(changed(HEAD + 32, &[0xff; 4]), None, "offset past the end");
+        assert_eq!(changed(HEAD + 36, &[0xff; 4]), None, "length past the end");
+        assert_eq!(changed(bytes.len() - 1, &[bytes[bytes.len() - 1] ^ 1]), None, "corrupt block");
+        let mut corrupt = bytes.to_vec();
+        corrupt[HEAD + 5] ^= 1;
+        assert_eq!(Pack::parse(corrupt.into()), None, "corrupt directory");
     }
 }

@@ -1,102 +1,103 @@
-//! Events as a real QEMU's log has them, and what a QEMU recording pins.
+//! The events of QEMU's replay log, and the configuration that a QEMU recording stores.
 
 use crate::manifest::Image;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// An event of a QEMU log. Of these, the built-in machine has `CharRead`, `Net` and `Random`.
+/// An event of a QEMU log. The built-in machine also uses `CharRead`, `Net` and `Random`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum QemuEvent {
-    /// Instructions that were logged apart, with no event behind them at their icount.
+    /// An instruction count that QEMU logged on its own, with no other event at that count.
     Instruction,
     /// The vCPU accepted a hardware interrupt.
     Interrupt,
     /// The vCPU delivered an exception.
     Exception,
-    /// A bottom half that runs once; its id is the icount at which it was scheduled.
+    /// A one-shot bottom half (deferred device work) ran.
     BottomHalfOneshot {
-        /// icount at which it was scheduled.
+        /// The instruction count at which the work was scheduled.
         id: u64,
     },
-    /// Keyboard or pointer input, as the log has it.
+    /// Keyboard or pointer input.
     Input {
-        /// The log's encoding, without the kind byte.
+        /// The input in QEMU's log encoding, without the kind byte.
         data: Vec<u8>,
     },
-    /// End of a group of input.
+    /// The end of a group of input events.
     InputSync,
-    /// A character device got bytes.
+    /// A character device received data.
     CharRead {
-        /// The device, in the order of registration.
+        /// The index of the device, in the order of registration.
         device: u8,
-        /// The bytes.
+        /// The received data.
         data: Vec<u8>,
     },
-    /// A packet came in.
+    /// A network packet arrived.
     Net {
-        /// The `filter-replay`, in the order of creation.
+        /// The index of the `filter-replay` object, in the order of creation.
         filter: u8,
         /// QEMU's packet flags.
         flags: u32,
-        /// The packet.
+        /// The packet's contents.
         data: Vec<u8>,
     },
-    /// Somebody asked for a shutdown or reset.
+    /// The guest or the host requested a shutdown or reset.
     Shutdown {
-        /// QEMU's `ShutdownCause`.
+        /// The value of QEMU's `ShutdownCause`; see [`SHUTDOWN_CAUSES`].
         cause: u8,
     },
     /// The guest wrote to a character device.
     CharWrite {
-        /// What the backend returned, an i32.
+        /// The backend's return value, as the bits of an `i32`.
         result: u32,
-        /// Bytes written.
+        /// The number of bytes written.
         written: u32,
     },
     /// A synchronous read from a character device.
     CharReadAll {
-        /// The bytes.
+        /// The data that was read.
         data: Vec<u8>,
     },
     /// A synchronous read that failed.
     CharReadAllError {
-        /// A negative errno, an i32.
+        /// A negative errno, as the bits of an `i32`.
         error: u32,
     },
-    /// Samples that were played.
+    /// The audio device played samples.
     AudioOut {
-        /// How many.
+        /// The number of samples played.
         played: u64,
     },
-    /// A capture without samples.
+    /// An audio capture that returned no samples.
     AudioIn {
-        /// Where the ring stands; `u64::MAX` from QEMU 11 on, whose logs don't say.
+        /// The position in the capture ring buffer, or `u64::MAX` for QEMU 11 and later, which do not log it.
         position: u64,
     },
     /// The guest got random bytes.
     Random {
-        /// Zero if that went well.
+        /// Zero on success, or an error code.
         result: u32,
-        /// The bytes.
+        /// The random bytes.
         data: Vec<u8>,
     },
-    /// Bytes that this build can't decode, kept as they are.
+    /// A part of the log that this release cannot decode, preserved unchanged.
     Raw {
-        /// The bytes.
+        /// The undecoded bytes.
         data: Vec<u8>,
     },
 }
 
-/// Names of emulators that users have brought begin so. A node that offers this alone runs them.
+/// The prefix of the names of user-supplied emulators. A node advertises the bare prefix if it runs such
+/// emulators.
 pub const BROUGHT: &str = "brought:";
-/// The beginning of a QEMU build's name.
+/// The prefix of the name of a QEMU version.
 pub const BUILD_PREFIX: &str = "qemu-";
 
-/// What an event costs in a replay, in instructions: measured, about 2.5 us against 3 ns an
-/// instruction. Snapshots are made, and spans are cut, by cost.
+/// The replay cost of one event, in instructions. Measured, an event takes about 2.5 µs and an instruction 3
+/// ns. Snapshots are spaced, and replays are split into spans, by this cost.
 pub const EVENT_COST: u64 = 800;
 
-/// QEMU's `ShutdownCause`, by its number.
+/// The names of QEMU's `ShutdownCause` values, indexed by value.
 pub const SHUTDOWN_CAUSES: [&str; 12] = [
     "none",
     "host-error",
@@ -113,7 +114,7 @@ pub const SHUTDOWN_CAUSES: [&str; 12] = [
 ];
 
 impl QemuEvent {
-    /// Number of the kinds.
+    /// The number of QEMU event kinds.
     pub const KINDS: usize = 16;
     /// Names of the kinds, in the order of their codes.
     pub const NAMES: [&str; QemuEvent::KINDS] = [
@@ -135,7 +136,7 @@ impl QemuEvent {
         "raw",
     ];
 
-    /// The kind's number among QEMU's own kinds.
+    /// Returns the index of the event's kind in [`QemuEvent::NAMES`].
     pub fn kind(&self) -> u8 {
         match self {
             QemuEvent::Instruction => 0,
@@ -157,7 +158,7 @@ impl QemuEvent {
         }
     }
 
-    /// Whether this waits in the async queue and is flushed by `account_warp_timer`.
+    /// Returns whether QEMU queues this event and runs it later, in `account_warp_timer`.
     pub fn is_async(&self) -> bool {
         matches!(
             self,
@@ -169,7 +170,8 @@ impl QemuEvent {
         )
     }
 
-    /// Its numbers, in the order in which [`QemuEvent::from_parts`] takes them.
+    /// Returns the event's numeric fields, in the order that [`QemuEvent::from_parts`] expects, and their
+    /// count.
     pub(crate) fn numbers(&self) -> ([i64; 2], usize) {
         match self {
             QemuEvent::BottomHalfOneshot { id } => ([*id as i64, 0], 1),
@@ -185,7 +187,7 @@ impl QemuEvent {
         }
     }
 
-    /// Its bytes, if its kind has any.
+    /// Returns the event's byte payload, if its kind has one.
     pub(crate) fn data(&self) -> Option<&[u8]> {
         match self {
             QemuEvent::Input { data }
@@ -198,7 +200,8 @@ impl QemuEvent {
         }
     }
 
-    /// The numbers and whether bytes belong to the kind; `None` for no kind.
+    /// Returns the number of numeric fields of a kind and whether it has a byte payload, or `None` for an
+    /// unknown kind.
     pub(crate) fn shape(kind: u8) -> Option<(usize, bool)> {
         Some(match kind {
             0..=2 | 5 => (0, false),
@@ -211,7 +214,7 @@ impl QemuEvent {
         })
     }
 
-    /// The event of a kind from its numbers and bytes; `None` if they are out of range.
+    /// Builds an event from its kind, numeric fields and payload. Returns `None` if a value is out of range.
     pub(crate) fn from_parts(kind: u8, numbers: [i64; 2], data: Vec<u8>) -> Option<QemuEvent> {
         let [first, second] = numbers;
         Some(match kind {
@@ -246,7 +249,7 @@ impl fmt::Display for QemuEvent {
         let name = QemuEvent::NAMES[self.kind() as usize];
         match self {
             QemuEvent::BottomHalfOneshot { id } => write!(f, "async bottom-half-oneshot {id}"),
-            QemuEvent::Input { data } => write!(f, "async input {}", hex(data)),
+            QemuEvent::Input { data } => write!(f, "async input {}", hex::encode(data)),
             QemuEvent::InputSync => f.write_str("async input-sync"),
             QemuEvent::CharRead { device, data } => {
                 write!(f, "async char-read device {device} \"{}\"", data.escape_ascii())
@@ -274,66 +277,62 @@ impl fmt::Display for QemuEvent {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// A QEMU recording: the build it needs, its command line, and the files that names.
+/// The configuration of a QEMU recording: the QEMU version, the command line, and the files that QEMU reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QemuSpec {
-    /// What QEMU says of itself.
+    /// The version string that QEMU reports.
     pub version: String,
-    /// The real program's file name, as `qemu-system-x86_64`.
+    /// The file name of the QEMU executable, such as `qemu-system-x86_64`.
     pub program: String,
-    /// The machine type with its version, as `pc-i440fx-7.2`.
+    /// The versioned machine type, such as `pc-i440fx-7.2`.
     pub machine_type: String,
-    /// The command line behind the program, with `{file:N}`, `{disk:N}` and `{scratch}`
-    /// where files stand; without what each run adds for itself.
+    /// QEMU's arguments, with the placeholders `{file:N}`, `{disk:N}` and `{scratch}` instead of paths. The
+    /// arguments that Heddle adds for each run are not included.
     pub arguments: Vec<String>,
-    /// Files that are read as they are.
+    /// The read-only files that the arguments refer to.
     pub files: Vec<Image>,
-    /// Firmware that QEMU took unasked, by the names it asks for. Without any, as in manifests
-    /// before version 7, a replay takes what is beside the program.
+    /// The firmware files that QEMU loaded implicitly, under the names that it looks for. If the list is
+    /// empty, as in manifests before version 7, a replay uses the firmware installed with QEMU.
     #[serde(default)]
     pub firmware: Vec<Image>,
-    /// Disks: each run writes to an overlay of its own.
+    /// The disks. Each run writes to its own overlay, so the images never change.
     pub disks: Vec<QemuDisk>,
-    /// The saved state in which each run begins; without one it is power-on.
+    /// The saved VM state that each run starts from, or `None` to start at power-on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<Box<Image>>,
-    /// `-icount`'s options but for rr.
+    /// The options of `-icount`, except those for record and replay.
     pub icount: String,
-    /// How the events' roles are known.
+    /// The method that determined the thread role of each event.
     pub roles: RoleSource,
-    /// Guest RAM, to bound what a replay may take.
+    /// The size of guest RAM in bytes, which is used to limit the memory of a replay.
     pub memory_bytes: u64,
 }
 
 impl QemuSpec {
-    /// All files that it names.
+    /// Returns all files that the recording refers to.
     pub fn images(&self) -> impl Iterator<Item = &Image> {
         let disks = self.disks.iter().map(|disk| &disk.image);
         self.files.iter().chain(&self.firmware).chain(disks).chain(self.state.as_deref())
     }
 }
 
-/// A disk behind `blkreplay`.
+/// A disk that QEMU accesses through its `blkreplay` driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QemuDisk {
-    /// Its contents at the start.
+    /// The disk's contents at the start of the recording.
     pub image: Image,
     /// The image's format: `raw` or `qcow2`.
     pub format: String,
-    /// Bytes the guest sees.
+    /// The size of the disk as the guest sees it, in bytes.
     pub guest_bytes: u64,
 }
 
-/// How the roles of a QEMU recording's events are known.
+/// The method that determined the thread role of each event in a QEMU recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RoleSource {
-    /// The tap saw the thread that wrote each event.
+    /// The tap library, which is preloaded into QEMU, observed the thread that wrote each event.
     Tap,
-    /// By the rule of the log's grammar.
+    /// The roles were inferred from the kinds and order of the events.
     ByRule,
 }

@@ -1,74 +1,79 @@
-//! Memory for blocks that are made, sent and forgotten, thousands at a time.
+//! A slab allocator for short-lived blocks, which are created and sent thousands at a time.
 
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 
-/// Of one allocation, unless more is copied at once.
+/// The size of a slab, unless a single request needs more.
 const SLAB_BYTES: usize = 1 << 20;
-/// Most allocations that are kept to be used again: a snapshot of 64 MiB has room in them.
+/// The maximum number of slabs that are kept for reuse. They are enough for a snapshot of 64 MiB.
 const KEPT_MAX: usize = 80;
 
-/// Short byte strings, many to an allocation, which is used again once none of them is
-/// left. Fresh memory has a page fault for every 4 KiB, which takes longer than to fill it.
+/// Allocates many short byte strings from each slab, and reuses a slab once all its strings are dropped.
+/// Fresh memory costs a page fault for every 4 KiB, which takes longer than filling the page.
 #[derive(Debug, Default)]
 pub struct Slabs {
-    /// The last has room, or had.
+    /// The slabs. New strings go into the last slab.
     slabs: VecDeque<BytesMut>,
 }
 
 impl Slabs {
-    /// What `make` makes of each, behind an empty vector.
+    /// Calls `make` with each item and an empty buffer, and returns the bytes that each call wrote.
     ///
-    /// All that go into one allocation are made before any is counted as one more user of it:
-    /// counting is atomic, and a CPU that counts waits until what it has written is in its cache.
+    /// A slab is filled completely before it is split into `Bytes`. Splitting updates an atomic reference
+    /// count, which stalls the CPU until its pending writes have reached the cache.
     pub fn made<T>(
         &mut self,
         all: impl IntoIterator<Item = T>,
         mut make: impl FnMut(T, &mut Vec<u8>),
     ) -> Vec<Bytes> {
-        // Made here and then copied: these few kilobytes stay in the nearest cache.
-        let (mut one, mut lengths, mut made) = (vec![], vec![], vec![]);
-        self.forget_half();
-        for what in all {
-            one.clear();
-            make(what, &mut one);
-            if !self.has_room(one.len()) {
+        // Each item is built in a small scratch buffer, which stays in the L1 cache, and is then copied.
+        let (mut scratch, mut lengths, mut made) = (vec![], vec![], vec![]);
+        self.discard_partial();
+        for item in all {
+            scratch.clear();
+            make(item, &mut scratch);
+            if !self.has_capacity(scratch.len()) {
                 self.split(&mut lengths, &mut made);
-                self.turn(one.len());
+                self.next_slab(scratch.len());
             }
-            self.slabs.back_mut().expect("there is one with room").extend_from_slice(&one);
-            lengths.push(one.len());
+            self.slabs
+                .back_mut()
+                .expect("a slab with enough capacity was just ensured")
+                .extend_from_slice(&scratch);
+            lengths.push(scratch.len());
         }
         self.split(&mut lengths, &mut made);
         made
     }
 
-    /// All in one, about as many `bytes`: `put` adds each.
+    /// Calls `put` to append each item to one buffer, and returns the buffer. `bytes` is the expected total
+    /// size.
     pub fn joined<T>(
         &mut self,
         bytes: usize,
         all: impl IntoIterator<Item = T>,
         mut put: impl FnMut(T, &mut BytesMut),
     ) -> Bytes {
-        if !self.has_room(bytes) {
-            self.turn(bytes);
+        if !self.has_capacity(bytes) {
+            self.next_slab(bytes);
         }
-        self.forget_half();
-        let slab = self.slabs.back_mut().expect("there is one with room");
-        all.into_iter().for_each(|one| put(one, slab));
+        self.discard_partial();
+        let slab = self.slabs.back_mut().expect("a slab with enough capacity was just ensured");
+        all.into_iter().for_each(|item| put(item, slab));
         slab.split().freeze()
     }
 
-    /// What is left of a call that has panicked.
-    fn forget_half(&mut self) {
+    /// Discards partial output that a panic in an earlier call left in the current slab.
+    fn discard_partial(&mut self) {
         self.slabs.back_mut().into_iter().for_each(BytesMut::clear);
     }
 
-    fn has_room(&self, bytes: usize) -> bool {
+    fn has_capacity(&self, bytes: usize) -> bool {
         self.slabs.back().is_some_and(|slab| slab.capacity() - slab.len() >= bytes)
     }
 
-    /// Splits what was made since the last time.
+    /// Splits the bytes written since the last call into strings of the given lengths, and appends them to
+    /// `all`.
     fn split(&mut self, lengths: &mut Vec<usize>, all: &mut Vec<Bytes>) {
         if let Some(slab) = self.slabs.back_mut() {
             let mut made = slab.split().freeze();
@@ -76,15 +81,16 @@ impl Slabs {
         }
     }
 
-    fn turn(&mut self, bytes: usize) {
-        // Not the first alone: something in it may be held for long.
+    /// Switches to a slab with at least `bytes` of capacity, reusing a free slab if possible.
+    fn next_slab(&mut self, bytes: usize) {
+        // Search all slabs, because a long-lived string may pin the oldest slab.
         let free = self.slabs.iter_mut().position(|slab| slab.try_reclaim(SLAB_BYTES));
         let mut slab = free.and_then(|at| self.slabs.remove(at)).unwrap_or_default();
-        // One that was shorter is let go.
+        // This replaces a slab that is too small.
         slab.reserve(bytes.max(SLAB_BYTES));
         self.slabs.push_back(slab);
         if self.slabs.len() > KEPT_MAX {
-            // Its memory goes with the last that is in it.
+            // The slab's memory is freed when its last string is dropped.
             self.slabs.pop_front();
         }
     }
@@ -105,17 +111,17 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_used_again_once_its_copies_are_gone() {
+    fn reuses_a_slab_after_its_strings_are_dropped() {
         let mut slabs = Slabs::default();
         let pages: Vec<[u8; 4096]> = (0..600).map(|i| [i as u8; 4096]).collect();
-        let mut places = std::collections::HashSet::new();
+        let mut addresses = std::collections::HashSet::new();
         for _ in 0..50 {
             let copies = slabs.copies(pages.iter().map(<[u8; 4096]>::as_slice));
             assert!(copies.iter().zip(&pages).all(|(copy, page)| copy == &page[..]) && copies.len() == 600);
-            places.extend(copies.iter().map(|copy| copy.as_ptr() as usize));
+            addresses.extend(copies.iter().map(|copy| copy.as_ptr() as usize));
         }
-        assert!(places.len() < 3 * 600, "{} places", places.len());
-        // Longer than an allocation is otherwise, and what is held stays as it is.
+        assert!(addresses.len() < 3 * 600, "{} distinct addresses", addresses.len());
+        // A copy may exceed the slab size, and live copies must not be overwritten.
         let long = slabs.copy(&vec![7; 3 * SLAB_BYTES]);
         let held: Vec<Bytes> =
             (0..KEPT_MAX / 2).flat_map(|_| slabs.copies(pages.iter().map(|p| &p[..]))).collect();
@@ -126,20 +132,20 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_is_held_keeps_no_other_memory() {
+    fn live_string_does_not_block_reuse_of_other_slabs() {
         let mut slabs = Slabs::default();
         let held = slabs.copy(&[1; SLAB_BYTES]);
         (0..50).for_each(|_| drop(slabs.copy(&[2; SLAB_BYTES])));
-        assert!(slabs.slabs.len() < 4, "{} are kept", slabs.slabs.len());
+        assert!(slabs.slabs.len() < 4, "{} slabs are kept", slabs.slabs.len());
         assert!(held.iter().all(|byte| *byte == 1));
     }
 
     #[test]
-    fn memory_that_was_for_less_does_not_stand_in_the_way() {
+    fn small_slab_does_not_block_reuse_of_large_ones() {
         let mut slabs = Slabs::default();
         slabs.copy(b"little");
-        let places = (0..50).map(|_| slabs.copy(&[1; 2 * SLAB_BYTES]).as_ptr() as usize);
-        assert!(places.collect::<std::collections::HashSet<_>>().len() < 4);
-        assert!(slabs.slabs.len() < 4, "{} are kept", slabs.slabs.len());
+        let addresses = (0..50).map(|_| slabs.copy(&[1; 2 * SLAB_BYTES]).as_ptr() as usize);
+        assert!(addresses.collect::<std::collections::HashSet<_>>().len() < 4);
+        assert!(slabs.slabs.len() < 4, "{} slabs are kept", slabs.slabs.len());
     }
 }

@@ -1,19 +1,19 @@
-//! Where a recording's snapshots stand: the same in the catalog, in exported files and on the wire.
+//! The description of a snapshot, which the catalog, exported files and gRPC messages share.
 
 use crate::id::{Hash, IdError};
 use crate::v1;
 use serde::{Deserialize, Serialize};
 
-/// A snapshot's place in its recording, and its state.
+/// The position of a snapshot in its recording, and the hashes that identify its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPlace {
-    /// Instructions before it.
+    /// The number of instructions executed before the snapshot.
     pub icount: u64,
-    /// Events before it.
+    /// The number of events before the snapshot.
     pub event: u64,
-    /// Its root block.
+    /// The hash of the snapshot's root block.
     pub root: Hash,
-    /// Digest of the state.
+    /// The digest of the machine state.
     pub digest: Hash,
 }
 

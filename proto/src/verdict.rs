@@ -1,4 +1,4 @@
-//! Verdicts: how a replay ended. A divergence is a result, not an error.
+//! Verdicts, which describe how a replay ended. A divergence is a result, not an error.
 
 use crate::archive::Archived;
 use crate::manifest::Image;
@@ -8,75 +8,75 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// How a task or job ended, with what proves it.
+/// The outcome of a replay, with statistics on what was checked.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// Match, or how it diverged.
+    /// Whether the replay matched or diverged.
     pub outcome: Outcome,
-    /// Where the replay began.
+    /// The position at which the replay started.
     pub from: Position,
-    /// Where it ended.
+    /// The position at which the replay ended.
     pub to: Position,
-    /// Instructions executed.
+    /// The number of instructions executed.
     pub instructions: u64,
-    /// Events consumed.
+    /// The number of events consumed.
     pub events: u64,
-    /// Events whose role was checked against the thread that ran them.
+    /// The number of events whose recorded role was compared with the thread that replayed them.
     pub role_checked: u64,
-    /// Of these, how many ran on the wrong role.
+    /// The number of those events that ran on the wrong thread.
     pub role_mismatches: u64,
-    /// Checkpoints run, by kind and the role they ran on.
+    /// The number of checkpoints that ran, by kind and then by role.
     #[serde(default)]
     pub checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
-    /// Digest of the state at the end.
+    /// The digest of the final machine state.
     pub digest: Option<Hash>,
-    /// Which state the digests covered.
+    /// A description of the parts of the machine state that the digests cover.
     pub coverage: String,
-    /// Proved by one replay of the whole, or by spans that meet.
+    /// Whether the recording was replayed in one piece or in spans.
     pub proof: Proof,
 }
 
-/// What a match was proved by.
+/// The method by which a match was established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Proof {
     /// One replay from power-on to the end.
     Whole,
-    /// Spans between snapshots: as far as the coverage reaches.
+    /// Separate replays of the spans between snapshots. This verifies only the state that the digests cover.
     Spans,
 }
 
-/// Match or divergence.
+/// Whether a replay matched its recording.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// Same events, same roles, same digests, to the end.
+    /// All events, roles and digests agreed, up to the end of the replay.
     Match,
-    /// Something differed.
+    /// The replay differed from the recording.
     Diverged(Box<Divergence>),
 }
 
-/// What can differ.
+/// The way in which a replay differed from its recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DivergenceKind {
-    /// Another kind of event came.
+    /// The replay produced a different kind of event.
     WrongKind,
-    /// The right event came on the other role.
+    /// The expected event occurred on the wrong thread.
     WrongRole,
-    /// The event came at another icount.
+    /// The expected event occurred at a different instruction count.
     WrongIcount,
-    /// The event carried something else.
+    /// The expected event had a different payload.
     WrongPayload,
-    /// Check or digest differs.
+    /// A checksum or digest of the machine state differs.
     State,
-    /// The console printed something else.
+    /// The console output differs.
     Output,
-    /// The log ended while the guest went on.
+    /// The log ended while the guest was still running.
     LogEndedEarly,
-    /// The guest ended while the log went on.
+    /// The guest stopped before the end of the log.
     LogLeftOver,
-    /// Code that never comes back.
+    /// The replay stopped making progress.
     Stall,
 }
 
@@ -96,14 +96,14 @@ impl fmt::Display for DivergenceKind {
     }
 }
 
-/// One side of a divergence.
+/// The expected or the actual side of a divergence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Side {
-    /// What stood or came there.
+    /// A description of the event or state.
     pub what: String,
-    /// On which role.
+    /// The thread that the event occurred on, if known.
     pub role: Option<Role>,
-    /// At which icount.
+    /// The instruction count of the event or state.
     pub icount: u64,
 }
 
@@ -117,22 +117,22 @@ impl fmt::Display for Side {
     }
 }
 
-/// Where and how a replay left the log.
+/// The position and kind of a difference between a replay and its recording.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
-    /// What differed.
+    /// The kind of difference.
     pub kind: DivergenceKind,
-    /// The event of the log where it showed.
+    /// The position in the log at which the difference was detected.
     pub position: Position,
-    /// What the log has.
+    /// The event or state in the recording.
     pub expected: Side,
-    /// What the replay did.
+    /// The event or state in the replay.
     pub found: Side,
-    /// The last position where check or digest agreed.
+    /// The last position at which a check or digest agreed.
     pub last_good: Position,
     /// The guest's program counter.
     pub pc: u64,
-    /// Of which hart, where there are several.
+    /// The hart that `pc` belongs to, if the machine has several harts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hart: Option<u32>,
 }
@@ -153,18 +153,18 @@ impl fmt::Display for Divergence {
     }
 }
 
-/// Said behind a program counter: whose it is, where there are several harts.
+/// Returns " on hart N" for appending to a program counter, or an empty string if `hart` is `None`.
 pub fn on_hart(hart: Option<u32>) -> String {
     hart.map_or_else(String::new, |hart| format!(" on hart {hart}"))
 }
 
 impl Verdict {
-    /// Whether this is a match.
+    /// Returns whether the replay matched.
     pub fn is_match(&self) -> bool {
         self.outcome == Outcome::Match
     }
 
-    /// The verdict of two parts, of which `before` has ended where this one begins.
+    /// Merges this verdict with the verdict of the span directly `before` it.
     pub fn behind(mut self, before: &Verdict) -> Verdict {
         self.from = before.from;
         self.instructions = self.instructions.saturating_add(before.instructions);
@@ -179,7 +179,7 @@ impl Verdict {
         self
     }
 
-    /// The divergence, if there is one.
+    /// Returns the divergence, or `None` if the replay matched.
     pub fn divergence(&self) -> Option<&Divergence> {
         match &self.outcome {
             Outcome::Match => None,
@@ -188,82 +188,83 @@ impl Verdict {
     }
 }
 
-/// What a hunt found: the first difference between two sides.
+/// The result of a hunt: the first difference between the baseline and the candidate execution.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Finding {
-    /// First icount at which the two states differ, or the icount where it showed.
+    /// The first instruction count at which the states differ, or at which the difference was detected.
     pub icount: u64,
-    /// Index of the next event there.
+    /// The index of the next event at that instruction count.
     pub event: u64,
-    /// Program counter of the instruction that ran last before.
+    /// The program counter of the last instruction before the difference.
     pub pc: u64,
-    /// The hart that ran it, where there are several.
+    /// The hart that executed that instruction, if the machine has several harts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hart: Option<u32>,
-    /// That instruction, disassembled.
+    /// The disassembly of the instruction at `pc`.
     pub instruction: String,
-    /// What differs: registers, pages, leaves, each with both values.
+    /// The registers, pages and device states that differ, each with both values.
     pub differs: Vec<String>,
-    /// How it differs: a divergence kind's name.
+    /// The name of the kind of divergence.
     pub kind: String,
-    /// If the states became equal again: from, and to.
+    /// The range in which the states differed, if they later became equal again.
     pub masked: Option<Masked>,
-    /// Instructions that this task replayed, both sides.
+    /// The number of instructions that this task replayed, summed over both executions.
     pub replayed_instructions: u64,
-    /// What was put in on one side, and how far it has come: no divergence.
+    /// The inputs that were replaced in the candidate, and where they have spread. These differences are
+    /// expected and do not count as a divergence.
     #[serde(default)]
     pub inputs: Vec<String>,
 }
 
-/// Two states that differed for a while.
+/// A range of instructions in which two executions differed before they converged again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Masked {
-    /// First icount at which they differ.
+    /// The first instruction count at which the states differ.
     pub from: u64,
-    /// First icount at which they are equal again.
+    /// The first instruction count at which the states are equal again.
     pub to: u64,
 }
 
-/// What a task reports: a verdict, or what a lockstep run found.
+/// The result that a worker node reports for a task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TaskResult {
-    /// Of a replay.
+    /// The verdict of a replay.
     Replay(Verdict),
-    /// Of a lockstep comparison; `None`: no difference.
+    /// The result of running two executions in lockstep.
     Lockstep {
-        /// The first difference.
+        /// The first difference, or `None` if the executions are identical.
         finding: Option<Finding>,
-        /// Instructions replayed, both sides.
+        /// The number of instructions replayed, summed over both executions.
         replayed_instructions: u64,
     },
-    /// Of a guest that was run again.
+    /// The result of recording a guest.
     Recorded(Recorded),
-    /// Of a pass that makes snapshots: where they stand.
+    /// The result of a replay that creates snapshots.
     Index {
-        /// icounts.
+        /// The instruction counts of the snapshots.
         snapshots: Vec<u64>,
     },
-    /// Of what was done with a recording in the archive.
+    /// The result of an archive task.
     Archived(Archived),
 }
 
-/// What differs on the other side of a hunt beside the build.
+/// The inputs that a hunt overrides in the candidate execution ("side B"), apart from the emulator version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SideB {
-    /// Files of the command line that are replaced, by their number.
+    /// Replacements for files on the command line, by file index.
     #[serde(default)]
     pub files: Vec<(usize, Image)>,
-    /// Disks that are replaced, by their number.
+    /// Replacements for disks, by disk index.
     #[serde(default)]
     pub disks: Vec<(usize, Image)>,
-    /// The recording whose log is fed instead.
+    /// Another recording whose log the candidate replays instead.
     #[serde(default)]
     pub log: Option<RecordingId>,
 }
 
 impl SideB {
-    /// Whether nothing differs.
+    /// Returns whether there are no overrides.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.disks.is_empty() && self.log.is_none()
     }

@@ -1,4 +1,5 @@
-//! The log of who did what: a line of JSON for each call that is not a part's own.
+//! The audit log, which has one line of JSON for each call by a user. Calls between components are not
+//! logged.
 
 use crate::LinkError;
 use crate::access::{Peer, Role, needed};
@@ -12,11 +13,10 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::OnceLock;
-use std::time::{SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 
-/// Methods that are noted only if they are refused.
-const ASIDE: [&str; 7] = [
+/// Routine methods that are logged only if the call is refused.
+const ROUTINE_METHODS: [&str; 7] = [
     "Coordinator/Info",
     "Coordinator/Recording",
     "LogStore/FindBlocks",
@@ -28,60 +28,65 @@ const ASIDE: [&str; 7] = [
 
 static LOG: OnceLock<Mutex<File>> = OnceLock::new();
 
-/// Appends to this file from now on, or to standard output, which is called `-`. The first one stays.
+/// Starts appending audit records to the file at `path`, or to standard output if `path` is `-`. If this is
+/// called again, the first log stays in use.
 pub fn begin(path: &Path) -> Result<(), LinkError> {
     let file = match path == Path::new("-") {
         true => std::io::stdout().as_fd().try_clone_to_owned().map(File::from),
         false => OpenOptions::new().append(true).create(true).mode(0o600).open(path),
     };
-    let _first_stays = LOG.set(Mutex::new(file.map_err(LinkError::file("append to", path))?));
+    let _already_set = LOG.set(Mutex::new(file.map_err(LinkError::file("append to", path))?));
     Ok(())
 }
 
-/// Whether calls are to be noted that come from `peer`: parts speak for others, all the time.
+/// Returns whether a call from `peer` belongs in the audit log. Calls by components are left out, because
+/// components constantly act on behalf of users.
 pub(crate) fn wants(peer: &Peer, path: &str, is_admitted: bool) -> bool {
-    let is_part = matches!(peer, Peer::Known { roles, .. } if roles.contains(&Role::Part));
-    let is_theirs = match needed(path) {
+    let is_component = matches!(peer, Peer::Known { roles, .. } if roles.contains(&Role::Part));
+    let is_internal = match needed(path) {
         [] => true,
-        // Parts whose certificates have no role ask for these; a user is refused.
+        // A component whose certificate has no role may call these methods. Only a refused call comes from a
+        // user.
         [Role::Part] => is_admitted,
-        // The coordinator polls this, and its certificate may have no role.
+        // The coordinator polls `MetaScan`, and the coordinator's certificate may have no role.
         _ if path.ends_with("/MetaScan") => {
             is_admitted && !matches!(peer, Peer::Known { roles, .. } if !roles.is_empty())
         }
         _ => path == "/metrics",
     };
-    LOG.get().is_some() && !is_part && !is_theirs
+    LOG.get().is_some() && !is_component && !is_internal
 }
 
-/// Notes a call and what was answered.
-pub(crate) fn note(peer: &Peer, caller: &Caller, path: &str, answer: &Response) {
+/// Appends a record of a call and its outcome to the audit log.
+pub(crate) fn note(peer: &Peer, caller: &Caller, path: &str, response: &Response) {
     let Some(log) = LOG.get() else { return };
-    let who = match peer {
+    let user = match peer {
         Peer::Known { name, .. } => name,
         Peer::Trusted | Peer::Nobody => "",
     };
-    let refusal = Status::from_header_map(answer.headers()).filter(|status| status.code() != Code::Ok);
+    let refusal = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
     let method = path.trim_start_matches("/heddle.v1.");
-    // Who asks again elsewhere has done nothing yet; what else says nothing of recordings, or is a part of one's making.
-    let is_again = refusal.as_ref().is_some_and(|status| status.code() == Code::Unavailable);
-    if is_again || (refusal.is_none() && ASIDE.contains(&method)) {
+    // Skip calls that the client will retry on another server, because they had no effect. Also skip
+    // successful routine calls, which reveal no recording or are only one step in making a recording.
+    let will_retry = refusal.as_ref().is_some_and(|status| status.code() == Code::Unavailable);
+    if will_retry || (refusal.is_none() && ROUTINE_METHODS.contains(&method)) {
         return;
     }
     let outcome = match refusal {
         Some(status) => format!("{:?}: {}", status.code(), status.message()),
-        _ if answer.status().is_success() => "ok".into(),
-        _ => answer.status().to_string(),
+        _ if response.status().is_success() => "ok".into(),
+        _ => response.status().to_string(),
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let what = caller.touched();
-    let mut line = json!({ "unix_ms": now, "who": who, "method": method, "what": what, "outcome": outcome });
+    let now = crate::clock::unix_ms();
+    let subject = caller.touched();
+    let mut line =
+        json!({ "unix_ms": now, "who": user, "method": method, "what": subject, "outcome": outcome });
     if let Some(changes) = caller.label_changes() {
         line["labels"] = changes.clone();
     }
-    // One write a line: several processes may share the file.
+    // Write each line with a single call, because several processes may share the file.
     let written = log.lock().write_all(format!("{line}\n").as_bytes());
     if let Err(error) = written {
-        tracing::error!(%error, %line, "the log of who did what can't be written");
+        tracing::error!(%error, %line, "cannot write to the audit log");
     }
 }

@@ -1,4 +1,4 @@
-//! Who makes a call, for the handler that answers it: some may touch recordings with certain labels alone.
+//! The identity and label scope of a caller, as a request handler sees them.
 
 use crate::access::{Peer, Role, covers};
 use heddle_proto::v1;
@@ -8,13 +8,14 @@ use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 use tonic::{Request, Status};
 
-/// Labels that a recording must have for a caller to touch it; none: any recording will do.
+/// A label scope: the labels that a recording must have for a caller to access it. An empty scope allows all
+/// recordings.
 pub type Only = BTreeMap<String, String>;
 
-/// Who makes a call. Clones are the same one.
+/// The caller of one request. Clones share the details that are collected for the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// None: it may do everything.
+    /// The caller's roles, or `None` if the caller has every permission.
     roles: Option<Arc<BTreeSet<Role>>>,
     only: Arc<Only>,
     touched: Arc<OnceLock<String>>,
@@ -32,33 +33,34 @@ impl Caller {
         }
     }
 
-    /// Whose request this is.
+    /// Returns the caller of `request`.
     pub fn of<T>(request: &Request<T>) -> Caller {
         request.extensions().get::<Caller>().cloned().unwrap_or_default()
     }
 
-    /// Whether it may do what this role may.
+    /// Returns whether the caller has the permissions of `role`.
     pub fn has(&self, role: Role) -> bool {
         self.roles.as_ref().is_none_or(|roles| covers(roles, role))
     }
 
-    /// The labels that it is limited to, if it is.
+    /// Returns the caller's label scope, or `None` if the caller may access all recordings.
     pub fn only(&self) -> Option<&Only> {
         (!self.only.is_empty()).then_some(&*self.only)
     }
 
-    /// Whether it may touch a recording with these labels.
+    /// Returns `PERMISSION_DENIED` unless a recording with these labels is within the caller's label scope.
     pub fn may(&self, labels: &BTreeMap<String, String>) -> Result<(), Status> {
         if self.only.iter().all(|(key, value)| labels.get(key) == Some(value)) {
             return Ok(());
         }
-        let what = format!("the caller is limited to recordings with {}", said(&self.only));
-        Err(Status::permission_denied(what))
+        let message = format!("the caller is limited to recordings with {}", said(&self.only));
+        Err(Status::permission_denied(message))
     }
 
-    /// Notes what the call is about, for the log of who did what.
-    pub fn touches(&self, what: impl Display) {
-        self.touched.get_or_init(|| what.to_string());
+    /// Records the subject of the call, such as a recording id, for the audit log. Only the first subject is
+    /// kept.
+    pub fn touches(&self, subject: impl Display) {
+        self.touched.get_or_init(|| subject.to_string());
     }
 
     /// Records the requested label changes for the audit log.
@@ -75,7 +77,7 @@ impl Caller {
     }
 }
 
-/// Labels, for people.
+/// Formats a label scope as `KEY=VALUE,...` for messages.
 pub(crate) fn said(only: &Only) -> String {
     let labels: Vec<String> = only.iter().map(|(key, value)| format!("{key}={value}")).collect();
     labels.join(",")

@@ -1,4 +1,4 @@
-//! Connections: one way to reach any part, by TCP or by a Unix socket.
+//! Client connections to any component, over TCP or a Unix socket.
 
 use crate::io::Io;
 use crate::tls::{CertificateRejected, Credentials};
@@ -21,16 +21,17 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tower::{Service, service_fn};
 
-/// Largest gRPC message: a chunk or a batch of blocks, with room.
+/// The maximum size of a gRPC message. A chunk or a batch of blocks fits with a margin.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(2);
+/// The timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each of several coordinators has so long to say whether it leads: all are asked at once.
-const LEADS: Duration = Duration::from_millis(900);
+/// The timeout for a coordinator to report whether it is the leader. All coordinators are queried
+/// concurrently.
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// A connection to a part, which is made anew when it breaks. Clones share it.
+/// A connection to a component, which reconnects automatically after a failure. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Channel {
     channel: tonic::transport::Channel,
@@ -48,7 +49,8 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         telemetry::inject(request.headers_mut());
-        // In clear nobody is asked who calls, and a token is for nobody to read.
+        // Send the token only over TLS. A plaintext server does not authenticate callers, and the token is a
+        // secret.
         if let Some(token) = Credentials::ours().filter(|_| self.is_secure).and_then(Credentials::token) {
             request.headers_mut().insert(AUTHORIZATION, token);
         }
@@ -56,42 +58,43 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// Where a part is.
-enum Place {
+/// The parsed address of a component.
+enum Target {
     Tcp { host: String, port: u16, is_secure: bool },
     Unix(String),
 }
 
-/// A lazily connected channel to `http://HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`; or to several
-/// coordinators with commas between them, of which the one is reached that leads.
+/// Returns a lazily connected channel to `http://HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. Given a
+/// comma-separated list of coordinators, the channel connects to the leader.
 ///
-/// Behind `https` both sides show certificates: see [`Credentials`].
+/// With `https`, both sides present certificates; see [`Credentials`].
 ///
-/// Keep-alive finds peers that have gone without a word, which a deadline alone does not.
+/// The channel sends keep-alive pings, because a request deadline alone does not detect a peer that vanished
+/// without closing the connection.
 pub fn connect(address: &str) -> Result<Channel, LinkError> {
-    let mut places = vec![];
+    let mut targets = vec![];
     let mut first = None;
     for one in each(address) {
-        let (endpoint, place) = parse(one)?;
+        let (endpoint, target) = parse(one)?;
         first.get_or_insert(endpoint);
-        places.push((one.to_string(), place));
+        targets.push((one.to_string(), target));
     }
-    let is_secure = places.iter().all(|(_, place)| matches!(place, Place::Tcp { is_secure: true, .. }));
+    let is_secure = targets.iter().all(|(_, target)| matches!(target, Target::Tcp { is_secure: true, .. }));
     let endpoint = first.unwrap_or_else(|| Endpoint::from_static("http://unix.socket"));
     let endpoint = endpoint
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(4))
         .keep_alive_while_idle(true);
-    let places = Arc::new(places);
+    let targets = Arc::new(targets);
     let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
-        let places = places.clone();
+        let targets = targets.clone();
         async move {
-            match &places[..] {
-                [(_, place)] => reach(place).await,
-                several => reach(leading(several).await?).await,
+            match &targets[..] {
+                [(_, target)] => open_stream(target).await,
+                several => open_stream(find_leader(several).await?).await,
             }
             .map(TokioIo::new)
         }
@@ -99,75 +102,77 @@ pub fn connect(address: &str) -> Result<Channel, LinkError> {
     Ok(Channel { channel, is_secure })
 }
 
-/// Each of several addresses. The path of a socket is one, whatever is in it.
+/// Splits a comma-separated list of addresses. A `unix:` address is never split, because its path may contain
+/// commas.
 pub fn each(addresses: &str) -> impl Iterator<Item = &str> {
     let is_path = addresses.starts_with("unix:");
     addresses.split(move |c| c == ',' && !is_path)
 }
 
-fn parse(address: &str) -> Result<(Endpoint, Place), LinkError> {
+fn parse(address: &str) -> Result<(Endpoint, Target), LinkError> {
     if let Some(path) = address.strip_prefix("unix:") {
-        return Ok((Endpoint::from_static("http://unix.socket"), Place::Unix(path.into())));
+        return Ok((Endpoint::from_static("http://unix.socket"), Target::Unix(path.into())));
     }
     let bad = |what: String| LinkError::Address { address: address.into(), what };
     let endpoint = Endpoint::from_shared(address.to_string()).map_err(|error| bad(error.to_string()))?;
     let uri = endpoint.uri();
     let is_secure = uri.scheme_str() == Some("https");
     if is_secure && Credentials::ours().is_none() {
-        return Err(bad("it wants certificates; name their directory by --tls DIR".into()));
+        return Err(bad("an https address requires credentials; pass their directory with --tls DIR".into()));
     }
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_string();
     let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-    Ok((endpoint, Place::Tcp { host, port, is_secure }))
+    Ok((endpoint, Target::Tcp { host, port, is_secure }))
 }
 
-/// The coordinator that leads, of several.
-async fn leading(places: &[(String, Place)]) -> io::Result<&Place> {
-    let asked: Vec<_> = places.iter().map(|(address, _)| tokio::spawn(leads(address.clone()))).collect();
+/// Returns the address of the coordinator that is the leader.
+async fn find_leader(targets: &[(String, Target)]) -> io::Result<&Target> {
+    let checks: Vec<_> =
+        targets.iter().map(|(address, _)| tokio::spawn(check_leadership(address.clone()))).collect();
     let mut refusal = None;
-    for (asked, (_, place)) in asked.into_iter().zip(places) {
-        match asked.await {
-            Ok(Leads::Yes) => return Ok(place),
-            Ok(Leads::Refused) => refusal = refusal.or(Some(place)),
+    for (check, (_, target)) in checks.into_iter().zip(targets) {
+        match check.await {
+            Ok(Leadership::Yes) => return Ok(target),
+            Ok(Leadership::Refused) => refusal = refusal.or(Some(target)),
             _ => {}
         }
     }
     // Connecting to a coordinator that refuses this client gives the caller the reason.
-    if let Some(place) = refusal {
-        return Ok(place);
+    if let Some(target) = refusal {
+        return Ok(target);
     }
-    let all: Vec<&str> = places.iter().map(|(address, _)| address.as_str()).collect();
-    Err(io::Error::other(format!("none of {} leads", all.join(", "))))
+    let all: Vec<&str> = targets.iter().map(|(address, _)| address.as_str()).collect();
+    Err(io::Error::other(format!("none of the coordinators {} is the leader", all.join(", "))))
 }
 
 /// A coordinator's answer to whether it is the leader.
-enum Leads {
+enum Leadership {
     Yes,
     No,
     /// The token or a certificate was rejected.
     Refused,
 }
 
-fn leads(address: String) -> Pin<Box<dyn Future<Output = Leads> + Send>> {
+fn check_leadership(address: String) -> Pin<Box<dyn Future<Output = Leadership> + Send>> {
     Box::pin(async move {
-        let Ok(channel) = connect(&address) else { return Leads::No };
+        let Ok(channel) = connect(&address) else { return Leadership::No };
         let mut health = HealthClient::new(channel);
         let service = coordinator_server::SERVICE_NAME.into();
         let check = health.check(HealthCheckRequest { service });
-        match tokio::time::timeout(LEADS, check).await {
-            Ok(Ok(reply)) if reply.get_ref().status() == ServingStatus::Serving => Leads::Yes,
-            // One that has no other beside it does not say.
-            Ok(Err(status)) if status.code() == Code::NotFound => Leads::Yes,
-            Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Leads::Refused,
-            _ => Leads::No,
+        match tokio::time::timeout(LEADER_CHECK_TIMEOUT, check).await {
+            Ok(Ok(reply)) if reply.get_ref().status() == ServingStatus::Serving => Leadership::Yes,
+            // A coordinator that runs without standbys does not report this service's health.
+            Ok(Err(status)) if status.code() == Code::NotFound => Leadership::Yes,
+            Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Leadership::Refused,
+            _ => Leadership::No,
         }
     })
 }
 
-async fn reach(place: &Place) -> io::Result<Io> {
-    let (host, port, is_secure) = match place {
-        Place::Unix(path) => return dial_socket(path).await.map(Io::Unix),
-        Place::Tcp { host, port, is_secure } => (host, *port, *is_secure),
+async fn open_stream(target: &Target) -> io::Result<Io> {
+    let (host, port, is_secure) = match target {
+        Target::Unix(path) => return dial_socket(path).await.map(Io::Unix),
+        Target::Tcp { host, port, is_secure } => (host, *port, *is_secure),
     };
     let stream = dial(host, port).await?;
     let Some(ours) = Credentials::ours().filter(|_| is_secure) else { return Ok(Io::tcp(stream)) };
@@ -175,14 +180,14 @@ async fn reach(place: &Place) -> io::Result<Io> {
     ours.connect(stream, host, port).await
 }
 
-/// Connects to a Unix socket. One that refuses has lost its process, and another may be about to take its place.
+/// Connects to a Unix socket. A refused connection is retried, because the server may be restarting.
 async fn dial_socket(path: &str) -> io::Result<UnixStream> {
-    let until = tokio::time::Instant::now() + CONNECT;
+    let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
     loop {
         match UnixStream::connect(path).await {
             Err(error)
                 if error.kind() == io::ErrorKind::ConnectionRefused
-                    && tokio::time::Instant::now() < until =>
+                    && tokio::time::Instant::now() < deadline =>
             {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -191,14 +196,14 @@ async fn dial_socket(path: &str) -> io::Result<UnixStream> {
     }
 }
 
-/// Connects to one of a host's addresses. Each has its share of the time: one that is dead keeps nobody from the
-/// others.
+/// Connects to the first reachable address of a host. The timeout is divided among the addresses, so that a
+/// dead address cannot use it up.
 async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     let addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
-    let share = CONNECT / addresses.len().max(1) as u32;
+    let timeout = CONNECT_TIMEOUT / addresses.len().max(1) as u32;
     let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
     for address in addresses {
-        match tokio::time::timeout(share, TcpStream::connect(address)).await {
+        match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => last = error,
             Err(_) => last = io::ErrorKind::TimedOut.into(),
@@ -207,17 +212,18 @@ async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(last)
 }
 
-/// Whether somebody answers there within a time, however busy.
+/// Returns whether the server responds to a health check within the given time. A busy server still responds.
 pub async fn answers(channel: Channel, within: Duration) -> bool {
     let mut health = HealthClient::new(channel);
     let check = health.check(HealthCheckRequest { service: String::new() });
-    // A refusal is an answer, too.
+    // A refusal also shows that the server is alive.
     tokio::time::timeout(within, check)
         .await
         .is_ok_and(|done| done.map_or_else(|e| !is_transient(&e), |_| true))
 }
 
-/// An error and its causes in one line: tonic's own says only that the transport failed.
+/// Formats an error and all its causes on one line. A tonic error by itself reports only that the transport
+/// failed.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -231,7 +237,8 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Whether a call may be made again: the connection, or who answers there, went away.
+/// Returns whether a failed call may be retried, because the connection broke or the server became
+/// unavailable.
 pub fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
 }
@@ -252,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sockets_path_is_one_address() {
+    fn socket_path_is_not_split_at_commas() {
         assert_eq!(each("http://a:1,http://b:1").collect::<Vec<_>>(), ["http://a:1", "http://b:1"]);
         assert_eq!(each("unix:/data,old/heddle.sock").collect::<Vec<_>>(), ["unix:/data,old/heddle.sock"]);
     }

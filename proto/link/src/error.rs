@@ -1,41 +1,41 @@
-//! What can go wrong before two parts talk.
+//! Errors in setting up connections and credentials.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Something for whoever started the part to mend.
+/// A configuration error that the operator must fix.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The file system refused.
-    #[error("{what} {path}: {source}")]
+    /// A file operation failed.
+    #[error("cannot {what} {path}: {source}")]
     File {
-        /// What was tried.
+        /// The operation that failed, such as "read".
         what: &'static str,
-        /// On which file.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A file of credentials holds something else.
+    /// A credentials file has invalid contents.
     #[error("{path}: {what}")]
     Credentials {
-        /// The file.
+        /// The path of the invalid file.
         path: PathBuf,
-        /// What does not fit.
+        /// A description of the problem.
         what: String,
     },
-    /// An address that cannot be reached as it is written.
+    /// An address is invalid or cannot be used.
     #[error("{address}: {what}")]
     Address {
-        /// The address.
+        /// The address as the user gave it.
         address: String,
-        /// Why not.
+        /// A description of the problem.
         what: String,
     },
 }
 
 impl LinkError {
-    /// What to make of an I/O error; `what` is a verb phrase: "open", "write to".
+    /// Returns a function that wraps an I/O error. `what` names the operation, such as "open" or "write to".
     pub(crate) fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LinkError {
         move |source| LinkError::File { what, path: path.to_path_buf(), source }
     }

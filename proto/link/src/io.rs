@@ -1,5 +1,5 @@
-//! A connection's bytes, by TCP or by a Unix socket, in clear or by TLS: one type, so that a server and a
-//! client are compiled once.
+//! One stream type for TCP, Unix socket and TLS connections, so that the server and client code is compiled
+//! only once.
 
 use crate::access::Peer;
 use crate::tls::{PeerCertificate, PeerMonitor};
@@ -15,7 +15,7 @@ use tonic::transport::server::Connected;
 /// The first bytes that an HTTP/2 client sends.
 pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A connection.
+/// The byte stream of a connection.
 pub(crate) enum Io {
     Tcp(TcpStream),
     Unix(UnixStream),
@@ -28,7 +28,7 @@ pub(crate) enum Io {
     },
 }
 
-/// What a server knows about the connection that a request arrived on.
+/// The peer's identity on the connection that a request arrived on.
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub peer: Peer,
@@ -36,7 +36,8 @@ pub(crate) struct Connection {
 }
 
 impl Io {
-    /// TCP whose answers don't wait 40 ms for a delayed acknowledgement.
+    /// Wraps a TCP stream and disables Nagle's algorithm, so that replies do not wait 40 ms for a delayed
+    /// ACK.
     pub(crate) fn tcp(stream: TcpStream) -> Io {
         let _ = stream.set_nodelay(true);
         Io::Tcp(stream)
@@ -51,8 +52,8 @@ impl Io {
     }
 }
 
-/// Calls the same of whichever it is.
-macro_rules! of_any {
+/// Forwards a call to the stream inside any variant of `Io`.
+macro_rules! delegate {
     ($io:expr, $stream:ident => $call:expr) => {
         match $io.get_mut() {
             Io::Tcp(stream) => {
@@ -80,7 +81,7 @@ impl AsyncRead for Io {
         if let Io::Tls { monitor: Some(monitor), .. } = &mut *self {
             monitor.check_if_due(cx)?;
         }
-        of_any!(self, stream => stream.poll_read(cx, buf))
+        delegate!(self, stream => stream.poll_read(cx, buf))
     }
 }
 
@@ -89,7 +90,7 @@ impl AsyncWrite for Io {
         if let Some(skipped) = self.skip_preface(buf.len()) {
             return Poll::Ready(Ok(skipped));
         }
-        of_any!(self, stream => stream.poll_write(cx, buf))
+        delegate!(self, stream => stream.poll_write(cx, buf))
     }
 
     fn poll_write_vectored(
@@ -100,7 +101,7 @@ impl AsyncWrite for Io {
         if let Some(skipped) = self.skip_preface(bufs.iter().map(|buf| buf.len()).sum()) {
             return Poll::Ready(Ok(skipped));
         }
-        of_any!(self, stream => stream.poll_write_vectored(cx, bufs))
+        delegate!(self, stream => stream.poll_write_vectored(cx, bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -112,11 +113,11 @@ impl AsyncWrite for Io {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        of_any!(self, stream => stream.poll_flush(cx))
+        delegate!(self, stream => stream.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        of_any!(self, stream => stream.poll_shutdown(cx))
+        delegate!(self, stream => stream.poll_shutdown(cx))
     }
 }
 
@@ -125,7 +126,7 @@ impl Connected for Io {
 
     fn connect_info(&self) -> Connection {
         match self {
-            // Who reaches a socket or an open port is let in by whoever made it.
+            // Without TLS, access is controlled by the socket's permissions or the port's reachability.
             Io::Tcp(_) | Io::Unix(_) => Connection { peer: Peer::Trusted, certificate: None },
             Io::Tls { stream, monitor, .. } => Connection {
                 peer: match stream.get_ref().1.peer_certificates() {

@@ -1,6 +1,8 @@
-//! How parts talk to each other, and what they keep from others: one way to reach any part
-//! ([`channel`]), one way to serve ([`serve`]), mutual TLS between them ([`tls`]), who may do what
-//! ([`access`], [`tokens`], [`caller`]) and did it ([`audit`]), and directories that are their owner's alone.
+//! Connections and security for Heddle's components.
+//!
+//! [`channel`] connects to a component, and [`serve`] runs a server. Both use mutual TLS from [`tls`]. The
+//! modules [`access`], [`tokens`] and [`caller`] authorize calls, and [`audit`] logs them. The modules
+//! [`private`] and [`temporary`] create directories that only their owner can read.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -19,7 +21,7 @@ pub mod temporary;
 pub mod tls;
 pub mod tokens;
 
-/// For public async functions: the crate that defines one compiles it. Otherwise each crate that waits
-/// for it does, with all that it waits for.
+/// Boxes the future of a public async function, so that only the defining crate compiles it. Otherwise every
+/// crate that awaits the function would compile it again, with everything that it awaits.
 pub use async_recursion::async_recursion as boxed;
 pub use error::LinkError;

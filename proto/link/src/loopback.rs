@@ -1,5 +1,5 @@
-//! Loopback for one user: a TCP port there is open to all of a machine's users, and the kernel
-//! knows whose the other end of a connection is.
+//! Restricts a loopback TCP port to one user. Every local user can connect to such a port, so the server asks
+//! the kernel which user owns the other end of each connection.
 
 use crate::io::Io;
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
@@ -13,24 +13,25 @@ use tonic::{Request, Status, transport::Server};
 
 const ROOT: u32 = 0;
 
-/// A connection, if this process's user or root has opened it; others get an answer that says why not.
+/// Returns the stream if this process's user or root opened it. Other users get an error that explains the
+/// refusal.
 pub(crate) fn own(stream: TcpStream) -> Option<TcpStream> {
     let ends = stream.peer_addr().and_then(|from| Ok((from, stream.local_addr()?)));
     match ends.and_then(|(from, to)| owner(from, to)) {
         Ok(user) if user == ROOT || user == geteuid().as_raw() => return Some(stream),
         Ok(user) => drop(tokio::spawn(refuse(stream, user))),
-        // It is closed already, or nobody can say whose it is.
-        Err(error) => tracing::debug!(%error, "a connection of an unknown user is dropped"),
+        // The connection is already closed, or the kernel cannot identify its owner.
+        Err(error) => tracing::debug!(%error, "dropping a connection from an unknown user"),
     }
     None
 }
 
-/// Answers whatever is asked over `stream` with a refusal.
+/// Answers every request on `stream` with `PERMISSION_DENIED`.
 async fn refuse(stream: TcpStream, user: u32) {
     let refusal = move |_: Request<()>| -> Result<Request<()>, Status> {
         Err(Status::permission_denied(format!(
-            "this cluster is user {}'s, and you are user {user}: `heddle up --mtls` lets in whom its owner \
-             gives a certificate",
+            "this cluster belongs to user {}, and you are user {user}; ask its owner to start it with \
+             `heddle up --mtls` and to give you a certificate",
             geteuid().as_raw()
         )))
     };
@@ -39,20 +40,20 @@ async fn refuse(stream: TcpStream, user: u32) {
     let _ = server.serve_with_incoming(incoming).await;
 }
 
-/// The user who has the socket that is bound to `from` and connected to `to`.
+/// Returns the id of the user who owns the socket that is bound to `from` and connected to `to`.
 fn owner(from: SocketAddr, to: SocketAddr) -> io::Result<u32> {
-    match ask(from, to) {
+    match owner_from_netlink(from, to) {
         Ok(Some(user)) => Ok(user),
-        // A kernel without this question has the tables, which take milliseconds to read.
-        _ => in_tables(from, to),
+        // Without `sock_diag`, fall back to the tables in `/proc`, which take milliseconds to read.
+        _ => owner_from_proc(from, to),
     }
 }
 
-/// The kind of the question and of its answer.
+/// The netlink message type of both the request and the response.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
-/// `struct inet_diag_req_v2` behind a netlink header, about one connection.
-fn question(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+/// Builds a request for one connection: a netlink header followed by `struct inet_diag_req_v2`.
+fn diag_request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     const REQUEST: u16 = 1;
     const TCP: u8 = 6;
     const ANY_COOKIE: [u8; 8] = [0xff; 8];
@@ -77,49 +78,52 @@ fn question(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     message
 }
 
-/// Asks the kernel for one socket's row.
-fn ask(from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
-    /// Behind the netlink header, four bytes, the socket's id, and three words; then its inode.
-    const UID_AT: usize = 16 + 4 + 48 + 12;
+/// Looks up the owner of a socket through netlink's `sock_diag`.
+fn owner_from_netlink(from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+    /// The offset of the uid, which follows the netlink header, four bytes, the socket id and three 32-bit
+    /// fields. The inode follows the uid.
+    const UID_OFFSET: usize = 16 + 4 + 48 + 12;
     let socket =
         socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
-    sendto(&socket, &question(from, to), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
-    let mut answer = [0; 512];
-    let (bytes, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
-    let is_row = answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
-    let word = |at: usize| answer[..bytes].get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
-    Ok(word(UID_AT).zip(word(UID_AT + 4)).filter(|_| is_row).and_then(owner_of))
+    sendto(&socket, &diag_request(from, to), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let mut response = [0; 512];
+    let (bytes, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
+    let is_row = response[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
+    let word = |at: usize| response[..bytes].get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
+    Ok(word(UID_OFFSET).zip(word(UID_OFFSET + 4)).filter(|_| is_row).and_then(owner_if_open))
 }
 
-/// A socket that was closed already has no inode, and is shown as root's.
-fn owner_of((user, inode): (u32, u32)) -> Option<u32> {
+/// Returns the user, or `None` if the socket is closed. The kernel reports a closed socket as root's, with
+/// inode 0.
+fn owner_if_open((user, inode): (u32, u32)) -> Option<u32> {
     (inode != 0).then_some(user)
 }
 
-/// The same from `/proc/net/tcp` and `tcp6`, where an IPv4 connection stands if its socket can do both.
-fn in_tables(from: SocketAddr, to: SocketAddr) -> io::Result<u32> {
+/// Looks up the owner of a socket in `/proc/net/tcp` and `/proc/net/tcp6`. The latter also lists the IPv4
+/// connections of dual-stack sockets.
+fn owner_from_proc(from: SocketAddr, to: SocketAddr) -> io::Result<u32> {
     let as_ipv6 = |address: SocketAddr| match address.ip() {
         IpAddr::V4(ip) => SocketAddr::new(ip.to_ipv6_mapped().into(), address.port()),
         IpAddr::V6(_) => address,
     };
     for (table, from, to) in [("/proc/net/tcp", from, to), ("/proc/net/tcp6", as_ipv6(from), as_ipv6(to))] {
-        let ends = [shown(from), shown(to)];
+        let ends = [proc_address(from), proc_address(to)];
         for row in std::fs::read_to_string(table)?.lines() {
             let mut fields = row.split_whitespace().skip(1);
             if [fields.next(), fields.next()] == [Some(&*ends[0]), Some(&*ends[1])]
                 && let Some(user) = fields.nth(4).and_then(|user| user.parse().ok())
                 && let Some(inode) = fields.nth(1).and_then(|inode| inode.parse::<u64>().ok())
-                && let Some(user) = owner_of((user, u32::from(inode != 0)))
+                && let Some(user) = owner_if_open((user, u32::from(inode != 0)))
             {
                 return Ok(user);
             }
         }
     }
-    Err(io::Error::new(io::ErrorKind::NotFound, "no socket table has it"))
+    Err(io::Error::new(io::ErrorKind::NotFound, "the connection is not listed in /proc/net/tcp or tcp6"))
 }
 
-/// An address as the tables have it: words in the machine's order.
-fn shown(address: SocketAddr) -> String {
+/// Formats an address like `/proc/net/tcp` does, as 32-bit words in native byte order.
+fn proc_address(address: SocketAddr) -> String {
     let octets = match address.ip() {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -133,9 +137,9 @@ fn shown(address: SocketAddr) -> String {
 mod tests {
     use super::*;
 
-    /// Both ways to ask, of an IPv4 client and of one whose socket is IPv6's.
+    /// Tests both lookup methods, with an IPv4 client and with a dual-stack client.
     #[test]
-    fn the_kernel_says_whose_a_connection_is() {
+    fn finds_the_owner_of_a_connection() {
         let me = geteuid().as_raw();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let to = listener.local_addr().unwrap();
@@ -143,16 +147,16 @@ mod tests {
         for address in [to, mapped] {
             let client = std::net::TcpStream::connect(address).unwrap();
             let (_server, from) = listener.accept().unwrap();
-            assert_eq!(ask(from, to).unwrap(), Some(me), "{address}");
-            assert_eq!(in_tables(from, to).unwrap(), me, "{address}");
+            assert_eq!(owner_from_netlink(from, to).unwrap(), Some(me), "{address}");
+            assert_eq!(owner_from_proc(from, to).unwrap(), me, "{address}");
             drop(client);
         }
-        // One that has closed its end may have been anybody's.
+        // The owner of a closed socket is unknown.
         let client = std::net::TcpStream::connect(to).unwrap();
         let (_server, from) = listener.accept().unwrap();
         drop(client);
         assert!(owner(from, to).is_err());
-        let nobody: SocketAddr = "127.0.0.1:1".parse().unwrap();
-        assert!(owner(nobody, to).is_err());
+        let unconnected: SocketAddr = "127.0.0.1:1".parse().unwrap();
+        assert!(owner(unconnected, to).is_err());
     }
 }

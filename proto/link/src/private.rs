@@ -1,30 +1,30 @@
-//! Directories that only their owner enters: they hold what guests had in memory and what was
-//! typed at them.
+//! Creates directories that only their owner can access. Heddle's directories contain guest memory and
+//! console input, which may be secret.
 
 use crate::LinkError;
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// What the owner may do, and nobody else anything.
+/// Full access for the owner and none for other users.
 const OWNER: u32 = 0o700;
-/// Others may write here, and not remove what is not theirs, as in `/tmp`: no directory of ours.
+/// The sticky bit. It marks a shared directory such as `/tmp`, whose mode Heddle must not change.
 const STICKY: u32 = 0o1000;
 
-/// Makes a directory for the owner alone. One that is there is closed to others if it is empty, or if
-/// `is_ours` says that it is Heddle's: else it may be anybody's.
+/// Creates a directory that only its owner can access. An existing directory is restricted only if it is
+/// empty or `is_ours` is true, because it may otherwise be in use for something else.
 pub fn private_dir(dir: &Path, is_ours: bool) -> Result<(), LinkError> {
     fs::DirBuilder::new().recursive(true).mode(OWNER).create(dir).map_err(LinkError::file("create", dir))?;
-    let found = fs::metadata(dir).map_err(LinkError::file("look at", dir))?;
+    let found = fs::metadata(dir).map_err(LinkError::file("inspect", dir))?;
     let is_open = found.mode() & 0o077 != 0 && found.mode() & STICKY == 0;
     let is_mine = found.uid() == rustix::process::geteuid().as_raw();
     if is_open
         && is_mine
         && (is_ours || fs::read_dir(dir).map_err(LinkError::file("read", dir))?.next().is_none())
     {
-        // Some file systems have no owners.
+        // Some file systems do not support permissions.
         if let Err(error) = fs::set_permissions(dir, fs::Permissions::from_mode(OWNER)) {
-            tracing::warn!(%error, dir = %dir.display(), "others may read what is stored there");
+            tracing::warn!(%error, dir = %dir.display(), "cannot make the directory private");
         }
     }
     Ok(())
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_heddles_is_closed_and_what_is_not_stays() {
+    fn restricts_only_empty_or_heddle_directories() {
         let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
         let open = |name: &str, mode: u32| {

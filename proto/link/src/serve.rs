@@ -1,4 +1,4 @@
-//! Serving: one port for a part's gRPC services, health, reflection, metrics and probes.
+//! Serves a component's gRPC services, health checks, reflection, metrics and probes on one port.
 
 use crate::access::{Peer, check};
 use crate::caller::Caller;
@@ -21,41 +21,42 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tower::Service;
 
-/// Where a server listens.
+/// The socket that a server listens on.
 pub enum Listener {
-    /// TCP.
+    /// A TCP port.
     Tcp(TcpListener),
-    /// TCP on loopback, for this process's user and root alone. With credentials it is as `Tcp`.
+    /// A loopback TCP port that accepts only this process's user and root. If the process has TLS
+    /// credentials, this behaves like `Tcp`.
     Own(TcpListener),
     /// A Unix socket.
     Unix(UnixListener),
 }
 
-/// Whether a part can serve, or why not.
+/// A component's readiness. The error explains why the component cannot serve.
 pub type Ready = Result<(), String>;
 
-/// HTTP/2's frames are read and written one at a time: with the usual 16 KiB that is a call
-/// of the system for each, and up to a tenth of the throughput.
+/// The maximum size of an HTTP/2 frame. Each frame costs a system call, so the default of 16 KiB loses up to
+/// 10% of the throughput.
 const FRAME_BYTES: u32 = 1 << 20;
-/// Connections that may wait to be served.
-const WAITING_MAX: usize = 64;
-/// Without descriptors or memory nothing can be accepted: so long until it is tried again.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// How long a connection to a part that stands by lasts.
-const STANDBY_CONNECTION: Duration = Duration::from_secs(1);
-/// Who has not said who they are in this time is let go.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+/// The maximum number of accepted connections that wait to be served.
+const BACKLOG_MAX: usize = 64;
+/// The delay before retrying a failed `accept`, for example after running out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The time after which a standby closes a connection.
+const STANDBY_CONNECTION_AGE: Duration = Duration::from_secs(1);
+/// The timeout for a client to complete the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the health service checks this process's certificate.
-const CERTIFICATE_CHECK: Duration = Duration::from_secs(1);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Serves `routes` for ever. By TCP it speaks TLS, once this process has credentials.
+/// Serves `routes` forever. TCP connections use TLS if this process has credentials.
 #[boxed]
 pub async fn serve(listener: Listener, routes: Routes) -> Result<(), tonic::transport::Error> {
     serve_when_ready(listener, routes, "", watch::channel(Ok(())).1).await
 }
 
-/// The same for a part that is not always ready: health and `/readyz` say so of `service`. Of the process,
-/// whose name is empty, health says that it answers.
+/// Like [`serve`], for a component that is not always ready. `/readyz` and the gRPC health of `service`
+/// follow `ready`. The health of the empty service name, which stands for the process, is always `SERVING`.
 #[boxed]
 pub async fn serve_when_ready(
     listener: Listener,
@@ -66,8 +67,9 @@ pub async fn serve_when_ready(
     serve_as(listener, routes, service, ready, false).await
 }
 
-/// The same for a part that stands by until it is ready, and has its routes from then on. Whoever calls before is
-/// told why not, and has to connect anew: behind one address for several, that leads to another.
+/// Like [`serve_when_ready`], for a standby that gets its routes when it becomes ready. Until then, calls
+/// fail with the reason, and connections are closed after a second. A client behind a load balancer then
+/// reconnects and can reach the leader.
 #[boxed]
 pub async fn serve_standing_by(
     listener: Listener,
@@ -75,7 +77,7 @@ pub async fn serve_standing_by(
     service: &'static str,
     ready: watch::Receiver<Ready>,
 ) -> Result<(), tonic::transport::Error> {
-    serve_as(listener, later(routes, ready.clone()), service, ready, true).await
+    serve_as(listener, deferred_routes(routes, ready.clone()), service, ready, true).await
 }
 
 async fn serve_as(
@@ -83,7 +85,7 @@ async fn serve_as(
     routes: Routes,
     service: &'static str,
     mut ready: watch::Receiver<Ready>,
-    stands_by: bool,
+    is_standby: bool,
 ) -> Result<(), tonic::transport::Error> {
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
@@ -91,12 +93,12 @@ async fn serve_as(
         .register_encoded_file_descriptor_set(heddle_proto::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .expect("our own descriptors are whole");
+        .expect("the built-in descriptors are valid");
     let is_ready = ready.clone();
     let readiness = move || async move {
         match with_certificate(&is_ready) {
             Ok(()) => (StatusCode::OK, "ready\n".to_string()),
-            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         }
     };
     let router = routes
@@ -108,23 +110,23 @@ async fn serve_as(
         .route("/metrics", get(async || telemetry::text()))
         .layer(from_fn(admit));
     let server = tonic::transport::Server::builder()
-        // Probes, Prometheus and browsers.
+        // Probes, Prometheus and browsers use HTTP/1.
         .accept_http1(true)
         .initial_stream_window_size(8 << 20)
         .max_frame_size(Some(FRAME_BYTES))
         .initial_connection_window_size(16 << 20)
         .http2_keepalive_interval(Some(Duration::from_secs(5)));
-    let mut leads = ready.clone();
+    let mut activation = ready.clone();
     let serving = async move {
         let mut connections = accept(listener);
-        if stands_by {
-            let passing = server
+        if is_standby {
+            let standby = server
                 .clone()
-                .max_connection_age(STANDBY_CONNECTION)
+                .max_connection_age(STANDBY_CONNECTION_AGE)
                 .add_routes(Routes::from(router.clone()));
             tokio::select! {
-                served = passing.serve_with_incoming(&mut connections) => return served,
-                true = async { leads.wait_for(Result::is_ok).await.is_ok() } => {}
+                served = standby.serve_with_incoming(&mut connections) => return served,
+                true = async { activation.wait_for(Result::is_ok).await.is_ok() } => {}
             }
         }
         server.clone().add_routes(Routes::from(router)).serve_with_incoming(connections).await
@@ -140,7 +142,7 @@ async fn serve_as(
             health.set_service_status(service, status).await;
             tokio::select! {
                 Ok(()) = ready.changed() => {}
-                () = tokio::time::sleep(CERTIFICATE_CHECK) => {}
+                () = tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL) => {}
             }
         }
     };
@@ -156,15 +158,15 @@ fn with_certificate(ready: &watch::Receiver<Ready>) -> Ready {
     ready.borrow().clone()
 }
 
-/// Decides by the path, before any handler runs, and joins what a call does to its caller's trace.
+/// Authorizes a request by its path before any handler runs, links it to the caller's trace, and audits it.
 async fn admit(mut request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let path = uri.path();
-    let peer = who(&request);
+    let peer = identify(&request);
     let caller = peer.as_ref().map_or_else(|_| Caller::default(), Caller::new);
     let admitted = check_certificate(&request).and_then(|()| match &peer {
         Ok(peer) => check(peer, path),
-        Err(why) => Err(Status::unauthenticated(why)),
+        Err(reason) => Err(Status::unauthenticated(reason)),
     });
     let is_admitted = admitted.is_ok();
     let answer = match admitted {
@@ -192,19 +194,22 @@ fn check_certificate(request: &Request) -> Result<(), Status> {
     certificate.check().map_err(|rejected| Status::unavailable(rejected.to_string()))
 }
 
-/// Who makes a request: a token counts for more than the connection's certificate. One that is good for nothing is
-/// refused with the reason.
-fn who(request: &Request) -> Result<Peer, String> {
+/// Identifies the caller. A bearer token takes precedence over the connection's certificate. If the token is
+/// invalid, the error gives the reason.
+fn identify(request: &Request) -> Result<Peer, String> {
     let peer = request.extensions().get::<Connection>().map_or(&Peer::Nobody, |connection| &connection.peer);
-    let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    match (shown.and_then(|shown| shown.strip_prefix("Bearer ")), Credentials::ours()) {
-        (Some(token), Some(ours)) if *peer != Peer::Trusted => ours.whose(token.trim()),
+    let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    match (header.and_then(|header| header.strip_prefix("Bearer ")), Credentials::ours()) {
+        (Some(token), Some(credentials)) if *peer != Peer::Trusted => {
+            credentials.identify_token(token.trim())
+        }
         _ => Ok(peer.clone()),
     }
 }
 
-/// Routes that are there later: until then, whoever calls is told to come again, and why.
-fn later(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiver<Ready>) -> Routes {
+/// Forwards requests to `routes` once they exist. Until then, requests fail with `UNAVAILABLE` and the reason
+/// from `ready`.
+fn deferred_routes(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiver<Ready>) -> Routes {
     let answer = move |request: Request| {
         let (routes, ready) = (routes.borrow().clone(), ready.borrow().clone());
         async move {
@@ -217,9 +222,9 @@ fn later(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiver<Ready>)
     Routes::from(axum::Router::new().fallback(answer))
 }
 
-/// The connections to serve.
+/// Accepts connections in a background task and returns them as a stream.
 fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
-    let (accepted, connections) = mpsc::channel(WAITING_MAX);
+    let (accepted, connections) = mpsc::channel(BACKLOG_MAX);
     tokio::spawn(async move {
         loop {
             let next = async {
@@ -234,9 +239,9 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
                 next = next => next,
                 () = accepted.closed() => return,
             };
-            let given = match (next, Credentials::ours(), &listener) {
-                (Ok(Io::Tcp(stream)), Some(ours), _) => {
-                    tokio::spawn(secure(stream, ours, accepted.clone()));
+            let connection = match (next, Credentials::ours(), &listener) {
+                (Ok(Io::Tcp(stream)), Some(credentials), _) => {
+                    tokio::spawn(secure(stream, credentials, accepted.clone()));
                     continue;
                 }
                 (Ok(Io::Tcp(stream)), None, Listener::Own(_)) => match loopback::own(stream) {
@@ -245,12 +250,12 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
                 },
                 (Ok(other), ..) => other,
                 (Err(error), ..) => {
-                    tracing::warn!(%error, "no connection can be accepted");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
-            if accepted.send(Ok(given)).await.is_err() {
+            if accepted.send(Ok(connection)).await.is_err() {
                 return;
             }
         }
@@ -258,11 +263,12 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
     ReceiverStream::new(connections)
 }
 
-/// Each handshake is a task of its own: one that takes long keeps nobody waiting.
-async fn secure(stream: TcpStream, ours: &Credentials, accepted: mpsc::Sender<io::Result<Io>>) {
-    match tokio::time::timeout(HANDSHAKE, ours.accept(stream)).await {
+/// Performs the server's TLS handshake. Each handshake runs in its own task, so that a slow client cannot
+/// delay others.
+async fn secure(stream: TcpStream, credentials: &Credentials, accepted: mpsc::Sender<io::Result<Io>>) {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, credentials.accept(stream)).await {
         Ok(Ok(io)) => drop(accepted.send(Ok(io)).await),
-        Ok(Err(error)) => tracing::debug!(%error, "a connection was refused"),
-        Err(_) => tracing::debug!("a connection did not come to the end of its handshake"),
+        Ok(Err(error)) => tracing::debug!(%error, "the TLS handshake with a client failed"),
+        Err(_) => tracing::debug!("the TLS handshake with a client timed out"),
     }
 }

@@ -1,8 +1,8 @@
-//! What a process tells of itself: logs to stderr by `RUST_LOG`, metrics at `/metrics`, and both metrics and
-//! traces by OTLP where the standard `OTEL_*` variables say so.
+//! Logs, metrics and traces. Logs go to stderr, filtered by `RUST_LOG`. Metrics are served at `/metrics`.
+//! Metrics and traces are also exported over OTLP if the standard `OTEL_*` variables name an endpoint.
 //!
-//! A trace goes on in the process that is called: its context travels in the metadata, as `traceparent`.
-//! Without an endpoint no span is made, and metrics are counters in memory.
+//! The trace context is propagated to the called process in the `traceparent` metadata. Without an endpoint,
+//! no spans are created and metrics stay in memory.
 
 use axum::extract::Request;
 use axum::middleware::Next;
@@ -27,7 +27,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
-/// Bounds of histograms of seconds: from what a sync takes to a replay of hours.
+/// The bucket boundaries of duration histograms, in seconds. They range from one fsync to a replay of several
+/// hours.
 pub const SECONDS: [f64; 19] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0,
     3600.0, 14_400.0,
@@ -38,20 +39,20 @@ const TRACEPARENT: &str = "traceparent";
 static REGISTRY: OnceLock<Registry> = OnceLock::new();
 static IS_TRACING: AtomicBool = AtomicBool::new(false);
 
-/// What has to be stopped at the end.
+/// The exporters, which must be flushed with [`Telemetry::stop`] before the process exits.
 pub struct Telemetry {
     traces: Option<SdkTracerProvider>,
     metrics: Option<SdkMeterProvider>,
 }
 
-/// Whether one of these variables has a value, and telemetry is not turned off as a whole.
+/// Returns whether any of these environment variables is set and `OTEL_SDK_DISABLED` is not true.
 fn is_set(names: &[&str]) -> bool {
     let value = |name: &str| std::env::var(name).unwrap_or_default();
     !value("OTEL_SDK_DISABLED").eq_ignore_ascii_case("true")
         && names.iter().any(|name| !value(name).is_empty())
 }
 
-/// Starts logging, metrics, and traces if an OTLP endpoint is named.
+/// Starts logging and metrics. Also starts tracing if an OTLP endpoint is configured.
 pub fn start() -> Telemetry {
     let filter = std::env::var("RUST_LOG").ok().and_then(|text| targets(&text));
     let filter = filter.unwrap_or_else(|| Targets::new().with_default(LevelFilter::WARN));
@@ -62,18 +63,18 @@ pub fn start() -> Telemetry {
         .flatten();
     let spans = traces.as_ref().map(|provider| {
         IS_TRACING.store(true, Ordering::Relaxed);
-        // Spans of the exporter's own transport would make spans for ever.
+        // Exclude the exporter's own transport, because exporting its spans would create new spans endlessly.
         let own = ["h2", "hyper", "tonic", "tower"].map(|target| (target, LevelFilter::OFF));
         let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(own);
         tracing_opentelemetry::layer().with_tracer(provider.tracer("heddle")).with_filter(filter)
     });
-    // Only fails if a subscriber is set already, which the first line of main rules out.
+    // This fails only if a subscriber is already set. `main` prevents that by calling this function first.
     let _ = tracing_subscriber::registry().with(log).with(spans).try_init();
     Telemetry { traces, metrics: metric_provider() }
 }
 
-/// What `RUST_LOG` asks for, as `info,heddle_node=debug`; `None`, if that can't be understood.
-/// Empty parts, as scripts leave them, say nothing, and a target without a level has all.
+/// Parses a `RUST_LOG` value such as `info,heddle_node=debug`, or returns `None` if it is invalid. Empty
+/// directives, which scripts often produce, are ignored. A target without a level enables all levels.
 fn targets(text: &str) -> Option<Targets> {
     let parts = text.split(',').filter(|part| !part.is_empty());
     let parts: Vec<String> =
@@ -81,7 +82,8 @@ fn targets(text: &str) -> Option<Targets> {
     if parts.is_empty() { Some(Targets::new()) } else { parts.join(",").parse().ok() }
 }
 
-/// What `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` say comes before ours.
+/// Describes this process for OpenTelemetry. `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` override the
+/// defaults.
 fn resource() -> Resource {
     let given = Resource::builder().build();
     let has = |wanted: &str| given.iter().any(|(key, value)| key.as_str() == wanted && !is_unknown(value));
@@ -95,7 +97,7 @@ fn resource() -> Resource {
     builder.build()
 }
 
-/// What the SDK says where nobody has named the service.
+/// Returns whether `value` is the SDK's placeholder for an unnamed service.
 fn is_unknown(value: &opentelemetry::Value) -> bool {
     value.as_str().starts_with("unknown_service")
 }
@@ -106,7 +108,7 @@ fn trace_provider() -> Option<SdkTracerProvider> {
             Some(SdkTracerProvider::builder().with_resource(resource()).with_batch_exporter(exporter).build())
         }
         Err(error) => {
-            eprintln!("heddle: traces are not exported: {error}");
+            eprintln!("heddle: cannot export traces: {error}");
             None
         }
     }
@@ -122,17 +124,17 @@ fn metric_provider() -> Option<SdkMeterProvider> {
     if is_set(&["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_METRICS_ENDPOINT"]) {
         match opentelemetry_otlp::MetricExporter::builder().with_tonic().build() {
             Ok(exporter) => builder = builder.with_reader(PeriodicReader::builder(exporter).build()),
-            Err(error) => eprintln!("heddle: metrics are not exported: {error}"),
+            Err(error) => eprintln!("heddle: cannot export metrics: {error}"),
         }
     }
     let provider = builder.build();
     global::set_meter_provider(provider.clone());
-    let _first_stays = REGISTRY.set(registry);
+    let _already_set = REGISTRY.set(registry);
     Some(provider)
 }
 
 impl Telemetry {
-    /// Sends what is left.
+    /// Exports the remaining spans and metrics, and shuts the exporters down.
     pub async fn stop(self) {
         let stopped = tokio::task::spawn_blocking(move || {
             self.traces.map(|provider| provider.shutdown());
@@ -142,19 +144,19 @@ impl Telemetry {
     }
 }
 
-/// Where instruments are made; only after [`start`].
+/// Returns the meter that creates metric instruments. Call this only after [`start`].
 pub fn meter() -> Meter {
     global::meter("heddle")
 }
 
-/// A histogram of seconds.
+/// Creates a histogram of durations in seconds.
 pub fn seconds(name: &'static str, description: &'static str) -> Histogram<f64> {
     let meter = meter();
     let builder = meter.f64_histogram(name).with_unit("s").with_description(description);
     builder.with_boundaries(SECONDS.to_vec()).build()
 }
 
-/// All metrics, as Prometheus reads them.
+/// Returns all metrics in the Prometheus text format.
 pub(crate) fn text() -> String {
     let families = REGISTRY.get().map(Registry::gather).unwrap_or_default();
     TextEncoder::new().encode_to_string(&families).unwrap_or_default()
@@ -182,7 +184,7 @@ impl Extractor for Received<'_> {
     }
 }
 
-/// Says of which trace a call is.
+/// Adds the current trace context to the headers of an outgoing call.
 pub(crate) fn inject(headers: &mut HeaderMap) {
     if IS_TRACING.load(Ordering::Relaxed) {
         TraceContextPropagator::new()
@@ -190,14 +192,14 @@ pub(crate) fn inject(headers: &mut HeaderMap) {
     }
 }
 
-/// The trace that is under way here, as `traceparent` has it; empty, if nobody traces.
+/// Returns the current trace context as a `traceparent` value, or an empty string if no trace is active.
 pub fn current() -> String {
     let mut headers = HeaderMap::new();
     inject(&mut headers);
     headers.get(TRACEPARENT).and_then(|value| value.to_str().ok()).unwrap_or_default().into()
 }
 
-/// Makes a span, which has not begun yet, a part of another process's trace.
+/// Makes `span` a child of another process's span. Call this before `span` is entered.
 pub fn follow(span: &tracing::Span, traceparent: &str) {
     if let Ok(value) = HeaderValue::from_str(traceparent)
         && !traceparent.is_empty()
@@ -208,13 +210,13 @@ pub fn follow(span: &tracing::Span, traceparent: &str) {
     }
 }
 
-/// A span of the trace that is under way here; none, if there is none.
+/// Creates a span with `make` if a trace is active, and returns a disabled span otherwise.
 pub fn part_of_trace(make: impl FnOnce() -> tracing::Span) -> tracing::Span {
     if tracing::Span::current().is_none() { tracing::Span::none() } else { make() }
 }
 
-/// Answers a call in a span of its caller's trace. What nobody traces begins none: signs of life and Raft's
-/// messages would fill every store of traces.
+/// Handles a request inside a span of the caller's trace. An untraced request starts no trace, because
+/// heartbeats and Raft messages would flood the tracing backend.
 pub(crate) async fn traced(request: Request, next: Next) -> Response {
     if !IS_TRACING.load(Ordering::Relaxed) || !request.headers().contains_key(TRACEPARENT) {
         return next.run(request).await;
@@ -239,7 +241,7 @@ mod tests {
     use tracing::Level;
 
     #[test]
-    fn what_scripts_leave_in_rust_log_changes_nothing() {
+    fn parses_rust_log_with_empty_directives() {
         let node = |level: LevelFilter| Targets::new().with_target("heddle_node", level);
         for (text, expected) in [
             ("", Targets::new()),

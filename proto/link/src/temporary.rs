@@ -1,5 +1,5 @@
-//! Temporary directories that go with the process, also one that was killed: the next process
-//! removes what it left. They hold what guests had in memory.
+//! Temporary directories that are cleaned up even if their process is killed: the next process removes the
+//! leftovers. This matters because the directories contain guest memory.
 
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File, Permissions};
@@ -8,21 +8,22 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// A directory that nobody else enters, in the system's for temporary files.
+/// A private directory inside the system's temporary directory. It is removed on drop.
 pub struct Temporary {
     dir: TempDir,
-    /// Held while this lives: a directory that nobody holds is a leftover.
+    /// A lock on the directory. An unlocked directory is a leftover of a dead process.
     _lock: File,
 }
 
 impl Temporary {
-    /// A new one, whose name begins with `prefix`. Leftovers of the same prefix are removed.
+    /// Creates a directory whose name starts with `prefix`, and removes leftover directories with the same
+    /// prefix.
     pub fn new(prefix: &str) -> io::Result<Temporary> {
         sweep(&std::env::temp_dir(), prefix);
         loop {
-            let owners = Permissions::from_mode(0o700);
-            let dir = tempfile::Builder::new().prefix(prefix).permissions(owners).tempdir()?;
-            // Until it is locked, a process of release 0.5.0 may take it for a leftover.
+            let owner_only = Permissions::from_mode(0o700);
+            let dir = tempfile::Builder::new().prefix(prefix).permissions(owner_only).tempdir()?;
+            // Until the directory is locked, a process of release 0.5.0 may remove it as a leftover.
             let lock = match File::open(dir.path()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
@@ -38,7 +39,7 @@ impl Temporary {
         }
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
@@ -50,7 +51,7 @@ fn marker(dir: &Path) -> PathBuf {
     dir.join(format!(".{}", dir.file_name().unwrap_or_default().to_string_lossy()))
 }
 
-/// Removes this user's marked directories of this prefix that no process holds.
+/// Removes this user's directories that have this prefix and a marker file, and that no process has locked.
 fn sweep(parent: &Path, prefix: &str) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_are_made_at_a_time() {
+    fn concurrent_creation_removes_no_live_directory() {
         let prefix = format!("heddle-crowd-{}-", std::process::id());
         let make = || {
             for _ in 0..400 {
@@ -85,11 +86,11 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_holds_is_removed_and_what_is_held_stays() {
+    fn removes_only_unlocked_leftovers() {
         let prefix = format!("heddle-test-{}-", std::process::id());
         let held = Temporary::new(&prefix).unwrap();
         fs::write(held.path().join("memory"), "a guest's").unwrap();
-        // As a killed process leaves one.
+        // Simulate the leftover of a killed process.
         let left = tempfile::Builder::new().prefix(&prefix).tempdir().unwrap().keep();
         fs::write(left.join("memory"), "a guest's").unwrap();
         File::create(marker(&left)).unwrap();

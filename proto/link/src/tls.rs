@@ -1,9 +1,9 @@
-//! Mutual TLS between all parts: what a process shows, and by whom it knows the others.
+//! Mutual TLS between components: this process's credentials, and the CAs that it trusts.
 //!
-//! A process is one part of one cluster, so it has one set of credentials for all its connections: named
-//! once at its start, used by every `https://` address and every TCP listener from then on. Server names
-//! are checked against the certificate's, as HTTPS does. The files are reloaded periodically, and
-//! apply to open connections too. Who only calls may show a token in place of a certificate.
+//! A process belongs to one cluster, so it has one set of credentials. They are set once at startup, and
+//! every `https://` address and TCP listener uses them. Server names are checked against the certificate, as
+//! in HTTPS. The files are reloaded periodically, and changes also apply to open connections. A process that
+//! is only a client may present a token instead of a certificate.
 
 mod files;
 mod handshake;
@@ -29,22 +29,22 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tonic::codegen::http::HeaderValue;
 use x509_parser::time::ASN1Time;
 
-/// The authority's certificate, in a directory of credentials.
+/// The name of the CA certificate file in a credentials directory.
 pub const AUTHORITY: &str = "ca.pem";
-/// The part's certificate, and those between it and the authority.
+/// The name of the file with this process's certificate, followed by any intermediate certificates.
 pub const CERTIFICATE: &str = "cert.pem";
-/// Its private key.
+/// The name of the file with the certificate's private key.
 pub const KEY: &str = "key.pem";
-/// Certificates that the authority has taken back; it need not be there.
+/// The name of the optional file with certificate revocation lists.
 pub const REVOKED: &str = "crl.pem";
-/// A caller's token, where it has no certificate.
+/// The name of the file with the bearer token of a client that has no certificate.
 pub const TOKEN: &str = "token";
-/// The files are looked at again after so long.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// The same, where somebody shows a token that is not known.
-const LOOK_SOON: Duration = Duration::from_millis(500);
+/// How often the credentials files are checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The shorter check interval that applies when a caller presents an unknown token.
+const UNKNOWN_TOKEN_RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A part's credentials.
+/// The TLS credentials of a process.
 pub struct Credentials {
     dir: PathBuf,
     loaded: Arc<Mutex<Loaded>>,
@@ -58,17 +58,17 @@ struct Loaded {
     versions: Vec<FileVersion>,
     /// The errors of the last attempt to read the files.
     errors: Vec<String>,
-    looked: Instant,
+    last_checked: Instant,
 }
 
 /// A file's name, inode, size and change time.
 type FileVersion = (OsString, u64, u64, (i64, i64));
 
-static OURS: OnceLock<Credentials> = OnceLock::new();
+static INSTALLED: OnceLock<Credentials> = OnceLock::new();
 
 impl Credentials {
-    /// Reads the PEM files [`AUTHORITY`], [`CERTIFICATE`], [`KEY`] and, if it is there, [`REVOKED`]; without a
-    /// certificate, a [`TOKEN`].
+    /// Reads the PEM files [`AUTHORITY`], [`CERTIFICATE`], [`KEY`] and the optional [`REVOKED`] from `dir`.
+    /// If there is no certificate, reads [`TOKEN`] instead.
     pub fn load(dir: &Path) -> Result<Credentials, LinkError> {
         let versions = versions(dir);
         let files = Files::read(dir)?;
@@ -77,20 +77,20 @@ impl Credentials {
         if let Some(error) = problems.files.into_iter().next() {
             return Err(error);
         }
-        let (tokens, looked) = (Arc::new(tokens), Instant::now());
-        let mut loaded = Loaded { files, configs, tokens, versions, errors: vec![], looked };
+        let (tokens, last_checked) = (Arc::new(tokens), Instant::now());
+        let mut loaded = Loaded { files, configs, tokens, versions, errors: vec![], last_checked };
         loaded.report(&problems.grants);
         Ok(Credentials { dir: dir.to_path_buf(), loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// Makes them this process's own. The first ones stay.
+    /// Installs these credentials for the whole process. Has no effect if credentials are already installed.
     pub fn adopt(self) {
-        let _first_stay = OURS.set(self);
+        let _already_set = INSTALLED.set(self);
     }
 
-    /// Those that this process has.
+    /// Returns the credentials that were installed for this process, if any.
     pub fn ours() -> Option<&'static Credentials> {
-        OURS.get()
+        INSTALLED.get()
     }
 
     /// Returns another handle to the same credentials.
@@ -99,14 +99,14 @@ impl Credentials {
     }
 
     fn now(&self) -> MutexGuard<'_, Loaded> {
-        self.as_of(LOOK_AGAIN)
+        self.as_of(RELOAD_INTERVAL)
     }
 
     /// Returns the credentials, after checking the files if the last check is at least `age` old.
     fn as_of(&self, age: Duration) -> MutexGuard<'_, Loaded> {
         let mut loaded = self.loaded.lock();
-        if loaded.looked.elapsed() >= age {
-            loaded.looked = Instant::now();
+        if loaded.last_checked.elapsed() >= age {
+            loaded.last_checked = Instant::now();
             let versions = versions(&self.dir);
             // An error may be transient, so a failed reload is retried even if nothing has changed.
             if versions != loaded.versions || !loaded.errors.is_empty() {
@@ -145,19 +145,20 @@ impl Credentials {
         }
     }
 
-    /// Whether a part can show who it is.
+    /// Returns whether the credentials include a certificate, which a server requires.
     pub fn can_serve(&self) -> bool {
         self.server().is_some()
     }
 
-    /// Whose token this is, or why it is good for nothing. One that was made a moment ago is known, too.
-    pub(crate) fn whose(&self, token: &str) -> Result<Peer, String> {
+    /// Returns the holder of a token, or the reason why the token is invalid. An unknown token triggers an
+    /// early reload, so that a newly created token works at once.
+    pub(crate) fn identify_token(&self, token: &str) -> Result<Peer, String> {
         // Signatures are verified without the lock.
         let tokens = |age| self.as_of(age).tokens.clone();
-        tokens(LOOK_AGAIN).peer(token).or_else(|_| tokens(LOOK_SOON).peer(token))
+        tokens(RELOAD_INTERVAL).peer(token).or_else(|_| tokens(UNKNOWN_TOKEN_RELOAD_INTERVAL).peer(token))
     }
 
-    /// What a call shows of who makes it, beside a certificate.
+    /// Returns the `Authorization` header for outgoing calls, if this process authenticates with a token.
     pub(crate) fn token(&self) -> Option<HeaderValue> {
         self.now().configs.token.clone()
     }
@@ -172,7 +173,7 @@ impl Loaded {
         self.tokens = Arc::new(tokens);
         errors.extend(problems.files.into_iter().chain(problems.grants));
         if errors.is_empty() {
-            tracing::info!(dir = %dir.display(), "new credentials are in use");
+            tracing::info!(dir = %dir.display(), "reloaded the credentials");
         }
         self.report(&errors);
     }
@@ -208,7 +209,7 @@ fn versions(dir: &Path) -> Vec<FileVersion> {
     files
 }
 
-/// `https` or `http`: what the addresses of this process's listeners begin with.
+/// Returns the URL scheme of this process's listeners: `https` if it has credentials, otherwise `http`.
 pub fn scheme() -> &'static str {
     if Credentials::ours().is_some() { "https" } else { "http" }
 }

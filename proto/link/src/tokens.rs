@@ -1,5 +1,5 @@
-//! Tokens, for callers without a certificate: fixed ones, whose hashes a file lists, and signed ones (JWTs) of
-//! issuers that are configured. Both files lie with the part's credentials.
+//! Bearer tokens for callers without a certificate. A token is either static, with its hash listed in a file,
+//! or a JWT from a configured issuer. Both configuration files are in the component's credentials directory.
 
 use crate::LinkError;
 use crate::access::{Peer, Role};
@@ -13,12 +13,13 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
-/// Fixed tokens: a line each with name, roles, the token's hash, and labels that it is limited to.
+/// The name of the file of static tokens. Each line has a name, roles, the token's hash and an optional label
+/// scope.
 pub const TOKENS: &str = "tokens";
-/// Issuers of signed tokens.
+/// The name of the file that configures the issuers of JWTs.
 pub const ISSUERS: &str = "issuers.json";
 const EXPIRED: &str = "the token has expired";
-/// How a signed token may be signed: with a key that only its issuer has.
+/// The accepted JWT signature algorithms. All are asymmetric, so only the issuer can sign a token.
 const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::RS256,
     Algorithm::RS384,
@@ -31,7 +32,7 @@ const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::EdDSA,
 ];
 
-/// All tokens that a part knows.
+/// The static tokens and JWT issuers that a component accepts.
 #[derive(Default)]
 pub(crate) struct Tokens {
     fixed: HashMap<Hash, Peer>,
@@ -55,7 +56,8 @@ struct IssuerEntry {
     audience: String,
     /// The file with the issuer's public keys (a JWK set), relative to the directory.
     keys: String,
-    /// Parsed one by one, so that an invalid grant does not invalidate the others.
+    /// The issuer's grants. Each is parsed separately, so that an invalid grant does not invalidate the
+    /// others.
     grants: Vec<Value>,
 }
 
@@ -65,7 +67,7 @@ struct IssuerEntry {
 struct GrantEntry {
     #[serde(default)]
     claims: Map<String, Value>,
-    /// Confirms that the grant is meant for everybody who can get a token from the issuer.
+    /// Confirms that the grant is meant for every user of the issuer.
     #[serde(default)]
     any_subject: bool,
     roles: Vec<String>,
@@ -73,7 +75,7 @@ struct GrantEntry {
     only: Only,
 }
 
-/// A signer of tokens.
+/// An issuer of JWTs.
 struct Issuer {
     /// The `iss` claim of its tokens.
     name: String,
@@ -96,7 +98,7 @@ struct Grant {
 impl Tokens {
     /// Reads the token files of a directory. Both are optional.
     ///
-    /// An invalid file, line or grant admits nobody, so a removed token never survives an error. The exception is
+    /// An invalid file, line or grant admits no caller, so a removed token never survives an error. The exception is
     /// a key set, which is usually downloaded: if it is unreadable, the issuer keeps its `previous` keys.
     pub(crate) fn read(dir: &Path, previous: &Tokens) -> (Tokens, Problems) {
         let (mut tokens, mut problems) = (Tokens::default(), Problems::default());
@@ -122,15 +124,15 @@ impl Tokens {
         (tokens, problems)
     }
 
-    /// Whose token this is, or why it is good for nothing.
+    /// Returns the holder of a token, or the reason why the token is invalid.
     pub(crate) fn peer(&self, token: &str) -> Result<Peer, String> {
         if let Some(peer) = self.fixed.get(&Hash::of(token.as_bytes())) {
             return Ok(peer.clone());
         }
-        let unknown = || "the token is not known here".to_string();
+        let unknown = || "the token is not known to this cluster".to_string();
         let header = decode_header(token).map_err(|_| unknown())?;
         // An old token often outlives the key that signed it, and its holder needs a new one either way.
-        let mut why = if claims_past_expiry(token) { EXPIRED.into() } else { unknown() };
+        let mut reason = if claims_past_expiry(token) { EXPIRED.into() } else { unknown() };
         for issuer in self.issuers.iter().filter(|_| ALGORITHMS.contains(&header.alg)) {
             let mut rules = Validation::new(header.alg);
             rules.set_issuer(&[&issuer.name]);
@@ -143,17 +145,17 @@ impl Tokens {
                 match decode::<Map<String, Value>>(token, &key, &rules) {
                     Ok(token) => return issuer.grant(&token.claims),
                     Err(error) => match error.kind() {
-                        ErrorKind::ExpiredSignature => why = EXPIRED.into(),
-                        ErrorKind::ImmatureSignature => why = "the token is not valid yet".into(),
+                        ErrorKind::ExpiredSignature => reason = EXPIRED.into(),
+                        ErrorKind::ImmatureSignature => reason = "the token is not valid yet".into(),
                         ErrorKind::InvalidAudience => {
-                            why = format!("the token is not for the audience {:?}", issuer.audience);
+                            reason = format!("the token is not for the audience {:?}", issuer.audience);
                         }
                         _ => {}
                     },
                 }
             }
         }
-        Err(why)
+        Err(reason)
     }
 }
 
@@ -212,9 +214,11 @@ impl Issuer {
 
     fn grant(&self, claims: &Map<String, Value>) -> Result<Peer, String> {
         let name = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
-        let fits = |grant: &&Grant| grant.claims.iter().all(|(claim, wanted)| has(claims.get(claim), wanted));
+        let fits = |grant: &&Grant| {
+            grant.claims.iter().all(|(claim, wanted)| claim_matches(claims.get(claim), wanted))
+        };
         let grant = self.grants.iter().find(fits).filter(|grant| !grant.roles.is_empty());
-        let grant = grant.ok_or_else(|| format!("nothing is granted to the token of {name:?}"))?;
+        let grant = grant.ok_or_else(|| format!("no grant matches the token of {name:?}"))?;
         Ok(Peer::Known { name: name.into(), roles: grant.roles.clone(), only: grant.only.clone() })
     }
 }
@@ -224,7 +228,7 @@ impl Grant {
     fn parse(entry: &Value) -> Result<Option<Grant>, String> {
         let entry = GrantEntry::deserialize(entry).map_err(|error| error.to_string())?;
         if entry.roles.is_empty() {
-            return Err("it has no roles".into());
+            return Err("the grant has no roles".into());
         }
         let roles = entry.roles.iter().map(|role| role.parse()).collect::<Result<_, _>>()?;
         let is_confirmed = entry.any_subject || restricts_subject(&entry.claims);
@@ -262,15 +266,15 @@ fn read_keys(dir: &Path, name: &str) -> Result<Vec<Jwk>, LinkError> {
     Ok(set.keys.iter().filter_map(|key| Jwk::deserialize(key).ok()).collect())
 }
 
-/// Whether a claim is what is wanted, or a list that has it.
-fn has(claim: Option<&Value>, wanted: &Value) -> bool {
+/// Returns whether a claim equals `wanted` or is a list that contains it.
+fn claim_matches(claim: Option<&Value>, wanted: &Value) -> bool {
     match claim {
         Some(Value::Array(several)) if !wanted.is_array() => several.contains(wanted),
         claim => claim == Some(wanted),
     }
 }
 
-/// A line of the file of fixed tokens, for a new one.
+/// Formats a line of the [`TOKENS`] file for a new static token.
 pub fn line(name: &str, roles: &[Role], token: &str, only: &Only) -> String {
     let roles: Vec<String> = roles.iter().map(ToString::to_string).collect();
     let mut line = format!("{name} {} {}", roles.join(","), Hash::of(token.as_bytes()));
@@ -286,9 +290,10 @@ fn parse(line: &str) -> Result<(Hash, Peer), String> {
         return Err("expected NAME ROLE[,ROLE] HASH [KEY=VALUE ...], as `heddle token` writes it".into());
     };
     let roles: BTreeSet<Role> = roles.split(',').map(str::parse).collect::<Result<_, _>>()?;
-    let hash = hash.parse().map_err(|_| format!("{hash:?} is no hash of a token"))?;
+    let hash = hash.parse().map_err(|_| format!("{hash:?} is not a valid token hash"))?;
     let label = |word: &str| {
-        let (key, value) = word.split_once('=').ok_or_else(|| format!("{word:?} is no KEY=VALUE"))?;
+        let (key, value) =
+            word.split_once('=').ok_or_else(|| format!("{word:?} is not of the form KEY=VALUE"))?;
         Ok::<_, String>((key.to_string(), value.to_string()))
     };
     let only = words.map(label).collect::<Result<Only, _>>()?;
@@ -304,7 +309,7 @@ mod tests {
     use serde_json::json;
     use std::time::{SystemTime, UNIX_EPOCH};
 
-    const NOBODY: Result<Peer, &str> = Err("the token is not known here");
+    const UNKNOWN: Result<Peer, &str> = Err("the token is not known to this cluster");
 
     fn read(dir: &Path) -> (Tokens, Problems) {
         Tokens::read(dir, &Tokens::default())
@@ -375,20 +380,20 @@ mod tests {
     }
 
     #[test]
-    fn a_fixed_token_is_known_by_its_hash() {
+    fn static_token_is_identified_by_its_hash() {
         let dir = tempfile::tempdir().unwrap();
         let only = Only::from([("team".into(), "kernel".into())]);
         let ann = line("ann", &[Role::Reader, Role::Recorder], "secret", &only);
-        std::fs::write(dir.path().join(TOKENS), format!("# who may\r\n\r\n{ann}\r\n")).unwrap();
+        std::fs::write(dir.path().join(TOKENS), format!("# a comment\r\n\r\n{ann}\r\n")).unwrap();
         let tokens = read(dir.path()).0;
         let roles = BTreeSet::from([Role::Reader, Role::Recorder]);
         assert_eq!(tokens.peer("secret"), Ok(Peer::Known { name: "ann".into(), roles, only }));
-        assert_eq!(tokens.peer("secrets").as_ref().map_err(String::as_str), NOBODY.as_ref().map_err(|e| *e));
+        assert_eq!(tokens.peer("secrets").as_ref().map_err(String::as_str), UNKNOWN.as_ref().map_err(|e| *e));
         for (text, what) in [
             ("ann reader", "expected NAME"),
-            ("ann boss 00", "\"boss\" is no role"),
-            ("ann reader 00", "no hash"),
-            (&format!("{ann} team"), "no KEY=VALUE"),
+            ("ann boss 00", "\"boss\""),
+            ("ann reader 00", "not a valid token hash"),
+            (&format!("{ann} team"), "not of the form KEY=VALUE"),
         ] {
             std::fs::write(dir.path().join(TOKENS), text).unwrap();
             let error = read(dir.path()).1.files[0].to_string();
@@ -397,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_token_is_good_for_what_is_granted() {
+    fn jwt_gets_the_roles_of_its_grant() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, other) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
         let part = |from| URL_SAFE_NO_PAD.encode(&ours.public_key_raw()[from..from + 32]);
@@ -423,12 +428,15 @@ mod tests {
         let Ok(Peer::Known { name, roles, only }) =
             tokens.peer(&token(&ours, json!({ "repository": "acme/kernel" })))
         else {
-            panic!("it is granted")
+            panic!("the token was refused")
         };
         assert_eq!((name.as_str(), roles, only["team"].as_str()), ("job", [Role::Recorder].into(), "kernel"));
-        assert!(tokens.peer(&token(&ours, json!({ "groups": ["staff", "all"] }))).is_ok(), "one of a list");
-        for (key, change, why) in [
-            (&ours, json!({}), "nothing is granted to the token of \"job\""),
+        assert!(
+            tokens.peer(&token(&ours, json!({ "groups": ["staff", "all"] }))).is_ok(),
+            "a list claim must match by element"
+        );
+        for (key, change, reason) in [
+            (&ours, json!({}), "no grant matches the token of \"job\""),
             (&ours, json!({ "groups": "staff", "exp": now - 600 }), "the token has expired"),
             (&ours, json!({ "groups": "staff", "aud": "others" }), "not for the audience \"heddle\""),
             (&ours, json!({ "groups": "staff", "iss": "https://other.example" }), "not known"),
@@ -436,8 +444,8 @@ mod tests {
             (&other, json!({ "groups": "staff", "exp": now - 600 }), "the token has expired"),
             (&other, json!({ "groups": "staff" }), "not known"),
         ] {
-            let said = tokens.peer(&token(key, change)).unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let error = tokens.peer(&token(key, change)).unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
     }
 }

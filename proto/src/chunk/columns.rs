@@ -1,4 +1,4 @@
-//! The columns of a chunk: events written one by one, and read back.
+//! Encodes events into the columns of a chunk's payload, and decodes them again.
 
 use super::{ChunkError, ChunkHeader, Reader};
 use crate::event::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, KINDS, Role};
@@ -6,13 +6,12 @@ use crate::{Hash, QemuEvent};
 
 const COLUMNS: usize = 4;
 
-/// Columns that grow event by event. Emptied, they keep their memory: the next chunk's
-/// pages are there already.
+/// The columns of a chunk under construction. The buffers are reused for the next chunk to avoid page faults.
 #[derive(Debug)]
 pub(super) struct Columns {
     columns: [Vec<u8>; COLUMNS],
     last_value: [[i64; 2]; KINDS],
-    /// Events by kind code.
+    /// The number of events of each kind, indexed by kind code.
     pub(super) counts: [u32; KINDS],
     pub(super) events: u32,
     pub(super) first_icount: u64,
@@ -83,12 +82,12 @@ impl Columns {
         }
     }
 
-    /// Bytes of all columns.
+    /// Returns the total size of the columns in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.columns.iter().map(Vec::len).sum()
     }
 
-    /// The payload before compression; the columns are empty again.
+    /// Returns the uncompressed payload and clears the columns.
     pub(super) fn take(&mut self) -> Vec<u8> {
         let mut out = Vec::with_capacity(4 * COLUMNS + self.bytes());
         self.columns.iter().for_each(|c| out.extend_from_slice(&(c.len() as u32).to_le_bytes()));
@@ -100,7 +99,7 @@ impl Columns {
     }
 }
 
-/// Reads columns back; nothing in them is trusted.
+/// Decodes the events of an uncompressed payload, which is untrusted input.
 pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, ChunkError> {
     let mut r = Reader { bytes: raw, what: "columns" };
     let mut lengths = [0usize; 4];
@@ -113,7 +112,7 @@ pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, Chu
     let mut values = column("values", lengths[2])?;
     let mut bytes = column("bytes", lengths[3])?;
     if r.have() != 0 || kinds.have() != header.events as usize {
-        return Err(ChunkError::Malformed("columns do not add up"));
+        return Err(ChunkError::Malformed("the column lengths do not match the payload size or event count"));
     }
     let mut events = Vec::with_capacity(kinds.have());
     let mut icount = header.first_icount;
@@ -142,11 +141,13 @@ pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, Chu
             10 => Body::Async(AsyncEvent::Block { id: value()? as u64 }),
             11 => {
                 let len = bytes.varint()?;
-                let len = usize::try_from(len).map_err(|_| ChunkError::Malformed("length"))?;
+                let len =
+                    usize::try_from(len).map_err(|_| ChunkError::Malformed("data length is out of range"))?;
                 Body::Async(AsyncEvent::Char { data: bytes.take(len)?.to_vec() })
             }
             12 => Body::Shutdown {
-                code: u16::try_from(value()?).map_err(|_| ChunkError::Malformed("shutdown code"))?,
+                code: u16::try_from(value()?)
+                    .map_err(|_| ChunkError::Malformed("shutdown code is out of range"))?,
             },
             13 => Body::Check {
                 value: u64::from_le_bytes(bytes.array()?),
@@ -165,13 +166,14 @@ pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, Chu
                 }
                 let data = if has_data {
                     let len = bytes.varint()?;
-                    let len = usize::try_from(len).map_err(|_| ChunkError::Malformed("length"))?;
+                    let len = usize::try_from(len)
+                        .map_err(|_| ChunkError::Malformed("data length is out of range"))?;
                     bytes.take(len)?.to_vec()
                 } else {
                     vec![]
                 };
                 let event = QemuEvent::from_parts(kind, numbers, data);
-                Body::Qemu(event.ok_or(ChunkError::Malformed("a number is out of its range"))?)
+                Body::Qemu(event.ok_or(ChunkError::Malformed("a field of a QEMU event is out of range"))?)
             }
         };
         events.push(Event { icount, role, body });

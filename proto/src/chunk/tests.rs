@@ -1,4 +1,4 @@
-//! Properties of the chunk codec.
+//! Property tests of the chunk codec.
 
 use super::*;
 use crate::event::{CheckpointKind, ClockKind, Role};
@@ -34,7 +34,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 
 proptest! {
     #[test]
-    fn what_was_encoded_is_decoded(events in events(), first in 0u64..1 << 50) {
+    fn events_round_trip(events in events(), first in 0u64..1 << 50) {
         let chunk = Chunk::encode(RecordingId([7; 16]), first, Hash::ZERO, &events);
         let parsed = Chunk::parse(chunk.bytes.clone()).unwrap();
         prop_assert_eq!(&parsed, &chunk);
@@ -43,13 +43,13 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_or_flipped_chunk_is_refused(events in events(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn detects_truncation_and_bit_flips(events in events(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let chunk = Chunk::encode(RecordingId([7; 16]), 0, Hash::ZERO, &events);
         let cut = at.index(chunk.bytes.len());
         prop_assert!(Chunk::parse(chunk.bytes.slice(..cut)).is_err());
         let mut flipped = chunk.bytes.to_vec();
         flipped[cut] ^= 1 << bit;
-        // A flip in the header that still parses gives another id: the chain shows it.
+        // A header with a flipped bit may still parse, but its id changes, which breaks the hash chain.
         if let Ok(other) = Chunk::parse(Bytes::from(flipped)) {
             prop_assert_ne!(other.id(), chunk.id());
             let _ = other.events();
@@ -74,7 +74,7 @@ proptest! {
 }
 
 #[test]
-fn a_huge_length_is_refused_before_it_is_allocated() {
+fn rejects_huge_length_before_allocating() {
     let end = Event { icount: 0, role: Role::Vcpu, body: Body::End };
     let mut header = Chunk::encode(RecordingId::default(), 0, Hash::ZERO, &[end]).header;
     header.raw_bytes = u32::MAX;
@@ -83,7 +83,7 @@ fn a_huge_length_is_refused_before_it_is_allocated() {
 }
 
 #[test]
-fn an_unknown_version_is_named() {
+fn error_names_the_unsupported_version() {
     let end = Event { icount: 0, role: Role::Vcpu, body: Body::End };
     let mut bytes = Chunk::encode(RecordingId::default(), 0, Hash::ZERO, &[end]).bytes.to_vec();
     bytes[4] = 9;

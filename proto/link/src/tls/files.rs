@@ -156,7 +156,7 @@ fn read_certificates(dir: &Path, name: &str) -> Result<Vec<CertificateDer<'stati
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(dir, name)?).collect();
     let found = found.map_err(|error| invalid(dir, name, error))?;
     if found.is_empty() {
-        return Err(invalid(dir, name, "no \"BEGIN CERTIFICATE\" in it: it is not in PEM"));
+        return Err(invalid(dir, name, "not a PEM certificate: \"BEGIN CERTIFICATE\" is missing"));
     }
     Ok(found)
 }
@@ -192,9 +192,9 @@ fn read_certificate(dir: &Path) -> Result<Identity, LinkError> {
     let (_, leaf) = X509Certificate::from_der(&chain[0]).map_err(|error| invalid(dir, CERTIFICATE, error))?;
     let validity = leaf.validity().clone();
     let key = PrivateKeyDer::from_pem_slice(&read(dir, KEY)?)
-        .map_err(|error| invalid(dir, KEY, format!("no readable \"PRIVATE KEY\" in it: {error}")))?;
+        .map_err(|error| invalid(dir, KEY, format!("not a valid PEM private key: {error}")))?;
     let key = CertifiedKey::from_der(chain, key, &ring::default_provider())
-        .map_err(|error| invalid(dir, KEY, format!("it does not match {CERTIFICATE}: {error}")))?;
+        .map_err(|error| invalid(dir, KEY, format!("the key does not match {CERTIFICATE}: {error}")))?;
     Ok(Identity::Certificate { key: Arc::new(key), validity })
 }
 
@@ -213,7 +213,7 @@ fn read_revocations(dir: &Path, authorities: &Arc<RootCertStore>) -> Result<Vec<
         lists.push((Reverse(version), list));
     }
     if lists.is_empty() {
-        return Err(invalid(dir, REVOKED, "no \"BEGIN X509 CRL\" in it: it is not in PEM"));
+        return Err(invalid(dir, REVOKED, "not a PEM revocation list: \"BEGIN X509 CRL\" is missing"));
     }
     lists.sort_by(|a, b| a.0.cmp(&b.0));
     let lists: Vec<Crl> = lists.into_iter().map(|(_, list)| list).collect();

@@ -24,11 +24,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The certificate that the peer presented in the handshake.
 pub(crate) struct PeerCertificate {
     credentials: Credentials,
-    /// The peer's own certificate comes first.
+    /// The certificate chain, starting with the peer's own certificate.
     chain: Vec<CertificateDer<'static>>,
-    /// `None` if the peer is a client.
+    /// The expected name of the server, or `None` if the peer is a client.
     server_name: Option<ServerName<'static>>,
-    /// Names the peer in errors.
+    /// A description of the peer for error messages.
     peer: String,
     verified: Mutex<Option<Verified>>,
 }
@@ -106,7 +106,7 @@ impl PeerMonitor {
     pub(crate) fn check_if_due(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while self.timer.poll_tick(cx).is_ready() {
             if let Err(rejected) = self.certificate.check() {
-                // A client reports the failure of its calls instead.
+                // Only a server logs this. A client reports the failure of its calls instead.
                 if self.certificate.server_name.is_none() {
                     tracing::warn!("closing a connection: {rejected}");
                 }
