@@ -1,4 +1,5 @@
-//! The store's client: finds the leader, retries what is safe, checks what it gets.
+//! The client of the log store. It finds leaders, retries requests when that is safe, and verifies the data
+//! that it reads.
 
 mod archive;
 mod blocks;
@@ -22,56 +23,58 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// A client of one replica.
+/// The raw gRPC client for one storage replica.
 pub type Client = LogStoreClient<Channel>;
 
-/// How long a request is retried while no leader is there.
-const PATIENCE: Duration = Duration::from_secs(15);
-const RETRY: Duration = Duration::from_millis(50);
-/// How long a request is retried that finds no room: a leader whose disk is full hands over to
-/// another within a second or two.
+/// The default time for which a request is retried while there is no leader.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay between two attempts of a request.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a request is retried after it fails for lack of disk space. A leader whose disk is full hands
+/// leadership to another replica within a second or two.
 pub const FULL_PATIENCE: Duration = Duration::from_secs(3);
-/// Bytes of blocks, as they are held, put together into one request.
+/// The target size of the blocks in one upload request, measured by their size in memory.
 const BLOCKS_BYTES: usize = 1 << 20;
-/// Requests that carry blocks, at a time.
+/// The maximum number of concurrent block uploads.
 const UPLOADS: usize = 4;
-/// The same of a client for the background: fresh memory for each takes longer than to fill it.
-const UPLOADS_APART: usize = 2;
+/// The maximum number of concurrent block uploads of a background client. It is lower because each upload
+/// needs fresh memory, and faulting that in takes longer than filling it.
+const BACKGROUND_UPLOADS: usize = 2;
 
-/// What a caller can do something about.
+/// An error of a store request. The variant tells the caller how to react.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum StoreError {
-    /// A newer writer or coordinator has taken over: stop.
+    /// A newer writer or coordinator has taken over. The caller must stop.
     #[error("{0}")]
     Fenced(String),
-    /// Something else is committed: stop.
+    /// The request conflicts with data that is already committed. The caller must stop.
     #[error("{0}")]
     Conflict(String),
-    /// Send from this event on.
-    #[error("events before are missing: the store has {0}")]
+    /// Earlier events are missing. The caller must resend the log from this event index.
+    #[error("earlier events are missing: the store expects event {0} next")]
     Gap(u64),
     /// The recording has ended.
     #[error("the recording has ended")]
     Sealed,
-    /// Not there.
+    /// The recording, block or other item does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The request is bad.
-    #[error("the store refuses: {0}")]
+    /// The request is invalid, and retrying it will not help.
+    #[error("the store rejected the request: {0}")]
     Invalid(String),
-    /// Stored bytes are damaged.
+    /// Stored data is corrupt.
     #[error("stored bytes are damaged: {0}")]
     Corrupt(String),
-    /// What lies in the archive alone can't be had from there.
+    /// Evicted data cannot be read from the archive.
     #[error("{0}")]
     Archive(String),
-    /// The disk has no room for more.
+    /// The store's disk is full.
     #[error("{0}")]
     Full(String),
-    /// Whoever asks may not.
+    /// The caller is not authenticated or lacks permission.
     #[error("{0}")]
     Denied(String),
-    /// No majority answers.
+    /// The request timed out because no majority of the replicas responded.
     #[error("no majority of the store answers ({0})")]
     Unavailable(String),
 }
@@ -97,10 +100,10 @@ impl From<Status> for StoreError {
     }
 }
 
-/// Who leads what is asked for.
+/// The destination of a request, which is sent to the leader of the selected shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Route {
-    /// A shard by its number; 0 is the coordinator's.
+    /// The shard with this number. Shard 0 holds the cluster's metadata and the coordinator's state.
     Shard(u32),
     /// The shard that a recording was placed on.
     Recording(RecordingId),
@@ -112,72 +115,73 @@ impl From<RecordingId> for Route {
     }
 }
 
-/// A client of the whole store. Clones share connections and what they know of leaders.
+/// A client for all replicas of the store. Clones share connections and the cache of leaders.
 #[derive(Clone)]
 pub struct StoreClient {
     addresses: Arc<RwLock<Vec<String>>>,
     channels: Arc<Mutex<HashMap<String, Channel>>>,
     leaders: Arc<Mutex<HashMap<Route, usize>>>,
     shards: Arc<AtomicU32>,
-    /// Replicas that were silent, and when.
-    silent: Arc<Mutex<HashMap<usize, Instant>>>,
-    /// The one that is asked where no leader is known.
+    /// The time at which each replica was last found unresponsive, by replica index.
+    unresponsive: Arc<Mutex<HashMap<usize, Instant>>>,
+    /// The index of the replica to try first if the leader is unknown.
     first: Arc<AtomicUsize>,
-    /// The one that blocks are read from: any has them.
-    near: Arc<AtomicUsize>,
-    patience: Duration,
-    /// Requests that carry blocks, at a time.
+    /// The index of the replica that blocks are read from. Every replica has all blocks.
+    read_replica: Arc<AtomicUsize>,
+    retry_timeout: Duration,
+    /// The maximum number of concurrent block uploads.
     uploads: usize,
-    /// The packs that were stored last.
-    stored: packs::Stored,
-    /// Whose blocks are read.
+    /// The most recently uploaded packs.
+    recent_packs: packs::RecentPacks,
+    /// The recording whose blocks this client reads, as a hint for the store.
     reads: Option<RecordingId>,
     session: Arc<writes::Session>,
 }
 
 impl StoreClient {
-    /// A client of the replicas at these addresses.
+    /// Creates a client for the replicas at these addresses. Panics if the list is empty.
     pub fn new(addresses: Vec<String>) -> StoreClient {
-        assert!(!addresses.is_empty(), "a cluster has replicas");
-        let near = rand::random::<u32>() as usize % addresses.len();
+        assert!(!addresses.is_empty(), "a store client needs at least one replica address");
+        let read_replica = rand::random::<u32>() as usize % addresses.len();
         StoreClient {
             addresses: Arc::new(RwLock::new(addresses)),
             channels: Arc::default(),
             leaders: Arc::default(),
             shards: Arc::default(),
-            silent: Arc::default(),
+            unresponsive: Arc::default(),
             first: Arc::default(),
-            near: Arc::new(AtomicUsize::new(near)),
-            patience: PATIENCE,
+            read_replica: Arc::new(AtomicUsize::new(read_replica)),
+            retry_timeout: RETRY_TIMEOUT,
             uploads: UPLOADS,
-            stored: packs::Stored::default(),
+            recent_packs: packs::RecentPacks::default(),
             reads: None,
             session: Arc::new(writes::Session::new()),
         }
     }
 
-    /// The same client with another patience.
-    pub fn with_patience(&self, patience: Duration) -> StoreClient {
-        StoreClient { patience, ..self.clone() }
+    /// Returns a clone that retries each request for at most `retry_timeout`.
+    pub fn with_patience(&self, retry_timeout: Duration) -> StoreClient {
+        StoreClient { retry_timeout, ..self.clone() }
     }
 
-    /// The same client for a recording's blocks, which the store then finds at once.
+    /// Returns a clone for reading the blocks of one recording. Knowing the recording saves the store a
+    /// search.
     pub fn reading(&self, id: RecordingId) -> StoreClient {
         StoreClient { reads: Some(id), ..self.clone() }
     }
 
-    /// The same client for work in the background, over connections of its own, whose work is done
-    /// on the runtime that first uses them.
+    /// Returns a clone for background work. The clone has its own connections, which are driven by the
+    /// runtime that first uses them.
     pub fn apart(&self) -> StoreClient {
-        StoreClient { channels: Arc::default(), uploads: UPLOADS_APART, ..self.clone() }
+        StoreClient { channels: Arc::default(), uploads: BACKGROUND_UPLOADS, ..self.clone() }
     }
 
-    /// The replicas' addresses.
+    /// Returns the addresses of all known replicas.
     pub fn addresses(&self) -> Vec<String> {
         self.addresses.read().clone()
     }
 
-    /// A client of the replica at `address`.
+    /// Returns a raw client for the replica at `address`.
     pub fn at(&self, address: &str) -> Result<Client, StoreError> {
         let mut channels = self.channels.lock();
         let channel = match channels.get(address) {
@@ -193,12 +197,12 @@ impl StoreClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// The replica that is taken for the leader.
+    /// Returns a raw client for the replica that is presumed to be the leader for `route`.
     pub fn leader(&self, route: impl Into<Route>) -> Result<Client, StoreError> {
-        self.number(self.tried(route))
+        self.replica(self.tried(route))
     }
 
-    fn number(&self, index: usize) -> Result<Client, StoreError> {
+    fn replica(&self, index: usize) -> Result<Client, StoreError> {
         self.at(&self.address(index))
     }
 
@@ -207,7 +211,7 @@ impl StoreClient {
         addresses[index % addresses.len()].clone()
     }
 
-    /// How many shards hold recordings and blocks.
+    /// Returns the number of data shards, which hold recordings and blocks.
     #[boxed]
     pub async fn shards(&self) -> Result<u32, StoreError> {
         let known = self.shards.load(Ordering::Relaxed);
@@ -220,7 +224,7 @@ impl StoreClient {
         Ok(shards.max(1))
     }
 
-    /// Opens a recording for writing, or fences its writer.
+    /// Opens a recording for writing. With `fence`, takes the recording over from its current writer.
     #[boxed]
     pub async fn open(
         &self,
@@ -238,7 +242,7 @@ impl StoreClient {
         self.write(id, request, |mut client, request| async move { client.open(request).await }).await
     }
 
-    /// Fixes the end of a recording.
+    /// Seals a recording, so that no more events can be appended. `cut` marks the recording as truncated.
     #[boxed]
     pub async fn seal(
         &self,
@@ -263,7 +267,7 @@ impl StoreClient {
         .map(drop)
     }
 
-    /// Puts the chunks that were written anew in the place of those that end with `old`.
+    /// Replaces the log that ends with chunk `old` by the rewritten log that ends with chunk `new`.
     #[boxed]
     pub async fn adopt(&self, id: RecordingId, epoch: u64, old: Hash, new: Hash) -> Result<(), StoreError> {
         let request = v1::AdoptRequest {
@@ -280,7 +284,7 @@ impl StoreClient {
         .map(drop)
     }
 
-    /// Registers a snapshot whose blocks are stored.
+    /// Registers a snapshot. Its blocks must already be stored.
     #[boxed]
     pub async fn add_snapshot(
         &self,
@@ -298,7 +302,7 @@ impl StoreClient {
         .map(drop)
     }
 
-    /// Sets and takes away labels of a recording that has ended.
+    /// Sets and removes labels of a recording that has ended.
     #[boxed]
     pub async fn label(&self, request: v1::LabelRequest) -> Result<(), StoreError> {
         let id =
@@ -308,12 +312,12 @@ impl StoreClient {
             .map(drop)
     }
 
-    /// Removes a recording that nobody writes any more. One that is gone already is fine.
+    /// Deletes a recording that is no longer being written. Succeeds if the recording does not exist.
     pub async fn delete(&self, id: RecordingId) -> Result<(), StoreError> {
         self.delete_as(id, &[]).await
     }
 
-    /// The same by its writer, who had opened it with this token.
+    /// Like [`StoreClient::delete`], but authorized by the token with which the recording's writer opened it.
     #[boxed]
     pub async fn delete_as(&self, id: RecordingId, token: &[u8]) -> Result<(), StoreError> {
         let request = v1::DeleteRequest { recording: id.to_vec().into(), token: token.to_vec().into() };
@@ -325,18 +329,19 @@ impl StoreClient {
         }
     }
 
-    /// All recordings.
+    /// Returns all recordings.
     #[boxed]
     pub async fn list(&self) -> Result<Vec<v1::RecordingRow>, StoreError> {
         self.find(v1::ListRequest::default()).await
     }
 
-    /// The recordings that are asked for; from a store of before all, so the caller looks again.
+    /// Returns the recordings that match a filter. An older store ignores the filter, so the caller must
+    /// apply it again.
     #[boxed]
-    pub async fn find(&self, wanted: v1::ListRequest) -> Result<Vec<v1::RecordingRow>, StoreError> {
+    pub async fn find(&self, filter: v1::ListRequest) -> Result<Vec<v1::RecordingRow>, StoreError> {
         paged(|last: Option<&v1::RecordingRow>| {
             let after = last.map(|row| row.recording.clone()).unwrap_or_default();
-            let wanted = wanted.clone();
+            let filter = filter.clone();
             let list = move |mut client: Client| {
                 let request = v1::ListRequest { after: after.clone(), ..wanted.clone() };
                 async move { client.list(request).await }
@@ -346,7 +351,7 @@ impl StoreClient {
         .await
     }
 
-    /// One recording.
+    /// Returns the row of one recording.
     #[boxed]
     pub async fn get(&self, id: RecordingId) -> Result<v1::RecordingRow, StoreError> {
         self.call(id, |mut client| async move {
@@ -355,7 +360,7 @@ impl StoreClient {
         .await
     }
 
-    fn transient(&self, route: Route, tried: usize, status: Status) -> StoreError {
+    fn stream_error(&self, route: Route, tried: usize, status: Status) -> StoreError {
         if is_transient(&status) {
             self.redirect(route, tried, &status);
             return StoreError::Unavailable(status.message().into());
@@ -363,7 +368,7 @@ impl StoreClient {
         status.into()
     }
 
-    /// Takes over as coordinator.
+    /// Makes `holder` the active coordinator, and returns its new epoch.
     #[boxed]
     pub async fn meta_acquire(&self, holder: &str) -> Result<u64, StoreError> {
         let request = v1::MetaAcquireRequest { holder: holder.into() };
@@ -371,7 +376,7 @@ impl StoreClient {
         Ok(self.write(Route::Shard(0), request, acquire).await?.epoch)
     }
 
-    /// Writes a coordinator's rows.
+    /// Writes and deletes rows of the coordinator's state. Fails unless `epoch` is the newest.
     #[boxed]
     pub async fn meta_write(
         &self,
@@ -389,7 +394,7 @@ impl StoreClient {
         .map(drop)
     }
 
-    /// A coordinator's rows.
+    /// Returns all rows of the coordinator's state whose keys start with `prefix`.
     #[boxed]
     pub async fn meta_scan(&self, prefix: &str) -> Result<Vec<v1::MetaRow>, StoreError> {
         paged(|last: Option<&v1::MetaRow>| {
@@ -399,7 +404,7 @@ impl StoreClient {
         .await
     }
 
-    /// Those of a coordinator's rows that are behind `after`, as many as a message may hold, and whether there are more.
+    /// Returns one page of the coordinator's rows with keys after `after`, and whether more pages follow.
     #[boxed]
     pub async fn meta_page(&self, prefix: &str, after: &str) -> Result<(Vec<v1::MetaRow>, bool), StoreError> {
         let scan = |mut client: Client| {
@@ -410,15 +415,15 @@ impl StoreClient {
     }
 }
 
-/// All rows of what is told in pages: `ask` gets the last row that is known, and says whether there
-/// are more behind its own.
-async fn paged<Row, Page>(ask: impl Fn(Option<&Row>) -> Page) -> Result<Vec<Row>, StoreError>
+/// Collects all rows of a paginated listing. `fetch` receives the last row so far, and returns the next page
+/// and whether more pages follow.
+async fn paged<Row, Page>(fetch: impl Fn(Option<&Row>) -> Page) -> Result<Vec<Row>, StoreError>
 where
     Page: Future<Output = Result<(Vec<Row>, bool), StoreError>>,
 {
     let mut all = vec![];
     loop {
-        let (rows, more) = ask(all.last()).await?;
+        let (rows, more) = fetch(all.last()).await?;
         all.extend(rows);
         if !more || all.is_empty() {
             return Ok(all);

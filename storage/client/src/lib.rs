@@ -1,5 +1,5 @@
-//! Typed access to the log store, from anywhere: it finds leaders, retries what is safe, and checks
-//! what it gets. It knows neither Raft nor a disk.
+//! A typed client for Heddle's log store. It finds leaders, retries requests when that is safe, and verifies
+//! the data that it reads. It does not depend on Raft or on the store's disk format.
 #![forbid(unsafe_code)]
 
 pub mod client;

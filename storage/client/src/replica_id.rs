@@ -1,17 +1,18 @@
-//! A replica's id: the number that its operator gives it, and how often it was replaced under that.
+//! Replica ids. An id combines the number that the operator gave the replica with a count of its
+//! replacements.
 //!
-//! An id never comes back once its replica is out of the cluster, since others remember what it has
-//! voted. One that has lost its directory comes back under the next id of its number.
+//! An id is never reused after its replica leaves the cluster, because other replicas remember its votes. A
+//! replica that has lost its data directory rejoins with the same number and the next id.
 
-/// What one replacement adds.
+/// The amount that each replacement adds to the id.
 const REPLACEMENT: u64 = 1 << 48;
 
-/// The number that people know it by.
+/// Returns the replica number that the operator assigned.
 pub fn number(id: u64) -> u64 {
     id % REPLACEMENT
 }
 
-/// The id of the one that comes in its place.
+/// Returns the id for the replacement of this replica.
 pub fn next(id: u64) -> u64 {
     id + REPLACEMENT
 }

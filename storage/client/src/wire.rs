@@ -1,4 +1,5 @@
-//! What client and store have to agree on beside the messages.
+//! The metadata keys, limits and encodings that the client and the store share, in addition to the gRPC
+//! messages.
 
 use bytes::Bytes;
 use heddle_proto::slabs::Slabs;
@@ -12,15 +13,15 @@ pub const LEADER_KEY: &str = "heddle-leader";
 pub const STAMP_KEY: &str = "heddle-stamp";
 /// The metadata key of an [`Attempt`].
 const ATTEMPT_KEY: &str = "heddle-attempt-bin";
-/// What a replica says begins so if bytes that lie in the archive alone can't be had.
+/// The prefix of a replica's error message if evicted data cannot be read from the archive.
 pub const ARCHIVE_PREFIX: &str = "ARCHIVE: ";
-/// Largest block, decompressed.
+/// The maximum uncompressed size of a block.
 pub const BLOCK_BYTES_MAX: usize = 1 << 20;
-/// Hashes of one request to pin or put.
+/// The maximum number of hashes in a `PinBlocks` or `PutBlocks` request.
 pub const PIN_MAX: usize = 4096;
-/// Hashes of one request to find blocks.
+/// The maximum number of hashes in a `FindBlocks` request.
 pub const FIND_MAX: usize = 32 << 10;
-/// Largest bulk of a command.
+/// The maximum size of the block or pack data in one Raft command.
 pub const BULK_BYTES_MAX: usize = 8 << 20;
 
 /// Identifies one attempt of a write, so that the store can refuse it if it arrives after its retry.
@@ -54,13 +55,13 @@ pub fn stamp_of(metadata: &MetadataMap) -> Option<u64> {
     metadata.get(STAMP_KEY)?.to_str().ok()?.parse().ok()
 }
 
-/// Of the blocks that lie in packs, one hash in so many is a hint by which others find the pack. Files'
-/// blocks are sixteen times as long as pages, and packs have fewer of them.
+/// Returns N such that one in N block hashes is indexed as a hint for finding its pack. File blocks are 16
+/// times as large as memory pages, so their packs have fewer blocks and need a smaller N.
 pub fn hint_every(plain_bytes: usize, blocks: usize) -> u32 {
     if plain_bytes / blocks.max(1) < 16 << 10 { 64 } else { 4 }
 }
 
-/// Blocks as they are sent: hashes, lengths and data of a [`v1::PutBlocksRequest`].
+/// Encodes blocks as the `hashes`, `lengths` and `data` fields of a `PutBlocksRequest`.
 pub fn pack<'a>(blocks: impl Iterator<Item = &'a (Hash, Block)> + Clone) -> (Bytes, Vec<u32>, Bytes) {
     thread_local! {
         static MEMORY: RefCell<Slabs> = RefCell::default();

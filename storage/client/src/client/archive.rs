@@ -1,4 +1,4 @@
-//! What the store has in the archive.
+//! Requests about the archive: the locations of archived packs, and the eviction of data from the replicas.
 
 use super::{Client, Route, StoreClient, StoreError};
 use bytes::Bytes;
@@ -8,31 +8,32 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Places that are told at a time.
-const PLACES: usize = 4096;
-/// How long bytes may take to come back from the archive. Each attempt goes on where the last one ended.
-const SHELVING: Duration = Duration::from_secs(3600);
+/// The maximum number of pack locations or object numbers in one request.
+const ITEMS_PER_REQUEST: usize = 4096;
+/// The timeout for evicting data or fetching it back from the archive. Each retry resumes the previous
+/// attempt.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl StoreClient {
-    /// Does the same in all shards at once; what came of it, in their order.
-    async fn in_all_shards<T, R>(&self, one: impl Fn(StoreClient, u32) -> R) -> Result<Vec<T>, StoreError>
+    /// Runs `request` for all data shards concurrently, and returns the results in shard order.
+    async fn in_all_shards<T, R>(&self, request: impl Fn(StoreClient, u32) -> R) -> Result<Vec<T>, StoreError>
     where
         T: Send + 'static,
         R: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
         let (mut running, mut done) = (JoinSet::new(), BTreeMap::new());
         for shard in 1..=self.shards().await? {
-            let one = one(self.clone(), shard);
-            running.spawn(async move { (shard, one.await) });
+            let request = request(self.clone(), shard);
+            running.spawn(async move { (shard, request.await) });
         }
         while let Some(ended) = running.join_next().await {
-            let (shard, came) = ended.map_err(|error| StoreError::Unavailable(error.to_string()))?;
-            done.insert(shard, came?);
+            let (shard, result) = ended.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+            done.insert(shard, result?);
         }
         Ok(done.into_values().collect())
     }
 
-    /// The packs that a recording refers to, and whether it has blocks that lie in none.
+    /// Returns the packs that a recording refers to, and whether it also has blocks outside of packs.
     #[boxed]
     pub async fn packs(&self, id: RecordingId) -> Result<(Vec<v1::PackPlace>, bool), StoreError> {
         let (mut packs, mut has_blocks) = (vec![], false);
@@ -49,7 +50,7 @@ impl StoreClient {
         Ok((packs, has_blocks))
     }
 
-    /// Packs of a recording, in order, each checked against its name.
+    /// Reads packs of a recording in the given order, and verifies their hashes.
     #[boxed]
     pub async fn read_packs(&self, id: RecordingId, names: &[Hash]) -> Result<Vec<Bytes>, StoreError> {
         let request = v1::ReadPacksRequest {
@@ -60,7 +61,8 @@ impl StoreClient {
             let request = request.clone();
             async move { client.read_packs(request).await }
         };
-        // Any replica has them; the leader of the recording's shard is known to be there.
+        // Any replica could serve the packs. The leader of the recording's shard is used because it is known
+        // to be up.
         let mut stream = self.call(id, read).await?;
         let mut packs = Vec::with_capacity(names.len());
         for name in names {
@@ -68,25 +70,25 @@ impl StoreClient {
             let pack =
                 pack.ok_or_else(|| StoreError::Unavailable("the stream of packs ended early".into()))?;
             if Hash::of(&pack) != *name {
-                return Err(StoreError::Corrupt(format!("pack {name} has other bytes")));
+                return Err(StoreError::Corrupt(format!("pack {name} does not match its hash")));
             }
             packs.push(pack);
         }
         Ok(packs)
     }
 
-    /// Notes where the archive has packs.
+    /// Records the locations of packs in the archive.
     #[boxed]
     pub async fn set_packs_archived(&self, packs: Vec<v1::PackPlace>) -> Result<(), StoreError> {
         let shards = self.shards().await?;
         let set = |store: StoreClient, shard| {
-            let of_shard = packs.iter().filter(|place| {
+            let shard_packs = packs.iter().filter(|place| {
                 Hash::from_slice(&place.pack)
                     .is_ok_and(|name| crate::placement::block_shard(name, shards) == shard)
             });
-            let of_shard: Vec<v1::PackPlace> = of_shard.cloned().collect();
+            let shard_packs: Vec<v1::PackPlace> = shard_packs.cloned().collect();
             async move {
-                for part in of_shard.chunks(PLACES) {
+                for part in shard_packs.chunks(ITEMS_PER_REQUEST) {
                     let request =
                         v1::SetArchivedRequest { shard, packs: part.to_vec(), ..Default::default() };
                     store.set_archived(Route::Shard(shard), request).await?;
@@ -97,7 +99,7 @@ impl StoreClient {
         self.in_all_shards(set).await.map(drop)
     }
 
-    /// Notes what the archive has of a recording, whose packs are noted.
+    /// Records that a recording is archived. The locations of its packs must already be recorded.
     pub async fn set_recording_archived(
         &self,
         id: RecordingId,
@@ -113,17 +115,18 @@ impl StoreClient {
         self.write(route, request, set).await.map(drop)
     }
 
-    /// Has a recording's bytes lie in the archive alone, as far as nobody else needs them here; or here again.
+    /// Evicts an archived recording's data from the replicas' disks, except data that other recordings need
+    /// there. With `back`, copies the data back from the archive instead.
     #[boxed]
     pub async fn shelve(&self, id: RecordingId, back: bool) -> Result<(), StoreError> {
-        // Bytes may be on their way for long.
-        let patient = self.with_patience(SHELVING);
+        // Transferring the data can take a long time.
+        let store = self.with_patience(EVICTION_TIMEOUT);
         let shelve = |store: StoreClient, shard| async move {
             let request = v1::ShelveRequest { recording: id.to_vec().into(), shard, back };
             let shelve = |mut client: Client, request| async move { client.shelve(request).await };
             store.write(Route::Shard(shard), request, shelve).await
         };
-        patient.in_all_shards(shelve).await.map(drop)
+        store.in_all_shards(shelve).await.map(drop)
     }
 
     /// Asks the replica at `address` to test its access to the archive. Returns `None` if the replica is not running,
@@ -155,11 +158,11 @@ impl StoreClient {
         }
     }
 
-    /// Which of these objects of the archive are named.
+    /// Returns the archive objects among `objects` that the store's rows refer to.
     #[boxed]
     pub async fn named_objects(&self, objects: &[u64]) -> Result<Vec<u64>, StoreError> {
         let mut named = vec![];
-        for part in objects.chunks(PLACES) {
+        for part in objects.chunks(ITEMS_PER_REQUEST) {
             let ask = |mut client: Client| {
                 let request = v1::ArchiveObjectsRequest { objects: part.to_vec() };
                 async move { client.archive_objects(request).await }

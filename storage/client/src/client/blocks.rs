@@ -1,6 +1,6 @@
-//! Blocks: stored where their hash says, several requests at a time.
+//! Uploads and downloads of blocks. A block's hash determines its shard.
 
-use super::{BLOCKS_BYTES, Client, RETRY, Route, StoreClient, StoreError};
+use super::{BLOCKS_BYTES, Client, RETRY_DELAY, Route, StoreClient, StoreError};
 use crate::placement::block_shard;
 use crate::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, PIN_MAX, pack};
 use bytes::Bytes;
@@ -17,8 +17,8 @@ use tonic::Status;
 use tracing::Instrument;
 
 impl StoreClient {
-    /// Stores the blocks that the store lacks, and notes that `owner` refers to them all;
-    /// the number and compressed bytes sent.
+    /// Uploads the blocks that the store lacks, and records that `owner` refers to all of them. Returns the
+    /// number of blocks and compressed bytes that were sent.
     pub async fn put_blocks(
         &self,
         owner: RecordingId,
@@ -28,7 +28,7 @@ impl StoreClient {
             blocks.into_iter().map(|(hash, block)| (hash, block.into())).collect();
         match self.put_packed(owner, &blocks).await? {
             Some(sent) => Ok(sent),
-            // Some replica runs a release that can't read packs.
+            // A replica runs a release that cannot read packs, so store the blocks individually.
             None => self.put_all(owner, blocks).await,
         }
     }
@@ -46,8 +46,8 @@ impl StoreClient {
             by_shard.entry(block_shard(*hash, shards)).or_default().push(at);
         }
         let mut groups: Vec<(u32, Vec<usize>)> = vec![];
-        for (shard, places) in by_shard {
-            groups.extend(batches(&blocks, places).into_iter().map(|group| (shard, group)));
+        for (shard, indices) in by_shard {
+            groups.extend(batches(&blocks, indices).into_iter().map(|group| (shard, group)));
         }
         let uploads = groups.into_iter().map(|(shard, group)| {
             let (client, blocks) = (self.clone(), blocks.clone());
@@ -56,7 +56,7 @@ impl StoreClient {
         self.upload(uploads).await
     }
 
-    /// Has several of these done at a time; the sum of what they have sent.
+    /// Runs the uploads with limited concurrency, and returns the total number of blocks and bytes sent.
     pub(super) async fn upload(
         &self,
         mut uploads: impl Iterator<Item = impl Future<Output = Result<(u64, u64), StoreError>> + Send + 'static>,
@@ -75,7 +75,7 @@ impl StoreClient {
         }
     }
 
-    /// Stores those of `blocks` that are at the places of `group`.
+    /// Uploads the blocks with the indices in `group`, unless the store already has them.
     async fn put_group(
         &self,
         owner: RecordingId,
@@ -103,42 +103,49 @@ impl StoreClient {
         Ok(sent)
     }
 
-    /// Notes that a recording refers to blocks or packs; which of them are missing.
+    /// Records that a recording refers to these blocks or packs, and returns whether each is missing from the
+    /// store.
     pub(super) async fn pin(&self, request: v1::PinRequest) -> Result<Vec<bool>, StoreError> {
         let pin = |mut client: Client| {
             let request = request.clone();
             async move { client.pin_blocks(request).await }
         };
         let is_missing = self.call(Route::Shard(request.shard), pin).await?.is_missing;
-        let asked = request.hashes.len() / 32;
-        if is_missing.len() != asked {
-            let what = format!("asked for {asked} blocks, the store answers for {}", is_missing.len());
-            return Err(StoreError::Invalid(format!("{what}: is it of another build?")));
+        let requested = request.hashes.len() / 32;
+        if is_missing.len() != requested {
+            let message =
+                format!("the request had {requested} blocks, but the reply has {}", is_missing.len());
+            return Err(StoreError::Invalid(format!(
+                "{message}; check that the store runs a compatible release"
+            )));
         }
         Ok(is_missing)
     }
 
-    /// Blocks by hash, in order, each checked against it.
+    /// Reads blocks in the given order, and verifies their hashes.
     #[boxed]
     pub async fn get_blocks(&self, hashes: &[Hash]) -> Result<Vec<Bytes>, StoreError> {
         if hashes.is_empty() {
             return Ok(vec![]);
         }
-        let until = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.retry_timeout;
         loop {
             match self.try_get_blocks(hashes).await {
-                Err(StoreError::Unavailable(_)) if Instant::now() < until => tokio::time::sleep(RETRY).await,
+                Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
                 done => return done,
             }
         }
     }
 
-    /// What became of a request to the replica that blocks are read from: any has every block, so another
-    /// takes its place if it does not answer.
-    pub(super) fn lost(&self, tried: usize, status: Status) -> StoreError {
+    /// Converts the error of a block read. After a transient error, later reads go to the next replica,
+    /// because every replica has all blocks.
+    pub(super) fn read_error(&self, tried: usize, status: Status) -> StoreError {
         if is_transient(&status) {
             let next = (tried + 1) % self.addresses().len();
-            let _moved = self.near.compare_exchange(tried, next, Ordering::Relaxed, Ordering::Relaxed);
+            let _moved =
+                self.read_replica.compare_exchange(tried, next, Ordering::Relaxed, Ordering::Relaxed);
             return StoreError::Unavailable(status.message().into());
         }
         status.into()
@@ -148,20 +155,20 @@ impl StoreClient {
         let recording = self.reads.map(|id| id.to_vec().into()).unwrap_or_default();
         let request =
             v1::BlockHashes { hashes: hashes.iter().map(|h| h.to_vec().into()).collect(), recording };
-        let tried = self.near.load(Ordering::Relaxed);
-        let lost = |status| self.lost(tried, status);
-        let mut client = self.number(tried)?;
-        let stream = self.in_time(tried, client.get_blocks(request)).await.map_err(lost)?;
+        let tried = self.read_replica.load(Ordering::Relaxed);
+        let to_error = |status| self.read_error(tried, status);
+        let mut client = self.replica(tried)?;
+        let stream = self.await_response(tried, client.get_blocks(request)).await.map_err(to_error)?;
         let mut stream = stream.into_inner();
         let mut blocks = Vec::with_capacity(hashes.len());
         for hash in hashes {
-            let block = stream.message().await.map_err(lost)?;
+            let block = stream.message().await.map_err(to_error)?;
             let block =
                 block.ok_or_else(|| StoreError::Unavailable("the stream of blocks ended early".into()))?;
             let raw = decompress(&block.data, BLOCK_BYTES_MAX)
-                .ok_or_else(|| StoreError::Corrupt(format!("block {hash} does not decompress")))?;
+                .ok_or_else(|| StoreError::Corrupt(format!("cannot decompress block {hash}")))?;
             if Hash::of(&raw) != *hash {
-                return Err(StoreError::Corrupt(format!("block {hash} has other bytes")));
+                return Err(StoreError::Corrupt(format!("block {hash} does not match its hash")));
             }
             blocks.push(Bytes::from(raw));
         }
@@ -169,12 +176,12 @@ impl StoreClient {
     }
 }
 
-/// The places of one request's worth each, by what they take as they are held, by what the store
-/// decompresses, and by how many it pins, at once.
-pub(super) fn batches(blocks: &[(Hash, Block)], places: Vec<usize>) -> Vec<Vec<usize>> {
+/// Splits block indices into groups that each fit one request. A group is limited by its size in memory, its
+/// uncompressed size and its number of blocks.
+pub(super) fn batches(blocks: &[(Hash, Block)], indices: Vec<usize>) -> Vec<Vec<usize>> {
     let mut groups: Vec<Vec<usize>> = vec![];
     let (mut held, mut plain) = (BLOCKS_BYTES, 0);
-    for at in places {
+    for at in indices {
         let is_full = held >= BLOCKS_BYTES || plain >= BULK_BYTES_MAX - BLOCK_BYTES_MAX;
         if is_full || groups.last().is_some_and(|group| group.len() >= PIN_MAX) {
             groups.push(vec![]);

@@ -1,17 +1,17 @@
-//! Reading a recording's log: chunk by chunk, each checked against its hash and the one before.
+//! Reads a recording's log chunk by chunk, and verifies the hash chain.
 
-use super::{RETRY, StoreClient, StoreError};
+use super::{RETRY_DELAY, StoreClient, StoreError};
 use heddle_link::boxed;
 use heddle_proto::{Chunk, RecordingId, v1};
 use tokio::time::Instant;
 
 impl StoreClient {
-    /// The chunks that hold events `from..to` (`to` zero: to the end), each checked
-    /// against its hash. A break in the stream is resumed where it was.
+    /// Returns the chunks that contain the events `from..to`, and verifies their hashes. If `to` is zero,
+    /// reads to the end. An interrupted stream is resumed.
     #[boxed]
     pub async fn read(&self, id: RecordingId, from: u64, to: u64) -> Result<Vec<Chunk>, StoreError> {
         let mut chunks: Vec<Chunk> = vec![];
-        let until = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.retry_timeout;
         loop {
             let from_event = chunks.last().map_or(from, |chunk| chunk.header.end_event());
             if to != 0 && from_event >= to {
@@ -27,23 +27,27 @@ impl StoreClient {
                     None => header.first_event <= from,
                 };
                 if !follows {
-                    // They were written anew meanwhile, with other borders.
+                    // The log was rewritten with different chunk boundaries during the read, so start again.
                     chunks.clear();
-                    return Err(StoreError::Unavailable("the chunks were written anew".into()));
+                    return Err(StoreError::Unavailable(
+                        "the log was rewritten while it was being read".into(),
+                    ));
                 }
                 chunks.push(chunk);
                 Ok(true)
             });
             match attempt.await {
                 Ok(()) => return Ok(chunks),
-                Err(StoreError::Unavailable(_)) if Instant::now() < until => tokio::time::sleep(RETRY).await,
+                Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Gives each chunk from `event` on to `take`, and waits for more until the recording has
-    /// ended or `take` wants none. A break in the stream is resumed where it was.
+    /// Calls `take` with each chunk from `event` onwards, and waits for new chunks until the recording ends
+    /// or `take` returns false. An interrupted stream is resumed.
     pub async fn follow(
         &self,
         id: RecordingId,
@@ -51,22 +55,24 @@ impl StoreClient {
         mut take: impl FnMut(Chunk) -> bool,
     ) -> Result<(), StoreError> {
         let mut from_event = event;
-        let mut until = Instant::now() + self.patience;
+        let mut deadline = Instant::now() + self.retry_timeout;
         loop {
             let request = v1::ReadRequest { from_event, follow: true, ..Default::default() };
             let attempt = self.read_once(id, request, |chunk| {
-                until = Instant::now() + self.patience;
+                deadline = Instant::now() + self.retry_timeout;
                 from_event = chunk.header.end_event();
                 Ok(take(chunk))
             });
             match attempt.await {
-                Err(StoreError::Unavailable(_)) if Instant::now() < until => tokio::time::sleep(RETRY).await,
+                Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
                 done => return done,
             }
         }
     }
 
-    /// One stream of chunks, each checked against its hash, until it ends or `take` wants no more.
+    /// Reads one stream of chunks without retrying, until the stream ends or `take` returns false.
     async fn read_once(
         &self,
         id: RecordingId,
@@ -75,10 +81,11 @@ impl StoreClient {
     ) -> Result<(), StoreError> {
         let request = v1::ReadRequest { recording: id.to_vec().into(), ..request };
         let tried = self.tried(id);
-        let lost = |status| self.transient(id.into(), tried, status);
-        let mut client = self.number(tried)?;
-        let mut stream = self.in_time(tried, client.read(request)).await.map_err(lost)?.into_inner();
-        while let Some(reply) = stream.message().await.map_err(lost)? {
+        let to_error = |status| self.stream_error(id.into(), tried, status);
+        let mut client = self.replica(tried)?;
+        let mut stream =
+            self.await_response(tried, client.read(request)).await.map_err(to_error)?.into_inner();
+        while let Some(reply) = stream.message().await.map_err(to_error)? {
             let chunk = Chunk::parse(reply.chunk).map_err(|e| StoreError::Corrupt(e.to_string()))?;
             if !take(chunk)? {
                 break;

@@ -1,4 +1,4 @@
-//! The cluster: how its replicas stand, what they are to be, what they ask of each other.
+//! Requests about the cluster: replica status, membership changes, and calls between replicas.
 
 use super::{Client, Route, StoreClient, StoreError};
 use crate::replica_id;
@@ -9,23 +9,23 @@ use heddle_proto::{RecordingId, v1};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A replica that is asked how it stands answers in this time, or is taken for silent.
-const ANSWERS: Duration = Duration::from_secs(1);
+/// The timeout of a status request. A replica that takes longer is reported as unreachable.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a replica must know that comes in the place of a lost one.
+/// The configuration that a new replica needs to join the cluster in place of a lost replica.
 pub struct Replaced {
-    /// Its id.
+    /// The new replica's id.
     pub id: u64,
-    /// The cluster's.
+    /// The cluster's id.
     pub cluster: u64,
-    /// How many shards hold recordings and blocks.
+    /// The number of data shards, which hold recordings and blocks.
     pub shards: u32,
-    /// The other replicas.
+    /// The addresses of the other replicas, by id.
     pub peers: BTreeMap<u64, String>,
 }
 
 impl StoreClient {
-    /// How each replica stands, asked one by one. Those that others know of are asked, too.
+    /// Queries the status of each replica in turn, including replicas that only their peers know of.
     #[boxed]
     pub async fn replicas(&self) -> Vec<v1::ReplicaRow> {
         self.replicas_and_refusals().await.0
@@ -45,7 +45,7 @@ impl StoreClient {
                 continue;
             }
             asked.push(address.clone());
-            let reply = self.try_ask(&address).await.unwrap_or_else(|status| {
+            let reply = self.try_status(&address).await.unwrap_or_else(|status| {
                 refusals.push((address.clone(), status));
                 None
             });
@@ -64,13 +64,14 @@ impl StoreClient {
                     to_ask.push(peer.address.clone());
                     others.insert(peer.address.clone(), peer);
                 } else {
-                    // Another may be at its address by now.
+                    // A removed replica must not hide a new replica that uses the same address.
                     others.entry(peer.address.clone()).or_insert(peer);
                 }
             }
             rows.extend(reply.me);
         }
-        // Who does not answer is known by those who do; who is not is no replica any more.
+        // Complete the rows of unreachable replicas from their peers' reports. Drop addresses that no peer
+        // knows.
         let is_answered = rows.iter().any(|row| row.role != ReplicaRole::Unreachable);
         rows.retain_mut(|row| match others.get(&row.address) {
             _ if row.role != ReplicaRole::Unreachable => true,
@@ -80,13 +81,14 @@ impl StoreClient {
             }
             None => !is_answered,
         });
-        // One that has moved is not where it was.
+        // A replica that has moved also appears as unreachable at its old address. Keep only the reachable
+        // row.
         rows.sort_by_key(|row| (row.id, row.role == ReplicaRole::Unreachable));
         rows.dedup_by_key(|row| row.id);
         (rows, refusals)
     }
 
-    /// What a replica of the cluster is to be: `member`, `drained` or `removed`.
+    /// Sets the desired state of a replica: `member`, `drained` or `removed`.
     #[boxed]
     pub async fn set_member(&self, id: u64, address: &str, wish: Wish) -> Result<(), StoreError> {
         let request = v1::SetMemberRequest { id, address: address.into(), wish: wish.into() };
@@ -94,8 +96,8 @@ impl StoreClient {
         self.write(Route::Shard(0), request, set).await.map(drop)
     }
 
-    /// Has the cluster take in a replica at `address`, in the place of the one that had this number and has
-    /// lost its directory.
+    /// Adds a replica at `address` to replace the replica with this number, which has lost its data
+    /// directory.
     #[boxed]
     pub async fn replace(&self, number: u64, address: &str) -> Result<Replaced, StoreError> {
         let ask = |mut client: Client| async move { client.replicas(v1::ReplicasRequest {}).await };
@@ -103,10 +105,11 @@ impl StoreClient {
         let (lost, others): (Vec<v1::ReplicaRow>, _) =
             reply.peers.into_iter().chain(reply.me).partition(|row| replica_id::number(row.id) == number);
         for row in lost.iter().filter(|row| row.wish != Wish::Removed) {
-            let found = self.ask(&row.address).await.and_then(|reply| reply.me);
+            let found = self.status(&row.address).await.and_then(|reply| reply.me);
             if found.is_some_and(|me| me.id == row.id) {
-                let what = format!("replica {number} runs at {}, so it is not lost", row.address);
-                return Err(StoreError::Invalid(what));
+                let message =
+                    format!("cannot replace replica {number}: it is still running at {}", row.address);
+                return Err(StoreError::Invalid(message));
             }
         }
         let id = lost.iter().map(|row| row.id).max().map_or(number, replica_id::next);
@@ -119,22 +122,22 @@ impl StoreClient {
         Ok(Replaced { id, cluster: reply.cluster, shards: reply.shards, peers })
     }
 
-    /// How the replica at an address stands, if it answers.
-    async fn ask(&self, address: &str) -> Option<v1::ReplicasReply> {
-        self.try_ask(address).await.ok().flatten()
+    /// Returns the status of the replica at `address`, or `None` if it does not respond.
+    async fn status(&self, address: &str) -> Option<v1::ReplicasReply> {
+        self.try_status(address).await.ok().flatten()
     }
 
-    /// Like `ask`, but returns a refusal or a certificate error instead of treating it as no answer.
-    async fn try_ask(&self, address: &str) -> Result<Option<v1::ReplicasReply>, tonic::Status> {
+    /// Like `status`, but returns a refusal or a certificate error instead of treating it as no response.
+    async fn try_status(&self, address: &str) -> Result<Option<v1::ReplicasReply>, tonic::Status> {
         let Ok(mut client) = self.at(address) else { return Ok(None) };
-        match tokio::time::timeout(ANSWERS, client.replicas(v1::ReplicasRequest {})).await {
+        match tokio::time::timeout(STATUS_TIMEOUT, client.replicas(v1::ReplicasRequest {})).await {
             Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
             Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Err(status),
             _ => Ok(None),
         }
     }
 
-    /// The shard of a recording, fixed if it is new: one replica asks this of another.
+    /// Returns the shard of a recording, and assigns one if the recording is new. Only replicas call this.
     #[boxed]
     pub async fn place(&self, id: RecordingId) -> Result<u32, StoreError> {
         let place = |mut client: Client| async move {
@@ -143,7 +146,7 @@ impl StoreClient {
         Ok(self.call(Route::Shard(0), place).await?.shard)
     }
 
-    /// A deleted recording refers to no block of a shard any more.
+    /// Removes a deleted recording's references to the blocks of one shard.
     #[boxed]
     pub async fn drop_owner(&self, shard: u32, id: RecordingId) -> Result<(), StoreError> {
         let drop_owner = |mut client: Client| async move {
@@ -152,14 +155,15 @@ impl StoreClient {
         self.call(Route::Shard(shard), drop_owner).await.map(drop)
     }
 
-    /// Nothing is left of a deleted recording.
+    /// Removes the last traces of a deleted recording: its row and its shard assignment.
     #[boxed]
     pub async fn forget(&self, id: RecordingId) -> Result<(), StoreError> {
         self.forget_step(id, id.into(), "recording").await?;
         self.forget_step(id, Route::Shard(0), "placement").await
     }
 
-    /// A recording that has blocks and was never opened is never to be.
+    /// Abandons a recording that has uploaded blocks but was never opened, so that it can no longer be
+    /// opened.
     #[boxed]
     pub async fn abandon(&self, id: RecordingId) -> Result<(), StoreError> {
         self.forget_step(id, id.into(), "abandon").await

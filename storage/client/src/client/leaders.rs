@@ -1,6 +1,7 @@
-//! Whom to ask: leaders are remembered and followed, and a replica that is silent is not waited for.
+//! Chooses the replica for each request. The client caches leaders, follows redirects, and avoids
+//! unresponsive replicas.
 
-use super::{Client, FULL_PATIENCE, PATIENCE, RETRY, Route, StoreClient, StoreError};
+use super::{Client, FULL_PATIENCE, RETRY_DELAY, RETRY_TIMEOUT, Route, StoreClient, StoreError};
 use crate::wire::LEADER_KEY;
 use heddle_link::channel::{answers, connect, is_transient};
 use std::sync::atomic::Ordering;
@@ -8,46 +9,49 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// Who has not answered for so long is asked whether it is there, and has so long to say it. One that
-/// is stopped or cut off keeps its connections.
-const SILENT: Duration = Duration::from_millis(450);
-// A client asks another replica within a second.
-const _: () = assert!(2 * SILENT.as_millis() <= 1000);
-/// Who did not say so is no leader for so long, whatever others believe: they elect another meanwhile.
-const SHUNNED: Duration = Duration::from_secs(1);
-/// How long one attempt may take, at most and at least: who has little patience must come to
-/// ask another replica before it is over.
-const ATTEMPT: Duration = Duration::from_secs(5);
-const ATTEMPT_MIN: Duration = Duration::from_millis(500);
-/// Attempts that patience has time for.
+/// The wait for a response before the replica gets a health check, and also the timeout of that check. The
+/// check is needed because connections to a frozen or partitioned replica stay open.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(450);
+// A client must fail over to another replica within one second.
+const _: () = assert!(2 * HEALTH_CHECK_TIMEOUT.as_millis() <= 1000);
+/// How long redirects to an unresponsive replica are ignored. The other replicas elect a new leader in this
+/// time.
+const AVOID_DURATION: Duration = Duration::from_secs(1);
+/// The upper and lower limit of the timeout of one attempt. A client with a short retry timeout uses shorter
+/// attempts, so that it still has time to try another replica.
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+/// The number of attempts that should fit into the retry timeout.
 const ATTEMPTS: u32 = 3;
-const _: () = assert!(PATIENCE.as_millis() >= ATTEMPT.as_millis() * ATTEMPTS as u128);
-/// Routes whose leader a client remembers.
+const _: () = assert!(RETRY_TIMEOUT.as_millis() >= ATTEMPT_TIMEOUT_MAX.as_millis() * ATTEMPTS as u128);
+/// The maximum number of routes whose leader is cached.
 const LEADERS_MAX: usize = 16 << 10;
 
 impl StoreClient {
-    /// The index of the replica that is taken for the leader, to be given to
-    /// [`StoreClient::redirect`] if it turns out not to be.
+    /// Returns the index of the replica that is presumed to be the leader. If a request to it fails, pass the
+    /// index to [`StoreClient::redirect`].
     pub fn tried(&self, route: impl Into<Route>) -> usize {
         let leaders = self.leaders.lock();
         leaders.get(&route.into()).copied().unwrap_or_else(|| self.first.load(Ordering::Relaxed))
     }
 
-    /// Follows what a failed attempt at replica `tried` says of the leader. Who fails
-    /// late does not knock others off the leader they have found meanwhile. Whether the
-    /// leader was named, so that nothing need be waited for.
+    /// Updates the cached leader after an attempt at replica `tried` failed with `status`. A late failure
+    /// does not discard a leader that another request has found in the meantime.
+    ///
+    /// Returns whether the status named another replica as the leader, in which case the caller can retry at
+    /// once.
     pub fn redirect(&self, route: impl Into<Route>, tried: usize, status: &Status) -> bool {
         let named = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
         let mut addresses = self.addresses.write();
         let index = named.map(|named| match addresses.iter().position(|address| address == named) {
             Some(index) => index,
             None => {
-                // A replica that was added since.
+                // The leader joined the cluster after this client was created.
                 addresses.push(named.to_string());
                 addresses.len() - 1
             }
         });
-        let index = index.filter(|named| !self.is_silent(*named));
+        let index = index.filter(|named| !self.is_unresponsive(*named));
         let mut leaders = self.leaders.lock();
         if leaders.len() > LEADERS_MAX {
             leaders.clear();
@@ -57,67 +61,70 @@ impl StoreClient {
             Some(named) => *leader = named,
             None if *leader == tried => {
                 let mut others = (1..addresses.len()).map(|step| (tried + step) % addresses.len());
-                *leader =
-                    others.find(|other| !self.is_silent(*other)).unwrap_or((tried + 1) % addresses.len());
+                *leader = others
+                    .find(|other| !self.is_unresponsive(*other))
+                    .unwrap_or((tried + 1) % addresses.len());
             }
             None => {}
         }
         index.is_some_and(|named| named != tried)
     }
 
-    /// How long one attempt may take.
-    pub(super) fn attempt(&self) -> Duration {
-        (self.patience / ATTEMPTS).clamp(ATTEMPT_MIN, ATTEMPT)
+    /// Returns the timeout of one attempt.
+    pub(super) fn attempt_timeout(&self) -> Duration {
+        (self.retry_timeout / ATTEMPTS).clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX)
     }
 
-    /// The answer of a replica, if it begins in time. What is not heard of in time is asked of others.
-    pub(super) async fn in_time<T>(
+    /// Waits for a replica's response. Fails with `UNAVAILABLE` if the attempt times out or the replica fails
+    /// a health check, so that the caller tries another replica.
+    pub(super) async fn await_response<T>(
         &self,
         replica: usize,
         answer: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let late = |_| Status::unavailable("no answer in time");
-        let attempt = self.attempt();
-        let (until, silent) = (Instant::now() + attempt, SILENT.min(attempt / 2));
+        let late = |_| Status::unavailable("the replica did not respond in time");
+        let attempt = self.attempt_timeout();
+        let (deadline, check_timeout) = (Instant::now() + attempt, HEALTH_CHECK_TIMEOUT.min(attempt / 2));
         tokio::pin!(answer);
-        if let Ok(answer) = tokio::time::timeout(silent, &mut answer).await {
+        if let Ok(answer) = tokio::time::timeout(check_timeout, &mut answer).await {
             return answer;
         }
-        let is_there = async {
-            // By a connection of its own: what is sent over the other one may take longer.
+        let is_alive = async {
+            // Use a new connection, because the check could be queued behind large requests on the existing
+            // one.
             match connect(&self.address(replica)) {
-                Ok(channel) => answers(channel, silent).await,
+                Ok(channel) => answers(channel, check_timeout).await,
                 Err(_) => true,
             }
         };
         tokio::select! {
             biased;
             answer = &mut answer => return answer,
-            is_there = is_there => if !is_there {
-                self.shun(replica);
-                return Err(Status::unavailable("the replica is silent"));
+            is_alive = is_alive => if !is_alive {
+                self.mark_unresponsive(replica);
+                return Err(Status::unavailable("the replica is unresponsive"));
             }
         }
-        tokio::time::timeout_at(until, answer).await.map_err(late)?
+        tokio::time::timeout_at(deadline, answer).await.map_err(late)?
     }
 
-    /// One request has waited for this replica: no other, of whichever shard, begins with it.
-    fn shun(&self, replica: usize) {
-        self.silent.lock().insert(replica, Instant::now());
+    /// Marks a replica as unresponsive, so that requests for all shards try another replica first.
+    fn mark_unresponsive(&self, replica: usize) {
+        self.unresponsive.lock().insert(replica, Instant::now());
         let next = (replica + 1) % self.addresses().len();
-        for chosen in [&self.first, &self.near] {
+        for chosen in [&self.first, &self.read_replica] {
             let _moved = chosen.compare_exchange(replica, next, Ordering::Relaxed, Ordering::Relaxed);
         }
         self.leaders.lock().retain(|_, leader| *leader != replica);
     }
 
-    /// Whether a replica was silent a moment ago.
-    fn is_silent(&self, replica: usize) -> bool {
-        let silent = self.silent.lock();
-        silent.get(&replica).is_some_and(|since| since.elapsed() < SHUNNED)
+    /// Returns whether a replica was recently found to be unresponsive.
+    fn is_unresponsive(&self, replica: usize) -> bool {
+        let silent = self.unresponsive.lock();
+        silent.get(&replica).is_some_and(|since| since.elapsed() < AVOID_DURATION)
     }
 
-    /// Calls the leader, again and again while there is none.
+    /// Sends a request to the leader, and retries after transient errors until the retry timeout expires.
     pub(super) async fn call<T, F, Fut>(&self, route: impl Into<Route>, request: F) -> Result<T, StoreError>
     where
         F: Fn(Client) -> Fut,
@@ -137,37 +144,40 @@ impl StoreClient {
         Fut: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let route = route.into();
-        let until = Instant::now() + self.patience;
-        let mut until_full = None;
-        let mut named_in_a_row = 0;
+        let deadline = Instant::now() + self.retry_timeout;
+        let mut full_deadline = None;
+        let mut redirects = 0;
         loop {
             let tried = self.tried(route);
-            let status = match self.in_time(tried, request(tried, self.number(tried)?)).await {
+            let status = match self.await_response(tried, request(tried, self.replica(tried)?)).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
             if status.code() == Code::ResourceExhausted {
                 let now = Instant::now();
-                // From the first one on: what came before may have taken longer.
-                if now < *until_full.get_or_insert(now + self.patience.min(FULL_PATIENCE)) {
-                    tokio::time::sleep(RETRY).await;
+                // Count from the first "disk full" error, because earlier attempts may have taken a long
+                // time.
+                if now < *full_deadline.get_or_insert(now + self.retry_timeout.min(FULL_PATIENCE)) {
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
             if !is_transient(&status) && status.code() != Code::DeadlineExceeded {
                 return Err(status.into());
             }
-            // Also if it is over: the next call is not to begin with who is silent.
+            // Redirect even after the deadline, so that the next call does not start with an unresponsive
+            // replica.
             let is_named = self.redirect(route, tried, &status);
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(status.into());
             }
-            // Replicas that name each other in turn are not asked without a pause.
-            if is_named && named_in_a_row < 2 {
-                named_in_a_row += 1;
+            // Follow at most two redirects without a delay, because replicas may keep redirecting to each
+            // other.
+            if is_named && redirects < 2 {
+                redirects += 1;
             } else {
-                named_in_a_row = 0;
-                tokio::time::sleep(RETRY).await;
+                redirects = 0;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -179,7 +189,7 @@ mod tests {
     use heddle_proto::RecordingId;
     use std::net::TcpListener;
 
-    /// Its connections are made, and nothing is ever said on them.
+    /// Returns a listener that accepts connections but never responds, and its address.
     fn silent() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
@@ -187,28 +197,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_shard_begins_with_who_was_silent_for_another() {
+    async fn all_shards_avoid_an_unresponsive_replica() {
         let silent = [silent(), silent()];
         let store = StoreClient::new(silent.iter().map(|(_, address)| address.clone()).collect());
         store.leaders.lock().insert(Route::Shard(1), 0);
         store.with_patience(Duration::ZERO).shards().await.unwrap_err();
         assert_eq!([1, 2].map(|shard| store.tried(Route::Shard(shard))), [1, 1]);
-        assert_eq!(store.near.load(Ordering::Relaxed), 1);
+        assert_eq!(store.read_replica.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]
-    async fn the_impatient_ask_another_replica_next() {
+    async fn timed_out_call_moves_the_next_call_to_another_replica() {
         let silent = [silent(), silent()];
         let addresses = silent.iter().map(|(_, address)| address.clone()).collect();
         let store = StoreClient::new(addresses).with_patience(Duration::ZERO);
         let id = RecordingId([7; 16]);
-        let began = Instant::now();
+        let started = Instant::now();
         for tried in [0, 1, 0] {
             assert_eq!(store.tried(id), tried);
             assert!(matches!(store.get(id).await, Err(StoreError::Unavailable(_))));
         }
         assert!(matches!(store.read(id, 0, 0).await, Err(StoreError::Unavailable(_))));
         assert_eq!(store.tried(id), 0);
-        assert!(began.elapsed() < ATTEMPT, "{:?}", began.elapsed());
+        assert!(started.elapsed() < ATTEMPT_TIMEOUT_MAX, "{:?}", started.elapsed());
     }
 }

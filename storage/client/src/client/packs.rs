@@ -1,7 +1,8 @@
-//! Blocks that are stored in packs, and those of others' packs that are referred to instead.
+//! Uploads blocks in packs. If an existing pack already has a block, the recording refers to that pack
+//! instead.
 
 use super::blocks::batches;
-use super::{Client, RETRY, Route, StoreClient, StoreError};
+use super::{Client, RETRY_DELAY, Route, StoreClient, StoreError};
 use crate::placement::block_shard;
 use crate::wire::{FIND_MAX, PIN_MAX, hint_every};
 use bytes::Bytes;
@@ -16,14 +17,15 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// Packs that were stored last, which the replica that is asked next may not have yet.
-const NEW_MAX: usize = 32;
+/// The number of recent uploads to remember. The replica that serves the next lookup may not have applied
+/// them yet.
+const RECENT_MAX: usize = 32;
 
-/// Packs that were stored last, each for a recording. Clones share them.
+/// The most recently uploaded packs, each with its recording. Clones share the list.
 #[derive(Clone, Default)]
-pub(super) struct Stored(Arc<Mutex<VecDeque<(RecordingId, Hash)>>>);
+pub(super) struct RecentPacks(Arc<Mutex<VecDeque<(RecordingId, Hash)>>>);
 
-impl Stored {
+impl RecentPacks {
     fn all(&self) -> MutexGuard<'_, VecDeque<(RecordingId, Hash)>> {
         self.0.lock()
     }
@@ -31,23 +33,25 @@ impl Stored {
     fn add(&self, owner: RecordingId, pack: Hash) {
         let mut all = self.all();
         all.push_back((owner, pack));
-        if all.len() > NEW_MAX {
+        if all.len() > RECENT_MAX {
             all.pop_front();
         }
     }
 
-    /// Those of a recording. They are told once: whoever has waited for them has them.
+    /// Removes and returns the hashes of a recording's recent packs. A replica needs to wait for each pack
+    /// only once.
     fn take(&self, owner: RecordingId) -> Vec<u8> {
         let mut all = self.all();
-        let packs = all.iter().filter(|(of, _)| *of == owner).flat_map(|(_, pack)| pack.0).collect();
-        all.retain(|(of, _)| *of != owner);
+        let packs =
+            all.iter().filter(|(recording, _)| *recording == owner).flat_map(|(_, pack)| pack.0).collect();
+        all.retain(|(recording, _)| *recording != owner);
         packs
     }
 }
 
 impl StoreClient {
-    /// Stores the blocks that no pack has, and has the recording refer to all packs: the number and bytes
-    /// sent, or nothing done if the store does not take packs.
+    /// Uploads the blocks that are not in any pack yet, and makes the recording refer to all packs that it
+    /// needs. Returns the number of blocks and bytes sent, or `None` if the store does not support packs.
     #[boxed]
     pub(super) async fn put_packed(
         &self,
@@ -56,11 +60,11 @@ impl StoreClient {
     ) -> Result<Option<(u64, u64)>, StoreError> {
         let shards = self.shards().await?;
         let mut known = HashSet::with_capacity(blocks.len());
-        let once: Vec<usize> = (0..blocks.len()).filter(|at| known.insert(blocks[*at].0)).collect();
-        let plain_bytes = once.iter().map(|at| blocks[*at].1.plain_bytes()).sum();
-        let every = hint_every(plain_bytes, once.len());
+        let unique: Vec<usize> = (0..blocks.len()).filter(|at| known.insert(blocks[*at].0)).collect();
+        let plain_bytes = unique.iter().map(|at| blocks[*at].1.plain_bytes()).sum();
+        let every = hint_every(plain_bytes, unique.len());
         let mut missing = vec![];
-        for part in once.chunks(FIND_MAX) {
+        for part in unique.chunks(FIND_MAX) {
             let hashes: Vec<u8> = part.iter().flat_map(|at| blocks[*at].0.0).collect();
             let Some(found) = self.find_blocks(owner, hashes.into(), every).await? else { return Ok(None) };
             let gone = self.refer(owner, shards, &found.packs).await?;
@@ -68,40 +72,49 @@ impl StoreClient {
             let places = part.iter().zip(found.places);
             missing.extend(places.filter(|(_, place)| is_missing(*place)).map(|(at, _)| *at));
         }
-        let uploads = batches(blocks, missing).into_iter().map(|places| {
+        let uploads = batches(blocks, missing).into_iter().map(|indices| {
             let (client, blocks) = (self.clone(), blocks.clone());
-            async move { client.put_pack(owner, shards, &blocks, places).await }
+            async move { client.put_pack(owner, shards, &blocks, indices).await }
         });
         self.upload(uploads).await.map(Some)
     }
 
-    /// Where the blocks of a recording are; none, if the store does not take packs.
+    /// Looks up which packs contain these blocks. Returns `None` if the store does not support packs.
     async fn find_blocks(
         &self,
         owner: RecordingId,
         hashes: Bytes,
         hint_every: u32,
     ) -> Result<Option<v1::FindReply>, StoreError> {
-        let after = self.stored.take(owner).into();
-        let asked = hashes.len() / 32;
+        let after = self.recent_packs.take(owner).into();
+        let requested = hashes.len() / 32;
         let request = v1::FindRequest { owner: owner.to_vec().into(), hashes, after, hint_every };
-        let until = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.retry_timeout;
         loop {
-            let tried = self.near.load(Ordering::Relaxed);
-            let mut client = self.number(tried)?;
-            match self.in_time(tried, client.find_blocks(request.clone())).await {
-                Ok(found) if found.get_ref().places.len() == asked => return Ok(Some(found.into_inner())),
-                Ok(_) => return Err(StoreError::Invalid("the store answers for other blocks".into())),
+            let tried = self.read_replica.load(Ordering::Relaxed);
+            let mut client = self.replica(tried)?;
+            match self.await_response(tried, client.find_blocks(request.clone())).await {
+                Ok(found) if found.get_ref().indices.len() == requested => {
+                    return Ok(Some(found.into_inner()));
+                }
+                Ok(_) => {
+                    return Err(StoreError::Invalid(
+                        "the block lookup returned the wrong number of results".into(),
+                    ));
+                }
                 Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-                Err(status) => match self.lost(tried, status) {
-                    StoreError::Unavailable(_) if Instant::now() < until => tokio::time::sleep(RETRY).await,
+                Err(status) => match self.read_error(tried, status) {
+                    StoreError::Unavailable(_) if Instant::now() < deadline => {
+                        tokio::time::sleep(RETRY_DELAY).await
+                    }
                     error => return Err(error),
                 },
             }
         }
     }
 
-    /// Has a recording refer to the packs that were found; the numbers of those that are gone.
+    /// Makes a recording refer to these packs. Returns the positions, counted from 1, of the packs that no
+    /// longer exist.
     async fn refer(&self, owner: RecordingId, shards: u32, names: &[u8]) -> Result<HashSet<u32>, StoreError> {
         let mut by_shard: BTreeMap<u32, Vec<(u32, Hash)>> = BTreeMap::new();
         for (number, pack) in (1..).zip(names.as_chunks().0.iter().copied().map(Hash)) {
@@ -120,24 +133,25 @@ impl StoreClient {
         Ok(gone)
     }
 
-    /// Stores the blocks at these places as one pack; how many they are, and the bytes sent.
+    /// Uploads the blocks with these indices as one pack. Returns the number of blocks and bytes sent.
     async fn put_pack(
         &self,
         owner: RecordingId,
         shards: u32,
         blocks: &[(Hash, Block)],
-        places: Vec<usize>,
+        indices: Vec<usize>,
     ) -> Result<(u64, u64), StoreError> {
         thread_local! {
             static MEMORY: RefCell<Slabs> = RefCell::default();
         }
-        let pack = MEMORY.with_borrow_mut(|memory| Pack::of(places.iter().map(|at| &blocks[*at]), memory));
+        let pack = MEMORY.with_borrow_mut(|memory| Pack::of(indices.iter().map(|at| &blocks[*at]), memory));
         let bytes = pack.len() as u64;
         self.send_pack(owner, shards, pack).await?;
-        Ok((places.len() as u64, bytes))
+        Ok((indices.len() as u64, bytes))
     }
 
-    /// Has a recording refer to those of these packs that the store has; whether each is missing.
+    /// Makes a recording refer to those of the packs that the store has. Returns whether each pack is
+    /// missing.
     #[boxed]
     pub async fn pin_packs(&self, owner: RecordingId, packs: &[Hash]) -> Result<Vec<bool>, StoreError> {
         let names: Vec<u8> = packs.iter().flat_map(|name| name.0).collect();
@@ -145,7 +159,7 @@ impl StoreClient {
         Ok((1..=packs.len() as u32).map(|number| gone.contains(&number)).collect())
     }
 
-    /// Stores a pack that another store had.
+    /// Uploads an already encoded pack, for example one that was exported from another store.
     #[boxed]
     pub async fn put_pack_as_it_is(&self, owner: RecordingId, pack: Bytes) -> Result<(), StoreError> {
         let shards = self.shards().await?;
@@ -161,7 +175,7 @@ impl StoreClient {
             async move { client.put_pack(request).await }
         };
         self.call(Route::Shard(shard), put).await?;
-        self.stored.add(owner, name);
+        self.recent_packs.add(owner, name);
         Ok(())
     }
 }
