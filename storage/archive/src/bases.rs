@@ -1,7 +1,7 @@
 //! Finds out which compacted objects are stored against which others, by reading only their heads.
 
 use crate::bucket::{Bucket, READS};
-use crate::dense::{FRONT, Head};
+use crate::compacted::{FRONT, Head};
 use crate::format::object_number;
 use crate::names::Name;
 use anyhow::Result;

@@ -1,4 +1,4 @@
-//! Compaction: objects of packs are rewritten as [dense](crate::dense) ones.
+//! Compaction: objects of packs are rewritten as [dense](crate::compacted) ones.
 //!
 //! A recording's packs are stored against its own earlier packs, and against those of its *reference*: the first recording
 //! that has the object which it shares most of. That is the first run of the same kernel or disk. Other runs are never
@@ -7,8 +7,8 @@
 //! A plain object is deleted only after a new reader, which sees only dense objects, has read all its packs back.
 
 use crate::bases::{all_bases, layouts};
+use crate::compacted::{Contents, DEPTH_MAX, Split, Writer};
 use crate::delete::{self, Evidence};
-use crate::dense::{Contents, DEPTH_MAX, Split, Writer};
 use crate::entries;
 use crate::fence::Turn;
 use crate::format::{PackPart, object_name, object_number};

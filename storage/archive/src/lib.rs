@@ -2,7 +2,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | [`location`], [`bucket`], [`names`], [`format`], [`dense`] | where objects are, and what they contain |
+//! | [`location`], [`bucket`], [`names`], [`format`], [`compacted`] | where objects are, and what they contain |
 //! | [`settings`], [`owner`] | which archive a cluster uses, and which cluster may change it |
 //! | [`push`], [`backup`], [`notes`], [`holds`] | writing |
 //! | [`objects`], [`entries`], [`history`], [`verify`], [`relocate`] | reading, checking and repairing |
@@ -16,9 +16,9 @@ pub mod bucket;
 mod cache;
 pub mod catalog;
 pub mod compact;
+pub mod compacted;
 mod delete;
 pub mod deletion_log;
-pub mod dense;
 pub mod entries;
 mod fence;
 pub mod format;

@@ -8,7 +8,7 @@
 
 use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
-use crate::dense::{Contents, FRONT, Head, Piece, Split};
+use crate::compacted::{Contents, FRONT, Head, Piece, Split};
 use crate::format::{Entry, LogPart, PackPart, object_number};
 use crate::names::Name;
 use crate::request::{Failure, failure_of};

@@ -3,7 +3,7 @@
 //! A *feature* is a rolling hash of 32 bytes, taken where that hash is small: so equal bytes give equal features wherever
 //! they lie. Blocks resemble each other as much as they share features.
 
-use crate::dense::{BASES_MAX, CONTENTS_BYTES_MAX, Contents, Use};
+use crate::compacted::{BASES_MAX, CONTENTS_BYTES_MAX, Contents, Use};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

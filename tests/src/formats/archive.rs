@@ -1,6 +1,6 @@
-//! Entries of an archive, and the bodies of its dense objects.
+//! Entries of an archive, and the bodies of its compacted objects.
 
-use heddle_archive::dense::{Contents, Split, Use};
+use heddle_archive::compacted::{Contents, Split, Use};
 use heddle_archive::format::{Entry, LogPart, PackPart, VERSION, object_name};
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Hash, Pack, RecordingId, SnapshotPlace};

@@ -6,7 +6,7 @@
 use super::Sweep;
 use super::retire::Entries;
 use crate::bucket::Listed;
-use crate::dense::Split;
+use crate::compacted::Split;
 use crate::format::PackPart;
 use crate::names::Name;
 use crate::objects::Objects;
