@@ -2,8 +2,8 @@
 
 use crate::catalog::Catalog;
 use crate::deletion_log::DeletionLog;
-use crate::fence::Turn;
-use crate::format::{Entry, PackPart, now_unix_ms, object_number, revision_of};
+use crate::fence::Lock;
+use crate::format::{Entry, PackPart, object_number, revision_of};
 use crate::names::{DATA, DENSE};
 use crate::objects::Objects;
 use crate::settings::Archive;
@@ -12,18 +12,19 @@ use crate::sweep::{Options, Sweep, Swept, Target};
 use crate::write::{entry_of, own_entry, part_of};
 use crate::{entries, holds};
 use anyhow::{Result, ensure};
+use heddle_link::clock::unix_ms;
 use heddle_proto::{Hash, RecordingId, v1};
 use std::collections::HashMap;
 
-/// A backup that is being brought up to date.
+/// An open backup, which is updated one recording at a time.
 pub struct Backup<'a> {
     catalog: &'a Catalog,
     archive: &'a Archive,
-    turn: Turn<'a>,
+    lock: Lock<'a>,
     /// The generation of each recording's newest entry, even if that entry is damaged.
     generations: HashMap<RecordingId, u64>,
     copies: HashMap<RecordingId, RecordingCopy>,
-    /// The packs that are intact, as far as they were checked.
+    /// The packs in the backup that passed the checks.
     packs: HashMap<Hash, PackPart>,
     /// A description of the damage of each recording that has not been repaired.
     damage: HashMap<RecordingId, String>,
@@ -49,7 +50,7 @@ pub struct Added {
 impl<'a> Backup<'a> {
     /// Reads the entries and checks that their objects exist and are long enough. With `verifies`, also reads the data.
     pub async fn open(catalog: &'a Catalog, archive: &'a Archive, verifies: bool) -> Result<Backup<'a>> {
-        let (bucket, turn) = (&archive.bucket, Turn::take(archive).await?);
+        let (bucket, lock) = (&archive.bucket, Lock::take(archive).await?);
         let (names, log) = (entries::newest(bucket).await?, DeletionLog::read(bucket).await?);
         let generations = names.iter().map(|name| (name.recording, name.generation)).collect();
         let (mut read, mut damage) = (vec![], HashMap::new());
@@ -59,10 +60,10 @@ impl<'a> Backup<'a> {
             Err(error) => drop(damage.insert(name.recording, error)),
         })
         .await?;
-        // In the order of writing, so that verification reads each object about once.
+        // Sort by the time of writing, so that verification reads each object about once.
         read.sort_by_key(|(entry, _)| entry.archived_unix_ms);
         let (copies, packs) = (HashMap::new(), HashMap::new());
-        let mut backup = Backup { catalog, archive, turn, generations, copies, packs, damage };
+        let mut backup = Backup { catalog, archive, lock, generations, copies, packs, damage };
         backup.check(read, verifies).await?;
         Ok(backup)
     }
@@ -71,7 +72,7 @@ impl<'a> Backup<'a> {
         let bucket = &self.archive.bucket;
         let mut lengths = HashMap::new();
         lengths.extend(bucket.list(DATA).await?.iter().map(|object| (object.name.object(), object.bytes)));
-        // The length of a compacted object says nothing about the parts in it.
+        // The length of a compacted object cannot be compared with offsets in its plain form.
         lengths.extend(bucket.list(DENSE).await?.iter().map(|object| (object.name.object(), u64::MAX)));
         let check_length = |object: &str, from: u32, bytes: u32| {
             let length = lengths.get(&object_number(object));
@@ -126,7 +127,7 @@ impl<'a> Backup<'a> {
                 "the cluster has only part of it, and the backup has all of it; run `heddle restore {}`",
                 self.archive.settings.url
             );
-            // Only this cluster's own entries are ever deleted, so one of a previous owner is written again.
+            // A cluster deletes only its own entries, so an entry of a previous owner must be written again.
             is_current &= *is_ours;
             // A recording that was deleted and restored needs an entry that is newer than the deletion. The same goes for
             // a hold that was removed and set again.
@@ -141,7 +142,7 @@ impl<'a> Backup<'a> {
         if is_current {
             return Ok(Added::default());
         }
-        let read_unix_ms = now_unix_ms();
+        let read_unix_ms = unix_ms();
         let row = &store.get(id).await?;
         let (source, bucket, mut bytes) = (Source { store, id, copies: &[] }, &self.archive.bucket, 0);
         let (mut parts, mut missing) = (vec![], vec![]);
@@ -166,7 +167,7 @@ impl<'a> Backup<'a> {
         let entry = entry_of(row, read_unix_ms, parts, log)?;
         let generation = self.generations.entry(id).or_default();
         *generation += 1;
-        self.turn.ensure_held().await?;
+        self.lock.ensure_held().await?;
         bucket.create_sealed(&own_entry(self.archive, id, *generation).into(), &entry.encode()).await?;
         self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
         self.copies.insert(id, RecordingCopy { entry, has_intact_log: true, is_ours: true });
@@ -175,7 +176,7 @@ impl<'a> Backup<'a> {
 
     /// Fails if the location cannot be reached, or if another cluster or process has taken it over.
     pub async fn ensure_usable(&self) -> Result<()> {
-        self.turn.ensure_held().await
+        self.lock.ensure_held().await
     }
 
     /// Describes the damage of a recording's copy, if it is damaged and has not been repaired.
@@ -186,6 +187,6 @@ impl<'a> Backup<'a> {
     /// Deletes replaced entries, deleted recordings and their data.
     pub async fn sweep(&self, options: Options) -> Result<Swept> {
         let sweep = Sweep { catalog: self.catalog, archive: self.archive, target: Target::Backup, options };
-        sweep.run(Some(&self.turn)).await
+        sweep.run(Some(&self.lock)).await
     }
 }

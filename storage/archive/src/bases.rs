@@ -1,4 +1,4 @@
-//! Finds out which compacted objects are stored against which others, by reading only their heads.
+//! Finds the bases (the objects that a compacted object is compressed against) by reading only object heads.
 
 use crate::bucket::{Bucket, READS};
 use crate::compacted::{FRONT, Head};
@@ -11,23 +11,23 @@ use tokio::task::JoinSet;
 /// The number of heads that are read concurrently.
 const READERS: usize = 16;
 
-/// What the head of a compacted object says about the object.
+/// The dependencies and length of a compacted object, according to its head.
 #[derive(Debug)]
 pub(crate) struct Layout {
-    /// The other objects that are needed to read it.
+    /// The other objects that are needed to read the object.
     pub bases: HashSet<u64>,
-    /// Its length if it is complete.
+    /// The expected length of the object in bytes.
     pub bytes: u64,
 }
 
-/// Reads the layouts of `roots` and, recursively, of their bases. `dense` is the set of all compacted objects; other
-/// objects are skipped. The layout of an object with a damaged head is `None`.
+/// Reads the layouts of `roots` and, recursively, of their bases. Objects that are not in the set `compacted`
+/// are skipped. The layout of an object with a damaged head is `None`.
 pub(crate) async fn layouts(
     bucket: &Bucket,
-    dense: &HashSet<u64>,
+    compacted: &HashSet<u64>,
     roots: &HashSet<u64>,
 ) -> Result<HashMap<u64, Option<Layout>>> {
-    let mut seen: HashSet<u64> = roots.intersection(dense).copied().collect();
+    let mut seen: HashSet<u64> = roots.intersection(compacted).copied().collect();
     let (mut waiting, mut running, mut found) =
         (Vec::from_iter(seen.clone()), JoinSet::new(), HashMap::new());
     loop {
@@ -44,7 +44,7 @@ pub(crate) async fn layouts(
             Layout { bases: bases.collect(), bytes: end + head.data_bytes() }
         });
         let bases = layout.iter().flat_map(|layout| &layout.bases);
-        waiting.extend(bases.filter(|base| dense.contains(base) && seen.insert(**base)));
+        waiting.extend(bases.filter(|base| compacted.contains(base) && seen.insert(**base)));
         found.insert(object, layout);
     }
 }
@@ -56,7 +56,7 @@ pub(crate) fn all_bases(layouts: &HashMap<u64, Option<Layout>>) -> impl Iterator
 
 /// Reads the head of a compacted object and the offset at which it ends. Returns `None` if it is damaged.
 pub(crate) async fn head(bucket: &Bucket, object: u64) -> Result<Option<(Head, u64)>> {
-    let (name, front) = (Name::Dense(object), FRONT as u64);
+    let (name, front) = (Name::Compacted(object), FRONT as u64);
     for _ in 0..READS {
         if let Ok(bytes) = Head::bytes(&bucket.get_range(&name, 0, front).await?)
             && let Ok(head) = Head::decode(&bucket.get_range(&name, front, bytes as u64).await?)

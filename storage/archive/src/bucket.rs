@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// Bytes that are wrong in this many reads are corrupt in the archive, not in transit.
+/// The number of reads after which wrong bytes count as corruption in the archive rather than in transit.
 pub(crate) const READS: u32 = 4;
 
 /// The objects below one URL. Clones share connections.
@@ -53,14 +53,14 @@ pub struct Listed {
     pub age: Duration,
 }
 
-/// Everything in a folder.
+/// The contents of a folder, sorted into Heddle's objects and other files.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     /// Heddle's objects, sorted by name.
     pub objects: Vec<Listed>,
     /// The temporary files of uploads that are running or were interrupted.
     pub temporary: Vec<Listed>,
-    /// The names of everything else.
+    /// The names of files that Heddle did not create.
     pub foreign: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ impl Bucket {
     /// Like [`Bucket::open`], but first creates the directory of a `file:` URL.
     pub fn make(url: &str) -> Result<Bucket> {
         if let Location::Directory(path) = Location::parse(url)? {
-            std::fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
+            std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
         }
         Bucket::open(url)
     }
@@ -102,7 +102,7 @@ impl Bucket {
             }
             Backend::Service(service) => (service.create(&key, upload).await, service.checks_uploads),
         };
-        let is_new = created.with_context(|| format!("write {name}"))?;
+        let is_new = created.with_context(|| format!("cannot write {name}"))?;
         if !is_new || !is_checked {
             self.get_checked(name, |stored| (stored == bytes).then_some(stored)).await?;
         }
@@ -137,7 +137,7 @@ impl Bucket {
         };
         match length {
             Err(error) if error.failure == Failure::Missing => Ok(false),
-            result => result.map(|_| true).with_context(|| format!("look for {name}")),
+            result => result.map(|_| true).with_context(|| format!("cannot check whether {name} exists")),
         }
     }
 
@@ -160,7 +160,7 @@ impl Bucket {
             Backend::Directory(directory) => blocking(directory, move |dir| dir.get(&key, range)).await,
             Backend::Service(service) => service.get(&key, range).await,
         };
-        Ok(self.throttle(bytes.with_context(|| format!("read {name}"))?).await)
+        Ok(self.throttle(bytes.with_context(|| format!("cannot read {name}"))?).await)
     }
 
     /// Lists Heddle's objects in a folder, sorted by name.
@@ -176,7 +176,7 @@ impl Bucket {
             Backend::Service(service) => service.list(&key).await,
         };
         let (mut listing, now) = (Listing::default(), SystemTime::now());
-        for item in found.with_context(|| format!("list {folder}"))? {
+        for item in found.with_context(|| format!("cannot list {folder}"))? {
             let (bytes, age) = (item.bytes, now.duration_since(item.modified).unwrap_or_default());
             match Name::parse(&item.name).filter(|_| item.is_file) {
                 Some(name @ Name::Temporary(..)) => listing.temporary.push(Listed { name, bytes, age }),
@@ -197,12 +197,13 @@ impl Bucket {
         };
         match result {
             Err(error) if error.failure == Failure::Missing => Ok(()),
-            result => result.with_context(|| format!("delete {name}")),
+            result => result.with_context(|| format!("cannot delete {name}")),
         }
     }
 
-    /// Decides whether a failed read means that an object is missing or corrupt. If so, returns a description of the
-    /// damage. Otherwise returns the error: missing permissions, an offline storage class or an outage lose nothing.
+    /// Decides whether a failed read means that an object is missing or corrupt. If so, returns a description
+    /// of the damage. Otherwise returns the error, because missing permissions, an offline storage class or
+    /// an outage do not mean that data is lost.
     pub(crate) async fn damage(&self, error: anyhow::Error) -> Result<String> {
         match failure_of(&error) {
             Some(Failure::Refused | Failure::Offline) => return Err(error),
@@ -212,8 +213,8 @@ impl Bucket {
         Ok(format!("{error:#}"))
     }
 
-    /// Like [`Bucket::damage`], for callers that would go on without the object. A persistent server error is not taken
-    /// for damage, because the object may be readable again in a minute.
+    /// Like [`Bucket::damage`], for callers that would continue without the object. A persistent server error
+    /// does not count as damage, because the object may be readable again in a minute.
     pub(crate) async fn certain_damage(&self, error: anyhow::Error) -> Result<String> {
         match failure_of(&error) {
             Some(Failure::Other) => Err(error),

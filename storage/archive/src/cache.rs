@@ -1,4 +1,4 @@
-//! Values that were fetched last. Whoever asks for one that is on its way waits for the same fetch.
+//! An LRU cache of fetched values. Concurrent requests for the same key share one fetch.
 
 use anyhow::Result;
 use lru::LruCache;
@@ -7,15 +7,15 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// An object's number, and a place in it.
+/// An object number and an offset in that object.
 type Key = (u64, u64);
 
 #[derive(Debug)]
 pub(crate) struct Cache<V>(Mutex<LruCache<Key, Arc<OnceCell<V>>>>);
 
 impl<V: Clone> Cache<V> {
-    pub(crate) fn new(values: usize) -> Cache<V> {
-        Cache(Mutex::new(LruCache::new(NonZeroUsize::new(values).unwrap_or(NonZeroUsize::MIN))))
+    pub(crate) fn new(capacity: usize) -> Cache<V> {
+        Cache(Mutex::new(LruCache::new(NonZeroUsize::new(capacity).unwrap_or(NonZeroUsize::MIN))))
     }
 
     pub(crate) async fn get(&self, key: Key, fetch: impl Future<Output = Result<V>>) -> Result<V> {

@@ -1,4 +1,5 @@
-//! The cluster's side of an archive operation: the store's rows and the coordinator's notes.
+//! Access to the cluster during an archive operation: the store's rows and the coordinator's notes (key-value
+//! metadata).
 
 use crate::bucket::Bucket;
 use crate::settings::{Archive, BACKUP_NOTES, NOTE, Settings};
@@ -102,5 +103,5 @@ pub async fn read_notes(
 }
 
 fn parse<T: DeserializeOwned>(note: &v1::NoteRequest) -> Result<T> {
-    serde_json::from_slice(&note.value).with_context(|| format!("read the note {}", note.key))
+    serde_json::from_slice(&note.value).with_context(|| format!("cannot parse the note {}", note.key))
 }

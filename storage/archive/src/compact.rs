@@ -1,16 +1,18 @@
-//! Compaction: objects of packs are rewritten as [dense](crate::compacted) ones.
+//! Compaction, which rewrites plain objects of packs in the smaller [compacted](crate::compacted) format.
 //!
-//! A recording's packs are stored against its own earlier packs, and against those of its *reference*: the first recording
-//! that has the object which it shares most of. That is the first run of the same kernel or disk. Other runs are never
-//! bases, so that reading a recording reads few others, and deleting one frees its bytes.
+//! A recording's packs are compressed against its own earlier packs and against the packs of its *reference*.
+//! The reference is the earlier recording that first stored most of the data that this recording shares,
+//! typically the first run of the same kernel or disk. Other runs are never used as bases, so that reading a
+//! recording touches few others, and deleting a recording frees its space.
 //!
-//! A plain object is deleted only after a new reader, which sees only dense objects, has read all its packs back.
+//! A plain object is deleted only after a new reader, which sees only compacted objects, has read all its
+//! packs back.
 
 use crate::bases::{all_bases, layouts};
 use crate::compacted::{Contents, DEPTH_MAX, Split, Writer};
 use crate::delete::{self, Evidence};
 use crate::entries;
-use crate::fence::Turn;
+use crate::fence::Lock;
 use crate::format::{PackPart, object_name, object_number};
 use crate::names::{DATA, DENSE, Name};
 use crate::objects::Objects;
@@ -23,21 +25,22 @@ use heddle_proto::Hash;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-/// The level of zstd that is taken where nobody names one.
+/// The default zstd level for compaction.
 pub const LEVEL: i32 = 9;
-/// Packs of the same recording are bases below this depth: the rest is left for those whose reference it is.
+/// A pack is a base for its own recording only below this depth. The remaining depth is reserved for
+/// recordings that use this recording as their reference.
 const OWN_DEPTH_MAX: u8 = 2;
 
-/// How far a compaction is.
+/// The progress or result of a compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Compacted {
-    /// Bytes of all objects that are to be rewritten.
+pub struct CompactionProgress {
+    /// The total size of the objects to compact, in bytes.
     pub bytes_wanted: u64,
-    /// Objects that were rewritten.
+    /// The number of objects compacted so far.
     pub objects: u64,
-    /// What these took before.
+    /// The size of the compacted objects before compaction, in bytes.
     pub bytes_before: u64,
-    /// What they take now.
+    /// The size of the compacted objects after compaction, in bytes.
     pub bytes_after: u64,
     /// Objects that were skipped because they are corrupt.
     pub damaged: Vec<String>,
@@ -48,58 +51,59 @@ pub struct Compacted {
 /// A plain object that is about to be compacted.
 struct Plain<'a> {
     object: u64,
-    /// The packs that entries expect in it.
+    /// The packs that the archive's entries expect in this object.
     parts: &'a HashSet<PackPart>,
-    /// Whether it also exists in dense form, after an interrupted compaction or an undelete.
-    has_dense: bool,
-    /// Whether dense objects are stored against it.
+    /// Whether the object also exists in compacted form, after an interrupted compaction or an undelete.
+    has_compacted: bool,
+    /// Whether compacted objects are compressed against this object.
     is_base: bool,
 }
 
-/// The objects that have a recording's packs, each with the bytes of those.
+/// The number of bytes of a recording's packs in each object, by object number.
 type Recording = BTreeMap<u64, u64>;
 
-/// Rewrites all objects of packs that are not dense yet. `progress` is told of each.
+/// Compacts all plain objects that contain packs. Calls `progress` at the start and after each object.
 pub async fn compact(
     archive: &Archive,
     level: i32,
-    mut progress: impl FnMut(&Compacted),
-) -> Result<Compacted> {
-    let turn = Turn::take(archive).await?;
-    // Entries first: what they name is in the listing.
+    mut progress: impl FnMut(&CompactionProgress),
+) -> Result<CompactionProgress> {
+    let lock = Lock::take(archive).await?;
+    // Read the entries before listing the objects, so that the listing includes every object that they refer
+    // to.
     let (mut recordings, parts) = recordings(archive).await?;
     let listed = archive.bucket.list(DATA).await?;
     let mut plain: HashMap<u64, u64> =
         listed.iter().filter_map(|object| Some((object.name.object()?, object.bytes))).collect();
     plain.retain(|object, _| parts.contains_key(object));
-    let dense: HashSet<u64> =
+    let compacted: HashSet<u64> =
         archive.bucket.list(DENSE).await?.iter().filter_map(|object| object.name.object()).collect();
     let bases: HashSet<u64> = match plain.is_empty() {
         true => HashSet::new(),
-        false => all_bases(&layouts(&archive.bucket, &dense, &dense).await?).collect(),
+        false => all_bases(&layouts(&archive.bucket, &compacted, &compacted).await?).collect(),
     };
     recordings.sort_by_key(|objects| objects.keys().any(|object| plain.contains_key(object)));
-    let mut done = Compacted { bytes_wanted: plain.values().sum(), ..Compacted::default() };
+    let mut done = CompactionProgress { bytes_wanted: plain.values().sum(), ..CompactionProgress::default() };
     progress(&done);
-    let objects = Objects::dense_only(archive.bucket.clone());
+    let objects = Objects::compacted_only(archive.bucket.clone());
     let mut reference = (None, Arc::new(Index::default()));
     for (wanted, recording) in with_references(&recordings) {
         if !recording.keys().any(|object| plain.contains_key(object)) {
             continue;
         }
-        let is_dense = |object: &&u64| !plain.contains_key(object);
+        let is_compacted = |object: &&u64| !plain.contains_key(object);
         if reference.0 != wanted {
-            let dense = wanted.into_iter().flat_map(Recording::keys).filter(is_dense);
-            reference = (wanted, Arc::new(index_of(&objects, dense, DEPTH_MAX).await));
+            let compacted = wanted.into_iter().flat_map(Recording::keys).filter(is_compacted);
+            reference = (wanted, Arc::new(index_of(&objects, compacted, DEPTH_MAX).await));
         }
         let is_own = |object: &&u64| wanted.is_none_or(|reference| !reference.contains_key(object));
         let mut own =
-            index_of(&objects, recording.keys().filter(is_dense).filter(is_own), OWN_DEPTH_MAX).await;
+            index_of(&objects, recording.keys().filter(is_compacted).filter(is_own), OWN_DEPTH_MAX).await;
         for &object in recording.keys() {
             let Some(before) = plain.remove(&object) else { continue };
-            let (has_dense, is_base) = (dense.contains(&object), bases.contains(&object));
-            let plain = Plain { object, parts: &parts[&object], has_dense, is_base };
-            match replace(&turn, plain, (&reference.1, &mut own), level).await {
+            let (has_compacted, is_base) = (compacted.contains(&object), bases.contains(&object));
+            let plain = Plain { object, parts: &parts[&object], has_compacted, is_base };
+            match replace(&lock, plain, (&reference.1, &mut own), level).await {
                 Ok(Some(after)) => {
                     done.objects += 1;
                     done.bytes_before += before;
@@ -134,7 +138,8 @@ async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, H
     Ok((all.into_values().collect(), parts))
 }
 
-/// Each recording with its reference. Those of one reference come together, and behind it.
+/// Pairs each recording with its reference. Recordings with the same reference are adjacent and come after
+/// it.
 fn with_references(recordings: &[Recording]) -> impl Iterator<Item = (Option<&Recording>, &Recording)> {
     let (mut first, mut order) = (HashMap::new(), vec![]);
     for (number, recording) in recordings.iter().enumerate() {
@@ -149,10 +154,10 @@ fn with_references(recordings: &[Recording]) -> impl Iterator<Item = (Option<&Re
     order.into_iter().map(|(reference, number)| (reference.map(|at| &recordings[at]), &recordings[number]))
 }
 
-/// The packs of dense objects below a depth. What can't be read is no base.
-async fn index_of(objects: &Objects, dense: impl Iterator<Item = &u64>, depth_max: u8) -> Index {
+/// Indexes the packs of compacted objects whose depth is below `depth_max`. Unreadable packs are skipped.
+async fn index_of(objects: &Objects, compacted: impl Iterator<Item = &u64>, depth_max: u8) -> Index {
     let mut index = Index::default();
-    for &object in dense {
+    for &object in compacted {
         let Ok(opened) = objects.head(object).await else { continue };
         for piece in opened.head.packs.iter().filter(|piece| piece.depth < depth_max) {
             if index.is_full() {
@@ -165,23 +170,24 @@ async fn index_of(objects: &Objects, dense: impl Iterator<Item = &u64>, depth_ma
     index
 }
 
-/// Replaces a plain object by its dense form. Returns the dense form's length, or `None` if the object is corrupt.
+/// Replaces a plain object with its compacted form. Returns the new length, or `None` if the object is
+/// corrupt.
 async fn replace(
-    turn: &Turn<'_>,
+    lock: &Lock<'_>,
     plain: Plain<'_>,
     (reference, own): (&Arc<Index>, &mut Index),
     level: i32,
 ) -> Result<Option<u64>> {
-    let (bucket, object) = (&turn.archive.bucket, plain.object);
+    let (bucket, object) = (&lock.archive.bucket, plain.object);
     let mut existing = None;
-    if plain.has_dense {
-        match read_back(turn.archive, &plain).await {
+    if plain.has_compacted {
+        match read_back(lock.archive, &plain).await {
             Ok(bytes) => existing = Some(bytes),
             Err(error) => drop(bucket.damage(error).await?),
         }
     }
     if let Some(bytes) = existing {
-        return delete_replaced(turn, Name::Data(object)).await.map(|()| Some(bytes));
+        return delete_replaced(lock, Name::Data(object)).await.map(|()| Some(bytes));
     }
     let bytes = bucket.get(&Name::Data(object)).await?;
     let has_part = |part: &PackPart| {
@@ -195,28 +201,30 @@ async fn replace(
     // deeper than they are. `own` stays empty if the rewrite fails, because it must list only packs that exist.
     let indexes = (!plain.is_base).then(|| (reference.clone(), std::mem::take(own)));
     let rewriting = tokio::task::spawn_blocking(move || rewrite(object, &bytes, indexes, level));
-    let Some((bytes, index)) = rewriting.await?.with_context(|| format!("compact {}", Name::Data(object)))?
+    let Some((bytes, index)) =
+        rewriting.await?.with_context(|| format!("cannot compact {}", Name::Data(object)))?
     else {
         return Ok(None);
     };
-    if plain.has_dense {
-        // The dense form is corrupt, and the plain form was just found to be intact.
-        delete_replaced(turn, Name::Dense(object)).await?;
+    if plain.has_compacted {
+        // The compacted form is corrupt, and the plain form was just found to be intact.
+        delete_replaced(lock, Name::Compacted(object)).await?;
     }
-    bucket.create(&Name::Dense(object), bytes).await?;
-    let bytes = read_back(turn.archive, &plain).await;
-    let bytes = bytes
-        .with_context(|| format!("{} cannot be read back, so its plain form is kept", Name::Dense(object)))?;
-    delete_replaced(turn, Name::Data(object)).await?;
+    bucket.create(&Name::Compacted(object), bytes).await?;
+    let bytes = read_back(lock.archive, &plain).await;
+    let bytes = bytes.with_context(|| {
+        format!("{} cannot be read back, so its plain form is kept", Name::Compacted(object))
+    })?;
+    delete_replaced(lock, Name::Data(object)).await?;
     if !plain.is_base {
         *own = index;
     }
     Ok(Some(bytes))
 }
 
-/// Reads all packs of an object from its dense form, without any cached data. Returns the dense form's length.
+/// Reads all packs of an object from its compacted form, without any cached data. Returns that form's length.
 async fn read_back(archive: &Archive, plain: &Plain<'_>) -> Result<u64> {
-    let objects = Objects::dense_only(archive.bucket.clone());
+    let objects = Objects::compacted_only(archive.bucket.clone());
     let opened = objects.head(plain.object).await?;
     let object = object_name(plain.object);
     let stored = opened.head.packs.iter();
@@ -232,15 +240,15 @@ async fn read_back(archive: &Archive, plain: &Plain<'_>) -> Result<u64> {
     Ok(opened.end + opened.head.data_bytes())
 }
 
-async fn delete_replaced(turn: &Turn<'_>, name: Name) -> Result<()> {
-    match delete::data(turn, None, &[(name, Evidence::VerifiedReplacement)]).await?.refusal {
+async fn delete_replaced(lock: &Lock<'_>, name: Name) -> Result<()> {
+    match delete::data(lock, None, &[(name, Evidence::VerifiedReplacement)]).await?.refusal {
         Some(refusal) => bail!("compaction needs permission to delete objects: {refusal}"),
         None => Ok(()),
     }
 }
 
-/// Returns the dense form of an object and the extended index of its recording, or `None` if the object is corrupt.
-/// Without `indexes`, every pack is stored without bases.
+/// Returns the compacted form of an object and the extended index of its recording, or `None` if the object
+/// is corrupt. Without `indexes`, every pack is stored without bases.
 fn rewrite(
     object: u64,
     bytes: &Bytes,
@@ -255,7 +263,10 @@ fn rewrite(
         let (bases, uses) = choose(&pack.contents, &[&reference, &own]);
         let contents: Vec<&Contents> = bases.iter().map(|base| &*base.contents).collect();
         let body = pack.contents.encode(&contents, &uses, level)?;
-        ensure!(Contents::decode(&body, &contents)? == pack.contents, "a pack does not come back as it was");
+        ensure!(
+            Contents::decode(&body, &contents)? == pack.contents,
+            "a compacted pack does not decode to its original contents"
+        );
         let depth = bases.iter().map(|base| base.depth + 1).max().unwrap_or(0);
         writer.add(
             &pack,

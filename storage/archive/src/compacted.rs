@@ -1,15 +1,17 @@
-//! A dense object: the packs of an object, each compressed as a whole against similar blocks of other packs, its *bases*.
+//! The format of a compacted object. Each pack is compressed as a whole, using similar blocks of other packs
+//! (its *bases*) as the dictionary. These objects are stored in the folder `dense/`.
 //!
 //! ```text
-//! object    "HDLD" | version u32 | bytes of the head u32 | head | directories | bodies
-//! head      a Head as JSON, sealed
-//! directory a pack's bytes before its first block, as they are
-//! body      number of uses u32 | of each: base u8, first block u16, blocks u16 | a zstd frame of the contents
-//! contents  of each block, in the pack's order: is unpacked u8 | its bytes u32 | these
+//! object    "HDLD" | version u32 | head length u32 | head | directories | bodies
+//! head      a Head as JSON, followed by its hash
+//! directory a pack's header and directory, unchanged
+//! body      number of ranges u32 | for each: base u8, first block u16, blocks u16 | contents as a zstd frame
+//! contents  for each block, in the pack's order: is unpacked u8 | length u32 | data
 //! ```
-//! Numbers are little-endian. The frame's prefix is the used blocks of the bases' contents, one behind the other. An
-//! *unpacked* block is decompressed, and `compress_small` makes the pack's bytes of it again; other blocks are as the
-//! pack has them. So a dense object gives back its object bit for bit, and entries and rows don't change.
+//! Numbers are little-endian. The zstd prefix of a frame is the concatenation of the listed block ranges of
+//! the bases' contents. An *unpacked* block is stored decompressed, and `compress_small` recreates its bytes
+//! in the pack. Other blocks are stored exactly as in the pack. The plain object can therefore be rebuilt bit
+//! for bit, so compaction changes no entry and no row of the store.
 
 use crate::format::{seal, unseal};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -21,58 +23,66 @@ use zstd::zstd_safe::{self, CCtx, CParameter, DCtx};
 
 const MAGIC: [u8; 4] = *b"HDLD";
 const VERSION: u32 = 1;
-/// Bytes before the head.
+/// The size of the magic number, version and head length that precede the head.
 pub(crate) const FRONT: usize = 12;
 const HEAD_BYTES_MAX: usize = 64 << 20;
-/// Longest contents, and longest prefix: twice what the store takes as a pack.
+/// The maximum size of a pack's contents and of a zstd prefix. It is twice the largest pack that the store
+/// accepts.
 pub(crate) const CONTENTS_BYTES_MAX: usize = 16 << 20;
-/// The window spans both.
+/// The base-2 logarithm of the zstd window size. The window covers both the prefix and the contents.
 const WINDOW_LOG: u32 = 25;
-/// Longest chain of bases below a pack: reading the pack reads them all.
+/// The maximum length of a chain of bases. Reading a pack requires reading its whole chain.
 pub(crate) const DEPTH_MAX: u8 = 4;
-/// Most bases of a pack.
+/// The maximum number of direct bases of a pack.
 pub(crate) const BASES_MAX: usize = 12;
-/// Bytes before a block's own in the contents.
+/// The size of the flag and length that precede each block in the contents.
 const BLOCK_HEAD: usize = 5;
 
-/// What a dense object has.
+/// The table of contents of a compacted object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// In their order.
+    /// The packs, in the order of the plain object.
     pub packs: Vec<Piece>,
 }
 
-/// One pack of a dense object.
+/// The description of one pack in a compacted object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
-    /// Its name.
+    /// The pack's hash.
     pub pack: Hash,
-    /// Its first byte in the object as that was.
+    /// The pack's offset in the plain object.
     pub from: u32,
-    /// Its length there.
+    /// The pack's length in the plain object.
     pub bytes: u32,
-    /// First byte, counted from the head's end, and length of its directory.
+    /// The offset and length of the pack's directory. The offset counts from the end of the head.
     pub directory: (u32, u32),
-    /// The same of its body.
+    /// The offset and length of the pack's body. The offset counts from the end of the head.
     pub body: (u32, u32),
-    /// Higher than that of all its bases; zero without any.
+    /// The length of the pack's longest chain of bases, or zero if it has no bases.
     pub depth: u8,
-    /// Object and `from` of each base.
+    /// The object name and plain offset (`from`) of each base.
     pub bases: Vec<(String, u32)>,
 }
 
 impl Head {
-    /// The length of the head, by the bytes before it.
+    /// Parses the first `FRONT` bytes of an object, and returns the length of the head.
     pub(crate) fn bytes(mut front: &[u8]) -> Result<usize> {
-        ensure!(front.len() >= FRONT && front.copy_to_bytes(4) == MAGIC[..], "it is no dense object");
+        ensure!(
+            front.len() >= FRONT && front.copy_to_bytes(4) == MAGIC[..],
+            "not a compacted object: the magic number is missing"
+        );
         let (version, bytes) = (front.get_u32_le(), front.get_u32_le() as usize);
-        ensure!(version == VERSION, "it has version {version}; this build reads {VERSION}");
-        ensure!(bytes <= HEAD_BYTES_MAX, "its head has {bytes} bytes");
+        ensure!(
+            version == VERSION,
+            "the compacted object has version {version}; this release reads {VERSION}"
+        );
+        ensure!(bytes <= HEAD_BYTES_MAX, "the object's head has {bytes} bytes, which exceeds the limit");
         Ok(bytes)
     }
 
     pub(crate) fn decode(sealed: &[u8]) -> Result<Head> {
-        let head: Head = serde_json::from_slice(unseal(sealed).context("its head has other bytes")?)?;
+        let head: Head =
+            serde_json::from_slice(unseal(sealed).context("the object's head does not match its hash")?)?;
         let is_bounded = |piece: &Piece| piece.depth <= DEPTH_MAX && piece.bases.len() <= BASES_MAX;
         ensure!(head.packs.iter().all(is_bounded), "a pack has too many bases");
         Ok(head)
@@ -83,15 +93,18 @@ impl Head {
         self.packs.iter().map(|piece| u64::from(piece.body.0) + u64::from(piece.body.1)).max().unwrap_or(0)
     }
 
-    /// The pack that has this byte of the object as it was.
+    /// Returns the pack that contains this offset of the plain object.
     pub(crate) fn at(&self, byte: u64) -> Result<&Piece> {
         let before = self.packs.partition_point(|piece| u64::from(piece.from) <= byte);
         let has = |piece: &&Piece| byte.wrapping_sub(piece.from.into()) < u64::from(piece.bytes);
-        self.packs[..before].last().filter(has).context("the object ends before")
+        self.packs[..before]
+            .last()
+            .filter(has)
+            .with_context(|| format!("offset {byte} is past the end of the object"))
     }
 }
 
-/// A dense object in the making.
+/// Builds a compacted object pack by pack.
 #[derive(Default)]
 pub(crate) struct Writer {
     head: Head,
@@ -100,18 +113,18 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Where the next pack begins in the object as it was.
+    /// Returns the offset of the next pack in the plain object.
     pub(crate) fn end(&self) -> u32 {
         self.head.packs.last().map_or(0, |last| last.from + last.bytes)
     }
 
     pub(crate) fn add(&mut self, pack: &Split, body: &[u8], depth: u8, bases: Vec<(String, u32)>) {
-        let place = |all: &mut Vec<u8>, bytes: &[u8]| {
+        let append = |all: &mut Vec<u8>, bytes: &[u8]| {
             all.extend_from_slice(bytes);
             ((all.len() - bytes.len()) as u32, bytes.len() as u32)
         };
         let (directory, body) =
-            (place(&mut self.directories, &pack.directory), place(&mut self.bodies, body));
+            (append(&mut self.directories, &pack.directory), append(&mut self.bodies, body));
         let (from, bytes) = (self.end(), pack.bytes);
         self.head.packs.push(Piece { pack: pack.name, from, bytes, directory, body, depth, bases });
     }
@@ -124,30 +137,30 @@ impl Writer {
     }
 }
 
-/// A pack, taken apart.
+/// A pack that is split into its directory and its blocks.
 pub struct Split {
     pub(crate) name: Hash,
     pub(crate) bytes: u32,
     directory: Bytes,
-    /// Its blocks.
+    /// The pack's blocks.
     pub contents: Contents,
 }
 
 impl Split {
-    /// The pack that these bytes begin with; none, if they begin with no whole one.
+    /// Splits the pack at the start of `bytes`. Returns `None` if that pack is truncated or corrupt.
     pub fn first(bytes: &Bytes) -> Option<Split> {
         let (head, rest) = bytes.split_first_chunk::<{ pack::HEAD }>()?;
         let length = pack::directory_bytes(head)?;
         let mut places = pack::directory(head, rest.get(..length)?)?;
         places.sort_unstable_by_key(|(_, place)| place.from);
-        let (mut end, mut all, mut again) = (pack::HEAD + length, vec![], vec![]);
+        let (mut end, mut all, mut recompressed) = (pack::HEAD + length, vec![], vec![]);
         for (_, place) in places {
             let block = bytes.get(end..end + place.bytes as usize).filter(|block| place.holds(block))?;
             end += block.len();
             let unpacked = decompress(block, SMALL_BYTES_MAX).filter(|plain| {
-                again.clear();
-                compress_small(plain, &mut again);
-                again == block
+                recompressed.clear();
+                compress_small(plain, &mut recompressed);
+                recompressed == block
             });
             let kept = unpacked.as_deref().unwrap_or(block);
             all.put_u8(unpacked.is_some().into());
@@ -162,34 +175,34 @@ impl Split {
     }
 }
 
-/// A run of a base's blocks in a prefix.
+/// A range of a base's blocks that is part of the zstd prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Use {
-    /// Which base.
+    /// The index of the base in the pack's list of bases.
     pub base: u8,
-    /// Its first block.
+    /// The index of the first block in the base.
     pub first: u16,
-    /// How many.
+    /// The number of blocks.
     pub blocks: u16,
 }
 
-/// The blocks of a pack.
+/// The blocks of a pack, decompressed if compressing them again reproduces the same bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Contents {
     all: Vec<u8>,
-    /// Where each block begins, and the last one ends.
-    borders: Vec<usize>,
+    /// The start offset of each block, followed by the end offset of the last block.
+    offsets: Vec<usize>,
 }
 
 impl Contents {
     fn parse(all: Vec<u8>) -> Option<Contents> {
-        let (mut rest, mut borders) = (&all[..], vec![0]);
+        let (mut rest, mut offsets) = (&all[..], vec![0]);
         while !rest.is_empty() {
             let (is_unpacked, bytes) = (rest.try_get_u8().ok()? != 0, rest.try_get_u32_le().ok()? as usize);
             rest = rest.get(bytes..).filter(|_| !is_unpacked || bytes <= SMALL_BYTES_MAX)?;
-            borders.push(all.len() - rest.len());
+            offsets.push(all.len() - rest.len());
         }
-        Some(Contents { all, borders })
+        Some(Contents { all, offsets })
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -197,15 +210,15 @@ impl Contents {
     }
 
     pub(crate) fn blocks(&self) -> impl Iterator<Item = &[u8]> {
-        self.borders.windows(2).map(|pair| &self.all[pair[0]..pair[1]])
+        self.offsets.windows(2).map(|pair| &self.all[pair[0]..pair[1]])
     }
 
     pub(crate) fn run(&self, first: u16, blocks: u16) -> Option<&[u8]> {
         let (first, end) = (usize::from(first), usize::from(first) + usize::from(blocks));
-        Some(&self.all[*self.borders.get(first)?..*self.borders.get(end)?])
+        Some(&self.all[*self.offsets.get(first)?..*self.offsets.get(end)?])
     }
 
-    /// The pack again.
+    /// Rebuilds the original pack from these blocks and its directory.
     pub fn pack(&self, directory: &[u8]) -> Vec<u8> {
         let mut pack = directory.to_vec();
         for block in self.blocks() {
@@ -217,7 +230,8 @@ impl Contents {
         pack
     }
 
-    /// As a body, at a level of zstd.
+    /// Compresses the blocks into a body at the given zstd level. `uses` selects the blocks of `bases` for
+    /// the prefix.
     pub fn encode(&self, bases: &[&Contents], uses: &[Use], level: i32) -> Result<Vec<u8>> {
         let prefix = prefix(bases, uses)?;
         let mut context = CCtx::create();
@@ -227,11 +241,11 @@ impl Contents {
             CParameter::EnableLongDistanceMatching(true),
             CParameter::ChecksumFlag(true),
         ] {
-            context.set_parameter(parameter).map_err(of_zstd)?;
+            context.set_parameter(parameter).map_err(zstd_error)?;
         }
-        context.ref_prefix(&prefix).map_err(of_zstd)?;
+        context.ref_prefix(&prefix).map_err(zstd_error)?;
         let mut frame = Vec::with_capacity(zstd_safe::compress_bound(self.all.len()));
-        context.compress2(&mut frame, &self.all).map_err(of_zstd)?;
+        context.compress2(&mut frame, &self.all).map_err(zstd_error)?;
         let mut body = (uses.len() as u32).to_le_bytes().to_vec();
         for used in uses {
             body.put_u8(used.base);
@@ -242,7 +256,7 @@ impl Contents {
         Ok(body)
     }
 
-    /// From a body.
+    /// Decompresses a body, given the contents of its bases.
     pub fn decode(mut body: &[u8], bases: &[&Contents]) -> Result<Contents> {
         let mut uses = vec![];
         for _ in 0..body.try_get_u32_le()? {
@@ -254,12 +268,13 @@ impl Contents {
         }
         let prefix = prefix(bases, &uses)?;
         let bytes = zstd_safe::get_frame_content_size(body).ok().flatten();
-        let bytes =
-            bytes.filter(|bytes| *bytes <= CONTENTS_BYTES_MAX as u64).context("a body has no length")?;
+        let bytes = bytes
+            .filter(|bytes| *bytes <= CONTENTS_BYTES_MAX as u64)
+            .context("the compacted pack declares no valid length")?;
         let (mut context, mut all) = (DCtx::create(), Vec::with_capacity(bytes as usize));
-        context.ref_prefix(&prefix).map_err(of_zstd)?;
-        context.decompress(&mut all, body).map_err(of_zstd)?;
-        Contents::parse(all).context("a body ends in a block")
+        context.ref_prefix(&prefix).map_err(zstd_error)?;
+        context.decompress(&mut all, body).map_err(zstd_error)?;
+        Contents::parse(all).context("the compacted pack ends in the middle of a block")
     }
 }
 
@@ -267,12 +282,12 @@ fn prefix(bases: &[&Contents], uses: &[Use]) -> Result<Vec<u8>> {
     let mut prefix = vec![];
     for used in uses {
         let run = bases.get(usize::from(used.base)).and_then(|base| base.run(used.first, used.blocks));
-        prefix.extend_from_slice(run.context("a body uses a block that its base lacks")?);
-        ensure!(prefix.len() <= CONTENTS_BYTES_MAX, "a body uses too many blocks");
+        prefix.extend_from_slice(run.context("the compacted pack refers to a block that its base lacks")?);
+        ensure!(prefix.len() <= CONTENTS_BYTES_MAX, "the compacted pack refers to too many blocks");
     }
     Ok(prefix)
 }
 
-fn of_zstd(code: usize) -> anyhow::Error {
+fn zstd_error(code: usize) -> anyhow::Error {
     anyhow!("zstd: {}", zstd_safe::get_error_name(code))
 }

@@ -9,7 +9,7 @@
 //! [`marker`] is the exception to the last two rules. It accepts only locks and probes, which hold no data.
 
 use crate::bucket::Bucket;
-use crate::fence::{ROUND_TIME, Turn, end_round};
+use crate::fence::{LEASE_DURATION, Lock, end_lease};
 use crate::names::Name;
 use crate::request::{Failure, failure_of};
 use crate::settings::Archive;
@@ -18,8 +18,8 @@ use heddle_store::StoreClient;
 use std::collections::HashSet;
 use tokio::time::{Instant, timeout_at};
 
-/// The maximum number of objects that one round deletes.
-const ROUND_OBJECTS: usize = 100;
+/// The maximum number of objects that are deleted under one lease.
+const OBJECTS_PER_LEASE: usize = 100;
 const TOO_SLOW: &str = "the object store responds too slowly to delete safely; try again";
 
 /// The argument that [`Bucket::delete`] requires. Its private field keeps other modules from calling that function.
@@ -49,26 +49,27 @@ pub(crate) struct Outcome {
 /// If `store` is given, objects that its rows refer to are skipped: a push may have started to use them after the
 /// caller made its decision.
 pub(crate) async fn data(
-    turn: &Turn<'_>,
+    lock: &Lock<'_>,
     store: Option<&StoreClient>,
     unneeded: &[(Name, Evidence)],
 ) -> Result<Outcome> {
-    let bucket = turn.archive.bucket.clone().with_rate_limit(None);
+    let bucket = lock.archive.bucket.clone().with_rate_limit(None);
     let mut outcome = Outcome::default();
     let mut rest = unneeded;
     while !rest.is_empty() {
-        let batch = &rest[..rest.len().min(ROUND_OBJECTS)];
-        // The module `fence` explains why the announcement comes before the checks.
-        let (round, deadline) = (rand::random(), Instant::now() + ROUND_TIME);
-        bucket.create(&Name::Round(round), turn.archive.settings.owner.clone().into()).await?;
-        let in_use = match check(turn, store, batch).await {
+        let batch = &rest[..rest.len().min(OBJECTS_PER_LEASE)];
+        // The module `fence` explains why the lease must be created before the checks.
+        let (lease, deadline) = (rand::random(), Instant::now() + LEASE_DURATION);
+        bucket.create(&Name::Lease(lease), lock.archive.settings.owner.clone().into()).await?;
+        let in_use = match check(lock, store, batch).await {
             Ok(in_use) => in_use,
-            Err(error) => return end_round(&bucket, round).await.and(Err(error)),
+            Err(error) => return end_lease(&bucket, lease).await.and(Err(error)),
         };
         let deleted_before = outcome.deleted.len();
         for (index, (name, evidence)) in batch.iter().enumerate() {
-            // On a slow service the rest goes into the next round, so that no request runs into the deadline.
-            if index > 0 && Instant::now() + ROUND_TIME / 2 > deadline {
+            // On a slow service, leave the remaining objects to the next lease, so that no request hits the
+            // deadline.
+            if index > 0 && Instant::now() + LEASE_DURATION / 2 > deadline {
                 break;
             }
             rest = &rest[1..];
@@ -82,11 +83,11 @@ pub(crate) async fn data(
                 Err(error) if failure_of(&error) == Some(Failure::Refused) => {
                     outcome.refusal.get_or_insert_with(|| format!("{error:#}"));
                 }
-                // The request may still take effect, so the round stays announced until it times out.
+                // The request may still take effect, so leave the lease in place until it times out.
                 Err(error) => return Err(error),
             }
         }
-        end_round(&bucket, round).await?;
+        end_lease(&bucket, lease).await?;
         if outcome.refusal.is_some() && outcome.deleted.len() == deleted_before {
             break;
         }
@@ -95,8 +96,8 @@ pub(crate) async fn data(
 }
 
 /// Checks that this process may still delete, and returns the objects of the batch that the store refers to.
-async fn check(turn: &Turn<'_>, store: Option<&StoreClient>, batch: &[(Name, Evidence)]) -> Result<Vec<u64>> {
-    turn.ensure_held().await?;
+async fn check(lock: &Lock<'_>, store: Option<&StoreClient>, batch: &[(Name, Evidence)]) -> Result<Vec<u64>> {
+    lock.ensure_held().await?;
     let objects: Vec<u64> = batch.iter().filter_map(|(name, _)| name.object()).collect();
     match store {
         Some(store) => Ok(store.named_objects(&objects).await?),
@@ -118,7 +119,7 @@ pub(crate) async fn replaced_notes(archive: &Archive, names: &[Name]) -> Result<
 
 /// Deletes a lock or a probe. Returns false if the bucket refuses.
 pub(crate) async fn marker(bucket: &Bucket, name: &Name) -> Result<bool> {
-    let is_marker = matches!(name, Name::Turn(_) | Name::Round(_) | Name::EndedRound(_) | Name::Probe(_));
+    let is_marker = matches!(name, Name::Lock(_) | Name::Lease(_) | Name::EndedLease(_) | Name::Probe(_));
     assert!(is_marker, "{name} is not a marker");
     unless_refused(bucket.delete(name, Permit(())).await)
 }

@@ -1,4 +1,4 @@
-//! The deletion log: what a sweep has decided to delete and may not have finished deleting.
+//! The deletion log, which lists the objects that a sweep has decided to delete but may not have deleted yet.
 //!
 //! A sweep writes a record before it deletes anything, and removes the record when nothing in it is left. The record
 //! is the evidence for a later sweep if this one crashes, if the bucket refuses deletions, or if an object must stay
@@ -39,7 +39,7 @@ pub struct DeletionLog {
 }
 
 impl DeletionLog {
-    /// Reads the log. A corrupt record is skipped, so that what it lists is kept.
+    /// Reads the log. A corrupt record is skipped, so the objects that it lists are kept.
     pub async fn read(bucket: &Bucket) -> Result<DeletionLog> {
         let mut records = vec![];
         for listed in bucket.list(DELETIONS).await? {

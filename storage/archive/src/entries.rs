@@ -1,4 +1,4 @@
-//! Lists and reads entries.
+//! Lists and reads entries, the objects that each describe one archived recording.
 
 use crate::bucket::{Bucket, Listed};
 use crate::format::Entry;
@@ -13,7 +13,7 @@ const READERS: usize = 16;
 /// Reads one entry.
 pub async fn one(bucket: &Bucket, name: &EntryName) -> Result<Entry> {
     let text = bucket.get_sealed(&name.clone().into()).await?;
-    let entry = Entry::decode(&text).with_context(|| format!("read {name}"))?;
+    let entry = Entry::decode(&text).with_context(|| format!("cannot read {name}"))?;
     ensure!(entry.recording == name.recording, "{name} describes another recording");
     Ok(entry)
 }

@@ -13,88 +13,88 @@ use heddle_proto::wire::RecordingState;
 use heddle_proto::{Chunk, ChunkHeader, Hash, RecordingId, SnapshotPlace, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The version of entries that this build writes and reads.
+/// The entry format version that this release writes and reads.
 pub const VERSION: u32 = 1;
-/// An object is closed once it has so many bytes. What is added last may be 8 MiB long.
+/// The size at which an object is closed. The last pack or chunk may exceed it by up to 8 MiB.
 pub const OBJECT_BYTES: usize = 16 << 20;
 
-/// What is known of a recording, and where all of it is.
+/// The metadata of an archived recording, and the locations of all its data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// [`VERSION`].
+    /// The entry's format version; see [`VERSION`].
     pub version: u32,
     /// The recording's id.
     pub recording: RecordingId,
-    /// A hash of all that can change behind a recording's end.
+    /// A hash of everything that can change after the recording has ended; see [`revision_of`].
     pub revision: Hash,
     /// The time at which the recording was read from the store, in milliseconds since 1970.
     pub archived_unix_ms: u64,
-    /// `sealed`, or `cut` if its recorder was lost.
+    /// The recording's state: `sealed`, or `cut` (truncated) if its recorder was lost.
     pub state: String,
-    /// Events of its log.
+    /// The number of events in the log.
     pub events: u64,
-    /// Where it ends.
+    /// The instruction count at the end of the recording.
     pub icount: u64,
     /// The last chunk's id.
     pub last_chunk: Hash,
-    /// What the first chunk names as the one before.
+    /// The `previous` id in the first chunk's header. It is zero unless the log was rewritten.
     pub anchor: Hash,
-    /// Its manifest, JSON as the store has it: name, labels, emulator, files.
+    /// The recording's manifest as JSON, exactly as the store has it.
     pub manifest: String,
-    /// Its snapshots.
+    /// The recording's snapshots.
     pub snapshots: Vec<SnapshotPlace>,
-    /// Its chunks, in order. Each begins with a header that says its length.
+    /// The locations of the log's chunks, in order. Each chunk starts with a header that gives its length.
     pub log: Vec<LogPart>,
-    /// The packs that have the blocks of its files and snapshots; also blocks that others need.
+    /// The packs with the blocks of the recording's files and snapshots. They may also contain other
+    /// recordings' blocks.
     pub packs: Vec<PackPart>,
 }
 
-/// Chunks that lie one behind the other.
+/// The location of consecutive chunks of a log in one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPart {
     /// The object's name.
     pub object: String,
-    /// The first byte there.
+    /// The offset of the first chunk in the object.
     pub from: u32,
-    /// Bytes of them all.
+    /// The total length of the chunks in bytes.
     pub bytes: u32,
-    /// How many.
+    /// The number of chunks.
     pub chunks: u32,
 }
 
-/// A pack.
+/// The location of a pack in an object.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PackPart {
-    /// Its name, the BLAKE3 hash of its bytes.
+    /// The pack's id, which is the BLAKE3 hash of its bytes.
     pub pack: Hash,
     /// The object's name.
     pub object: String,
-    /// The first byte there.
+    /// The pack's offset in the object.
     pub from: u32,
-    /// Its length.
+    /// The pack's length in bytes.
     pub bytes: u32,
 }
 
 impl Entry {
-    /// An entry as it was written.
+    /// Parses an entry from JSON, and rejects unsupported versions.
     pub fn decode(bytes: &[u8]) -> Result<Entry> {
         #[derive(Deserialize)]
         struct Versioned {
             version: u32,
         }
-        let Versioned { version } = serde_json::from_slice(bytes).context("it is no entry of an archive")?;
-        ensure!(version == VERSION, "it has version {version}; this build reads {VERSION}");
-        serde_json::from_slice(bytes).context("it is no entry of an archive")
+        let Versioned { version } = serde_json::from_slice(bytes).context("not a valid archive entry")?;
+        ensure!(version == VERSION, "the entry has version {version}; this release reads {VERSION}");
+        serde_json::from_slice(bytes).context("not a valid archive entry")
     }
 
-    /// As it is written.
+    /// Encodes the entry as JSON.
     pub fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("an entry has string keys only").into()
     }
 
-    /// The objects that it names.
+    /// Returns the numbers of the objects that the entry refers to.
     pub fn objects(&self) -> BTreeSet<u64> {
         let packs = self.packs.iter().map(|part| &part.object);
         packs.chain(self.log.iter().map(|part| &part.object)).filter_map(|name| object_number(name)).collect()
@@ -138,35 +138,35 @@ impl Entry {
         self.last_chunk.0[..] == row.last_chunk[..]
     }
 
-    /// Bytes of all its parts.
+    /// Returns the total size of the recording's packs and log in bytes.
     pub fn bytes(&self) -> u64 {
         let packs = self.packs.iter().map(|part| u64::from(part.bytes));
         packs.chain(self.log.iter().map(|part| u64::from(part.bytes))).sum()
     }
 }
 
-/// An object's name.
+/// Formats an object number as the object's name.
 pub fn object_name(number: u64) -> String {
     format!("{number:016x}")
 }
 
-/// A line of text, and its hash in a second one.
+/// Appends a line with the hash of `text`.
 pub(crate) fn seal(text: &[u8]) -> Bytes {
     [text, format!("\n{}\n", Hash::of(text)).as_bytes()].concat().into()
 }
 
-/// The text again, if it has that hash.
+/// Reverses [`seal`]. Returns `None` if the text does not match its hash.
 pub(crate) fn unseal(sealed: &[u8]) -> Option<&[u8]> {
     let (text, hash) = sealed.split_last_chunk::<66>()?;
     (format!("\n{}\n", Hash::of(text)).as_bytes() == hash).then_some(text)
 }
 
-/// The number of an object by its name.
+/// Parses an object's name into its number.
 pub fn object_number(name: &str) -> Option<u64> {
     (name.len() == 16).then(|| u64::from_str_radix(name, 16).ok())?
 }
 
-/// Returns the labels in a manifest, even one of a version that this build does not know.
+/// Returns the labels in a manifest, even if this release does not know the manifest's version.
 pub fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
     Described::of(manifest).labels
 }
@@ -194,11 +194,7 @@ pub fn rechained(chunk: &Chunk, previous: Hash) -> Result<Chunk> {
     Ok(Chunk::parse([&header.encode()[..], &chunk.bytes[HEADER_BYTES..]].concat().into())?)
 }
 
-pub(crate) fn now_unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
-/// A hash of what can change behind a recording's end: its labels, its snapshots, and how its chunks are cut.
+/// Hashes everything that can change after a recording has ended: its labels, snapshots and chunk boundaries.
 pub fn revision_of(row: &v1::RecordingRow) -> Hash {
     let mut all = vec![];
     let mut add = |part: &[u8]| {
@@ -226,14 +222,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_version_is_refused_by_its_number() {
+    fn rejects_unsupported_version() {
         let error = Entry::decode(br#"{"version": 2, "new": true}"#).unwrap_err().to_string();
         assert!(error.contains("version 2"), "{error}");
         assert!(Entry::decode(b"{}").is_err() && Entry::decode(b"").is_err());
     }
 
     #[test]
-    fn labels_and_snapshots_make_another_revision() {
+    fn labels_and_snapshots_change_the_revision() {
         let row = v1::RecordingRow { manifest: b"a".to_vec().into(), ..Default::default() };
         let labelled = v1::RecordingRow { manifest: b"b".to_vec().into(), ..row.clone() };
         let indexed = v1::RecordingRow { snapshots: vec![v1::SnapshotRow::default()], ..row.clone() };

@@ -7,7 +7,8 @@ use crate::names::EntryName;
 use anyhow::Result;
 use heddle_proto::{RecordingId, v1};
 
-/// The entries of a recording, oldest generation first. A damaged one has a description of its damage.
+/// The entries of a recording, oldest generation first. A damaged entry is replaced by a description of the
+/// damage.
 pub struct History(Vec<(EntryName, Result<Entry, String>)>);
 
 impl History {

@@ -16,7 +16,9 @@ pub const DENSE: &str = "dense";
 pub const OWNERS: &str = "owners";
 pub(crate) const NOTES: &str = "notes";
 pub(crate) const DELETIONS: &str = "deletions";
+/// The folder of locks.
 pub(crate) const TURNS: &str = "turns";
+/// The folder of deletion leases.
 pub(crate) const ROUNDS: &str = "rounds";
 pub(crate) const ENDED_ROUNDS: &str = "rounds-ended";
 const PROBES: &str = "probes";
@@ -29,12 +31,12 @@ pub enum Name {
     /// Packs or log chunks, by object number.
     Data(u64),
     /// The compacted form of the `Data` object with the same number.
-    Dense(u64),
+    Compacted(u64),
     /// The owner of an epoch.
     Owner(u64),
     /// Results and accepted findings. The highest number is the newest.
     Notes {
-        /// Orders the objects in this folder.
+        /// A sequence number that orders the objects in this folder.
         number: u64,
         /// The cluster that wrote the object.
         owner: String,
@@ -42,12 +44,12 @@ pub enum Name {
     /// A record of the [deletion log](crate::deletion_log).
     Deletions(u64),
     /// The lock that a sweep, compaction or backup holds.
-    Turn(u64),
-    /// Announces a round of deletions.
-    Round(u64),
-    /// Ends a round whose announcement the bucket refused to delete.
-    EndedRound(u64),
-    /// A test of the bucket's permissions.
+    Lock(u64),
+    /// A deletion lease, which announces that a process is deleting objects.
+    Lease(u64),
+    /// A marker that ends a deletion lease whose object the bucket refused to delete.
+    EndedLease(u64),
+    /// A temporary object that tests the bucket's permissions.
     Probe(u64),
     /// In a directory, the temporary file of an upload.
     Temporary(Box<Name>, u64),
@@ -58,7 +60,7 @@ pub enum Name {
 pub struct EntryName {
     /// The recording that the entry describes.
     pub recording: RecordingId,
-    /// A higher generation is newer.
+    /// The entry's version number. A higher generation is newer.
     pub generation: u64,
     /// The cluster that wrote the entry.
     pub owner: String,
@@ -83,13 +85,13 @@ impl Name {
                 Name::Entry(EntryName { recording: id.parse().ok()?, generation, owner })
             }
             DATA => Name::Data(hex()?),
-            DENSE => Name::Dense(hex()?),
+            DENSE => Name::Compacted(hex()?),
             OWNERS => Name::Owner(counter(rest)?),
             NOTES => number_and_owner(rest).map(|(number, owner)| Name::Notes { number, owner })?,
             DELETIONS => Name::Deletions(hex()?),
-            TURNS => Name::Turn(counter(rest)?),
-            ROUNDS => Name::Round(hex()?),
-            ENDED_ROUNDS => Name::EndedRound(hex()?),
+            TURNS => Name::Lock(counter(rest)?),
+            ROUNDS => Name::Lease(hex()?),
+            ENDED_ROUNDS => Name::EndedLease(hex()?),
             PROBES => Name::Probe(hex()?),
             _ => return None,
         })
@@ -98,7 +100,7 @@ impl Name {
     /// Returns the object number if this names recording data, compacted or not.
     pub fn object(&self) -> Option<u64> {
         match self {
-            Name::Data(number) | Name::Dense(number) => Some(*number),
+            Name::Data(number) | Name::Compacted(number) => Some(*number),
             _ => None,
         }
     }
@@ -137,13 +139,13 @@ impl fmt::Display for Name {
         match self {
             Name::Entry(name) => name.fmt(out),
             Name::Data(number) => write!(out, "{DATA}/{number:016x}"),
-            Name::Dense(number) => write!(out, "{DENSE}/{number:016x}"),
+            Name::Compacted(number) => write!(out, "{DENSE}/{number:016x}"),
             Name::Owner(epoch) => write!(out, "{OWNERS}/{epoch:08}"),
             Name::Notes { number, owner } => write!(out, "{NOTES}/{number:015}-{owner}"),
             Name::Deletions(number) => write!(out, "{DELETIONS}/{number:016x}"),
-            Name::Turn(number) => write!(out, "{TURNS}/{number:08}"),
-            Name::Round(number) => write!(out, "{ROUNDS}/{number:016x}"),
-            Name::EndedRound(number) => write!(out, "{ENDED_ROUNDS}/{number:016x}"),
+            Name::Lock(number) => write!(out, "{TURNS}/{number:08}"),
+            Name::Lease(number) => write!(out, "{ROUNDS}/{number:016x}"),
+            Name::EndedLease(number) => write!(out, "{ENDED_ROUNDS}/{number:016x}"),
             Name::Probe(number) => write!(out, "{PROBES}/{number:016x}"),
             Name::Temporary(name, number) => write!(out, "{name}#{number}"),
         }
@@ -163,10 +165,10 @@ mod tests {
         for (text, name) in [
             (format!("recordings/{ID}/00000012-{owner}"), Name::Entry(entry)),
             ("data/000000000000004d".into(), Name::Data(77)),
-            ("dense/000000000000004d".into(), Name::Dense(77)),
+            ("dense/000000000000004d".into(), Name::Compacted(77)),
             ("owners/00000003".into(), Name::Owner(3)),
             (format!("notes/001700000000000-{owner}"), Name::Notes { number: 1_700_000_000_000, owner }),
-            ("turns/00000009".into(), Name::Turn(9)),
+            ("turns/00000009".into(), Name::Lock(9)),
             ("data/000000000000004d#1".into(), Name::Temporary(Box::new(Name::Data(77)), 1)),
         ] {
             assert_eq!(Name::parse(&text), Some(name), "{text}");

@@ -4,12 +4,12 @@
 
 use crate::bucket::{Bucket, Listed};
 use crate::delete;
-use crate::format::now_unix_ms;
 use crate::names::{NOTES, Name};
 use crate::settings::Archive;
 use anyhow::{Context, Result};
+use heddle_link::clock::unix_ms;
 
-/// A key and its value.
+/// The key and value of one note.
 pub type Note = (String, Vec<u8>);
 
 /// Returns the number and the writer of the current notes.
@@ -26,7 +26,10 @@ pub async fn read(bucket: &Bucket) -> Result<(Vec<Note>, Option<String>)> {
     for Listed { name, .. } in bucket.list(NOTES).await?.iter().rev() {
         match bucket.get_sealed(name).await {
             Ok(text) => {
-                return Ok((serde_json::from_slice(&text).with_context(|| format!("read {name}"))?, damage));
+                return Ok((
+                    serde_json::from_slice(&text).with_context(|| format!("cannot parse {name}"))?,
+                    damage,
+                ));
             }
             Err(error) => drop(damage.get_or_insert(bucket.certain_damage(error).await?)),
         }
@@ -36,10 +39,10 @@ pub async fn read(bucket: &Bucket) -> Result<(Vec<Note>, Option<String>)> {
 
 /// Returns the number for new notes. It is higher than the current one even if the clock was set back.
 pub async fn next_number(archive: &Archive) -> Result<u64> {
-    Ok(now_unix_ms().max(current(&archive.bucket).await?.map_or(0, |(number, _)| number + 1)))
+    Ok(unix_ms().max(current(&archive.bucket).await?.map_or(0, |(number, _)| number + 1)))
 }
 
-/// Replaces the notes. The last notes of each previous owner stay.
+/// Replaces the notes. The last notes of each previous owner are kept.
 pub async fn write(archive: &Archive, number: u64, notes: &[Note]) -> Result<()> {
     archive.ensure_ours().await?;
     let name = Name::Notes { number, owner: archive.settings.owner.clone() };

@@ -1,7 +1,7 @@
-//! Reading parts of the archive's objects, whether these are plain or dense.
+//! Reads ranges of the archive's objects, whether the objects are plain or compacted.
 //!
-//! A replay asks for blocks of some KiB, most of them near each other: so what is read is a region of an object, and
-//! the regions and packs that were used last stay in memory.
+//! A replay reads blocks of a few KiB, mostly close together. The reader therefore fetches a whole region of
+//! an object at a time, and caches recently used regions and packs.
 //!
 //! An object can exist in both forms, for example after an interrupted compaction or an undelete. If one form is
 //! missing or corrupt, the reader uses the other.
@@ -22,46 +22,46 @@ use std::num::NonZeroUsize;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Bytes of a region: some packs.
+/// The size of a region, the unit that is fetched and cached. A region holds several packs.
 const REGION: u64 = 4 << 20;
 /// The number of objects for which the reader remembers which form it last read.
-const FORMS: NonZeroUsize = NonZeroUsize::new(4096).expect("it is not zero");
+const FORMS: NonZeroUsize = NonZeroUsize::new(4096).expect("the capacity is not zero");
 
-/// The objects of an archive.
+/// A caching reader for the objects of an archive.
 #[derive(Debug)]
 pub struct Objects {
     bucket: Bucket,
     plain: Cache<Bytes>,
-    dense: Cache<Bytes>,
-    heads: Cache<Arc<Opened>>,
+    compacted: Cache<Bytes>,
+    heads: Cache<Arc<LoadedHead>>,
     contents: Cache<Arc<Contents>>,
     packs: Cache<Bytes>,
     /// The form of each object to try first.
     forms: Mutex<LruCache<u64, Form>>,
-    /// Ignores plain objects, to check that a compacted object can be read without them.
-    is_dense_only: bool,
+    /// Whether plain objects are ignored, to check that a compacted object can be read without them.
+    is_compacted_only: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Plain,
-    Dense,
+    Compacted,
 }
 
 impl Form {
     fn other(self) -> Form {
-        if self == Form::Plain { Form::Dense } else { Form::Plain }
+        if self == Form::Plain { Form::Compacted } else { Form::Plain }
     }
 }
 
-/// A dense object's head, and where it ends.
+/// The head of a compacted object, and the offset at which the head ends.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct LoadedHead {
     pub head: Head,
     pub end: u64,
 }
 
-/// Reads a log part by part.
+/// A reader for an archived log, which returns the chunks of one object at a time.
 pub struct Log<'a> {
     objects: &'a Objects,
     entry: &'a Entry,
@@ -70,38 +70,39 @@ pub struct Log<'a> {
 }
 
 impl Objects {
-    /// Nothing is in memory yet.
+    /// Creates a reader with empty caches.
     pub fn new(bucket: Bucket) -> Objects {
         Objects {
             bucket,
-            // 192 and 64 MiB of regions, some 128 MiB of contents, as much of packs.
+            // The caches hold up to 192 MiB of plain regions, 64 MiB of compacted regions, and about 128 MiB
+            // each of contents and packs.
             plain: Cache::new(48),
-            dense: Cache::new(16),
+            compacted: Cache::new(16),
             heads: Cache::new(1024),
             contents: Cache::new(64),
             packs: Cache::new(128),
             forms: Mutex::new(LruCache::new(FORMS)),
-            is_dense_only: false,
+            is_compacted_only: false,
         }
     }
 
     /// Creates a reader that sees only compacted objects.
-    pub(crate) fn dense_only(bucket: Bucket) -> Objects {
-        Objects { is_dense_only: true, ..Objects::new(bucket) }
+    pub(crate) fn compacted_only(bucket: Bucket) -> Objects {
+        Objects { is_compacted_only: true, ..Objects::new(bucket) }
     }
 
     /// Reads a range of an object's plain form. The caller must check the bytes, and call [`Objects::forget`] if they
     /// are wrong.
     pub async fn read(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
-        if self.is_dense_only {
-            return self.read_dense(object, from, bytes).await;
+        if self.is_compacted_only {
+            return self.read_compacted(object, from, bytes).await;
         }
         let first = self.forms().get(&object).copied().unwrap_or(Form::Plain);
         let mut errors = vec![];
         for form in [first, first.other()] {
             let result = match form {
                 Form::Plain => self.stored(Form::Plain, object, from, bytes).await,
-                Form::Dense => self.read_dense(object, from, bytes).await,
+                Form::Compacted => self.read_compacted(object, from, bytes).await,
             };
             match result {
                 Ok(bytes) => {
@@ -124,22 +125,27 @@ impl Objects {
         Err(error.expect("both forms have failed"))
     }
 
-    async fn read_dense(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
+    async fn read_compacted(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         let opened = self.head(object).await?;
         let piece = opened.head.at(from)?;
-        let (begin, end) = (from - u64::from(piece.from), from + bytes - u64::from(piece.from));
+        let (start, end) = (from - u64::from(piece.from), from + bytes - u64::from(piece.from));
         ensure!(end <= u64::from(piece.bytes), "byte {end} is past the end of pack {}", piece.pack.short());
-        // All directories of a recording are read to find one block.
+        // Read a directory without rebuilding its pack, because finding one block reads all of a recording's
+        // directories.
         let whole = match end <= u64::from(piece.directory.1) {
-            true => self.behind(&opened, object, piece.directory).await?,
-            false => self.packs.get((object, piece.from.into()), self.join(&opened, object, piece)).await?,
+            true => self.read_after_head(&opened, object, piece.directory).await?,
+            false => {
+                self.packs.get((object, piece.from.into()), self.rebuild_pack(&opened, object, piece)).await?
+            }
         };
-        Ok(whole.slice(begin as usize..end as usize))
+        Ok(whole.slice(start as usize..end as usize))
     }
 
-    /// A pack, compared with its name.
+    /// Reads a pack and verifies its hash.
     pub async fn pack(&self, part: &PackPart) -> Result<Bytes> {
-        let check = |pack: Bytes| (Hash::of(&pack) == part.pack).then_some(pack).context("its hash is wrong");
+        let check = |pack: Bytes| {
+            (Hash::of(&pack) == part.pack).then_some(pack).context("the data does not match its hash")
+        };
         let pack = self.checked(&part.object, part.from, part.bytes, check).await;
         pack.with_context(|| format!("pack {} in object {}", part.pack.short(), part.object))
     }
@@ -159,7 +165,7 @@ impl Objects {
         Ok(())
     }
 
-    /// The log of an entry.
+    /// Returns a reader for the log of an entry.
     pub fn log<'a>(&'a self, entry: &'a Entry) -> Log<'a> {
         Log { objects: self, entry, parts: entry.log.iter(), last: None }
     }
@@ -174,7 +180,7 @@ impl Objects {
 
     fn clear(&self, object: u64) {
         self.plain.forget(object);
-        self.dense.forget(object);
+        self.compacted.forget(object);
         self.heads.forget(object);
     }
 
@@ -189,43 +195,45 @@ impl Objects {
         bytes: u32,
         check: impl Fn(Bytes) -> Result<T>,
     ) -> Result<T> {
-        let object = object_number(name).context("it has no number")?;
+        let object = object_number(name).context("invalid object name")?;
         for _ in 1..READS {
             match check(self.read(object, from.into(), bytes.into()).await?) {
                 Err(_) => self.forget(object),
-                right => return right,
+                valid => return valid,
             }
         }
         check(self.read(object, from.into(), bytes.into()).await?)
     }
 
-    /// Reads again what has come, and is wrong: it may have changed on its way.
-    async fn again<T, R>(&self, object: u64, read: impl Fn() -> R) -> Result<T>
+    /// Repeats a read whose data is invalid (the inner error), because the data may have been corrupted in
+    /// transit.
+    async fn retry_if_corrupt<T, R>(&self, object: u64, read: impl Fn() -> R) -> Result<T>
     where
         R: Future<Output = Result<Result<T>>>,
     {
         for _ in 1..READS {
             match read().await? {
-                Err(_) => self.dense.forget(object),
-                right => return right,
+                Err(_) => self.compacted.forget(object),
+                valid => return valid,
             }
         }
         read().await?
     }
 
-    pub(crate) async fn head(&self, object: u64) -> Result<Arc<Opened>> {
+    pub(crate) async fn head(&self, object: u64) -> Result<Arc<LoadedHead>> {
         let open = || async {
-            let bytes = match Head::bytes(&self.stored(Form::Dense, object, 0, FRONT as u64).await?) {
+            let bytes = match Head::bytes(&self.stored(Form::Compacted, object, 0, FRONT as u64).await?) {
                 Ok(bytes) => bytes as u64,
                 Err(error) => return Ok(Err(error)),
             };
-            let head = Head::decode(&self.stored(Form::Dense, object, FRONT as u64, bytes).await?);
-            Ok(head.map(|head| Arc::new(Opened { head, end: FRONT as u64 + bytes })))
+            let head = Head::decode(&self.stored(Form::Compacted, object, FRONT as u64, bytes).await?);
+            Ok(head.map(|head| Arc::new(LoadedHead { head, end: FRONT as u64 + bytes })))
         };
-        self.heads.get((object, 0), self.again(object, open)).await
+        self.heads.get((object, 0), self.retry_if_corrupt(object, open)).await
     }
 
-    /// The blocks of a dense object's pack, whose depth is below the given one.
+    /// Returns the blocks of the pack at offset `from`. The pack's depth must be less than `above`, which
+    /// rules out cycles.
     pub(crate) fn contents(
         &self,
         object: u64,
@@ -235,27 +243,27 @@ impl Objects {
         Box::pin(async move {
             let opened = self.head(object).await?;
             let piece = opened.head.at(from.into())?;
-            ensure!(piece.depth < above, "packs are each other's bases");
+            ensure!(piece.depth < above, "the pack's chain of bases is cyclic or too deep");
             let decode = || async {
                 let mut bases = vec![];
                 for (name, from) in &piece.bases {
-                    let base = object_number(name).context("a base has no number")?;
+                    let base = object_number(name).context("a base has an invalid object name")?;
                     let contents = self.base(base, *from, piece.depth).await;
-                    bases.push(contents.with_context(|| format!("its base in object {name}"))?);
+                    bases.push(contents.with_context(|| format!("cannot read the base in object {name}"))?);
                 }
-                let body = self.behind(&opened, object, piece.body).await?;
+                let body = self.read_after_head(&opened, object, piece.body).await?;
                 let decode =
                     move || Contents::decode(&body, &Vec::from_iter(bases.iter().map(|base| &**base)));
                 Ok(tokio::task::spawn_blocking(decode).await?.map(Arc::new))
             };
-            self.contents.get((object, piece.from.into()), self.again(object, decode)).await
+            self.contents.get((object, piece.from.into()), self.retry_if_corrupt(object, decode)).await
         })
     }
 
-    /// Returns the blocks of a pack that another one is stored against.
+    /// Returns the blocks of a base pack. Falls back to the plain form of its object.
     async fn base(&self, object: u64, from: u32, above: u8) -> Result<Arc<Contents>> {
         let error = match self.contents(object, from, above).await {
-            Err(error) if !self.is_dense_only => error,
+            Err(error) if !self.is_compacted_only => error,
             result => return result,
         };
         let Ok(plain) = self.bucket.get(&Name::Data(object)).await else { return Err(error) };
@@ -263,38 +271,43 @@ impl Objects {
         pack.map(|pack| Arc::new(pack.contents)).ok_or(error)
     }
 
-    async fn join(&self, opened: &Opened, object: u64, piece: &Piece) -> Result<Bytes> {
-        let join = || async {
+    async fn rebuild_pack(&self, opened: &LoadedHead, object: u64, piece: &Piece) -> Result<Bytes> {
+        let rebuild_pack = || async {
             let contents = self.contents(object, piece.from, u8::MAX).await?;
-            let directory = self.behind(opened, object, piece.directory).await?;
+            let directory = self.read_after_head(opened, object, piece.directory).await?;
             let pack = tokio::task::spawn_blocking(move || contents.pack(&directory)).await?;
-            let is_it = pack.len() == piece.bytes as usize && Hash::of(&pack) == piece.pack;
-            Ok(is_it.then(|| pack.into()).context("its hash is wrong"))
+            let is_intact = pack.len() == piece.bytes as usize && Hash::of(&pack) == piece.pack;
+            Ok(is_intact.then(|| pack.into()).context("the rebuilt pack does not match its hash"))
         };
-        self.again(object, join).await
+        self.retry_if_corrupt(object, rebuild_pack).await
     }
 
-    async fn behind(&self, opened: &Opened, object: u64, (from, bytes): (u32, u32)) -> Result<Bytes> {
-        self.stored(Form::Dense, object, opened.end + u64::from(from), bytes.into()).await
+    async fn read_after_head(
+        &self,
+        opened: &LoadedHead,
+        object: u64,
+        (from, bytes): (u32, u32),
+    ) -> Result<Bytes> {
+        self.stored(Form::Compacted, object, opened.end + u64::from(from), bytes.into()).await
     }
 
-    /// Bytes as the service has them.
+    /// Reads a range of an object exactly as it is stored, through the region cache.
     async fn stored(&self, form: Form, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         let (regions, name) = match form {
             Form::Plain => (&self.plain, Name::Data(object)),
-            Form::Dense => (&self.dense, Name::Dense(object)),
+            Form::Compacted => (&self.compacted, Name::Compacted(object)),
         };
         let (mut found, mut at, to) = (BytesMut::new(), from, from + bytes);
         while at < to {
             let first = at - at % REGION;
             let fetch = async { self.bucket.get_range(&name, first, REGION).await };
             let region = regions.get((object, first), fetch).await?;
-            let begin = (at - first) as usize;
-            let rest = region.get(begin..).unwrap_or_default();
+            let start = (at - first) as usize;
+            let rest = region.get(start..).unwrap_or_default();
             ensure!(!rest.is_empty(), "{name} is truncated: it ends before byte {to}");
             let wanted = rest.len().min((to - at) as usize);
             if wanted as u64 == bytes {
-                return Ok(region.slice(begin..begin + wanted));
+                return Ok(region.slice(start..start + wanted));
             }
             found.extend_from_slice(&rest[..wanted]);
             at += wanted as u64;
@@ -304,16 +317,21 @@ impl Objects {
 }
 
 impl Log<'_> {
-    /// The next chunks, each checked against its hash and the one before; none behind the log's end.
+    /// Returns the next chunks, or `None` at the end of the log. Verifies each chunk's hash and its link to
+    /// the previous chunk.
     pub async fn next(&mut self) -> Result<Option<Vec<Chunk>>> {
         let Some(part) = self.parts.next() else {
             let events = self.last.as_ref().map_or(0, ChunkHeader::end_event);
-            ensure!(events == self.entry.events, "its log has {events} of {} events", self.entry.events);
+            ensure!(
+                events == self.entry.events,
+                "the archived log has {events} of {} events",
+                self.entry.events
+            );
             return Ok(None);
         };
         let chunks =
             self.objects.checked(&part.object, part.from, part.bytes, |bytes| self.split(part, bytes)).await;
-        let chunks = chunks.with_context(|| format!("its log in object {}", part.object))?;
+        let chunks = chunks.with_context(|| format!("cannot read the log in object {}", part.object))?;
         self.last = chunks.last().map(|last| last.header.clone());
         Ok(Some(chunks))
     }
@@ -322,14 +340,14 @@ impl Log<'_> {
         let mut chunks: Vec<Chunk> = vec![];
         for _ in 0..part.chunks {
             let length = HEADER_BYTES + ChunkHeader::decode(&rest)?.payload_bytes as usize;
-            ensure!(length <= rest.len(), "it ends in a chunk");
+            ensure!(length <= rest.len(), "the data ends in the middle of a chunk");
             let chunk = Chunk::parse(rest.split_to(length))?;
             let before = chunks.last().map(|last| &last.header).or(self.last.as_ref());
             chunk.check_follows(before, self.entry.anchor)?;
             chunks.push(chunk);
         }
-        let ends_well = chunks.last().is_some_and(|last| last.id() == self.entry.last_chunk);
-        ensure!(self.parts.len() > 0 || ends_well, "its last chunk is another");
+        let has_last_chunk = chunks.last().is_some_and(|last| last.id() == self.entry.last_chunk);
+        ensure!(self.parts.len() > 0 || has_last_chunk, "the last chunk is not the one that the entry names");
         Ok(chunks)
     }
 }
@@ -339,14 +357,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn parts_are_what_was_written_wherever_they_begin() {
+    async fn reads_ranges_across_region_boundaries() {
         let dir = tempfile::tempdir().unwrap();
         let url = format!("file:{}", dir.path().display());
         let bytes: Vec<u8> = (0..REGION as usize * 2 + 1000).map(|at| (at * 7 / 5) as u8).collect();
         let bucket = Bucket::open(&url).unwrap();
         let name = Name::Data(5);
         assert!(bucket.create(&name, bytes.clone().into()).await.unwrap());
-        assert!(!bucket.create(&name, bytes.clone().into()).await.unwrap(), "the same again is fine");
+        assert!(
+            !bucket.create(&name, bytes.clone().into()).await.unwrap(),
+            "creating an identical object must succeed"
+        );
         assert!(bucket.create(&name, b"other"[..].into()).await.is_err());
         let objects = Objects::new(bucket);
         let end = bytes.len() as u64;

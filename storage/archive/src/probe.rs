@@ -11,7 +11,7 @@ use heddle_store::StoreClient;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// A replica that takes longer to read a few bytes from the archive cannot serve replays from it.
+/// The timeout for a replica's test read. A replica that needs longer cannot serve replays from the archive.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks that this process can list, create and read objects, and that the service does not overwrite an object on a
@@ -31,7 +31,7 @@ pub async fn permissions(bucket: &Bucket) -> Result<bool> {
 pub async fn read_first_byte(bucket: &Bucket, name: &Name) -> Result<()> {
     match (bucket.get_range(name, 0, 1).await, name) {
         (Err(error), Name::Data(object)) if failure_of(&error) == Some(Failure::Missing) => {
-            bucket.get_range(&Name::Dense(*object), 0, 1).await.map(drop)
+            bucket.get_range(&Name::Compacted(*object), 0, 1).await.map(drop)
         }
         (result, _) => result.map(drop),
     }

@@ -1,7 +1,7 @@
 //! Puts a recording into the archive, and then removes its data from the replicas' disks.
 
 use crate::catalog::Catalog;
-use crate::fence::wait_for_rounds;
+use crate::fence::wait_for_leases;
 use crate::format::{Entry, PackPart, is_current, labels_of};
 use crate::history::History;
 use crate::names::Name;
@@ -22,11 +22,13 @@ use std::num::NonZeroUsize;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// The packs that this process recently wrote or read. All runs of a guest share packs, so one check serves a batch.
+/// The packs that this process recently wrote or verified. Runs of one guest share packs, so one check serves
+/// a batch.
 static SEEN: LazyLock<Mutex<LruCache<PackPart, Instant>>> =
     LazyLock::new(|| Mutex::new(LruCache::new(SEEN_MAX)));
-const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("it is not zero");
-const LATELY: Duration = Duration::from_secs(3600);
+const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("the capacity is not zero");
+/// How long a pack counts as intact after it was written or verified.
+const SEEN_VALID_FOR: Duration = Duration::from_secs(3600);
 
 /// Archives a recording that has ended, unless the archive's copy is current. All its blocks must be in packs.
 pub async fn push(
@@ -47,7 +49,8 @@ pub async fn push(
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
     let (mut moved_bytes, mut mended) = (0, 0);
     if row.archived.is_some() && !history.intact().any(|(_, entry)| entry.is_known_to(&row)) {
-        // The entry that the row refers to is lost or was swept, and its log may be too. A repair writes a new one.
+        // The entry that the row refers to is lost or was swept, and so may be its log. A repair writes a new
+        // entry.
         mended = verify(catalog, archive, &[], id).await?.mended;
         (row, needs_check, has_wrong_hold) = (store.get(id).await?, false, false);
     }
@@ -67,11 +70,11 @@ pub async fn push(
         let (written, entry) =
             write(catalog, &Source { store, id, copies: &[] }, archive, &Damage::default()).await?;
         moved_bytes += written.moved_bytes;
-        needs_check = needs_check || !are_whole(archive, &entry, &before).await;
+        needs_check = needs_check || !shared_packs_are_intact(archive, &entry, &before).await;
         row = store.get(id).await?;
     };
     // A sweep may have deleted an object before the store referred to it.
-    wait_for_rounds(&archive.bucket).await?;
+    wait_for_leases(&archive.bucket).await?;
     let mut names = existing_objects(archive, id, done.generation).await?;
     if needs_check || names.is_none() {
         done = Archived { moved_bytes, ..verify(catalog, archive, &[], id).await? };
@@ -98,8 +101,8 @@ async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -
     };
     let mut names = vec![name.into()];
     for object in entry.objects() {
-        // In this order, because a compaction creates the dense form before it deletes the plain one.
-        if !bucket.has(&Name::Data(object)).await? && !bucket.has(&Name::Dense(object)).await? {
+        // In this order, because a compaction creates the compacted form before it deletes the plain one.
+        if !bucket.has(&Name::Data(object)).await? && !bucket.has(&Name::Compacted(object)).await? {
             return Ok(None);
         }
         names.push(Name::Data(object));
@@ -109,12 +112,12 @@ async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -
 
 /// Reads the packs that were archived earlier with other recordings and are still on the replicas' disks. Returns whether
 /// they are intact.
-async fn are_whole(archive: &Archive, entry: &Entry, before: &[v1::PackPlace]) -> bool {
+async fn shared_packs_are_intact(archive: &Archive, entry: &Entry, before: &[v1::PackPlace]) -> bool {
     let here = before.iter().filter(|pack| !pack.shelved);
     let was_archived: HashMap<&[u8], bool> = here.map(|pack| (&pack.pack[..], pack.object > 0)).collect();
     let (objects, seen) = (Objects::new(archive.bucket.clone()), || SEEN.lock());
     for part in &entry.packs {
-        let is_known = seen().get(part).is_some_and(|at| at.elapsed() < LATELY);
+        let is_known = seen().get(part).is_some_and(|at| at.elapsed() < SEEN_VALID_FOR);
         let Some(&was_archived) = was_archived.get(&part.pack.0[..]).filter(|_| !is_known) else { continue };
         if was_archived && objects.pack(part).await.is_err() {
             return false;

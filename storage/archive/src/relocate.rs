@@ -16,7 +16,7 @@ use std::collections::{HashMap, HashSet};
 pub struct Incomplete {
     /// The recording's row.
     pub row: v1::RecordingRow,
-    /// Whether some of its data has left the replicas' disks.
+    /// Whether some of the recording's data was evicted from the replicas' disks.
     pub is_evicted: bool,
 }
 
@@ -57,7 +57,7 @@ pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<
 struct Inventory {
     plain_bytes: HashMap<u64, u64>,
     /// The compacted objects that are complete and have all their bases.
-    dense: HashSet<u64>,
+    compacted: HashSet<u64>,
 }
 
 impl Inventory {
@@ -70,28 +70,28 @@ impl Inventory {
                     .collect::<HashMap<_, _>>(),
             )
         };
-        let (plain_bytes, dense_bytes) = (lengths(DATA).await?, lengths(DENSE).await?);
-        let all = dense_bytes.keys().copied().collect();
+        let (plain_bytes, compacted_bytes) = (lengths(DATA).await?, lengths(DENSE).await?);
+        let all = compacted_bytes.keys().copied().collect();
         let layouts = layouts(&archive.bucket, &all, &all).await?;
-        let mut dense = all;
+        let mut compacted = all;
         loop {
             let is_broken = |object: &u64| {
                 layouts[object].as_ref().is_none_or(|layout| {
-                    let has_base = |base| dense.contains(base) || plain_bytes.contains_key(base);
-                    dense_bytes[object] < layout.bytes || !layout.bases.iter().all(has_base)
+                    let has_base = |base| compacted.contains(base) || plain_bytes.contains_key(base);
+                    compacted_bytes[object] < layout.bytes || !layout.bases.iter().all(has_base)
                 })
             };
-            let broken: HashSet<u64> = dense.iter().copied().filter(is_broken).collect();
+            let broken: HashSet<u64> = compacted.iter().copied().filter(is_broken).collect();
             if broken.is_empty() {
-                return Ok(Inventory { plain_bytes, dense });
+                return Ok(Inventory { plain_bytes, compacted });
             }
-            dense.retain(|object| !broken.contains(object));
+            compacted.retain(|object| !broken.contains(object));
         }
     }
 
     fn has(&self, object: u64, from: u32, bytes: u32) -> bool {
         let is_long_enough = |length: &u64| u64::from(from) + u64::from(bytes) <= *length;
-        self.dense.contains(&object) || self.plain_bytes.get(&object).is_some_and(is_long_enough)
+        self.compacted.contains(&object) || self.plain_bytes.get(&object).is_some_and(is_long_enough)
     }
 
     fn has_all_of(&self, entry: &Entry) -> bool {

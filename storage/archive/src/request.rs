@@ -11,7 +11,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// No new attempt starts after a service has returned errors for this long.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a failed request says about the object.
+/// The kind of a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// The object does not exist.
@@ -20,7 +20,7 @@ pub(crate) enum Failure {
     Refused,
     /// The object is in a storage class that cannot be read directly, such as S3 Glacier.
     Offline,
-    /// Anything else. The request may still take effect.
+    /// Any other failure, such as a timeout. The request may still take effect.
     Other,
 }
 

@@ -11,7 +11,7 @@ pub const NOTE: &str = "archive/settings";
 /// The prefix of the notes with the settings of backups.
 pub const BACKUP_NOTES: &str = "archive/backup/";
 
-/// What a cluster stores about its archive or one of its backups.
+/// The configuration of a cluster's archive or of one of its backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The archive's location.
@@ -23,7 +23,7 @@ pub struct Settings {
     /// Whether this is a backup and not the cluster's archive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_backup: bool,
-    /// The rate limit of each node.
+    /// The maximum transfer rate of each worker node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
     /// The maximum size of the archive.
@@ -34,16 +34,17 @@ pub struct Settings {
 /// An open archive or backup.
 #[derive(Clone, Debug)]
 pub struct Archive {
-    /// The objects.
+    /// The bucket or directory that holds the objects.
     pub bucket: Bucket,
-    /// The cluster's settings for it.
+    /// The cluster's settings for this location.
     pub settings: Settings,
 }
 
 impl Archive {
     /// Opens an archive from its stored settings.
     pub fn open(settings: &[u8]) -> Result<Archive> {
-        let settings: Settings = serde_json::from_slice(settings).context("read the archive's settings")?;
+        let settings: Settings =
+            serde_json::from_slice(settings).context("cannot parse the archive's settings")?;
         let bucket = Bucket::open(&settings.url)?.with_rate_limit(settings.bytes_per_second);
         Ok(Archive { bucket, settings })
     }

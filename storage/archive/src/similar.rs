@@ -1,21 +1,21 @@
 //! Finds the blocks of other packs that resemble a pack's blocks.
 //!
-//! A *feature* is a rolling hash of 32 bytes, taken where that hash is small: so equal bytes give equal features wherever
-//! they lie. Blocks resemble each other as much as they share features.
+//! A *feature* is a rolling hash of 32 bytes, sampled wherever the hash value is small. Equal data therefore
+//! has equal features at any offset. The more features two blocks share, the more similar they are.
 
 use crate::compacted::{BASES_MAX, CONTENTS_BYTES_MAX, Contents, Use};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-/// One place in 128 has a feature.
+/// A hash below this value is a feature, which samples one position in 128.
 const FEATURE_BELOW: u64 = u64::MAX / 128;
-/// A base has at least one in so many of a pack's features, or is not worth reading.
-const WORTH: usize = 200;
-/// Bytes of contents that an index holds.
+/// A base must share at least one in this many of a pack's features to be worth reading.
+const BASE_SHARE_DIVISOR: usize = 200;
+/// The maximum total size of the pack contents in one index.
 const INDEXED_BYTES_MAX: usize = 512 << 20;
 
-/// A pack that others may be stored against.
+/// A pack that other packs may be compressed against.
 #[derive(Clone)]
 pub(crate) struct Base {
     pub object: u64,
@@ -24,11 +24,11 @@ pub(crate) struct Base {
     pub contents: Arc<Contents>,
 }
 
-/// Bases by their blocks' features.
+/// Candidate bases, indexed by the features of their blocks.
 #[derive(Default)]
 pub(crate) struct Index {
     bases: Vec<Base>,
-    /// The first base and block that has each.
+    /// For each feature, the first base and block that contain it.
     features: HashMap<u64, (u32, u16)>,
     bytes: usize,
 }
@@ -49,9 +49,10 @@ impl Index {
     }
 }
 
-/// The bases to store a pack against, and which of their blocks. The first index that has a feature counts.
+/// Chooses the bases to compress a pack against, and the blocks to use from them. If several indexes have a
+/// feature, the first index wins.
 pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec<Use>) {
-    let (mut similar, mut worth, mut all) = (vec![], BTreeMap::new(), 0);
+    let (mut similar, mut scores, mut all) = (vec![], BTreeMap::new(), 0);
     for block in contents.blocks() {
         let mut shared = BTreeMap::new();
         for feature in features(block) {
@@ -62,14 +63,15 @@ pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec
                 *shared.entry(((index, *base as usize), *block)).or_insert(0) += 1;
             }
         }
-        // A block that was moved lies across one page more than it has.
-        for ((base, block), count) in most(shared, block.len() / 4096 + 1) {
-            *worth.entry(base).or_insert(0) += count;
+        // Allow one extra match, because data that has shifted overlaps one more page than its length
+        // suggests.
+        for ((base, block), count) in top_counts(shared, block.len() / 4096 + 1) {
+            *scores.entry(base).or_insert(0) += count;
             similar.push((base, block));
         }
     }
-    worth.retain(|_, count| *count * WORTH >= all);
-    let chosen = most(worth, BASES_MAX);
+    scores.retain(|_, count| *count * BASE_SHARE_DIVISOR >= all);
+    let chosen = top_counts(scores, BASES_MAX);
     let bases: Vec<Base> =
         chosen.iter().map(|((index, base), _)| indexes[*index].bases[*base].clone()).collect();
     let (mut uses, mut used, mut bytes) = (Vec::<Use>::new(), HashSet::new(), 0);
@@ -87,8 +89,8 @@ pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec
     (bases, uses)
 }
 
-/// The keys with the highest counts, in the keys' order.
-fn most<K: Ord>(counts: BTreeMap<K, usize>, keys: usize) -> Vec<(K, usize)> {
+/// Returns the `keys` keys with the highest counts, sorted by key.
+fn top_counts<K: Ord>(counts: BTreeMap<K, usize>, keys: usize) -> Vec<(K, usize)> {
     let mut all = Vec::from_iter(counts);
     all.sort_by_key(|(_, count)| Reverse(*count));
     all.truncate(keys);
@@ -100,7 +102,7 @@ fn features(block: &[u8]) -> Vec<u64> {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     let (mut hash, mut found) = (0u64, vec![]);
     for byte in block {
-        // Two bits a byte: the 33rd byte before is shifted out.
+        // Each byte shifts the hash by two bits, so only the last 32 bytes affect it.
         hash = (hash << 2).wrapping_add((u64::from(*byte) + 1).wrapping_mul(ODD).rotate_left(29));
         if hash < FEATURE_BELOW {
             found.push(hash);

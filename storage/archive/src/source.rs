@@ -9,9 +9,9 @@ use bytes::Bytes;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::StoreClient;
 
-/// Packs that are asked for at a time.
-const PACKS: usize = 8;
-/// Payload bytes of chunks, before compression, that are read at a time.
+/// The number of packs that are read per request.
+const PACKS_PER_READ: usize = 8;
+/// The approximate uncompressed size of the log that is read per request.
 const LOG_BYTES: u64 = 16 << 20;
 
 pub(crate) struct Source<'a> {
@@ -22,14 +22,14 @@ pub(crate) struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Copies packs into new objects; where they are now.
+    /// Copies packs into new objects, and returns their new locations.
     pub(crate) async fn copy_packs(
         &self,
         to: &Bucket,
         mut packs: Vec<v1::PackPlace>,
     ) -> Result<Vec<v1::PackPlace>> {
         let mut upload = Upload::new(to);
-        for batch in packs.chunks_mut(PACKS) {
+        for batch in packs.chunks_mut(PACKS_PER_READ) {
             let names =
                 batch.iter().map(|pack| Hash::from_slice(&pack.pack)).collect::<Result<Vec<_>, _>>()?;
             for (pack, bytes) in batch.iter_mut().zip(self.packs(&names).await?) {
@@ -46,7 +46,7 @@ impl Source<'_> {
             return Ok(self.store.read_packs(self.id, names).await?);
         }
         for name in names {
-            match self.pack_of_copies(*name).await {
+            match self.pack_from_copies(*name).await {
                 Some(pack) => packs.push(pack),
                 None => packs.extend(self.store.read_packs(self.id, &[*name]).await?),
             }
@@ -54,7 +54,7 @@ impl Source<'_> {
         Ok(packs)
     }
 
-    async fn pack_of_copies(&self, name: Hash) -> Option<Bytes> {
+    async fn pack_from_copies(&self, name: Hash) -> Option<Bytes> {
         for (objects, entry) in self.copies {
             if let Some(part) = entry.packs.iter().find(|part| part.pack == name)
                 && let Ok(pack) = objects.pack(part).await
@@ -65,7 +65,7 @@ impl Source<'_> {
         None
     }
 
-    /// Copies the log into new objects; where it is now.
+    /// Copies the log into new objects, and returns its new locations.
     pub(crate) async fn copy_log(&self, to: &Bucket, row: &v1::RecordingRow) -> Result<Vec<LogPart>> {
         for (objects, entry) in self.copies {
             // The first pass only reads, so that a copy that turns out to be damaged leaves no objects behind.
@@ -73,14 +73,18 @@ impl Source<'_> {
                 return copy_log_of(objects, entry, row, Some(to)).await;
             }
         }
-        let each = (row.bytes_raw / row.committed_events.max(1)).max(1);
-        let window = (LOG_BYTES / each).max(1);
+        let bytes_per_event = (row.bytes_raw / row.committed_events.max(1)).max(1);
+        let window = (LOG_BYTES / bytes_per_event).max(1);
         let (mut upload, mut parts) = (Upload::new(to), vec![]);
         let (mut from, end) = (0, row.committed_events);
         while from < end {
             let chunks = self.store.read(self.id, from, (from + window).min(end)).await?;
             upload.add_chunks(&chunks, &mut parts).await?;
-            from = chunks.last().context("the log ends early")?.header.end_event();
+            from = chunks
+                .last()
+                .context("the store returned fewer events than the recording has")?
+                .header
+                .end_event();
         }
         upload.close().await.map(|()| parts)
     }

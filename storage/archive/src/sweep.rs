@@ -13,7 +13,7 @@ use crate::bucket::Listed;
 use crate::catalog::Catalog;
 use crate::delete::{self, Evidence};
 use crate::deletion_log::{DeletionLog, Record};
-use crate::fence::Turn;
+use crate::fence::Lock;
 use crate::names::{DATA, DENSE, Name, RECORDINGS};
 use crate::settings::Archive;
 use anyhow::Result;
@@ -23,14 +23,15 @@ pub use retire::is_deleted;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-/// How to sweep.
+/// The options of a sweep.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     /// Objects newer than this are kept, because they may belong to a running upload.
     pub grace_period: Duration,
-    /// Also delete this cluster's unreferenced recordings and objects. Recordings under legal hold are always kept.
+    /// Whether to also delete this cluster's unreferenced recordings and objects. Recordings under legal hold
+    /// are always kept.
     pub removes_unreferenced: bool,
-    /// Only report what would be deleted.
+    /// Whether to only report the objects that would be deleted.
     pub is_dry_run: bool,
 }
 
@@ -41,14 +42,14 @@ pub(crate) enum Target {
     Backup,
 }
 
-/// What a sweep deleted, or would delete, and what it left alone.
+/// The report of a sweep: the objects that it deleted or would delete, and those that it kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Swept {
     /// The number of deleted entries.
     pub entries: u64,
     /// The number of deleted data objects.
     pub objects: u64,
-    /// The total size of both.
+    /// The total size of the deleted entries and data objects, in bytes.
     pub bytes: u64,
     /// Recordings that the cluster does not have, and whose deletion it has no record of.
     pub unreferenced_recordings: Vec<Unreferenced>,
@@ -75,11 +76,11 @@ pub struct Unreferenced {
 
 /// Sweeps a cluster's archive.
 pub async fn sweep(catalog: &Catalog, archive: &Archive, options: Options) -> Result<Swept> {
-    let turn = match options.is_dry_run {
+    let lock = match options.is_dry_run {
         true => archive.check_ours().await.map(|_| None)?,
-        false => Some(Turn::take(archive).await?),
+        false => Some(Lock::take(archive).await?),
     };
-    Sweep { catalog, archive, target: Target::Archive, options }.run(turn.as_ref()).await
+    Sweep { catalog, archive, target: Target::Archive, options }.run(lock.as_ref()).await
 }
 
 pub(crate) struct Sweep<'a> {
@@ -90,11 +91,11 @@ pub(crate) struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    /// Without a turn, this is a dry run.
-    pub(crate) async fn run(&self, turn: Option<&Turn<'_>>) -> Result<Swept> {
+    /// Runs the sweep. Without a lock, this is a dry run.
+    pub(crate) async fn run(&self, lock: Option<&Lock<'_>>) -> Result<Swept> {
         let (bucket, mut swept) = (&self.archive.bucket, Swept::default());
-        // Objects are listed before entries, and entries before rows. So whatever a running push adds in the meantime
-        // can only make more objects look needed.
+        // List objects before entries, and entries before rows. A concurrent push can then only make more
+        // objects look needed.
         let mut temporary = vec![];
         let mut scan = async |folder| {
             let listing = bucket.scan(folder).await?;
@@ -116,15 +117,15 @@ impl Sweep<'_> {
 
         let retired = entries.retired.iter().map(|(entry, evidence)| (entry.name.clone().into(), *evidence));
         let retired: Vec<(Name, Evidence)> = retired.collect();
-        let deleted = match turn {
+        let deleted = match lock {
             None => retired.iter().chain(&unneeded).map(|(name, _)| name.clone()).collect(),
-            Some(turn) => {
-                turn.ensure_held().await?;
+            Some(lock) => {
+                lock.ensure_held().await?;
                 log.append(bucket, record).await?;
-                let deleted = self.delete(turn, &entries, &retired, unneeded, &mut swept).await?;
+                let deleted = self.delete(lock, &entries, &retired, unneeded, &mut swept).await?;
                 let left =
                     objects.iter().chain(&listed_entries).filter(|object| !deleted.contains(&object.name));
-                delete::data(turn, None, &finished_records(&log, &entries, left)).await?;
+                delete::data(lock, None, &finished_records(&log, &entries, left)).await?;
                 deleted
             }
         };
@@ -157,19 +158,19 @@ impl Sweep<'_> {
             return Ok(vec![]);
         }
         let bucket = &self.archive.bucket;
-        let (mut plain, mut dense) = (HashSet::new(), HashSet::new());
+        let (mut plain, mut compacted) = (HashSet::new(), HashSet::new());
         for object in &objects {
             match object.name {
                 Name::Data(number) => plain.insert(number),
-                Name::Dense(number) => dense.insert(number),
+                Name::Compacted(number) => compacted.insert(number),
                 _ => false,
             };
         }
         let mut needed = entries.kept_objects.clone();
         if self.target == Target::Archive {
-            needed.extend(self.catalog.store.named_objects(&Vec::from_iter(&plain | &dense)).await?);
+            needed.extend(self.catalog.store.named_objects(&Vec::from_iter(&plain | &compacted)).await?);
         }
-        let known = layouts(bucket, &dense, &needed).await?;
+        let known = layouts(bucket, &compacted, &needed).await?;
         let is_unknown =
             |object: &&u64| !plain.contains(object) && known.get(object).is_none_or(Option::is_none);
         let with_unknown_bases = needed.iter().filter(is_unknown).min().copied();
@@ -197,12 +198,13 @@ impl Sweep<'_> {
 
         // An object that stays keeps its bases, even if nothing refers to it: its entry may yet be undeleted.
         let staying = swept.unreferenced_objects.iter().chain(new).filter_map(|object| object.name.object());
-        let bases: HashSet<u64> = all_bases(&layouts(bucket, &dense, &staying.collect()).await?).collect();
+        let bases: HashSet<u64> =
+            all_bases(&layouts(bucket, &compacted, &staying.collect()).await?).collect();
         unneeded.retain(|name, _| name.object().is_none_or(|number| !bases.contains(&number)));
         if let Some(object) = with_unknown_bases
-            && unneeded.keys().any(|name| matches!(name, Name::Dense(_)))
+            && unneeded.keys().any(|name| matches!(name, Name::Compacted(_)))
         {
-            unneeded.retain(|name, _| name.object().is_none_or(|number| !dense.contains(&number)));
+            unneeded.retain(|name, _| name.object().is_none_or(|number| !compacted.contains(&number)));
             swept.damage.push(format!(
                 "object {object:016x} is missing or corrupt; no compacted data is deleted, because this object may be \
                  stored against any of it"
@@ -214,33 +216,34 @@ impl Sweep<'_> {
     /// Deletes entries before objects, so that no entry outlives its data. Returns the deleted names.
     async fn delete(
         &self,
-        turn: &Turn<'_>,
+        lock: &Lock<'_>,
         entries: &Entries,
         retired: &[(Name, Evidence)],
         unneeded: Vec<(Name, Evidence)>,
         swept: &mut Swept,
     ) -> Result<HashSet<Name>> {
-        let mut outcome = delete::data(turn, None, retired).await?;
+        let mut outcome = delete::data(lock, None, retired).await?;
         let stuck =
             entries.retired.iter().filter(|(entry, _)| !outcome.deleted.contains(&entry.name.clone().into()));
         let mut still_needed: HashSet<u64> = stuck.flat_map(|(entry, _)| entry.objects()).collect();
-        let dense = unneeded.iter().filter(|(name, _)| matches!(name, Name::Dense(_)));
-        let dense = dense.filter_map(|(name, _)| name.object()).collect();
+        let compacted = unneeded.iter().filter(|(name, _)| matches!(name, Name::Compacted(_)));
+        let compacted = compacted.filter_map(|(name, _)| name.object()).collect();
         still_needed.extend(
-            all_bases(&layouts(&self.archive.bucket, &dense, &still_needed).await?).collect::<Vec<_>>(),
+            all_bases(&layouts(&self.archive.bucket, &compacted, &still_needed).await?).collect::<Vec<_>>(),
         );
         let is_free =
             |(name, _): &(Name, Evidence)| name.object().is_none_or(|object| !still_needed.contains(&object));
         let unneeded: Vec<(Name, Evidence)> = unneeded.into_iter().filter(is_free).collect();
         let store = (self.target == Target::Archive).then_some(&self.catalog.store);
-        let objects = delete::data(turn, store, &unneeded).await?;
+        let objects = delete::data(lock, store, &unneeded).await?;
         outcome.deleted.extend(objects.deleted);
         swept.refusal = outcome.refusal.or(objects.refusal);
         Ok(outcome.deleted)
     }
 }
 
-/// Returns the record for the entries that this sweep retires, without what the log already has.
+/// Builds the deletion log record for the entries that this sweep retires, omitting items that are already
+/// logged.
 fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
     let logged: HashSet<u64> = log.records.iter().flat_map(|(_, record)| record.object_numbers()).collect();
     let mut record = Record::default();

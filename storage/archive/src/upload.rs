@@ -1,4 +1,4 @@
-//! Filling objects with packs or chunks, and sending each while the next one is filled.
+//! Fills objects with packs or chunks, and uploads each object while the next one is being filled.
 
 use crate::bucket::Bucket;
 use crate::format::{LogPart, OBJECT_BYTES, object_name};
@@ -8,10 +8,10 @@ use bytes::BytesMut;
 use heddle_proto::Chunk;
 use tokio::task::JoinSet;
 
-/// Objects that are on their way at a time.
+/// The maximum number of concurrent uploads.
 const UPLOADS: usize = 3;
 
-/// Objects that are being written. One is closed once it is long enough.
+/// A writer that appends data to an object, and starts a new object when the current one is full.
 pub(crate) struct Upload<'a> {
     bucket: &'a Bucket,
     number: u64,
@@ -19,28 +19,29 @@ pub(crate) struct Upload<'a> {
     sending: JoinSet<Result<()>>,
 }
 
-/// A number that no other object has: the highest bit is the store's.
-fn draw() -> u64 {
+/// Returns a random, non-zero object number. The highest bit stays clear, because the store uses it as a
+/// flag.
+fn new_object_number() -> u64 {
     (rand::random::<u64>() >> 1).max(1)
 }
 
 impl Upload<'_> {
     pub(crate) fn new(bucket: &Bucket) -> Upload<'_> {
-        Upload { bucket, number: draw(), open: BytesMut::new(), sending: JoinSet::new() }
+        Upload { bucket, number: new_object_number(), open: BytesMut::new(), sending: JoinSet::new() }
     }
 
-    /// Adds bytes; the object and the first byte there.
+    /// Appends `bytes`, and returns the object number and the offset at which they are stored.
     pub(crate) async fn add(&mut self, bytes: &[u8]) -> Result<(u64, u32)> {
         if self.open.len() >= OBJECT_BYTES {
             self.wait(UPLOADS - 1).await?;
             self.send();
         }
-        let place = (self.number, self.open.len() as u32);
+        let location = (self.number, self.open.len() as u32);
         self.open.extend_from_slice(bytes);
-        Ok(place)
+        Ok(location)
     }
 
-    /// Adds the next chunks of a log that has these parts so far.
+    /// Appends the next chunks of a log, and adds their locations to `parts`.
     pub(crate) async fn add_chunks(&mut self, chunks: &[Chunk], parts: &mut Vec<LogPart>) -> Result<()> {
         for chunk in chunks {
             let (object, from) = self.add(&chunk.bytes).await?;
@@ -56,7 +57,7 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// All that was added is there, once this returns.
+    /// Uploads the last object, and waits until all uploads have finished.
     pub(crate) async fn close(mut self) -> Result<()> {
         if !self.open.is_empty() {
             self.send();
@@ -68,7 +69,7 @@ impl Upload<'_> {
         let (bucket, name, bytes) =
             (self.bucket.clone(), Name::Data(self.number), self.open.split().freeze());
         self.sending.spawn(async move { bucket.create(&name, bytes).await.map(drop) });
-        self.number = draw();
+        self.number = new_object_number();
     }
 
     async fn wait(&mut self, left: usize) -> Result<()> {

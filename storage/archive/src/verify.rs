@@ -81,24 +81,24 @@ async fn check_and_repair(
             holds::reinstate_from(catalog, &History::read(bucket, id).await?).await?;
             let readers: Vec<Objects> =
                 backups.iter().map(|backup| Objects::new(backup.bucket.clone())).collect();
-            let places = backups.iter().zip(&readers).chain([(archive, &objects)]);
-            let copies = copies(places.collect(), id).await;
+            let locations = backups.iter().zip(&readers).chain([(archive, &objects)]);
+            let copies = copies(locations.collect(), id).await;
             write(catalog, &Source { store, id, copies: &copies }, archive, &damage).await
         };
         (done, _) = repair.await.with_context(|| match faults.first() {
             Some(fault) => format!("it is damaged in the archive ({fault}) and cannot be repaired"),
-            None => "write a new entry for it".into(),
+            None => "cannot write a new archive entry for the recording".into(),
         })?;
     }
     Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
 }
 
 /// Returns all readable entries of a recording in these archives, newest first within each.
-async fn copies<'a>(places: Vec<(&Archive, &'a Objects)>, id: RecordingId) -> Vec<(&'a Objects, Entry)> {
+async fn copies<'a>(locations: Vec<(&Archive, &'a Objects)>, id: RecordingId) -> Vec<(&'a Objects, Entry)> {
     let mut copies = vec![];
-    for (place, objects) in places {
-        for name in entries::of_recording(&place.bucket, id).await.unwrap_or_default().iter().rev() {
-            if let Ok(entry) = entries::one(&place.bucket, name).await {
+    for (location, objects) in locations {
+        for name in entries::of_recording(&location.bucket, id).await.unwrap_or_default().iter().rev() {
+            if let Ok(entry) = entries::one(&location.bucket, name).await {
                 copies.push((objects, entry));
             }
         }

@@ -5,31 +5,34 @@
 
 use crate::catalog::Catalog;
 use crate::entries;
-use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, now_unix_ms, object_name, revision_of};
+use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, object_name, revision_of};
 use crate::history::History;
 use crate::names::EntryName;
 use crate::settings::Archive;
 use crate::source::Source;
 use anyhow::{Context, Result, ensure};
+use heddle_link::clock::unix_ms;
 use heddle_proto::archive::Archived;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
 use std::collections::HashSet;
 
-/// The store is told after so many bytes of packs.
+/// The minimum number of bytes of packs that are uploaded before their locations are reported to the store.
 const STEP_BYTES: u64 = 3 * OBJECT_BYTES as u64;
-/// Each step lists all packs, so the steps of a large recording are longer.
+/// The maximum number of upload steps per recording. Each step lists all packs, so a large recording uses
+/// larger steps.
 const STEPS_MAX: u64 = 100;
 
-/// What the archive has of a recording, and must be sent all the same.
+/// The damaged data of an archived recording, which must be uploaded again.
 #[derive(Default)]
 pub(crate) struct Damage {
-    /// All its packs in these objects.
+    /// The damaged objects. All of the recording's packs in them are uploaded again.
     pub objects: HashSet<u64>,
+    /// Whether the log is damaged.
     pub has_log: bool,
 }
 
-/// Writes what the archive lacks, and a new entry.
+/// Uploads the data that is missing or damaged in the archive, and then writes a new entry.
 pub(crate) async fn write(
     catalog: &Catalog,
     source: &Source<'_>,
@@ -41,7 +44,7 @@ pub(crate) async fn write(
     // The listing comes before the row. If another writer adds an entry for a newer row in between, both choose the
     // same generation and this one fails. So an older row never supersedes a newer one.
     let history = History::read(&archive.bucket, id).await?;
-    let read_unix_ms = now_unix_ms();
+    let read_unix_ms = unix_ms();
     let row = store.get(id).await?;
     ensure!(row.state != RecordingState::Recording, "it is still being recorded; end the recording first");
     ensure!(
@@ -49,7 +52,7 @@ pub(crate) async fn write(
         "the cluster has only part of it, and the archive has all of it; run `heddle archive restore {}`",
         archive.settings.url
     );
-    let ((packs, of_packs), (log, of_log)) =
+    let ((packs, pack_bytes), (log, log_bytes)) =
         tokio::try_join!(write_packs(source, archive, damage), write_log(source, archive, damage, &row))?;
     let known = match &row.archived {
         Some(archived) => archived.generation,
@@ -61,7 +64,7 @@ pub(crate) async fn write(
     // Another cluster may have taken the archive over during the upload.
     archive.ensure_ours().await?;
     archive.bucket.create_sealed(&own_entry(archive, id, generation).into(), &entry.encode()).await?;
-    let told = v1::SetArchivedRequest {
+    let request = v1::SetArchivedRequest {
         archived: Some(v1::ArchivedRow {
             generation,
             revision: entry.revision.to_vec().into(),
@@ -73,13 +76,17 @@ pub(crate) async fn write(
         log: entry.log.iter().map(log_place).collect::<Result<_>>()?,
         ..Default::default()
     };
-    store.set_recording_archived(id, told).await?;
-    let done =
-        Archived { generation, bytes: entry.bytes(), moved_bytes: of_packs + of_log, ..Archived::default() };
+    store.set_recording_archived(id, request).await?;
+    let done = Archived {
+        generation,
+        bytes: entry.bytes(),
+        moved_bytes: pack_bytes + log_bytes,
+        ..Archived::default()
+    };
     Ok((done, entry))
 }
 
-/// Where all packs are, and the bytes that were sent.
+/// Uploads the missing packs. Returns the locations of all packs and the number of bytes uploaded.
 async fn write_packs(
     source: &Source<'_>,
     archive: &Archive,
@@ -102,7 +109,8 @@ async fn write_packs(
             return Ok((packs.iter().map(part_of).collect::<Result<_>>()?, sent));
         }
         let mut written = source.copy_packs(&archive.bucket, step).await?;
-        // Another recording that has some of them may be archived at the same time: the first place counts.
+        // Another recording that shares some of these packs may be archived concurrently. The first reported
+        // location wins.
         let (packs, _) = store.packs(id).await?;
         let lacking: HashSet<_> = packs.iter().filter(lacks).map(|pack| &pack.pack[..]).collect();
         written.retain(|pack| lacking.contains(&pack.pack[..]));
@@ -110,7 +118,7 @@ async fn write_packs(
     }
 }
 
-/// Where the log is, and the bytes that were sent.
+/// Uploads the log unless the archive has it. Returns its locations and the number of bytes uploaded.
 async fn write_log(
     source: &Source<'_>,
     archive: &Archive,
@@ -130,7 +138,7 @@ async fn write_log(
 }
 
 fn log_place(part: &LogPart) -> Result<v1::LogPlace> {
-    let object = crate::format::object_number(&part.object).context("an object has no number")?;
+    let object = crate::format::object_number(&part.object).context("the log has an invalid object name")?;
     Ok(v1::LogPlace { object, from: part.from, chunks: part.chunks })
 }
 
@@ -156,7 +164,8 @@ pub(crate) fn entry_of(
         icount: row.committed_icount,
         last_chunk: Hash::from_slice(&row.last_chunk)?,
         anchor: Hash::from_slice(&row.rewritten_from)?,
-        manifest: String::from_utf8(row.manifest.to_vec()).context("its manifest is no text")?,
+        manifest: String::from_utf8(row.manifest.to_vec())
+            .context("the recording's manifest is not valid UTF-8")?,
         snapshots: snapshots.collect::<Result<_, _>>()?,
         log,
         packs,

@@ -152,7 +152,7 @@ mod tests {
             [(0o700, 0o700, 0o600), (0o2770, 0o2770, 0o660), (0o1777, 0o775, 0o664)]
         {
             let dir = tempfile::tempdir().unwrap();
-            // Only root can give the directory away. For other users this checks the modes only.
+            // Only root can change the directory's owner. For other users, the test checks only the modes.
             let _ = chown(dir.path(), Some(1234), Some(5678));
             fs::set_permissions(dir.path(), Permissions::from_mode(root_mode)).unwrap();
             assert!(Directory { root: dir.path().into() }.create(ENTRY, b"entry").unwrap());

@@ -17,9 +17,11 @@ use tokio_stream::StreamExt;
 /// The default time to wait for the next byte of a response.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const TIMEOUT_VARIABLE: &str = "HEDDLE_ARCHIVE_TIMEOUT";
-/// A whole request may take this many timeouts, because an object has about 16 MiB.
+/// The timeout of a whole request, as a multiple of the read timeout. It allows for an object of about 16
+/// MiB.
 const TIMEOUTS_PER_REQUEST: u32 = 15;
-/// A larger upload gets no read timeout, because the service sends nothing until it has the last byte.
+/// An upload above this size gets no read timeout, because the service sends nothing until it has the last
+/// byte.
 const SMALL_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -32,7 +34,8 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Credentials and endpoints come from the environment, for example `AWS_ACCESS_KEY_ID`.
+    /// Connects to a bucket. Credentials and endpoints come from the environment, for example
+    /// `AWS_ACCESS_KEY_ID`.
     pub(super) fn open(scheme: &str, bucket: &str, prefix: String) -> Result<Service> {
         // This fails only if the process has already chosen a provider.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
@@ -46,7 +49,8 @@ impl Service {
         })
     }
 
-    /// `Path::from` percent-encodes characters such as `é` and `#`. Existing archives have keys of that form.
+    /// Returns the key of an object. `Path::from` percent-encodes characters such as `é` and `#`, and
+    /// existing archives have keys of that form.
     fn path(&self, name: &str) -> Path {
         Path::from(format!("{}/{name}", self.prefix))
     }
@@ -121,7 +125,7 @@ fn client(scheme: &str, url: &str, read: Duration, request: Duration) -> Result<
                     .with_config($key(ClientConfigKey::Timeout), format!("{}s", request.as_secs()))
                     .with_retry(RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })
                     .build()
-                    .with_context(|| format!("open {url}"))?,
+                    .with_context(|| format!("cannot open {url}"))?,
             )
         };
     }

@@ -1,4 +1,4 @@
-//! Compaction of archives in a directory.
+//! Tests of compaction, using an archive in a directory.
 
 use super::*;
 use crate::settings::tests::archive;
@@ -6,7 +6,8 @@ use crate::write::{entry_of, own_entry};
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Pack, RecordingId, v1};
 
-/// A pack with blocks of all codecs. Those of one guest differ in one byte each, by their run.
+/// Returns a pack with blocks of all codecs. Packs of the same `guest` differ by `run` in one byte of each
+/// block.
 fn pack(guest: u8, run: u8) -> Bytes {
     let block = |number: usize| {
         let noise = (0..).flat_map(|at| Hash::of(format!("{guest} {number} {}", at % 90).as_bytes()).0);
@@ -20,7 +21,8 @@ fn pack(guest: u8, run: u8) -> Bytes {
     Pack::of(Vec::from_iter((0..40).map(block)).iter(), &mut Slabs::default())
 }
 
-/// Archives a recording whose new packs lie in the object of its number; these packs.
+/// Archives recording `number` with the packs `shared` and `new`. Stores `new` in object `number`, and
+/// returns their locations.
 async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) -> Vec<PackPart> {
     let mut from = 0;
     let part = |pack: &Bytes| {
@@ -54,11 +56,11 @@ async fn check(archive: &Archive, parts: &[PackPart]) {
 }
 
 #[tokio::test]
-async fn later_runs_are_stored_against_the_first_which_they_keep() {
+async fn later_runs_use_only_the_first_run_as_their_base() {
     let (archive, _dir) = archive().await;
     let first = add(&archive, 1, &[], &[pack(0, 0), pack(1, 1)]).await;
     let second = add(&archive, 2, &first[..1], &[pack(1, 2)]).await;
-    // A replica has read there before.
+    // This reader caches the plain form before the compaction, as a replica's reader would.
     let objects = Objects::new(archive.bucket.clone());
     objects.pack(&first[0]).await.unwrap();
     assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 2);
@@ -76,11 +78,11 @@ async fn later_runs_are_stored_against_the_first_which_they_keep() {
 async fn a_leftover_is_replaced_and_a_damaged_object_is_left_alone() {
     let (archive, _dir) = archive().await;
     let first = add(&archive, 1, &[], &[pack(0, 0)]).await;
-    archive.bucket.create(&Name::Dense(1), "of a compaction that broke off".into()).await.unwrap();
+    archive.bucket.create(&Name::Compacted(1), "leftover of an interrupted compaction".into()).await.unwrap();
     check(&archive, &first).await;
-    let mut rotten = pack(2, 0).to_vec();
-    rotten[9000] ^= 1;
-    add(&archive, 2, &[], &[pack(1, 0), rotten.into()]).await;
+    let mut corrupt = pack(2, 0).to_vec();
+    corrupt[9000] ^= 1;
+    add(&archive, 2, &[], &[pack(1, 0), corrupt.into()]).await;
     let done = compact(&archive, LEVEL, |_| {}).await.unwrap();
     assert_eq!((done.objects, done.damaged), (1, vec![object_name(2)]));
     assert!(archive.bucket.has(&Name::Data(2)).await.unwrap());
@@ -88,11 +90,11 @@ async fn a_leftover_is_replaced_and_a_damaged_object_is_left_alone() {
 }
 
 #[tokio::test]
-async fn a_changed_dense_object_is_an_error() {
+async fn detects_a_corrupt_compacted_object() {
     let (archive, dir) = archive().await;
     let parts = add(&archive, 1, &[], &[pack(0, 0)]).await;
     compact(&archive, LEVEL, |_| {}).await.unwrap();
-    let path = dir.path().join(Name::Dense(1).to_string());
+    let path = dir.path().join(Name::Compacted(1).to_string());
     let whole = std::fs::read(&path).unwrap();
     for at in (0..14).chain([100, 1000, whole.len() / 2, whole.len() - 1]) {
         let mut changed = whole.clone();
@@ -102,10 +104,11 @@ async fn a_changed_dense_object_is_an_error() {
     }
 }
 
-/// Whatever state its dense form is in, an undeleted object must not be stored against objects that depend on it.
+/// Whatever state its compacted form is in, an undeleted object must not be stored against objects that
+/// depend on it.
 #[tokio::test]
 async fn compacts_an_undeleted_base_without_losing_data() {
-    for dense_form in ["intact", "corrupt", "missing"] {
+    for compacted_form in ["intact", "corrupt", "missing"] {
         let (archive, dir) = archive().await;
         let path = |name: Name| dir.path().join(name.to_string());
         let first = add(&archive, 1, &[], &[pack(0, 0), pack(0, 1)]).await;
@@ -113,20 +116,20 @@ async fn compacts_an_undeleted_base_without_losing_data() {
         let (all, plain) = ([first, second].concat(), std::fs::read(path(Name::Data(1))).unwrap());
         compact(&archive, LEVEL, |_| {}).await.unwrap();
         std::fs::write(path(Name::Data(1)), plain).unwrap();
-        match dense_form {
-            "corrupt" => std::fs::write(path(Name::Dense(1)), "corrupt").unwrap(),
-            "missing" => std::fs::remove_file(path(Name::Dense(1))).unwrap(),
+        match compacted_form {
+            "corrupt" => std::fs::write(path(Name::Compacted(1)), "corrupt").unwrap(),
+            "missing" => std::fs::remove_file(path(Name::Compacted(1))).unwrap(),
             _ => {}
         }
         check(&archive, &all).await;
-        assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 1, "{dense_form}");
-        assert_eq!(archive.bucket.list(DATA).await.unwrap(), [], "{dense_form}");
+        assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 1, "{compacted_form}");
+        assert_eq!(archive.bucket.list(DATA).await.unwrap(), [], "{compacted_form}");
         check(&archive, &all).await;
     }
 }
 
 #[tokio::test]
-async fn a_truncated_plain_object_does_not_replace_an_intact_dense_one() {
+async fn truncated_plain_object_does_not_replace_an_intact_compacted_one() {
     let (archive, dir) = archive().await;
     let parts = add(&archive, 1, &[], &[pack(0, 0), pack(1, 0)]).await;
     compact(&archive, LEVEL, |_| {}).await.unwrap();

@@ -18,10 +18,11 @@ use heddle_proto::{ChunkHeader, Hash, RecordingId};
 use rand::seq::SliceRandom;
 use std::collections::{HashMap, HashSet};
 
-/// One sweep examines at most this many objects, chosen at random, because it has to download them.
+/// The maximum number of objects that one sweep examines, because it must download them. They are chosen at
+/// random.
 const EXAMINED_MAX: usize = 64;
 
-/// What an object holds.
+/// The contents of a data object.
 enum Contents {
     Packs(Vec<Hash>),
     /// Chunks of a recording's log, up to this event.
@@ -29,7 +30,7 @@ enum Contents {
 }
 
 impl Sweep<'_> {
-    /// Returns those of the objects that hold nothing which would be lost with them.
+    /// Returns the orphans whose contents are all stored, intact, in other objects.
     pub(super) async fn duplicates(&self, orphans: &[&Listed], entries: &Entries) -> Result<HashSet<Name>> {
         let chosen: Vec<&&Listed> = orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
         let (bucket, mut examined) = (&self.archive.bucket, vec![]);
@@ -92,7 +93,7 @@ impl Sweep<'_> {
     async fn contents(&self, name: &Name) -> Result<Option<Contents>> {
         let bucket = &self.archive.bucket;
         Ok(match name {
-            Name::Dense(object) => {
+            Name::Compacted(object) => {
                 let head = bases::head(bucket, *object).await?;
                 head.map(|(head, _)| Contents::Packs(head.packs.iter().map(|piece| piece.pack).collect()))
             }

@@ -36,7 +36,7 @@ pub(super) struct Stored {
     pub summary: Result<Summary, String>,
 }
 
-/// All entries, sorted into those that stay and those that go.
+/// All entries, divided into those to keep and those to delete.
 #[derive(Default)]
 pub(super) struct Entries {
     pub kept: Vec<Stored>,
@@ -60,7 +60,7 @@ impl Summary {
         }
     }
 
-    /// Returns whether the user who caused `deletion` deleted what this entry describes.
+    /// Returns whether `deletion` applies to the copy of the recording that this entry describes.
     fn is_covered_by(&self, deletion: &Deletion, hold_released_unix_ms: u64) -> bool {
         let is_held = self.is_held && hold_released_unix_ms < self.archived_unix_ms;
         let was_known = deletion.archived_unix_ms == self.archived_unix_ms;
