@@ -1,4 +1,4 @@
-//! What a node does with recordings and the archive.
+//! Runs archive tasks on a worker node: pushes, pulls and verifies recordings.
 
 pub mod restore;
 
@@ -16,10 +16,10 @@ use heddle_proto::archive::{ArchiveStep, Archived};
 use heddle_proto::{Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_store::StoreClient;
 
-/// Blocks that are read at a time.
-const BLOCKS: usize = 1024;
+/// The number of blocks to read per request.
+const BLOCKS_PER_REQUEST: usize = 1024;
 
-/// Does one step with a recording.
+/// Runs one archive step (push, pull or verify) for the recording `id`.
 #[boxed]
 pub async fn run(context: &TaskContext, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
     let (store, catalog) = (&context.store, &context.catalog());
@@ -44,34 +44,37 @@ pub async fn run(context: &TaskContext, id: RecordingId, step: ArchiveStep) -> R
     }
 }
 
-/// Archives the QEMU of a recording. False, if neither the store nor this node has it.
+/// Archives the QEMU binary that made a recording. Returns false if the binary cannot be stored, for example
+/// because neither the store nor this node has it.
 async fn push_emulator(
     catalog: &Catalog,
     builds: &[QemuBuild],
     archive: &Archive,
     manifest: &Manifest,
 ) -> Result<bool> {
-    // The first tasks of a batch all find it missing.
-    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _alone = ONE_AT_A_TIME.lock().await;
+    // Without this lock, the first tasks of a batch would all find the emulator missing and upload it
+    // concurrently.
+    static UPLOAD_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _guard = UPLOAD_LOCK.lock().await;
     let ids = match keep_emulator(&catalog.store, builds, manifest).await {
         Ok(Some(ids)) => ids,
         Ok(None) => return Ok(true),
         Err(error) => {
-            tracing::warn!(build = manifest.build, "the emulator is not archived: {error:#}");
+            tracing::warn!(build = manifest.build, "cannot archive the emulator: {error:#}");
             return Ok(false);
         }
     };
     for id in ids {
-        // Another node may write the same entry first.
+        // Retry once, because another node may write the same archive entry first.
         if push(catalog, archive, id, true).await.is_err() {
-            push(catalog, archive, id, true).await.context("archive its QEMU")?;
+            push(catalog, archive, id, true).await.context("cannot archive the recording's QEMU")?;
         }
     }
     Ok(true)
 }
 
-/// Puts blocks into packs that lie by themselves: 0.4.0 stored them so, and the archive has packs alone.
+/// Moves a recording's loose blocks into packs. Release 0.4.0 stored blocks individually, but the archive
+/// accepts only packs.
 #[boxed]
 pub async fn pack(
     store: &StoreClient,
@@ -85,16 +88,19 @@ pub async fn pack(
     }
     let snapshots = row.snapshots.iter().map(SnapshotPlace::try_from).collect::<Result<Vec<_>, _>>()?;
     let mut source = blocks.reading(id);
-    let named = tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, &mut source)).await??;
+    let hashes = tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, &mut source)).await??;
     let store = store.reading(id);
-    for part in named.chunks(BLOCKS) {
-        let blocks = part.iter().copied().zip(store.get_blocks(part).await?);
+    for batch in hashes.chunks(BLOCKS_PER_REQUEST) {
+        let blocks = batch.iter().copied().zip(store.get_blocks(batch).await?);
         store.put_blocks(id, blocks.collect::<Vec<_>>()).await?;
     }
     Ok(())
 }
 
-/// A recording of QEMU is of use only with the program that made it: that is stored, too, once a build.
+/// Stores the QEMU binary that made a recording, once per emulator version, because no other binary can
+/// replay the recording.
+///
+/// Returns the ids of the recordings that hold the emulator, or `None` if the recording does not need QEMU.
 #[boxed]
 pub async fn keep_emulator(
     store: &StoreClient,

@@ -1,4 +1,7 @@
-//! Files and snapshots as blocks in the store.
+//! Stores guest files (images) as content-addressed blocks, and reads blocks through an in-memory cache.
+//!
+//! An image is a tree of three levels: a top index lists the hashes of index blocks, which list the hashes of
+//! the data blocks.
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -13,17 +16,19 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-/// Bytes of an image's block.
+/// The size of an image's data blocks.
 const IMAGE_BLOCK_BYTES: usize = 64 << 10;
-/// Hashes in an image's index; a longer image has an index of indexes.
+/// The maximum number of hashes in one index block.
 const INDEX_HASHES: usize = 8192;
-/// Largest image: an index of indexes of blocks, more than any guest here needs.
+/// The maximum size of an image.
 pub const IMAGE_BYTES_MAX: u64 = 4 << 30;
-/// Bytes of blocks a node keeps in memory, and of images; beyond it all are forgotten.
+/// The size limit of the block cache and, separately, of the image cache. A cache that exceeds the limit is
+/// cleared.
 const CACHE_BYTES_MAX: usize = 512 << 20;
 
-/// Stores a file that a recording refers to; each hash is stored once, whatever file it
-/// comes from, and stays while any recording refers to it.
+/// Stores a file for the recording `owner` and returns its description for the manifest.
+///
+/// Blocks are deduplicated across files, and are kept as long as any recording refers to them.
 #[boxed]
 pub async fn put_image(store: &StoreClient, owner: RecordingId, name: &str, bytes: &Bytes) -> Result<Image> {
     ensure!(
@@ -50,36 +55,45 @@ pub async fn put_image(store: &StoreClient, owner: RecordingId, name: &str, byte
     let mut all = blocks;
     all.extend(indexes);
     all.push((index, top));
-    store.put_blocks(owner, all).await.with_context(|| format!("store {name}"))?;
+    store.put_blocks(owner, all).await.with_context(|| format!("cannot store {name}"))?;
     Ok(Image { hash: Hash::of(bytes), bytes: bytes.len() as u64, index, name: name.into() })
 }
 
 fn hashes(bytes: &[u8]) -> Result<Vec<Hash>> {
-    ensure!(bytes.len() % 32 == 0, "an index block is not a list of hashes");
+    ensure!(
+        bytes.len() % 32 == 0,
+        "invalid index block: its size, {} bytes, is not a multiple of 32",
+        bytes.len()
+    );
     Ok(bytes.chunks_exact(32).map(|hash| Hash(hash.try_into().expect("chunks of 32"))).collect())
 }
 
-/// The hashes of all blocks of a file.
+/// Returns the hashes of all blocks of an image, including its index blocks.
 pub fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
-    ensure!(image.bytes <= IMAGE_BYTES_MAX, "{} is too large", image.name);
-    let parts = image.bytes.div_ceil(IMAGE_BLOCK_BYTES as u64);
+    ensure!(
+        image.bytes <= IMAGE_BYTES_MAX,
+        "{} is too large: the limit is {IMAGE_BYTES_MAX} bytes",
+        image.name
+    );
+    let data_blocks = image.bytes.div_ceil(IMAGE_BLOCK_BYTES as u64);
     let mut blocks = vec![image.index];
     let mut level = vec![image.index];
-    // How many there must be is known before they are read: a list may name one block often.
-    for expected in [parts.div_ceil(INDEX_HASHES as u64), parts] {
+    // Check the length of each level before descending, because a corrupt index could repeat one hash to
+    // inflate the tree.
+    for expected in [data_blocks.div_ceil(INDEX_HASHES as u64), data_blocks] {
         let mut below = vec![];
         for block in source.blocks(&level).map_err(|error| anyhow!(error))? {
             below.extend(hashes(&block)?);
         }
-        let what = "has another number of blocks than its length asks for";
-        ensure!(below.len() as u64 == expected, "{} {what}", image.name);
+        let found = below.len() as u64;
+        ensure!(found == expected, "the index of {} lists {found} blocks instead of {expected}", image.name);
         blocks.extend(&below);
         level = below;
     }
     Ok(blocks)
 }
 
-/// Blocks from the store, through a cache that a node's tasks share.
+/// Reads blocks from the store through a cache that all tasks of a node share.
 #[derive(Clone)]
 pub struct BlockCache {
     store: StoreClient,
@@ -91,13 +105,13 @@ pub struct BlockCache {
 struct Cache {
     blocks: HashMap<Hash, Bytes>,
     images: HashMap<Hash, Bytes>,
-    /// Of the blocks.
+    /// The total size of `blocks`. Images are not counted.
     bytes: usize,
 }
 
 impl Cache {
-    /// Keeps an image, beside others as long as all have at most so many bytes.
-    fn keep_image(&mut self, hash: Hash, image: Bytes, bytes_max: usize) {
+    /// Caches an image. First evicts all other images if the total size would exceed `bytes_max`.
+    fn insert_image(&mut self, hash: Hash, image: Bytes, bytes_max: usize) {
         let kept: usize = self.images.values().map(|image| image.len()).sum();
         if kept.saturating_add(image.len()) > bytes_max {
             self.images.clear();
@@ -107,24 +121,25 @@ impl Cache {
 }
 
 impl BlockCache {
-    /// An empty cache over `store`.
+    /// Creates an empty cache that reads from `store`.
     pub fn new(store: StoreClient) -> BlockCache {
         BlockCache { store, cache: Arc::default(), runtime: Handle::current() }
     }
 
-    /// The same cache for a recording's blocks, which the store then finds at once.
+    /// Returns a handle to the same cache that tells the store which recording the blocks belong to, so that
+    /// the store finds them without searching.
     pub fn reading(&self, id: RecordingId) -> BlockCache {
         BlockCache { store: self.store.reading(id), ..self.clone() }
     }
 
-    /// A cache that already has `blocks`.
+    /// Creates a cache that already contains `blocks`.
     pub fn with(store: StoreClient, blocks: Vec<(Hash, Bytes)>) -> BlockCache {
         let cache = BlockCache::new(store);
         cache.cache.lock().blocks.extend(blocks);
         cache
     }
 
-    /// Blocks by hash, in order.
+    /// Returns the blocks with the given hashes, in the same order.
     #[boxed]
     pub async fn get(&self, wanted: &[Hash]) -> Result<Vec<Bytes>> {
         let missing: Vec<Hash> = {
@@ -136,14 +151,17 @@ impl BlockCache {
             let blocks = self.store.get_blocks(&missing).await?;
             fetched.extend(missing.into_iter().zip(blocks));
         }
-        // Forgotten between the look and the lock, by another task: ask the store again.
-        match self.take(wanted, fetched) {
+        // Another task may have cleared the cache since the check above. In that case, fetch all blocks from
+        // the store.
+        match self.insert_and_collect(wanted, fetched) {
             Some(blocks) => Ok(blocks),
             None => Ok(self.store.get_blocks(wanted).await?),
         }
     }
 
-    fn take(&self, wanted: &[Hash], fetched: HashMap<Hash, Bytes>) -> Option<Vec<Bytes>> {
+    /// Caches `fetched` and returns the `wanted` blocks, or `None` if one of them is neither fetched nor
+    /// cached.
+    fn insert_and_collect(&self, wanted: &[Hash], fetched: HashMap<Hash, Bytes>) -> Option<Vec<Bytes>> {
         let mut cache = self.cache.lock();
         let found =
             wanted.iter().map(|hash| fetched.get(hash).or_else(|| cache.blocks.get(hash)).cloned()).collect();
@@ -158,37 +176,42 @@ impl BlockCache {
         found
     }
 
-    /// A stored file, whole, checked against its hash.
+    /// Returns the contents of a stored file, after verifying its hash.
     #[boxed]
     pub async fn image(&self, image: &Image) -> Result<Bytes> {
         if let Some(bytes) = self.cache.lock().images.get(&image.hash) {
             return Ok(bytes.clone());
         }
-        ensure!(image.bytes <= IMAGE_BYTES_MAX, "{} is too large", image.name);
-        let top = self.get(&[image.index]).await.with_context(|| format!("fetch {}", image.name))?;
+        ensure!(
+            image.bytes <= IMAGE_BYTES_MAX,
+            "{} is too large: the limit is {IMAGE_BYTES_MAX} bytes",
+            image.name
+        );
+        let top = self.get(&[image.index]).await.with_context(|| format!("cannot fetch {}", image.name))?;
         let mut bytes = Vec::with_capacity(image.bytes as usize);
         for index in self.get(&hashes(&top[0])?).await? {
             for part in hashes(&index)?.chunks(128) {
                 for block in self.store.get_blocks(part).await? {
-                    // A list may name one block often: no more is kept than the image has.
+                    // Enforce the size while reading, because a corrupt index could repeat one hash to
+                    // exhaust memory.
                     let is_within = (bytes.len() + block.len()) as u64 <= image.bytes;
-                    ensure!(is_within, "{} has more blocks than its length asks for", image.name);
+                    ensure!(is_within, "the blocks of {} exceed the size given in the manifest", image.name);
                     bytes.extend_from_slice(&block);
                 }
             }
         }
         ensure!(
             bytes.len() as u64 == image.bytes && Hash::of(&bytes) == image.hash,
-            "{} does not have the hash that the manifest names",
+            "{} does not match its hash in the manifest",
             image.name
         );
         let bytes = Bytes::from(bytes);
         let mut cache = self.cache.lock();
-        cache.keep_image(image.hash, bytes.clone(), CACHE_BYTES_MAX);
+        cache.insert_image(image.hash, bytes.clone(), CACHE_BYTES_MAX);
         Ok(bytes)
     }
 
-    /// All files of a machine.
+    /// Fetches the firmware, kernel, initrd, device tree and disks of a built-in machine.
     #[boxed]
     pub async fn images(&self, spec: &MachineSpec) -> Result<Images> {
         let mut images = Images::default();
@@ -209,7 +232,7 @@ impl BlockCache {
     }
 }
 
-/// Called from a replay's own thread, never from the runtime's.
+/// Blocks the calling thread, so it must be used on a replay thread and never on a Tokio worker thread.
 impl BlockSource for BlockCache {
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
         let blocks = self.runtime.block_on(self.get(hashes)).map_err(|error| format!("{error:#}"))?;
@@ -256,10 +279,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_kept_while_all_have_so_many_bytes_and_the_last_one_always() {
+    fn image_cache_respects_limit_but_keeps_newest_image() {
         let mut cache = Cache::default();
         let mut kept_after = |number: u8, bytes: usize| {
-            cache.keep_image(Hash([number; 32]), Bytes::from(vec![0; bytes]), 100);
+            cache.insert_image(Hash([number; 32]), Bytes::from(vec![0; bytes]), 100);
             let mut kept: Vec<u8> = cache.images.keys().map(|hash| hash.0[0]).collect();
             kept.sort_unstable();
             kept

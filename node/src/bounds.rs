@@ -1,9 +1,10 @@
-//! From where to where a recording is replayed.
+//! Computes the positions at which a replay starts and ends.
 
 use anyhow::{Context, Result};
 use heddle_proto::{Manifest, v1};
 
-/// Only what is committed may be used: a snapshot can be ahead of its chunks.
+/// Returns the snapshots that a replay can start from. A snapshot can be stored before the events leading up
+/// to it, so only snapshots within the committed log qualify.
 pub(crate) fn usable(row: &v1::RecordingRow) -> impl Iterator<Item = &v1::SnapshotRow> {
     let (events, end) = (row.committed_events, row.committed_icount);
     row.snapshots
@@ -11,13 +12,14 @@ pub(crate) fn usable(row: &v1::RecordingRow) -> impl Iterator<Item = &v1::Snapsh
         .filter(move |snapshot| snapshot.event < events && (1..end).contains(&snapshot.icount))
 }
 
-/// Where a replay that is wanted from icount `from` on begins: the last snapshot before it.
+/// Returns bounds that start at the last usable snapshot at or before icount `from`.
 pub fn bounds_before(row: &v1::RecordingRow, from: u64) -> v1::SpanBounds {
     let before = usable(row).filter(|snapshot| snapshot.icount <= from);
     bounds_from(before.max_by_key(|snapshot| snapshot.icount))
 }
 
-/// From a snapshot to the recording's end; without one, from its beginning.
+/// Returns bounds from `snapshot` to the end of the recording, or for the whole recording if `snapshot` is
+/// `None`.
 pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {
     snapshot.map_or_else(v1::SpanBounds::default, |snapshot| v1::SpanBounds {
         snapshot_root: snapshot.root.clone(),
@@ -27,7 +29,8 @@ pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {
     })
 }
 
-/// A span without a snapshot begins where the recording does: that may be at one.
+/// Adds the start snapshot to `bounds` if they name no snapshot and the recording has no power-on state.
+/// Recordings made with `--keep-last` may start at a snapshot.
 pub(crate) fn from_beginning(
     manifest: &Manifest,
     row: &v1::RecordingRow,
@@ -37,7 +40,8 @@ pub(crate) fn from_beginning(
         return Ok(bounds);
     }
     let first = manifest.beginning(&row.snapshots);
-    let first = first.context("its recorder was lost before it had stored where the recording begins")?;
+    let first =
+        first.context("the recording has no start snapshot: the recorder stopped before storing it")?;
     let v1::SpanBounds { to_icount, to_event, to_digest, .. } = bounds;
     Ok(v1::SpanBounds { to_icount, to_event, to_digest, ..bounds_from(Some(first)) })
 }

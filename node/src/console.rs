@@ -1,33 +1,33 @@
-//! What every recording has to do with those who asked for it: the guest's console, and how far it is.
+//! Connects a running recording to its caller: the guest's console and the progress counters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::mpsc;
 
-/// What a recording says while it runs. All counters only grow, but `paused`.
+/// The progress of a running recording. The counters never decrease.
 #[derive(Clone, Default)]
 pub struct Watermarks {
-    /// Events recorded.
+    /// The number of events recorded.
     pub recorded: Arc<AtomicU64>,
-    /// icount of the last event.
+    /// The icount of the last recorded event.
     pub icount: Arc<AtomicU64>,
-    /// Events on a majority's disks.
+    /// The number of events that are durable on a majority of the storage replicas.
     pub committed: Arc<AtomicU64>,
-    /// The guest is paused, since the outbox is full.
+    /// Whether the guest is paused because the outbox or the snapshot queue is full.
     pub paused: Arc<AtomicBool>,
 }
 
-/// How the guest's console is connected.
+/// The input and output channels of the guest's console.
 pub struct Console {
-    /// What is typed.
+    /// Receives the bytes to send to the guest's console.
     pub input: mpsc::Receiver<Vec<u8>>,
-    /// Takes what is printed.
+    /// Called with the bytes that the guest prints.
     pub output: Box<dyn FnMut(&[u8]) + Send>,
-    /// A switch-off from outside: Ctrl-C.
+    /// Receives requests to power off the guest, for example on Ctrl-C. The value is the exit code to record.
     pub stop: mpsc::UnboundedReceiver<u16>,
 }
 
-/// Ends a task with the recording it serves.
+/// Aborts a Tokio task when dropped, so that the task does not outlive its recording.
 pub(crate) struct AbortOnDrop(pub(crate) tokio::task::AbortHandle);
 
 impl Drop for AbortOnDrop {

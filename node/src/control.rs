@@ -1,4 +1,4 @@
-//! What every replay has to do with those who asked for it: how it is stopped, and what it came to.
+//! Types shared by all replays: [`Control`] stops and monitors a replay, and [`Replayed`] is its result.
 
 use crate::slots::SlotTicket;
 use heddle_proto::verdict::TaskResult;
@@ -10,20 +10,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// How a task may be stopped and watched.
+/// The flags and options with which a caller monitors and stops a task.
 #[derive(Clone, Default)]
 pub struct Control {
-    /// Give up: the lease is gone.
+    /// Set to cancel the task, for example because its lease was lost.
     pub cancel: Arc<AtomicBool>,
-    /// Position reached.
+    /// The icount that the task has reached.
     pub progress: Arc<AtomicU64>,
-    /// End soon, and say where another may go on: this node stops.
+    /// Set when this node shuts down. The replay then stops early and returns a snapshot from which another
+    /// node can resume.
     pub hand_back: Arc<AtomicBool>,
-    /// No progress for so long is a stall.
+    /// The replay counts as stalled after this long without progress. `None` selects the emulator's default.
     pub stall_after: Option<Duration>,
-    /// Say which functions ran, where symbols are known.
+    /// Whether to collect the names of the executed functions. Requires symbols.
     pub notes_code: bool,
-    /// Say at which icount each byte was printed; the built-in machine's.
+    /// Whether to collect the icount at which each console byte was printed. Only the built-in machine
+    /// supports this.
     pub notes_console: bool,
     /// The task's ticket for one of the node's slots. `None` outside a node, where nothing limits concurrency.
     pub slot: Option<SlotTicket>,
@@ -35,7 +37,7 @@ impl Control {
         self.slot.as_ref()?.acquire().await
     }
 
-    /// As the engine takes it.
+    /// Converts these settings to the replay engine's options.
     pub(crate) fn options(self) -> ReplayOptions {
         let defaults = ReplayOptions::default();
         ReplayOptions {
@@ -49,16 +51,16 @@ impl Control {
     }
 }
 
-/// A finished replay: the verdict, and what the console printed.
+/// The result of a finished replay.
 pub struct Replayed {
-    /// The verdict.
+    /// The replay's verdict.
     pub result: TaskResult,
-    /// Console bytes.
+    /// The bytes that the guest printed.
     pub console: Vec<u8>,
-    /// At which icount each of them was printed, if that was asked for.
+    /// The icount at which each byte of `console` was printed. Empty unless requested.
     pub console_at: Vec<u64>,
-    /// Functions that ran, if that was asked for and can be told.
+    /// The names of the executed functions. Empty unless requested and the guest has symbols.
     pub functions: BTreeSet<String>,
-    /// It was ended there, by [`Control::hand_back`].
+    /// The snapshot to resume from, if the replay stopped early to be handed off to another node.
     pub rest: Option<Snapshot>,
 }

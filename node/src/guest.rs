@@ -1,4 +1,4 @@
-//! A guest that is run again, for a batch: its files come from the store, and this node is its recorder.
+//! Runs a stored guest for a batch. This node fetches the guest's files from the store and records the run.
 
 mod screen;
 
@@ -18,12 +18,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// A guest that has failed may say so much longer what there is to say.
-const LAST_WORDS: Duration = Duration::from_secs(3);
-/// How often the guest is looked after.
-const LOOK: Duration = Duration::from_millis(100);
-/// The end of the console that is told with the result.
-const TOLD_BYTES: usize = 4 << 10;
+/// How long a guest keeps running after a failure is detected, so that it can finish printing diagnostics.
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// The interval between checks for stalls, timeouts and cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of trailing console bytes to include in the result.
+const CONSOLE_TAIL_BYTES: usize = 4 << 10;
 
 /// Runs the guest of `template` as `task` specifies, and records the run. Users can attach to its console through
 /// `screens`.
@@ -38,17 +38,17 @@ pub async fn run(
         serde_json::from_slice(&task.guest).context("cannot parse the task's guest plan")?;
     let store = &template.context.store;
     let number = task.job.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).unwrap_or(0);
-    ensure!(!control.cancel.load(Ordering::Relaxed), "nobody wants it any more");
+    ensure!(!control.cancel.load(Ordering::Relaxed), "the task was cancelled");
     if task.attempt > 1 {
-        forget_former(store, &task.job).await?;
+        delete_earlier_attempts(store, &task.job).await?;
     }
-    let dir = Temporary::new("heddle-guest-").context("make a directory for the guest")?;
+    let dir = Temporary::new("heddle-guest-").context("cannot create a temporary directory for the guest")?;
     let (typed, input) = mpsc::channel(16);
-    let (stop, stop_asked) = mpsc::unbounded_channel();
+    let (stop, stop_requests) = mpsc::unbounded_channel();
     let screen = Arc::new(Screen::new(typed.clone(), stop.clone()));
-    let _shown = screens.show(&task.job, screen.clone());
+    let _registration = screens.show(&task.job, screen.clone());
     let watermarks = Watermarks::default();
-    let typing = tokio::spawn(type_all(
+    let typing = tokio::spawn(send_input(
         store.clone(),
         template.manifest.id,
         plan.typed.clone(),
@@ -62,26 +62,26 @@ pub async fn run(
         move |bytes: &[u8]| {
             let new = screen.print(bytes);
             if plan.until.as_ref().is_some_and(|until| new.contains(until.as_str())) {
-                // Whoever was told twice has heard it once.
+                // Sending fails only if the recording has already ended. Repeated stop requests are harmless.
                 let _ended = ending.send(0);
             }
             let mut failure = failure.lock();
             if failure.is_none()
                 && let Some(text) = plan.failure_in(&new)
             {
-                *failure = Some(format!("the console has {text:?}"));
+                *failure = Some(format!("the guest printed {text:?}"));
             }
         }
     };
-    let console = Console { input, output: Box::new(output), stop: stop_asked };
+    let console = Console { input, output: Box::new(output), stop: stop_requests };
     let rerun = Rerun { plan: &plan, number, job: &task.job, dir: dir.path() };
     let icount = watermarks.icount.clone();
     let recording = template.backend().record(template, &rerun, console, watermarks);
-    let began = Instant::now();
+    let started = Instant::now();
     let watching = watch(&plan, &screen, &failure, &control, &stop, &icount);
     let ended = tokio::select! {
         ended = recording => ended?,
-        // It never ends: the recording does.
+        // `watch` never returns, so only the end of the recording completes this `select!`.
         never = watching => match never {},
     };
     let mut failure = failure.lock().take();
@@ -91,7 +91,10 @@ pub async fn run(
     let is_wanted = !control.cancel.load(Ordering::Relaxed);
     let is_kept = is_wanted && plan.keeps(number, failure.is_some());
     if !is_kept {
-        store.delete_as(ended.id, &ended.token).await.context("delete a recording that is not kept")?;
+        store
+            .delete_as(ended.id, &ended.token)
+            .await
+            .context("cannot delete the run's unneeded recording")?;
     }
     Ok(Recorded {
         recording: ended.id,
@@ -102,12 +105,12 @@ pub async fn run(
         instructions: ended.end.icount,
         events: ended.end.event,
         digest: ended.digest,
-        console: screen.end(TOLD_BYTES),
-        seconds: began.elapsed().as_secs_f64(),
+        console: screen.end(CONSOLE_TAIL_BYTES),
+        seconds: started.elapsed().as_secs_f64(),
     })
 }
 
-/// Ends a guest that has failed, hangs, takes too long, or is not wanted any more.
+/// Stops the guest when it fails, stalls or times out, or when the task is cancelled. Never returns.
 async fn watch(
     plan: &GuestPlan,
     screen: &Screen,
@@ -116,56 +119,58 @@ async fn watch(
     stop: &mpsc::UnboundedSender<u16>,
     icount: &AtomicU64,
 ) -> std::convert::Infallible {
-    // Its files may take long to come, and it prints nothing before it runs.
-    let mut began = Instant::now();
-    let (mut has_begun, mut failed_at) = (false, None);
+    // The timeouts start only when the guest does, because fetching its files can take a long time.
+    let mut started = Instant::now();
+    let (mut has_started, mut failed_at) = (false, None);
     loop {
-        tokio::time::sleep(LOOK).await;
-        if !has_begun {
-            has_begun = icount.load(Ordering::Relaxed) > 0 || screen.has_printed();
-            began = Instant::now();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !has_started {
+            has_started = icount.load(Ordering::Relaxed) > 0 || screen.has_printed();
+            started = Instant::now();
         }
-        let quiet = screen.quiet_for().min(began.elapsed());
+        let quiet = screen.quiet_for().min(started.elapsed());
         let limit = |seconds: Option<u32>| seconds.map(|seconds| Duration::from_secs(seconds.into()));
         let is_over = {
             let mut failure = failure.lock();
             if failure.is_none() {
                 if let Some(stall) = limit(plan.stall_seconds).filter(|stall| quiet > *stall) {
-                    *failure = Some(format!("it printed nothing for {} s", stall.as_secs()));
-                } else if let Some(timeout) = limit(plan.timeout_seconds).filter(|all| began.elapsed() > *all)
+                    *failure = Some(format!("the guest printed nothing for {} s", stall.as_secs()));
+                } else if let Some(timeout) =
+                    limit(plan.timeout_seconds).filter(|timeout| started.elapsed() > *timeout)
                 {
-                    *failure = Some(format!("it ran for more than {} s", timeout.as_secs()));
+                    *failure = Some(format!("the guest ran for more than {} s", timeout.as_secs()));
                 }
             }
             if failure.is_some() {
                 failed_at.get_or_insert_with(Instant::now);
             }
-            failed_at.is_some_and(|at| at.elapsed() > LAST_WORDS)
+            failed_at.is_some_and(|at| at.elapsed() > FAILURE_GRACE_PERIOD)
         };
         if is_over || control.cancel.load(Ordering::Relaxed) {
-            // As Ctrl-C does. Whoever was told twice has heard it once.
+            // Stop the guest as Ctrl-C would. Sending fails only if the recording has already ended.
             let _ended = stop.send(1);
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Types what is to be typed. What was typed at the recorded guest comes when this one is as far.
-async fn type_all(
+/// Sends console input to the guest: either a fixed text, or the input of the `template` recording. Each
+/// recorded input is sent when the guest reaches the icount at which the original guest received it.
+async fn send_input(
     store: StoreClient,
     template: RecordingId,
     typed: Typed,
     guest: mpsc::Sender<Vec<u8>>,
     watermarks: Watermarks,
 ) -> Result<()> {
-    let text = match typed {
+    let chunks = match typed {
         Typed::Text(text) => {
             guest.send(text).await?;
             return Ok(());
         }
         Typed::AsRecorded => store.read(template, 0, 0).await?,
     };
-    for chunk in text {
+    for chunk in chunks {
         for event in chunk.events()? {
             let data = match event.body {
                 Body::Qemu(QemuEvent::CharRead { data, .. }) | Body::Async(AsyncEvent::Char { data }) => data,
@@ -180,17 +185,18 @@ async fn type_all(
     Ok(())
 }
 
-/// Deletes what another node has recorded for this job: it was lost in the middle.
-async fn forget_former(store: &StoreClient, job: &str) -> Result<()> {
+/// Deletes the recordings that earlier, interrupted attempts at this job left in the store.
+async fn delete_earlier_attempts(store: &StoreClient, job: &str) -> Result<()> {
     let labels = [(JOB.to_string(), job.to_string())].into();
     for row in store.find(v1::ListRequest { labels, ..Default::default() }).await? {
         let id = RecordingId::from_slice(&row.recording)?;
-        let is_of_job = Manifest::decode(&row.manifest)
-            .is_ok_and(|manifest| manifest.labels.get(JOB).is_some_and(|its| its == job));
-        if is_of_job {
-            // One that is still written is cut by the coordinator, and stays.
+        let belongs_to_job = Manifest::decode(&row.manifest)
+            .is_ok_and(|manifest| manifest.labels.get(JOB).is_some_and(|label| label == job));
+        if belongs_to_job {
+            // A recording that is still open cannot be deleted. The coordinator later seals it as truncated,
+            // and it stays in the store.
             if let Err(error) = store.delete(id).await {
-                tracing::warn!(recording = %id, %error, "a lost run's recording stays");
+                tracing::warn!(recording = %id, %error, "cannot delete the recording of an interrupted run");
             }
         }
     }

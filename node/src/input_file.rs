@@ -1,4 +1,4 @@
-//! Files that users give for a guest, judged before they are in memory.
+//! Validates the files that users supply for a guest before loading them into memory.
 
 pub mod kernel;
 
@@ -8,53 +8,59 @@ use std::io::Read;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-/// A file that is of no use, and why.
+/// The error for an input file that cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("read {}: {why}", path.display())]
+#[error("cannot read {}: {reason}", path.display())]
 pub struct BadFile {
     path: PathBuf,
-    why: String,
+    reason: String,
 }
 
-fn bad(path: &Path, why: impl ToString) -> BadFile {
-    BadFile { path: path.into(), why: why.to_string() }
+fn bad(path: &Path, reason: impl ToString) -> BadFile {
+    BadFile { path: path.into(), reason: reason.to_string() }
 }
 
-fn within_limit(path: &Path, bytes: u64) -> Result<(), BadFile> {
+fn check_size(path: &Path, bytes: u64) -> Result<(), BadFile> {
     match bytes > IMAGE_BYTES_MAX {
-        true => Err(bad(path, format!("a guest's file may have at most {} GiB", IMAGE_BYTES_MAX >> 30))),
+        true => Err(bad(path, format!("a guest file may be at most {} GiB", IMAGE_BYTES_MAX >> 30))),
         false => Ok(()),
     }
 }
 
-/// Refuses what is missing, or has no end.
+/// Returns the file's metadata. Fails if the file is missing or is a character device other than `/dev/null`,
+/// because reading such a device may never end.
 pub fn finite(path: &Path) -> Result<Metadata, BadFile> {
-    let found = path.metadata().map_err(|error| bad(path, error))?;
-    if found.file_type().is_char_device() && path != Path::new("/dev/null") {
-        return Err(bad(path, "it is a device without an end; give a file"));
+    let metadata = path.metadata().map_err(|error| bad(path, error))?;
+    if metadata.file_type().is_char_device() && path != Path::new("/dev/null") {
+        return Err(bad(
+            path,
+            "the file is a character device, which may supply endless data; specify a regular file",
+        ));
     }
-    Ok(found)
+    Ok(metadata)
 }
 
-/// Refuses that, and what is too large.
+/// Returns the file's metadata. Fails if the file is missing, is a character device, or is too large to
+/// store.
 pub fn judge(path: &Path) -> Result<Metadata, BadFile> {
-    let found = finite(path)?;
-    within_limit(path, found.len()).map(|()| found)
+    let metadata = finite(path)?;
+    check_size(path, metadata.len()).map(|()| metadata)
 }
 
-/// Refuses that, and a kernel or firmware that is empty.
+/// Validates a kernel or firmware file. Applies the checks for all guest files, and also rejects an empty
+/// file.
 pub fn judge_program(path: &Path) -> Result<(), BadFile> {
-    let found = judge(path)?;
-    // A pipe does not know its length.
-    match found.len() == 0 && !found.file_type().is_fifo() && !found.file_type().is_block_device() {
-        true => Err(bad(path, "it is empty; has its build or download failed?")),
+    let metadata = judge(path)?;
+    // Pipes and block devices report a length of zero even if they have data.
+    match metadata.len() == 0 && !metadata.file_type().is_fifo() && !metadata.file_type().is_block_device() {
+        true => Err(bad(path, "the file is empty; check whether its build or download failed")),
         false => Ok(()),
     }
 }
 
-/// The bytes of a file or a pipe.
+/// Reads a whole file or pipe, up to the size limit for guest files.
 pub fn read(path: &Path) -> Result<Vec<u8>, BadFile> {
     let mut bytes = Vec::with_capacity(judge(path)?.len() as usize);
     let read = File::open(path).and_then(|file| file.take(IMAGE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    within_limit(path, read.map_err(|error| bad(path, error))? as u64).map(|()| bytes)
+    check_size(path, read.map_err(|error| bad(path, error))? as u64).map(|()| bytes)
 }

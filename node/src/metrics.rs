@@ -1,4 +1,4 @@
-//! What a node and a recorder tell of themselves: what was recorded and replayed, and how it ended.
+//! The OpenTelemetry metrics of worker nodes and recorders.
 
 use heddle_link::telemetry::{meter, seconds};
 use heddle_proto::Outcome;
@@ -8,7 +8,7 @@ use opentelemetry::metrics::{Counter, Gauge, Histogram};
 use std::sync::LazyLock;
 use std::time::Instant;
 
-/// The instruments; made at their first use, which comes after telemetry has started.
+/// The metric instruments. They are created on first use, which must come after telemetry is initialized.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
 pub(crate) struct Metrics {
@@ -30,31 +30,31 @@ impl Metrics {
             meter().u64_counter(name).with_description(description).build()
         };
         Metrics {
-            tasks: seconds("heddle.node.task.duration", "Tasks, by how they ended"),
+            tasks: seconds("heddle.node.task.duration", "Task duration, by outcome"),
             instructions: counter("heddle.replay.instructions", "Instructions replayed"),
             events: counter("heddle.replay.events", "Events replayed"),
             role_checks: counter("heddle.replay.role.checks", "Events whose thread role was checked"),
             role_mismatches: counter("heddle.replay.role.mismatches", "Events that ran on the wrong role"),
-            verdicts: counter("heddle.replay.verdicts", "Replays, by how they ended"),
-            divergences: counter("heddle.replay.divergences", "Replays that diverged, by what differed"),
+            verdicts: counter("heddle.replay.verdicts", "Replays, by outcome"),
+            divergences: counter("heddle.replay.divergences", "Replays that diverged, by kind of divergence"),
             paused: meter()
                 .u64_gauge("heddle.record.paused")
-                .with_description("Guests that wait for the store to take what they have made")
+                .with_description("Guests that are paused until the store accepts their recorded data")
                 .build(),
             recorded: counter("heddle.record.events", "Events that the store has acknowledged"),
             outbox: meter()
                 .u64_gauge("heddle.record.outbox.size")
                 .with_unit("By")
-                .with_description("What the store has not acknowledged yet")
+                .with_description("Bytes in the outbox that the store has not acknowledged yet")
                 .build(),
         }
     }
 
-    /// A task has ended.
-    pub(crate) fn ended(&self, began: Instant, done: &anyhow::Result<TaskResult>) {
-        let outcome = if done.is_ok() { "done" } else { "failed" };
-        self.tasks.record(began.elapsed().as_secs_f64(), &[KeyValue::new("outcome", outcome)]);
-        if let Ok(TaskResult::Replay(verdict)) = done {
+    /// Records the duration and result of a finished task.
+    pub(crate) fn ended(&self, started: Instant, result: &anyhow::Result<TaskResult>) {
+        let outcome = if result.is_ok() { "done" } else { "failed" };
+        self.tasks.record(started.elapsed().as_secs_f64(), &[KeyValue::new("outcome", outcome)]);
+        if let Ok(TaskResult::Replay(verdict)) = result {
             self.instructions.add(verdict.instructions, &[]);
             self.events.add(verdict.events, &[]);
             self.role_checks.add(verdict.role_checked, &[]);
@@ -67,12 +67,13 @@ impl Metrics {
         }
     }
 
-    /// Whether this recorder's guest waits for the store.
+    /// Records whether this recorder's guest is paused, waiting for the store.
     pub(crate) fn pauses(&self, is_paused: bool) {
         self.paused.record(u64::from(is_paused), &[]);
     }
 
-    /// The store has so many more events of a recording, and lacks so many bytes.
+    /// Records that the store has acknowledged `events` more events, and that `waiting_bytes` remain in the
+    /// outbox.
     pub(crate) fn delivered(&self, events: u64, waiting_bytes: u64) {
         self.recorded.add(events, &[]);
         self.outbox.record(waiting_bytes, &[]);

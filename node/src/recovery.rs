@@ -1,4 +1,5 @@
-//! What recorders that died left behind: outboxes and QEMU's rings, brought to the store.
+//! Recovers the events of crashed recorders: uploads the outboxes and QEMU ring buffers that they left on
+//! disk.
 
 use crate::delivery::chunker::CHUNK_BYTES_MAX;
 use crate::delivery::heartbeat::SignsOfLife;
@@ -13,7 +14,7 @@ use heddle_store::{StoreClient, StoreError};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// What dead recorders left in one directory, theirs to write until it is delivered.
+/// The abandoned outboxes of one directory. Each stays locked by this process until it has been processed.
 pub struct Recovery {
     outboxes: Vec<Outbox>,
 }
@@ -21,13 +22,14 @@ pub struct Recovery {
 struct Outbox {
     path: PathBuf,
     file: File,
-    /// What the store has of it, and signs of life until its turn is over; or why the store does
-    /// not let it write.
+    /// The reopened recording, with a heartbeat that runs until this outbox has been processed, or the error
+    /// from reopening it.
     opened: Result<(v1::OpenReply, SignsOfLife), StoreError>,
 }
 
-/// Delivers outboxes that dead recorders left in `dir`, and seals what they recorded
-/// as cut. One that the store refuses is kept aside. What was done with each.
+/// Uploads the outboxes that crashed recorders left in `dir`, and seals their recordings as truncated.
+///
+/// An outbox that the store rejects is renamed to `*.outbox.refused`. Returns one status message per outbox.
 #[boxed]
 pub async fn recover(
     store: &StoreClient,
@@ -38,8 +40,10 @@ pub async fn recover(
 }
 
 impl Recovery {
-    /// Shows life for every recorder whose outbox is in `dir`: delivering one may take longer
-    /// than the coordinator waits before it cuts the others.
+    /// Reopens the recording of every abandoned outbox in `dir` and starts a heartbeat for each.
+    ///
+    /// All heartbeats start now, because uploading one outbox may take so long that the coordinator would
+    /// truncate the other recordings.
     #[boxed]
     pub async fn begin(
         store: &StoreClient,
@@ -50,8 +54,8 @@ impl Recovery {
         for (path, file) in left_behind(dir) {
             let opened = match writer_of(&path, &file) {
                 Ok((id, token)) => store.open(id, &token, &[], true).await.map(|opened| {
-                    let life = SignsOfLife::show(coordinator, id, opened.epoch, || {});
-                    (opened, life)
+                    let heartbeat = SignsOfLife::show(coordinator, id, opened.epoch, || {});
+                    (opened, heartbeat)
                 }),
                 Err(error) => Err(StoreError::Corrupt(error.to_string())),
             };
@@ -60,23 +64,23 @@ impl Recovery {
         Recovery { outboxes }
     }
 
-    /// Delivers them all. What was done with each.
+    /// Uploads all outboxes and seals their recordings. Returns one status message per outbox.
     #[boxed]
     pub async fn finish(self, store: &StoreClient) -> Vec<String> {
-        let mut said = vec![];
+        let mut messages = vec![];
         for Outbox { path, file, opened } in self.outboxes {
-            let left = match read_left_behind(&path, &file) {
-                Ok(left) => left,
+            let contents = match read_left_behind(&path, &file) {
+                Ok(contents) => contents,
                 Err(error) => {
-                    said.push(aside(&path, &format!("{error:#}")));
+                    messages.push(set_aside(&path, &format!("{error:#}")));
                     continue;
                 }
             };
-            let recording = left.recording;
+            let recording = contents.recording;
             let ring = path.with_extension("ring");
             let delivered = match &opened {
-                Ok((opened, _life)) => {
-                    deliver(store, opened, left, &ring).await.map(|events| (events, opened.epoch))
+                Ok((opened, _heartbeat)) => {
+                    deliver(store, opened, contents, &ring).await.map(|events| (events, opened.epoch))
                 }
                 Err(error) => Err(error.clone()),
             };
@@ -85,33 +89,36 @@ impl Recovery {
                     let _ = std::fs::remove_file(&path);
                     let _ = std::fs::remove_file(&ring);
                     compact(store, recording, epoch).await;
-                    said.push(format!(
-                        "recording {} sealed as cut at event {events}: its recorder had died",
+                    messages.push(format!(
+                        "recording {} was sealed as truncated at event {events} because its recorder had died",
                         recording.short()
                     ));
                 }
-                // Only what no retry can mend: the store may be away, or another one.
+                // Set the outbox aside only for permanent errors. After other errors, the store may be
+                // temporarily unavailable, or the outbox may belong to another cluster.
                 Err(error @ (StoreError::Fenced(_) | StoreError::Sealed | StoreError::Conflict(_))) => {
-                    said.push(aside(&path, &error.to_string()));
+                    messages.push(set_aside(&path, &error.to_string()));
                 }
-                Err(error) => said.push(format!("{} is left for later: {error}", path.display())),
+                Err(error) => messages
+                    .push(format!("cannot recover {} now, so it is left for later: {error}", path.display())),
             }
         }
-        said
+        messages
     }
 }
 
-fn aside(path: &Path, why: &str) -> String {
-    let aside = path.with_extension("outbox.refused");
-    let _ = std::fs::rename(path, &aside);
+/// Renames an outbox and its ring buffer so that recovery ignores them from now on. Returns a status message.
+fn set_aside(path: &Path, reason: &str) -> String {
+    let renamed = path.with_extension("outbox.refused");
+    let _ = std::fs::rename(path, &renamed);
     let ring = path.with_extension("ring");
     if ring.exists() {
         let _ = std::fs::rename(&ring, path.with_extension("ring.refused"));
     }
-    format!("{} is kept: {why}", aside.display())
+    format!("cannot recover an outbox, so it is kept as {}: {reason}", renamed.display())
 }
 
-/// What a QEMU had written and its node not taken, as more chunks.
+/// Builds chunks from the events in QEMU's ring buffer that come after the last committed event.
 fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk> {
     if !ring.exists() {
         return vec![];
@@ -119,9 +126,12 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
     let last = Hash::from_slice(&row.last_chunk).unwrap_or(Hash::ZERO);
     let events = crate::qemu::process::event_reader::left_in_ring(ring, row.committed_events).unwrap_or_else(
         |error| {
-            let aside = ring.with_extension("ring.refused");
-            let _ = std::fs::rename(ring, &aside);
-            tracing::warn!("{} is kept: {error:#}", aside.display());
+            let renamed = ring.with_extension("ring.refused");
+            let _ = std::fs::rename(ring, &renamed);
+            tracing::warn!(
+                "cannot recover a QEMU ring buffer, so it is kept as {}: {error:#}",
+                renamed.display()
+            );
             vec![]
         },
     );
@@ -138,18 +148,20 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
     chunks
 }
 
-/// The events sealed.
+/// Appends the uncommitted events of an outbox and its ring buffer, and seals the recording as truncated.
+/// Returns the total number of events.
 async fn deliver(
     store: &StoreClient,
     opened: &v1::OpenReply,
-    left: LeftBehind,
+    contents: LeftBehind,
     ring: &Path,
 ) -> Result<u64, StoreError> {
-    let id = left.recording;
+    let id = contents.recording;
     if store.get(id).await?.state != RecordingState::Recording {
         return Err(StoreError::Sealed);
     }
-    let missing = left.chunks.into_iter().filter(|chunk| chunk.header.end_event() > opened.committed_events);
+    let missing =
+        contents.chunks.into_iter().filter(|chunk| chunk.header.end_event() > opened.committed_events);
     append(store, id, opened.epoch, missing.collect()).await?;
     let row = store.get(id).await?;
     append(store, id, opened.epoch, from_ring(ring, id, &row)).await?;

@@ -1,4 +1,4 @@
-//! Recordings out of a store into a file, and back into any store.
+//! Exports a recording from a store to a file, and imports such a file into any store.
 
 use crate::blocks::BlockCache;
 use crate::container::{Container, Summary, Writer, blocks_of};
@@ -15,24 +15,27 @@ use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::{StoreClient, StoreError};
 use std::io::Write;
 
-/// Blocks asked for, or sent, at a time.
-const BLOCKS: usize = 64;
+/// The number of blocks to read or write per request.
+const BLOCKS_PER_REQUEST: usize = 64;
 
-/// What went through.
+/// The summary of an export or import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moved {
-    /// Events.
+    /// The number of events in the recording.
     pub events: u64,
-    /// Blocks.
+    /// The number of blocks in the recording's files and snapshots.
     pub blocks: u64,
-    /// It was there already, and nothing was done.
+    /// Whether the import was skipped because the store already had the recording.
     pub was_there: bool,
 }
 
-/// Writes a recording to `out`, with all that a replay of it needs.
+/// Writes a recording to `out`, including all files and snapshots that a replay needs.
 pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Result<Moved> {
     let row = store.get(id).await?;
-    ensure!(row.state != RecordingState::Recording, "it is being recorded; end the recording first");
+    ensure!(
+        row.state != RecordingState::Recording,
+        "the recording is still being recorded; end it before exporting"
+    );
     let manifest = Manifest::decode(&row.manifest)?;
     let snapshots = row.snapshots.iter().map(SnapshotPlace::try_from);
     let summary = Summary {
@@ -46,8 +49,8 @@ pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Re
     let store = &store.reading(id);
     let mut cache = BlockCache::new(store.clone());
     let entries = summary.snapshots.clone();
-    let named = tokio::task::spawn_blocking(move || blocks_of(&manifest, &entries, &mut cache)).await??;
-    for part in named.chunks(BLOCKS) {
+    let hashes = tokio::task::spawn_blocking(move || blocks_of(&manifest, &entries, &mut cache)).await??;
+    for part in hashes.chunks(BLOCKS_PER_REQUEST) {
         for (hash, block) in part.iter().zip(store.get_blocks(part).await?) {
             writer.block(*hash, &block)?;
         }
@@ -58,16 +61,25 @@ pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Re
         for chunk in &chunks {
             writer.chunk(chunk)?;
         }
-        from = chunks.last().context("the log ends early")?.header.end_event();
+        from = chunks
+            .last()
+            .with_context(|| format!("the log ends early, at event {from} of {end}"))?
+            .header
+            .end_event();
     }
     let now = store.get(id).await?;
-    ensure!(now.last_chunk == row.last_chunk, "its chunks were written anew meanwhile; export it again");
+    ensure!(
+        now.last_chunk == row.last_chunk,
+        "the recording was compacted during the export; export it again"
+    );
     writer.finish()?;
-    Ok(Moved { events: end, blocks: named.len() as u64, was_there: false })
+    Ok(Moved { events: end, blocks: hashes.len() as u64, was_there: false })
 }
 
-/// Stores what a verified container holds, under the same id. Tried again, it goes on
-/// where it stopped, or, if the coordinator has cut what was there by then, begins anew.
+/// Imports a verified export file. The recording keeps its id.
+///
+/// Retrying an interrupted import resumes it. If the coordinator has truncated the partial copy in the
+/// meantime, the import deletes that copy and starts over.
 #[boxed]
 pub async fn import(
     store: &StoreClient,
@@ -80,37 +92,39 @@ pub async fn import(
     match store.get(id).await {
         Ok(row) if row.state != RecordingState::Recording => {
             let is_same = row.manifest == container.manifest;
-            // One that broke off behind its last event was cut, too, and may lack snapshots.
-            let is_whole = row.committed_events == summary.events
+            // An import that was interrupted after its last event is also sealed as truncated, and may lack
+            // snapshots.
+            let is_complete = row.committed_events == summary.events
                 && (row.state != RecordingState::Cut
                     || summary.is_cut && row.snapshots.len() >= summary.snapshots.len());
-            if is_same && is_whole {
+            if is_same && is_complete {
                 return Ok(Moved { was_there: true, ..moved });
             }
-            let is_part = is_same && row.state == RecordingState::Cut && is_part_of(&row, &container)?;
-            ensure!(is_part, "another recording of this id is in the store: {}", id.short());
+            let is_partial =
+                is_same && row.state == RecordingState::Cut && is_partial_import(&row, &container)?;
+            ensure!(is_partial, "the store already has a different recording with id {}", id.short());
             store.delete(id).await?;
         }
         Ok(_) | Err(StoreError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
     let token = container.hash.0[..16].to_vec();
-    let mut again = Again::open(store, coordinator, id, &token, &container.manifest).await?;
-    for part in hashes.chunks(BLOCKS) {
+    let mut writer = Again::open(store, coordinator, id, &token, &container.manifest).await?;
+    for part in hashes.chunks(BLOCKS_PER_REQUEST) {
         let blocks = container.blocks(part).map_err(|error| anyhow::anyhow!(error))?;
         let blocks: Vec<(Hash, Bytes)> =
             part.iter().copied().zip(blocks.into_iter().map(Bytes::from)).collect();
         store.put_blocks(id, blocks).await?;
     }
     for chunk in container.chunks() {
-        again.add(chunk?).await?;
+        writer.add(chunk?).await?;
     }
-    again.seal(&summary.snapshots, summary.events, summary.is_cut).await?;
+    writer.seal(&summary.snapshots, summary.events, summary.is_cut).await?;
     Ok(moved)
 }
 
-/// Whether all that is stored is in the container, too: an import that broke off left it.
-fn is_part_of(row: &v1::RecordingRow, container: &Container) -> Result<bool> {
+/// Returns whether the stored recording is a prefix of `container`, as left by an interrupted import.
+fn is_partial_import(row: &v1::RecordingRow, container: &Container) -> Result<bool> {
     let has_snapshot =
         |root: &[u8]| container.summary.snapshots.iter().any(|ours| ours.root.to_vec() == root);
     if !row.snapshots.iter().all(|snapshot| has_snapshot(&snapshot.root)) {

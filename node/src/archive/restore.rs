@@ -28,8 +28,8 @@ enum Residence {
     Archive,
 }
 
-/// Copies a recording to the replicas' disks. Returns false if the store already has all of it. `entry` is the current
-/// one of `history`.
+/// Copies a recording to the replicas' disks. Returns false if the store already has the complete recording.
+/// `entry` must be the current entry of `history`.
 pub async fn copy(catalog: &Catalog, objects: &Objects, history: &History, entry: &Entry) -> Result<bool> {
     let is_new = store_entry(catalog, objects, entry, Residence::Replicas).await?;
     holds::reinstate_from(catalog, history).await.map(|()| is_new)
@@ -45,14 +45,15 @@ async fn store_entry(
     let (store, id, mut manifest) = (&catalog.store, entry.recording, entry.manifest.clone());
     match store.get(id).await {
         Ok(row) if entry.exceeds(&row) => {
-            // The cluster's part may be all that is left, so it goes only if the source is intact.
+            // The cluster's incomplete copy may be the only usable data, so delete it only if the source is
+            // intact.
             objects.check(entry).await?;
             if let Some(hold) = labels_of(&row.manifest).remove(HOLD).filter(|_| entry.hold().is_none()) {
                 let mut fields: Value = serde_json::from_str(&manifest)?;
                 fields["labels"][HOLD] = hold.into();
                 manifest = fields.to_string();
             }
-            discard(catalog, id).await.context("delete the incomplete copy in the cluster")?;
+            discard(catalog, id).await.context("cannot delete the incomplete copy in the cluster")?;
         }
         Ok(row) if row.state != RecordingState::Recording => return Ok(false),
         Ok(_) | Err(StoreError::NotFound(_)) => {}
@@ -71,8 +72,9 @@ async fn store_entry(
         anyhow::Ok(())
     };
     if let Err(error) = transfer.await {
-        // A remainder would pass for a short recording. After a failure of the store, the next attempt resumes with it.
-        // It also stays if it is the only place that has the recording's legal hold.
+        // Delete the partial copy, because it would look like a short recording. There are two exceptions:
+        // after a store failure the next attempt resumes from the copy, and the copy may hold the only record
+        // of a legal hold.
         if error.downcast_ref::<StoreError>().is_none() && manifest == entry.manifest {
             let opened = store.open(id, &token, manifest.as_bytes(), false).await?;
             store
@@ -88,7 +90,8 @@ async fn store_entry(
 /// Deletes an incomplete copy of a recording from the store, even if it has a legal hold.
 async fn discard(catalog: &Catalog, id: RecordingId) -> Result<()> {
     if labels_of(&catalog.store.get(id).await?.manifest).contains_key(HOLD) {
-        // No user has released the hold, so the store's record of the last release is put back.
+        // Removing the label records a release of the hold. No user asked for that, so restore the previous
+        // release time afterwards.
         let release = HoldRelease { recording: id, at_unix_ms: catalog.hold_released_unix_ms(id).await? };
         let remove = vec![HOLD.into()];
         catalog
@@ -109,7 +112,8 @@ async fn copy_packs(
     let (id, parts) = (entry.recording, entry.packs_in_stored_order());
     let names: Vec<Hash> = parts.iter().map(|part| part.pack).collect();
     let missing = store.pin_packs(id, &names).await?;
-    // The store may share a pack with a recording whose only copy, in the archive, is damaged.
+    // Evicted packs are copied too: a pack may be shared with another recording, and its only copy, in the
+    // archive, may be damaged.
     let (known, _) =
         if residence == Residence::Replicas { store.packs(id).await? } else { Default::default() };
     let evicted: HashSet<&[u8]> =
@@ -122,8 +126,8 @@ async fn copy_packs(
     Ok(())
 }
 
-/// Makes a recording of the archive this cluster's: stores it if necessary, and writes an entry that the store knows
-/// of. `entry` is the current one of `history`.
+/// Adopts an archived recording into this cluster: stores the recording if necessary, writes an archive entry
+/// for it, and registers that entry in the store. `entry` must be the current entry of `history`.
 #[boxed]
 pub async fn adopt(
     catalog: &Catalog,
@@ -137,7 +141,7 @@ pub async fn adopt(
     let before = store.get(id).await?;
     holds::reinstate_from(catalog, history).await?;
     if !is_new && entry.is_newer_than(&before) {
-        take_labels(store, &before, history, entry).await?;
+        merge_labels(store, &before, history, entry).await?;
     }
     let row = store.get(id).await?;
     if row.archived.is_some() {
@@ -147,9 +151,10 @@ pub async fn adopt(
             .map(drop);
     }
     pack(store, &BlockCache::new(store.clone()), &row, Manifest::decode(&row.manifest)?).await?;
-    // The packs stay where they are. Only the store has to learn their places.
-    let place = |part: &PackPart| {
-        let object = object_number(&part.object).context("an object has no number")?;
+    // The packs stay in their archive objects. The store only needs to record their locations.
+    let locate = |part: &PackPart| {
+        let object = object_number(&part.object)
+            .with_context(|| format!("invalid archive object name {:?}", part.object))?;
         Ok(v1::PackPlace {
             pack: part.pack.to_vec().into(),
             bytes: part.bytes,
@@ -158,18 +163,19 @@ pub async fn adopt(
             shelved: false,
         })
     };
-    // A pack that the store knows from another entry keeps that place, because it was read there.
+    // If the store already has a location for a pack from another entry, keep it, because the pack was read
+    // successfully from there.
     let (packs, _) = store.packs(id).await?;
     let unplaced: HashSet<&[u8]> =
         packs.iter().filter(|pack| pack.object == 0).map(|pack| &pack.pack[..]).collect();
     let new = entry.packs.iter().filter(|part| unplaced.contains(&part.pack.0[..]));
-    store.set_packs_archived(new.map(place).collect::<Result<_>>()?).await?;
+    store.set_packs_archived(new.map(locate).collect::<Result<_>>()?).await?;
     push(catalog, archive, id, false).await.map(drop)
 }
 
 /// Applies the label changes of a newer entry to a recording, except to its legal hold. Fails if the cluster and the
 /// archive have both changed a label, because retention rules select by label and a wrong guess could delete the recording.
-async fn take_labels(
+async fn merge_labels(
     store: &StoreClient,
     row: &v1::RecordingRow,
     history: &History,
@@ -191,7 +197,7 @@ async fn take_labels(
             Some(value) if our == old => drop(change.set.insert(key.clone(), value.clone())),
             None if our == old => change.remove.push(key.clone()),
             _ => conflicts.push(format!(
-                "its label {key:?} is {:?} in the cluster and {:?} in the archive",
+                "the recording's label {key:?} is {:?} in the cluster and {:?} in the archive",
                 our.map_or("", String::as_str),
                 their.map_or("", String::as_str)
             )),

@@ -17,7 +17,7 @@ use heddle_replay_engine::Build;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The outbox of a node's recording may become so large.
+/// The maximum outbox size for a recording made by a worker node.
 const OUTBOX_BYTES: u64 = 1 << 30;
 
 /// The label whose value is the id of the job that made a recording.
@@ -49,8 +49,10 @@ impl Rerun<'_> {
         labels
     }
 
-    /// Nanoseconds an instruction, as a power of two: every third run has a slower guest, and every third a quicker
-    /// one. What only a race decides shows sooner so.
+    /// Returns the icount shift (log2 of the nanoseconds per instruction) for this run.
+    ///
+    /// Repeated runs cycle through the recorded speed, half of it and twice it, which exposes races in the
+    /// guest sooner.
     fn shift(&self, recorded: u32) -> u32 {
         match self.number % 3 {
             1 if self.plan.is_repeated => (recorded + 1).min(10),
@@ -59,7 +61,8 @@ impl Rerun<'_> {
         }
     }
 
-    /// A file's contents, or those of what takes its place.
+    /// Returns the contents of the guest file in `slot`: the plan's replacement if there is one, otherwise
+    /// `image`.
     async fn file(
         &self,
         blocks: &BlockCache,
@@ -67,8 +70,8 @@ impl Rerun<'_> {
         slot: &str,
         image: &Image,
     ) -> Result<Bytes> {
-        let is_meant = |(name, _): &&(String, Image)| slot_of(manifest, name).as_deref() == Some(slot);
-        let image = self.plan.with.iter().rfind(is_meant).map_or(image, |(_, image)| image);
+        let matches_slot = |(name, _): &&(String, Image)| slot_of(manifest, name).as_deref() == Some(slot);
+        let image = self.plan.with.iter().rfind(matches_slot).map_or(image, |(_, image)| image);
         blocks.image(image).await
     }
 }
@@ -82,15 +85,16 @@ fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
     labels
 }
 
-/// The built-in machine's.
+/// Builds the request to record a guest on the built-in machine.
 pub(super) async fn builtin(
     blocks: &BlockCache,
     manifest: &Manifest,
     rerun: &Rerun<'_>,
 ) -> Result<RecordRequest> {
-    let (spec, positions) = manifest.builtin().context("the guest is QEMU's")?;
+    let (spec, positions) =
+        manifest.builtin().context("the guest was stored for QEMU, not for the built-in machine")?;
     let build: Build = manifest.build.parse()?;
-    ensure!(build.fault.is_none(), "a build with a planted fault records nothing");
+    ensure!(build.fault.is_none(), "cannot record with an emulator version that has an injected fault");
     let blocks = &blocks.reading(manifest.id);
     let file = async |slot: &str, image: &Option<Image>| -> Result<Option<NamedFile>> {
         let Some(image) = image else { return Ok(None) };
@@ -121,7 +125,7 @@ pub(super) async fn builtin(
         append: spec.append.clone(),
         drives,
         machine: build.machine,
-        // Nobody is at the other end of the wire.
+        // The network device has no peer, so the frames that the guest sends are dropped.
         netdev: has(Device::Net).then(|| Netdev { path: rerun.dir.join("net"), peer: None }),
         has_rng: has(Device::Rng),
         has_virtio_console: has(Device::Console),
@@ -133,7 +137,7 @@ pub(super) async fn builtin(
     })
 }
 
-/// QEMU's: the files are put where it reads them.
+/// Builds the request to record a guest on QEMU, and writes the guest's files to the run's directory.
 pub(super) async fn qemu(
     blocks: &BlockCache,
     manifest: &Manifest,
@@ -141,35 +145,35 @@ pub(super) async fn qemu(
     build: &QemuBuild,
     rerun: &Rerun<'_>,
 ) -> Result<QemuRequest> {
-    // Whatever stands in a recording may have been written by anybody.
-    allowlist::check(&spec.arguments)?;
-    allowlist::check_icount(&spec.icount)?;
+    // The manifest is untrusted input, so check its QEMU arguments against the allowlist.
+    allowed::check(&spec.arguments)?;
+    allowed::check_icount(&spec.icount)?;
     let blocks = &blocks.reading(manifest.id);
-    let put = async |slot: String, image: &Image| -> Result<PathBuf> {
+    let write_file = async |slot: String, image: &Image| -> Result<PathBuf> {
         let dir = rerun.dir.join(&slot);
-        std::fs::create_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
-        // Its name is for people, and may be anything.
+        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        // The image name is an untrusted display name, so use only its last path component.
         let name = Path::new(&image.name).file_name().unwrap_or("file".as_ref());
         let path = dir.join(name);
         let bytes = rerun.file(blocks, manifest, &slot, image).await?;
-        std::fs::write(&path, bytes).with_context(|| format!("write {}", path.display()))?;
+        std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     };
     let mut plan = Plan {
         arguments: spec.arguments.clone(),
-        icount: icount(&spec.icount, |shift| rerun.shift(shift)),
+        icount: map_shift(&spec.icount, |shift| rerun.shift(shift)),
         machine: spec.machine_type.clone(),
         memory_bytes: spec.memory_bytes,
         ..Plan::default()
     };
     for (number, file) in spec.files.iter().enumerate() {
-        plan.files.push(put(format!("file{number}"), file).await?);
+        plan.files.push(write_file(format!("file{number}"), file).await?);
     }
     if let Some(state) = &spec.state {
-        plan.begin = Some(Begin::File(put("state".into(), state).await?));
+        plan.begin = Some(Begin::File(write_file("state".into(), state).await?));
     }
     for (number, disk) in spec.disks.iter().enumerate() {
-        let path = put(format!("drive{number}"), &disk.image).await?;
+        let path = write_file(format!("drive{number}"), &disk.image).await?;
         plan.disks.push(Disk { path, format: Some(disk.format.clone()) });
     }
     Ok(QemuRequest {
@@ -185,8 +189,8 @@ pub(super) async fn qemu(
     })
 }
 
-/// `-icount`'s options with another shift, if it is a number.
-fn icount(options: &str, shift: impl Fn(u32) -> u32) -> String {
+/// Applies `shift` to the `shift=N` value in QEMU's `-icount` options. Leaves `shift=auto` unchanged.
+fn map_shift(options: &str, shift: impl Fn(u32) -> u32) -> String {
     let option = |option: &str| match option.strip_prefix("shift=").and_then(|value| value.parse().ok()) {
         Some(recorded) => format!("shift={}", shift(recorded)),
         None => option.into(),
@@ -206,8 +210,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_number_is_another_shift() {
-        assert_eq!(icount("shift=3,sleep=on", |shift| shift + 1), "shift=4,sleep=on");
-        assert_eq!(icount("shift=auto", |shift| shift + 1), "shift=auto");
+    fn changes_only_numeric_shift() {
+        assert_eq!(map_shift("shift=3,sleep=on", |shift| shift + 1), "shift=4,sleep=on");
+        assert_eq!(map_shift("shift=auto", |shift| shift + 1), "shift=auto");
     }
 }

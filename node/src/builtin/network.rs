@@ -1,7 +1,8 @@
-//! The guest's network card, outside: a datagram socket, one frame a datagram.
+//! The host side of the guest's network device: a Unix datagram socket that carries one Ethernet frame per
+//! datagram.
 //!
-//! What comes in is recorded before the guest sees it. What does not fit, or comes faster
-//! than the guest takes it, is dropped, as a wire does; so is what nobody takes from the guest.
+//! Incoming frames are recorded before the guest sees them. As on a real network, frames are dropped if they
+//! are too large, if they arrive faster than the guest reads them, or if no peer receives them.
 
 use anyhow::{Context, Result, ensure};
 use heddle_replay_engine::AsyncQueue;
@@ -14,57 +15,65 @@ use std::str::FromStr;
 use std::sync::Arc;
 use tokio::net::UnixDatagram;
 
-/// Where the card is plugged in: `unix:PATH[,peer=PATH]`.
+/// The socket addresses of a network device, parsed from `unix:PATH[,peer=PATH]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Netdev {
-    /// The card's own socket, made for the recording.
+    /// The path of the device's own socket, which exists while the guest is recorded.
     pub path: PathBuf,
-    /// Who gets what the guest sends; otherwise, who sent last.
+    /// The socket that receives the guest's frames. If `None`, frames go to the most recent sender.
     pub peer: Option<PathBuf>,
 }
 
 impl FromStr for Netdev {
     type Err = String;
     fn from_str(text: &str) -> Result<Netdev, String> {
-        let wrong = || format!("{text:?} is not unix:PATH or unix:PATH,peer=PATH");
-        let paths = text.strip_prefix("unix:").ok_or_else(wrong)?;
+        let invalid =
+            || format!("invalid network device {text:?}: expected unix:PATH or unix:PATH,peer=PATH");
+        let paths = text.strip_prefix("unix:").ok_or_else(invalid)?;
         let (path, peer) = match paths.split_once(',') {
             None => (paths, None),
-            Some((path, option)) => (path, Some(option.strip_prefix("peer=").ok_or_else(wrong)?)),
+            Some((path, option)) => (path, Some(option.strip_prefix("peer=").ok_or_else(invalid)?)),
         };
         if path.is_empty() || peer.is_some_and(|peer| peer.is_empty() || peer.contains(',')) {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Netdev { path: path.into(), peer: peer.map(PathBuf::from) })
     }
 }
 
-/// The socket while a recording runs; its file goes with it.
+/// The open socket of a network device. Dropping it deletes the socket file.
 pub(crate) struct Network {
     incoming: Arc<UnixDatagram>,
-    /// The same socket without the runtime, whose idea of when there is room comes late.
+    /// The same socket without Tokio, whose cached write readiness can be stale and would cause frames to be
+    /// dropped.
     outgoing: Arc<Outgoing>,
     path: PathBuf,
     peer: Arc<Mutex<Option<PathBuf>>>,
 }
 
 impl Network {
-    /// Makes the socket. A socket that a dead recording left there is replaced.
+    /// Binds the socket, replacing a socket file that an earlier recording left behind.
     pub(crate) fn open(netdev: &Netdev) -> Result<Network> {
         let path = netdev.path.clone();
-        if let Ok(there) = std::fs::symlink_metadata(&path) {
-            ensure!(there.file_type().is_socket(), "{} is there and is no socket", path.display());
-            std::fs::remove_file(&path).with_context(|| format!("replace {}", path.display()))?;
+        if let Ok(existing) = std::fs::symlink_metadata(&path) {
+            ensure!(
+                existing.file_type().is_socket(),
+                "{} already exists and is not a socket",
+                path.display()
+            );
+            std::fs::remove_file(&path).with_context(|| format!("cannot replace {}", path.display()))?;
         }
-        let outgoing = Outgoing::bind(&path).with_context(|| format!("listen on {}", path.display()))?;
-        outgoing.set_nonblocking(true).context("set up the network's socket")?;
+        let outgoing =
+            Outgoing::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
+        outgoing.set_nonblocking(true).context("cannot set up the network socket")?;
         let incoming = outgoing.try_clone().and_then(UnixDatagram::from_std);
-        let incoming = Arc::new(incoming.context("set up the network's socket")?);
+        let incoming = Arc::new(incoming.context("cannot set up the network socket")?);
         let peer = Arc::new(Mutex::new(netdev.peer.clone()));
         Ok(Network { incoming, outgoing: Arc::new(outgoing), path, peer })
     }
 
-    /// The way out, for the recording's own threads. It never waits.
+    /// Returns a function that sends a guest frame to the peer. It never blocks, so the recording threads can
+    /// call it.
     pub(crate) fn sender(&self) -> impl FnMut(&[u8]) + Send + use<> {
         let (outgoing, peer) = (self.outgoing.clone(), self.peer.clone());
         move |frame: &[u8]| {
@@ -74,7 +83,8 @@ impl Network {
         }
     }
 
-    /// The way in: frames to the guest's queue, until the task is dropped; `wake` after each.
+    /// Returns a future that forwards incoming frames to `queue` until it is dropped, and calls `wake` after
+    /// each frame.
     pub(crate) fn receive<W: Fn() + Send + 'static>(
         &self,
         queue: AsyncQueue,
@@ -83,7 +93,7 @@ impl Network {
         let (incoming, peer) = (self.incoming.clone(), self.peer.clone());
         let is_fixed = peer.lock().is_some();
         async move {
-            // One byte more, so that a frame that was cut is seen as too long.
+            // The extra byte makes an oversized frame detectable even though `recv_from` truncates it.
             let mut frame = vec![0; FRAME_BYTES_MAX + 1];
             while let Ok((bytes, from)) = incoming.recv_from(&mut frame).await {
                 if !is_fixed && let Some(path) = from.as_pathname() {
@@ -107,11 +117,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_go_both_ways_and_the_socket_goes_with_the_recording() {
+    async fn exchanges_frames_and_removes_socket_on_drop() {
         let dir = tempfile::tempdir().unwrap();
-        let (card, peer) = (dir.path().join("card"), dir.path().join("peer"));
+        let (device, peer) = (dir.path().join("device"), dir.path().join("peer"));
         let other = UnixDatagram::bind(&peer).unwrap();
-        let network = Network::open(&Netdev { path: card.clone(), peer: None }).unwrap();
+        let network = Network::open(&Netdev { path: device.clone(), peer: None }).unwrap();
         let (woken, mut wakes) = tokio::sync::mpsc::unbounded_channel();
         let wake = move || {
             let _gone = woken.send(());
@@ -119,7 +129,7 @@ mod tests {
         let receiving = tokio::spawn(network.receive(AsyncQueue::default(), wake));
         let mut send = network.sender();
         send(b"to nobody");
-        other.send_to(b"hello", &card).await.unwrap();
+        other.send_to(b"hello", &device).await.unwrap();
         wakes.recv().await.unwrap();
         send(b"back");
         let mut frame = [0; 16];
@@ -127,20 +137,20 @@ mod tests {
         assert_eq!(&frame[..bytes], b"back");
         receiving.abort();
         drop(network);
-        assert!(!card.exists());
-        std::fs::write(&card, "a file of the user's").unwrap();
-        assert!(Network::open(&Netdev { path: card, peer: None }).is_err());
+        assert!(!device.exists());
+        std::fs::write(&device, "a file of the user's").unwrap();
+        assert!(Network::open(&Netdev { path: device, peer: None }).is_err());
     }
 
     #[test]
-    fn a_netdev_says_where_it_is_plugged_in() {
-        let of = |text: &str| text.parse::<Netdev>();
-        assert_eq!(of("unix:/a").unwrap(), Netdev { path: "/a".into(), peer: None });
-        assert_eq!(of("unix:a,peer=/b").unwrap(), Netdev { path: "a".into(), peer: Some("/b".into()) });
-        for wrong in
+    fn parses_netdev() {
+        let parse = |text: &str| text.parse::<Netdev>();
+        assert_eq!(parse("unix:/a").unwrap(), Netdev { path: "/a".into(), peer: None });
+        assert_eq!(parse("unix:a,peer=/b").unwrap(), Netdev { path: "a".into(), peer: Some("/b".into()) });
+        for invalid in
             ["", "/a", "unix:", "unix:/a,", "unix:/a,peer=", "unix:/a,/b", "unix:/a,peer=/b,c", "tap:a"]
         {
-            assert!(of(wrong).is_err(), "{wrong:?}");
+            assert!(parse(invalid).is_err(), "{invalid:?}");
         }
     }
 }

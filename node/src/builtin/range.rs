@@ -10,13 +10,13 @@ use heddle_replay_engine::{Build, Emulator, schedule};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-/// Instructions between two looks at whether a replay is still wanted.
-const RUN: u64 = 1 << 20;
+/// The number of instructions to run between checks for cancellation.
+const CANCEL_CHECK_INSTRUCTIONS: u64 = 1 << 20;
 
-/// Checkpoints run, by kind and role.
+/// The number of executed checkpoints, by kind and thread role.
 type Checkpoints = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// What a replay has counted so far.
+/// The counters of a replay at one position.
 struct Counts {
     position: Position,
     role_checked: u64,
@@ -25,7 +25,7 @@ struct Counts {
 }
 
 impl Counts {
-    fn of(emulator: &mut Emulator) -> Counts {
+    fn from_emulator(emulator: &mut Emulator) -> Counts {
         let position = emulator.position();
         let replayer = emulator.replayer();
         let (role_checked, role_mismatches) =
@@ -35,19 +35,19 @@ impl Counts {
     }
 }
 
-/// Replays a span from its snapshot to icount `to`, or to the log's end if that comes first,
-/// and judges `from..=to`: the verdict counts what lies in there. A divergence on the way to
-/// `from` is a divergence, too.
+/// Replays a span from its snapshot to icount `to`, or to the end of the log if that comes first.
+///
+/// The verdict's counters cover only `from..=to`, but a divergence before `from` is reported too.
 #[boxed]
 pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control: Control) -> Result<Verdict> {
-    ensure!(from <= to, "the range {from}..{to} is none");
+    ensure!(from <= to, "invalid range {from}..{to}: the start is after the end");
     let done = tokio::task::spawn_blocking(move || {
         let mut emulator = span.emulator(build)?;
         run_to(&mut emulator, from, &control)?;
-        let before = Counts::of(&mut emulator);
+        let before = Counts::from_emulator(&mut emulator);
         run_to(&mut emulator, to, &control)?;
         let is_at_end = emulator.has_ended();
-        // Short of the log's end nothing else ends a replay.
+        // A replay ends by itself only at the end of the log, so end this one explicitly.
         if !is_at_end {
             emulator.conclude();
         }
@@ -61,13 +61,14 @@ pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control:
     done.await?.map_err(|error| anyhow!(error))
 }
 
-/// Runs in one thread, roles taking turns: what happens is the same as on two.
+/// Runs the replay up to `icount`, alternating the vCPU and iothread roles on one thread. The result is the
+/// same as with two threads.
 fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) -> Result<(), String> {
     while !emulator.has_ended() && emulator.machine().icount() < icount {
         if control.cancel.load(Ordering::Relaxed) {
-            return Err("cancelled".into());
+            return Err("the replay was cancelled".into());
         }
-        let next = icount.min(emulator.machine().icount().saturating_add(RUN));
+        let next = icount.min(emulator.machine().icount().saturating_add(CANCEL_CHECK_INSTRUCTIONS));
         schedule::advance(emulator, next);
         emulator.machine_mut().take_console();
         emulator.machine_mut().take_frames();
@@ -76,7 +77,7 @@ fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) -> Result<(),
     Ok(())
 }
 
-/// The verdict without what was counted before.
+/// Subtracts the counters in `before` from the verdict.
 fn since(before: Counts, mut verdict: Verdict) -> Verdict {
     let (from, to) = (before.position, verdict.to);
     verdict.from = from;

@@ -1,4 +1,4 @@
-//! Recording a guest into the cluster, live.
+//! Records a guest on the built-in machine and streams the recording to the cluster.
 
 use crate::blocks::{IMAGE_BYTES_MAX, put_image};
 use crate::builtin::network::{Netdev, Network};
@@ -29,90 +29,92 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Typed bytes that may wait for the guest; beyond it standard input waits.
-const TYPED_BYTES_MAX: usize = 16 << 10;
-const TYPED_POLL: Duration = Duration::from_millis(10);
+/// The maximum amount of console input to queue for the guest. Above this size, no more input is read.
+const INPUT_BYTES_MAX: usize = 16 << 10;
+/// The interval between checks for space in a full console input queue.
+const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A file to run, by the user's name for it.
+/// The name and contents of a guest file.
 pub type NamedFile = (String, Bytes);
 
-/// What to record.
+/// The guest to record and the settings for its recording.
 pub struct RecordRequest {
-    /// The recording's name; without one, it is called by its id.
+    /// The recording's name. The default is derived from the recording's id.
     pub name: Option<String>,
-    /// Its labels.
+    /// The recording's labels.
     pub labels: BTreeMap<String, String>,
-    /// Harts.
+    /// The number of harts.
     pub harts: u32,
-    /// Guest RAM.
+    /// The size of the guest's RAM.
     pub memory_bytes: u64,
-    /// Nanoseconds an instruction, as a power of two.
+    /// The icount shift: each instruction takes 2^`shift` nanoseconds of virtual time.
     pub shift: u32,
-    /// What idle time does.
+    /// How virtual time advances while the guest is idle.
     pub sleep: Sleep,
-    /// Firmware.
+    /// The firmware image.
     pub bios: Option<NamedFile>,
-    /// Kernel, or a bare ELF.
+    /// The kernel image, or a bare-metal ELF program.
     pub kernel: Option<NamedFile>,
-    /// Initial RAM disk.
+    /// The initial RAM disk.
     pub initrd: Option<NamedFile>,
-    /// Device tree, if not the machine's own.
+    /// A device tree that replaces the generated one.
     pub dtb: Option<NamedFile>,
-    /// What the `rng-seed` of the machine's own device tree is made from, if it is to have one.
+    /// The seed from which the generated device tree's `rng-seed` is derived. `None` omits that property.
     pub seed: Option<u64>,
-    /// Kernel command line.
+    /// The kernel command line.
     pub append: String,
-    /// Disks.
+    /// The disk images.
     pub drives: Vec<NamedFile>,
-    /// Which of the machines.
+    /// The version of the built-in machine.
     pub machine: MachineVersion,
-    /// A network card, and where it is plugged in.
+    /// The sockets of the network device, if the guest has one.
     pub netdev: Option<Netdev>,
-    /// A source of entropy.
+    /// Whether the guest has a virtio entropy device.
     pub has_rng: bool,
-    /// A virtio console, which then gets what is typed.
+    /// Whether the guest has a virtio console. If so, console input goes to that device.
     pub has_virtio_console: bool,
-    /// Where checks, digests and snapshots stand.
+    /// The icounts at which check events, digests and snapshots are recorded.
     pub positions: Positions,
-    /// The host gives all the RAM before the guest runs: see [`Machine::preallocate`].
+    /// Whether to allocate all guest RAM before the guest starts. See [`Machine::preallocate`].
     pub is_preallocated: bool,
-    /// How much of the guest is kept, if not all.
+    /// The amount of recent execution to retain. `None` retains the whole run.
     pub keep_last: Option<Length>,
-    /// Where the outbox goes.
+    /// The directory for the outbox file.
     pub outbox_dir: PathBuf,
-    /// How large it may become.
+    /// The maximum size of the outbox.
     pub outbox_bytes: u64,
 }
 
-/// Why there can't be such a guest: something for the user to mend. Nothing is stored of it.
+/// An invalid guest configuration, which the user must correct. Nothing has been stored when this error is
+/// returned.
 #[derive(Debug, thiserror::Error)]
 pub enum BadRequest {
-    /// A value out of its bounds.
+    /// A value is out of range.
     #[error("{option} is {value}: {rule}")]
     Bound {
-        /// What the user calls it.
+        /// The command-line option that sets the value.
         option: &'static str,
-        /// Its value.
+        /// The rejected value.
         value: u64,
-        /// What it must be.
+        /// A description of the allowed values.
         rule: &'static str,
     },
-    /// Anything else that a reader of the manifest would refuse.
+    /// The manifest is invalid for another reason.
     #[error(transparent)]
     Manifest(ManifestError),
-    /// The files don't make a machine.
+    /// The guest's files cannot be loaded into the machine.
     #[error(transparent)]
     Load(LoadError),
-    /// A file that the store does not take.
+    /// A file is too large to store.
     #[error("{name} has {bytes} bytes; at most {IMAGE_BYTES_MAX} can be stored")]
     Large {
-        /// The file.
+        /// The file's name.
         name: String,
-        /// Its length.
+        /// The file's size.
         bytes: u64,
     },
-    /// The host has no room for the RAM.
-    #[error("{0}; give less --memory")]
+    /// The host cannot allocate the guest's RAM.
+    #[error("{0}; reduce --memory")]
     Memory(LoadError),
 }
 
@@ -120,7 +122,7 @@ impl From<ManifestError> for BadRequest {
     fn from(error: ManifestError) -> BadRequest {
         match error {
             ManifestError::Bound { what, value, rule } => {
-                BadRequest::Bound { option: option_of(what), value, rule }
+                BadRequest::Bound { option: option_for_field(what), value, rule }
             }
             other => BadRequest::Manifest(other),
         }
@@ -136,8 +138,9 @@ impl From<LoadError> for BadRequest {
     }
 }
 
-/// What the user calls a field of the manifest; those that no option sets keep their names.
-fn option_of(field: &'static str) -> &'static str {
+/// Returns the command-line option that sets a manifest field, or the field's name if there is no such
+/// option.
+fn option_for_field(field: &'static str) -> &'static str {
     match field {
         "harts" => "--harts",
         "memory_bytes" => "--memory",
@@ -151,8 +154,8 @@ fn option_of(field: &'static str) -> &'static str {
     }
 }
 
-/// Records a guest and seals the recording. `started` is told the id as soon as the
-/// recording is open.
+/// Records a guest and seals the recording. Calls `started` with the recording's id as soon as the recording
+/// is open.
 #[boxed]
 pub async fn record(
     store: &StoreClient,
@@ -163,22 +166,22 @@ pub async fn record(
     started: &mut (dyn FnMut(RecordingId) + Send),
 ) -> Result<Recorded> {
     let id = RecordingId(rand::random());
-    let mut spec = spec_of(&request);
-    // Before anything is stored: what is refused here leaves nothing behind.
+    let mut spec = machine_spec(&request);
+    // Build the machine before storing anything, so that an invalid request leaves no data in the store.
     let machine = power_on(&request, id, &spec)?;
     if request.is_preallocated {
         machine.preallocate();
     }
     let network = request.netdev.as_ref().map(Network::open).transpose()?;
     let queue = AsyncQueue::default();
-    // Hashes all that is loaded, while the store takes the same.
+    // Creating the emulator hashes the loaded RAM, so do it concurrently with the upload of the files.
     let emulator = tokio::task::spawn_blocking({
         let (positions, sleep, queue) = (request.positions.clone(), request.sleep, queue.clone());
         move || Emulator::record(machine, positions, sleep, queue)
     });
     store_images(store, id, &request, &mut spec).await?;
-    let manifest = manifest_of(&request, id, spec);
-    // The machine has what it needs of them.
+    let manifest = build_manifest(&request, id, spec);
+    // Release the files, because the machine already holds the data it needs.
     (request.bios, request.kernel, request.initrd, request.dtb, request.drives) = Default::default();
     let mut series =
         Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
@@ -195,7 +198,7 @@ pub async fn record(
         watermarks: watermarks.clone(),
     };
     let kick: Arc<Mutex<Option<io::Kick>>> = Arc::default();
-    let typing = tokio::spawn(type_input(console.input, console.stop, queue.clone(), kick.clone()));
+    let typing = tokio::spawn(forward_input(console.input, console.stop, queue.clone(), kick.clone()));
     let _typing = AbortOnDrop(typing.abort_handle());
     let _receiving = network.as_ref().map(|network| {
         let kick = kick.clone();
@@ -219,17 +222,17 @@ pub async fn record(
     });
     let recording = tokio::select! {
         done = &mut guest => done?.map_err(|error| anyhow!(error))?,
-        why = series.refused() => {
-            // No use in going on: nobody will take the events any more.
+        reason = series.refused() => {
+            // Stop the guest, because its events can no longer be stored.
             queue.request_shutdown(1);
             wake(&kick);
-            bail!(why);
+            bail!(reason);
         }
     };
     let (end, digest, exit_code) = (recording.position, recording.digest, recording.exit_code);
-    // Dropping the sink ends the snapshots' channel.
+    // Dropping the sink releases its handle to the snapshot queue.
     drop(recording.sink);
-    // Beside the seal, which mostly waits for the store.
+    // Free the machine's memory concurrently with sealing, which mostly waits for the store.
     let machine = tokio::task::spawn_blocking(move || drop(recording.remains));
     let Kept { id, token, from } = series.seal(false, || {}).await?;
     machine.await?;
@@ -249,22 +252,23 @@ pub async fn record(
     })
 }
 
-/// Stores a guest that is to run elsewhere: a recording without events, whose files and settings are the guest's.
+/// Stores a guest template for worker nodes to run: a recording that has the guest's files and settings but
+/// no events.
 #[boxed]
 pub async fn store_guest(store: &StoreClient, request: RecordRequest) -> Result<RecordingId> {
     let id = RecordingId(rand::random());
-    let mut spec = spec_of(&request);
+    let mut spec = machine_spec(&request);
     power_on(&request, id, &spec)?;
     store_images(store, id, &request, &mut spec).await?;
-    let mut manifest = manifest_of(&request, id, spec);
+    let mut manifest = build_manifest(&request, id, spec);
     manifest.labels.insert(TEMPLATE.into(), "true".into());
     store_empty(store, &manifest).await?;
     Ok(id)
 }
 
-/// The machine asked for, its images not stored yet: they have no hashes, at which the loader
-/// does not look.
-fn spec_of(request: &RecordRequest) -> MachineSpec {
+/// Returns the machine specification for `request`. The images are not stored yet, so their hashes are zero.
+/// The loader ignores those hashes.
+fn machine_spec(request: &RecordRequest) -> MachineSpec {
     fn unstored((name, bytes): &NamedFile) -> Image {
         Image { hash: Hash::ZERO, bytes: bytes.len() as u64, index: Hash::ZERO, name: name.clone() }
     }
@@ -284,7 +288,7 @@ fn spec_of(request: &RecordRequest) -> MachineSpec {
     }
 }
 
-/// The machine at power-on, if there can be such a one, and such a recording of it.
+/// Validates the request and builds the machine in its power-on state.
 fn power_on(request: &RecordRequest, id: RecordingId, spec: &MachineSpec) -> Result<Machine, BadRequest> {
     fn bytes((_, bytes): &NamedFile) -> Bytes {
         bytes.clone()
@@ -293,8 +297,8 @@ fn power_on(request: &RecordRequest, id: RecordingId, spec: &MachineSpec) -> Res
     if let Some(image) = files.chain(&spec.drives).find(|image| image.bytes > IMAGE_BYTES_MAX) {
         return Err(BadRequest::Large { name: image.name.clone(), bytes: image.bytes });
     }
-    // The same checks as a reader's.
-    Manifest::decode(&manifest_of(request, id, spec.clone()).encode())?;
+    // Decode the manifest to apply the same validation as any later reader.
+    Manifest::decode(&build_manifest(request, id, spec.clone()).encode())?;
     let images = Images {
         bios: request.bios.as_ref().map(bytes),
         kernel: request.kernel.as_ref().map(bytes),
@@ -305,7 +309,7 @@ fn power_on(request: &RecordRequest, id: RecordingId, spec: &MachineSpec) -> Res
     Ok(loader::build(request.machine, spec, &images)?)
 }
 
-/// Stores the images, and puts them into `spec` as they are stored.
+/// Stores the guest's files and updates the images in `spec` with their hashes.
 async fn store_images(
     store: &StoreClient,
     id: RecordingId,
@@ -329,7 +333,7 @@ async fn store_images(
     Ok(())
 }
 
-fn manifest_of(request: &RecordRequest, id: RecordingId, spec: MachineSpec) -> Manifest {
+fn build_manifest(request: &RecordRequest, id: RecordingId, spec: MachineSpec) -> Manifest {
     Manifest {
         version: MANIFEST_VERSION,
         id,
@@ -342,20 +346,20 @@ fn manifest_of(request: &RecordRequest, id: RecordingId, spec: MachineSpec) -> M
     }
 }
 
-/// The devices asked for, in the order in which they get their slots.
+/// Returns the requested virtio devices in slot order.
 fn devices(request: &RecordRequest) -> Vec<Device> {
-    let asked = [
+    let requested = [
         (request.netdev.is_some(), Device::Net),
         (request.has_rng, Device::Rng),
         (request.has_virtio_console, Device::Console),
     ];
-    asked.into_iter().filter(|(is_asked, _)| *is_asked).map(|(_, device)| device).collect()
+    requested.into_iter().filter(|(is_requested, _)| *is_requested).map(|(_, device)| device).collect()
 }
 
-/// Takes bytes out of the recording.
+/// A callback that receives guest output: console bytes or a network frame.
 type Output = Box<dyn FnMut(&[u8]) + Send>;
 
-/// Where the emulator's threads put what they produce.
+/// Receives the events, snapshots and guest output that the emulator's threads produce.
 struct Sink {
     out: Out,
     output: Output,
@@ -402,7 +406,7 @@ fn wake(kick: &Mutex<Option<io::Kick>>) {
     }
 }
 
-async fn type_input(
+async fn forward_input(
     mut input: mpsc::Receiver<Vec<u8>>,
     mut stop: mpsc::UnboundedReceiver<u16>,
     queue: AsyncQueue,
@@ -410,8 +414,8 @@ async fn type_input(
 ) {
     loop {
         tokio::select! {
-            Some(data) = input.recv(), if queue.typed_bytes() < TYPED_BYTES_MAX => queue.push(AsyncEvent::Char { data }),
-            () = tokio::time::sleep(TYPED_POLL), if queue.typed_bytes() >= TYPED_BYTES_MAX => {}
+            Some(data) = input.recv(), if queue.typed_bytes() < INPUT_BYTES_MAX => queue.push(AsyncEvent::Char { data }),
+            () = tokio::time::sleep(INPUT_POLL_INTERVAL), if queue.typed_bytes() >= INPUT_BYTES_MAX => {}
             Some(code) = stop.recv() => queue.request_shutdown(code),
             else => return,
         }
@@ -423,7 +427,7 @@ async fn type_input(
 mod tests {
     use super::*;
 
-    /// Firmware that is one instruction long, on 4 MiB.
+    /// Returns a request for a guest with 4 MiB of RAM and a firmware of one instruction.
     fn request() -> RecordRequest {
         RecordRequest {
             name: None,
@@ -460,14 +464,14 @@ mod tests {
         ("file".into(), Bytes::from(vec![0; bytes]))
     }
 
-    fn refused(request: &RecordRequest) -> Option<String> {
-        let built = power_on(request, RecordingId([7; 16]), &spec_of(request));
+    fn validation_error(request: &RecordRequest) -> Option<String> {
+        let built = power_on(request, RecordingId([7; 16]), &machine_spec(request));
         built.err().map(|error| error.to_string())
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_the_names_of_its_options() {
-        assert_eq!(refused(&request()), None);
+    fn invalid_request_error_names_the_option() {
+        assert_eq!(validation_error(&request()), None);
         let cases = [
             (
                 RecordRequest { memory_bytes: 3 << 20, ..request() },
@@ -480,25 +484,25 @@ mod tests {
                 "--virtio-console) is 9: ",
             ),
             (RecordRequest { seed: Some(7), dtb: Some(file(64)), ..request() }, "--seed is 7: none where"),
-            (RecordRequest { dtb: Some(file(64)), ..request() }, "the file given as device tree is none"),
+            (RecordRequest { dtb: Some(file(64)), ..request() }, "--dtb: not a valid device tree"),
             (
                 RecordRequest { bios: None, kernel: Some(file(64)), ..request() },
-                "give --bios for a raw image",
+                "use --bios to boot a raw image",
             ),
             (RecordRequest { initrd: Some(file(3 << 20)), ..request() }, "initrd does not fit"),
         ];
-        for (request, says) in cases {
-            let said = refused(&request).unwrap();
-            assert!(said.contains(says), "{said}");
+        for (request, expected) in cases {
+            let message = validation_error(&request).unwrap();
+            assert!(message.contains(expected), "{message}");
         }
-        let mut spec = spec_of(&RecordRequest { drives: vec![file(512)], ..request() });
+        let mut spec = machine_spec(&RecordRequest { drives: vec![file(512)], ..request() });
         spec.drives[0].bytes = IMAGE_BYTES_MAX + 1;
-        let said = power_on(&request(), RecordingId([7; 16]), &spec).err().unwrap().to_string();
-        assert_eq!(said, "file has 4294967297 bytes; at most 4294967296 can be stored");
-        let said = BadRequest::from(LoadError::Memory(4 << 30)).to_string();
+        let message = power_on(&request(), RecordingId([7; 16]), &spec).err().unwrap().to_string();
+        assert_eq!(message, "file has 4294967297 bytes; at most 4294967296 can be stored");
+        let message = BadRequest::from(LoadError::Memory(4 << 30)).to_string();
         assert!(
-            said.ends_with("4294967296 bytes of memory for the guest's RAM; give less --memory"),
-            "{said}"
+            message.ends_with("4294967296 bytes of memory for the guest's RAM; reduce --memory"),
+            "{message}"
         );
     }
 }

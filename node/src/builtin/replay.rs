@@ -16,7 +16,7 @@ use heddle_store::StoreClient;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-/// Chunks of a span, decoded one at a time as the replay goes.
+/// An event source that decodes a span's chunks one at a time, as the replay needs them.
 struct ChunkSource {
     chunks: VecDeque<Chunk>,
     next_event: u64,
@@ -30,14 +30,14 @@ impl EventSource for ChunkSource {
             .next_event
             .checked_sub(first)
             .ok_or_else(|| format!("the log has a gap: event {} is followed by {first}", self.next_event))?;
-        let mut events = chunk.events().map_err(|e| format!("chunk at event {first}: {e}"))?;
+        let mut events = chunk.events().map_err(|e| format!("invalid chunk at event {first}: {e}"))?;
         events.drain(..(skip as usize).min(events.len()));
         self.next_event = chunk.header.end_event();
         Ok(Some(events))
     }
 }
 
-/// All that a span's replay needs, fetched.
+/// The downloaded manifest, guest files and log chunks that are needed to replay one span.
 #[derive(Clone)]
 pub struct Span {
     manifest: Manifest,
@@ -49,7 +49,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Fetches what `bounds` names.
+    /// Fetches the span of recording `id` that `bounds` specifies.
     #[boxed]
     pub async fn fetch(
         store: &StoreClient,
@@ -57,11 +57,11 @@ impl Span {
         id: RecordingId,
         bounds: v1::SpanBounds,
     ) -> Result<Span> {
-        let row = store.get(id).await.context("look up the recording")?;
+        let row = store.get(id).await.context("cannot look up the recording")?;
         Span::fetch_of(store, blocks, row, bounds).await
     }
 
-    /// The same of a recording that was looked up.
+    /// Like [`Span::fetch`], for a caller that already has the recording's row.
     #[boxed]
     pub async fn fetch_of(
         store: &StoreClient,
@@ -73,9 +73,11 @@ impl Span {
         let bounds = from_beginning(&manifest, &row, bounds)?;
         let id = manifest.id;
         let blocks = blocks.reading(id);
-        let (machine, _) = manifest.builtin().context("the recording is QEMU's")?;
+        let (machine, _) =
+            manifest.builtin().context("the recording was made with QEMU, not with the built-in machine")?;
         let images = blocks.images(machine).await?;
-        let chunks = store.read(id, bounds.from_event, bounds.to_event).await.context("read the log")?;
+        let chunks =
+            store.read(id, bounds.from_event, bounds.to_event).await.context("cannot read the log")?;
         let end = match bounds.to_event {
             0 if row.state == RecordingState::Sealed => LogEnd::Complete,
             0 => LogEnd::Cut,
@@ -84,25 +86,28 @@ impl Span {
         Ok(Span { manifest, images, chunks, bounds, end, blocks })
     }
 
-    /// What was recorded.
+    /// Returns the recording's manifest.
     pub(crate) fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The recorded build.
+    /// Returns the emulator version that made the recording.
     pub fn build(&self) -> &str {
         &self.manifest.build
     }
 
-    /// Where the blocks of its snapshots are.
+    /// Returns the cache from which the recording's snapshot blocks are read.
     pub(crate) fn blocks(&self) -> BlockCache {
         self.blocks.clone()
     }
 
-    /// The machine at power-on, about to replay the log from `from` on, which the span must
-    /// have, once a snapshot of there has been put in.
+    /// Creates an emulator in its power-on state whose log starts at `from`, a position within the span.
+    /// Unless `from` is power-on, the caller must restore the snapshot at that position before replaying.
     pub(crate) fn emulator_from(&self, build: Build, from: Position) -> Result<Emulator, String> {
-        let (spec, positions) = self.manifest.builtin().ok_or("the recording is QEMU's")?;
+        let (spec, positions) = self
+            .manifest
+            .builtin()
+            .ok_or("the recording was made with QEMU, not with the built-in machine")?;
         let machine = loader::build(build.machine, spec, &self.images).map_err(|e| e.to_string())?;
         let is_needed = |chunk: &&Chunk| chunk.header.end_event() > from.event;
         let chunks = self.chunks.iter().filter(is_needed).cloned().collect();
@@ -111,7 +116,8 @@ impl Span {
         Ok(Emulator::replay(machine, replayer, positions.clone(), spec.sleep, build))
     }
 
-    /// An emulator at the span's beginning. Called from a thread of its own.
+    /// Creates an emulator at the start of the span. This blocks on the store, so do not call it on a Tokio
+    /// worker thread.
     pub fn emulator(&self, build: Build) -> Result<Emulator, String> {
         let from = Position { icount: self.bounds.from_icount, event: self.bounds.from_event };
         let mut emulator = self.emulator_from(build, from)?;
@@ -119,21 +125,21 @@ impl Span {
             let root = Hash::from_slice(&self.bounds.snapshot_root).map_err(|e| e.to_string())?;
             let found = emulator.restore(root, &mut self.blocks.clone())?;
             if found != from {
-                return Err(format!("the snapshot stands at {found}, not at {from}"));
+                return Err(format!("the snapshot is at {found}, but the span starts at {from}"));
             }
         }
         Ok(emulator)
     }
 }
 
-/// A replay that is about to begin: its machine stands where the span begins.
+/// A prepared replay, whose machine is at the start of the span.
 pub struct Ready {
     emulator: Emulator,
     to_digest: bytes::Bytes,
     programs: [Option<bytes::Bytes>; 2],
 }
 
-/// Builds the machine, and puts the snapshot in.
+/// Prepares a replay: builds the machine and restores the span's start snapshot.
 #[boxed]
 pub async fn ready(span: Span, build: Build) -> Result<Ready> {
     let to_digest = span.bounds.to_digest.clone();
@@ -142,14 +148,14 @@ pub async fn ready(span: Span, build: Build) -> Result<Ready> {
     Ok(Ready { emulator: emulator.map_err(|error| anyhow!(error))?, to_digest, programs })
 }
 
-/// Replays a span with `build`, on two threads.
+/// Replays a span with the emulator version `build`, using a vCPU thread and an iothread.
 #[boxed]
 pub async fn replay(span: Span, build: Build, control: Control) -> Result<Replayed> {
     ready(span, build).await?.replay(control).await
 }
 
 impl Ready {
-    /// Replays it, on two threads.
+    /// Runs the replay, using a vCPU thread and an iothread.
     #[boxed]
     pub async fn replay(self, control: Control) -> Result<Replayed> {
         let Ready { emulator, to_digest, programs } = self;
@@ -162,7 +168,7 @@ impl Ready {
             let expected = Hash::from_slice(&to_digest)?;
             ensure!(
                 replay.verdict.digest == Some(expected),
-                "the log's digest at the span's end and its snapshot's differ: the recording contradicts itself"
+                "the recording is inconsistent: the log and the snapshot have different digests at the end of the span"
             );
         }
         let functions = programs.iter().flatten().flat_map(|program| functions_at(program, &replay.executed));

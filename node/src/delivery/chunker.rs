@@ -1,4 +1,4 @@
-//! From events to chunks to the outbox; shared by the recording's threads and the uploader.
+//! Groups events into chunks and adds the chunks to the outbox.
 
 use crate::delivery::outbox::Outbox;
 use heddle_proto::{Body, ChunkBuilder, Event, Hash};
@@ -7,39 +7,45 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// A chunk is closed at this many bytes of events, or after the linger, whichever first.
+/// The target chunk size. A chunk is closed when it reaches this size or its linger time expires, whichever
+/// comes first.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Far below what a chunk may hold.
+/// The size at which a large batch of events is split into several chunks. It is far below the limit of the
+/// chunk format.
 pub(crate) const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// How long an event that is news may wait for its chunk to fill.
+/// The maximum time that an event with external input waits for its chunk to fill.
 const LINGER: Duration = Duration::from_millis(50);
-/// The same of an event that has nothing from outside: a replay that has all events before it
-/// comes there by itself. A guest that computes has hardly any others, and each chunk costs the
-/// recorder and three replicas a group commit.
-const LINGER_WITHOUT_NEWS: Duration = Duration::from_secs(1);
+/// The maximum time that other events wait for their chunk to fill.
+///
+/// These events are less urgent, because a replay can derive them from the earlier events. A compute-bound
+/// guest produces almost no other events, and every chunk costs a group commit on the recorder and on three
+/// replicas.
+const LINGER_WITHOUT_INPUT: Duration = Duration::from_secs(1);
 
-/// Events on their way out.
+/// Builds chunks from events. The recording threads and the uploader share one chunker through clones.
 #[derive(Clone)]
 pub struct Chunker {
     inner: Arc<Mutex<Inner>>,
-    /// Told when a chunk has entered the outbox, or is to be closed sooner than was to be expected.
+    /// Notified when a chunk is added to the outbox, or when the deadline for closing the open chunk moves
+    /// earlier.
     pub added: Arc<Notify>,
-    /// Told when the store has all that was in the outbox.
+    /// Notified when the store has acknowledged every chunk in the outbox.
     pub delivered: Arc<Notify>,
 }
 
 struct Inner {
     builder: ChunkBuilder,
-    /// When the chunk is closed, however short it is.
+    /// The deadline for closing the open chunk, regardless of its size.
     close_at: Option<Instant>,
-    /// How many were closed, and their bytes.
+    /// The number of closed chunks.
     chunks: u64,
+    /// The total size of the closed chunks.
     bytes: u64,
     outbox: Option<Outbox>,
 }
 
 impl Chunker {
-    /// A chunker into `outbox`.
+    /// Creates a chunker that adds its chunks to `outbox`.
     pub fn new(builder: ChunkBuilder, outbox: Outbox) -> Chunker {
         let inner = Inner { builder, close_at: None, chunks: 0, bytes: 0, outbox: Some(outbox) };
         Chunker { inner: Arc::new(Mutex::new(inner)), added: Arc::default(), delivered: Arc::default() }
@@ -49,24 +55,28 @@ impl Chunker {
         self.inner.lock()
     }
 
-    /// Takes the events of whole steps: a checkpoint and its async events come together,
-    /// so that a chunk may be closed behind them.
+    /// Adds events to the open chunk.
+    ///
+    /// A checkpoint and its async events must be passed in the same call, because the chunk may be closed
+    /// after any call.
     pub fn push(&self, events: Vec<Event>) {
         let mut inner = self.lock();
-        let is_news = events.iter().any(has_news);
-        let close_at = Instant::now() + if is_news { LINGER } else { LINGER_WITHOUT_NEWS };
-        let is_sooner = is_news && inner.close_at.is_none_or(|at| close_at < at);
+        let has_input = events.iter().any(is_external_input);
+        let close_at = Instant::now() + if has_input { LINGER } else { LINGER_WITHOUT_INPUT };
+        let is_sooner = has_input && inner.close_at.is_none_or(|at| close_at < at);
         let close_at = inner.close_at.map_or(close_at, |at| at.min(close_at));
         let mut events = events.into_iter().peekable();
         while let Some(event) = events.next() {
             inner.builder.push(&event);
-            // Many groups that come at once must not become one chunk beyond its bounds.
-            let is_border = events.peek().is_none_or(|next| !next.body.is_async());
-            if inner.builder.bytes() >= CHUNK_BYTES_MAX && is_border {
+            // Split a large batch so that no chunk exceeds the size limit, but never split before an async
+            // event.
+            let is_step_boundary = events.peek().is_none_or(|next| !next.body.is_async());
+            if inner.builder.bytes() >= CHUNK_BYTES_MAX && is_step_boundary {
                 self.close(&mut inner);
             }
         }
-        // Behind all chunks that were closed in between: what is left waits no longer.
+        // Set the deadline after the loop, because closing a chunk clears it and the remaining events must
+        // not wait longer.
         inner.close_at = Some(close_at);
         if inner.builder.bytes() >= CHUNK_BYTES {
             self.close(&mut inner);
@@ -75,14 +85,16 @@ impl Chunker {
         }
     }
 
-    /// Closes the chunk if an event of it has waited for its linger, or at once. When to look
-    /// again, unless [`Chunker::added`] is told before.
-    pub fn flush(&self, at_once: bool) -> Instant {
+    /// Closes the open chunk if its deadline has passed or `force` is set.
+    ///
+    /// Returns the time at which to call `flush` again. The caller must also call it when [`Chunker::added`]
+    /// is notified.
+    pub fn flush(&self, force: bool) -> Instant {
         let (mut inner, now) = (self.lock(), Instant::now());
-        if at_once || inner.close_at.is_some_and(|at| at <= now) {
+        if force || inner.close_at.is_some_and(|at| at <= now) {
             self.close(&mut inner);
         }
-        inner.close_at.unwrap_or(now + LINGER_WITHOUT_NEWS)
+        inner.close_at.unwrap_or(now + LINGER_WITHOUT_INPUT)
     }
 
     fn close(&self, inner: &mut Inner) {
@@ -97,31 +109,32 @@ impl Chunker {
         }
     }
 
-    /// Events, chunks and the last one's id, of those that were closed.
+    /// Returns the number of events in closed chunks, the number of closed chunks, and the id of the last
+    /// one.
     pub fn end(&self) -> (u64, u64, Hash) {
         let inner = self.lock();
         let (events, last) = inner.builder.end();
         (events, inner.chunks, last)
     }
 
-    /// Bytes of the chunks that were closed.
+    /// Returns the total size of the closed chunks.
     pub fn bytes(&self) -> u64 {
         self.lock().bytes
     }
 
-    /// Runs `f` on the outbox.
+    /// Calls `f` with the outbox. Returns `None` if the outbox has been taken.
     pub fn with_outbox<T>(&self, f: impl FnOnce(&mut Outbox) -> T) -> Option<T> {
         self.lock().outbox.as_mut().map(f)
     }
 
-    /// Takes the outbox out, at the end.
+    /// Takes ownership of the outbox when the recording ends.
     pub fn take_outbox(&self) -> Option<Outbox> {
         self.lock().outbox.take()
     }
 }
 
-/// Whether an event has something that no replay can know without it.
-fn has_news(event: &Event) -> bool {
+/// Returns whether an event carries information that a replay cannot derive from the earlier events.
+fn is_external_input(event: &Event) -> bool {
     !event.body.is_mark() && !matches!(event.body, Body::Checkpoint(_))
 }
 
@@ -131,12 +144,12 @@ mod tests {
     use heddle_proto::{AsyncEvent, CheckpointKind, ClockKind, Role};
 
     #[test]
-    fn what_a_replay_comes_to_by_itself_is_no_news() {
-        let has_news = |body: Body| has_news(&Event { icount: 0, role: Role::Vcpu, body });
-        assert!(has_news(Body::Clock { clock: ClockKind::Host, value: 1 }));
-        assert!(has_news(Body::Async(AsyncEvent::Char { data: vec![b'a'] })));
-        assert!(has_news(Body::Shutdown { code: 0 }));
-        assert!(!has_news(Body::Check { value: 1, output: 2 }));
-        assert!(!has_news(Body::Checkpoint(CheckpointKind::ClockWarpAccount)));
+    fn checks_and_checkpoints_are_not_external_input() {
+        let is_external_input = |body: Body| is_external_input(&Event { icount: 0, role: Role::Vcpu, body });
+        assert!(is_external_input(Body::Clock { clock: ClockKind::Host, value: 1 }));
+        assert!(is_external_input(Body::Async(AsyncEvent::Char { data: vec![b'a'] })));
+        assert!(is_external_input(Body::Shutdown { code: 0 }));
+        assert!(!is_external_input(Body::Check { value: 1, output: 2 }));
+        assert!(!is_external_input(Body::Checkpoint(CheckpointKind::ClockWarpAccount)));
     }
 }

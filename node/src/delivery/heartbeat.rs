@@ -1,4 +1,5 @@
-//! Signs of life of who writes a recording: the coordinator cuts one whose writer is silent.
+//! Sends heartbeats for an open recording. The coordinator seals a recording as truncated if its heartbeats
+//! stop.
 
 use heddle_link::channel::{Channel, is_certificate_error, is_denied};
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
@@ -6,18 +7,20 @@ use heddle_proto::{RecordingId, v1};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Signs in the time after which the coordinator takes a writer for dead.
-const SIGNS: u64 = 5;
-/// Between two signs at least and at most, and after one that was not answered.
-const PAUSE_MS_MIN: u64 = 20;
-const PAUSE_MS_MAX: u64 = 2000;
+/// The number of heartbeats to send within the coordinator's timeout.
+const HEARTBEATS_PER_TIMEOUT: u64 = 5;
+/// The lower and upper bounds of the interval between heartbeats.
+const INTERVAL_MS_MIN: u64 = 20;
+const INTERVAL_MS_MAX: u64 = 2000;
+/// The interval after a heartbeat that failed, or whose reply did not include the timeout.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Tells the coordinator that a recording's writer lives, for as long as this does.
+/// A background task that sends heartbeats to the coordinator until this handle is dropped.
 pub struct SignsOfLife(JoinHandle<()>);
 
 impl SignsOfLife {
-    /// Of the writer of `id` that has this epoch. `fenced` is called when it was replaced.
+    /// Starts sending heartbeats for the writer of recording `id` with the given epoch. Calls `fenced` if the
+    /// coordinator reports that the writer has been replaced.
     pub fn show(
         coordinator: &CoordinatorClient<Channel>,
         id: RecordingId,
@@ -35,17 +38,18 @@ impl SignsOfLife {
                     && (is_denied(status) || is_certificate_error(status))
                     && !std::mem::replace(&mut has_warned, true)
                 {
-                    let why = status.message();
-                    tracing::warn!(recording = %id, "heartbeats are refused, so the recording may be cut: {why}");
+                    let reason = status.message();
+                    tracing::warn!(recording = %id, "heartbeats are refused, so the recording may be truncated: {reason}");
                 }
                 if let Ok(reply) = reply {
                     let reply = reply.into_inner();
                     if reply.fenced {
                         fenced();
                     }
-                    // An older coordinator does not say.
+                    // Older coordinators do not report their timeout and leave this field zero.
                     if reply.silence_ms > 0 {
-                        let pause_ms = (reply.silence_ms / SIGNS).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
+                        let pause_ms = (reply.silence_ms / HEARTBEATS_PER_TIMEOUT)
+                            .clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX);
                         pause = Duration::from_millis(pause_ms);
                     }
                 }

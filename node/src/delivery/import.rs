@@ -1,4 +1,5 @@
-//! Storing a recording once more that another store has had. What an earlier try has stored is not sent again.
+//! Writes an existing recording into the store, for imports and restores. A retry skips the chunks that an
+//! earlier attempt has stored.
 
 use crate::delivery::heartbeat::SignsOfLife;
 use crate::delivery::rewrite::append;
@@ -8,10 +9,10 @@ use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{Chunk, Hash, RecordingId, SnapshotPlace};
 use heddle_store::{StoreClient, StoreError};
 
-/// Chunks sent at a time.
-const CHUNKS: usize = 8;
+/// The number of chunks to append per batch.
+const BATCH_CHUNKS: usize = 8;
 
-/// A recording that is being stored.
+/// A resumable writer for a recording that is being imported or restored.
 pub struct Again<'a> {
     store: &'a StoreClient,
     id: RecordingId,
@@ -19,11 +20,12 @@ pub struct Again<'a> {
     committed_events: u64,
     last: Hash,
     batch: Vec<Chunk>,
-    _life: SignsOfLife,
+    _heartbeat: SignsOfLife,
 }
 
 impl Again<'_> {
-    /// Opens it. The token is the same for the same recording, so that a later try goes on.
+    /// Opens the recording for writing. To resume an interrupted attempt, the caller must pass the same
+    /// `token`.
     pub async fn open<'a>(
         store: &'a StoreClient,
         coordinator: &CoordinatorClient<Channel>,
@@ -33,33 +35,33 @@ impl Again<'_> {
     ) -> Result<Again<'a>> {
         let opened = match store.open(id, token, manifest, false).await {
             Err(StoreError::Fenced(_)) => bail!(
-                "it is being recorded, restored or imported in this store; if that was interrupted, try again in a minute"
+                "the recording is already being recorded, restored or imported; if that was interrupted, try again in a minute"
             ),
             opened => opened?,
         };
-        let _life = SignsOfLife::show(coordinator, id, opened.epoch, || {});
+        let _heartbeat = SignsOfLife::show(coordinator, id, opened.epoch, || {});
         let (epoch, committed_events) = (opened.epoch, opened.committed_events);
-        Ok(Again { store, id, epoch, committed_events, last: Hash::ZERO, batch: vec![], _life })
+        Ok(Again { store, id, epoch, committed_events, last: Hash::ZERO, batch: vec![], _heartbeat })
     }
 
-    /// The next chunk names this one as the one before.
+    /// Returns the id of the last chunk added, which must be the `previous` hash of the next chunk.
     pub fn last(&self) -> Hash {
         self.last
     }
 
-    /// Adds the next chunk.
+    /// Adds the next chunk. Skips the upload if the store already has the chunk.
     pub async fn add(&mut self, chunk: Chunk) -> Result<()> {
         self.last = chunk.id();
         if chunk.header.end_event() > self.committed_events {
             self.batch.push(chunk);
         }
-        if self.batch.len() >= CHUNKS {
+        if self.batch.len() >= BATCH_CHUNKS {
             append(self.store, self.id, self.epoch, std::mem::take(&mut self.batch)).await?;
         }
         Ok(())
     }
 
-    /// Ends it, with its snapshots.
+    /// Uploads the remaining chunks, registers the snapshots, and seals the recording.
     pub async fn seal(self, snapshots: &[SnapshotPlace], events: u64, is_cut: bool) -> Result<()> {
         append(self.store, self.id, self.epoch, self.batch).await?;
         for snapshot in snapshots {

@@ -1,4 +1,4 @@
-//! A recording on its way into the store: what the built-in machine's and QEMU's share.
+//! Uploads a recording to the store while the guest runs. The built-in machine and QEMU both use this module.
 
 use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, referenced_blocks};
 use crate::console::Watermarks;
@@ -25,58 +25,61 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-/// Bytes of snapshots that may wait for the store; beyond it the guest pauses.
+/// The maximum size of the snapshots that are queued for upload. Above this size, the guest pauses.
 const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
-/// Blocks that are asked for, and stored, at a time, and how often is looked for the snapshot that has them.
-const BEGINNING_BLOCKS: usize = 256;
-const BEGINNING_POLL: Duration = Duration::from_millis(50);
-/// How far the thread that stores snapshots stands back for the guest's.
+/// The number of blocks to copy per request for a start snapshot.
+const COPY_BATCH_BLOCKS: usize = 256;
+/// The interval between checks for whether the previous recording has stored the start snapshot.
+const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The nice value increment of the snapshot upload thread, which gives the guest's threads priority.
 const NICE: i32 = 10;
 
-/// A snapshot to be stored.
+/// A snapshot that has not been stored yet.
 #[derive(Clone)]
 pub struct NewSnapshot {
-    /// Its blocks.
+    /// The blocks to upload. Blocks that earlier snapshots contain are omitted.
     pub blocks: Vec<(Hash, Block)>,
-    /// What the catalog says of it.
+    /// The snapshot's metadata.
     pub row: v1::SnapshotRow,
-    /// The recording begins there.
+    /// Set if the recording starts at this snapshot.
     pub(crate) beginning: Option<Beginning>,
     /// Lists all blocks of the snapshot, including those that earlier snapshots already stored.
     pub(crate) list_blocks: ListBlocks,
 }
 
-/// Of a recording that begins in the middle of another one: the store has most blocks as that one's.
+/// The origin of a recording that starts in the middle of a previous recording. Most blocks of its start
+/// snapshot are already stored for the previous recording.
 #[derive(Clone)]
 pub(crate) struct Beginning {
-    /// The other one.
+    /// The manifest of the previous recording.
     pub(crate) of: Arc<Manifest>,
-    /// All of it is stored.
+    /// Set once the start snapshot is completely stored.
     pub(crate) is_whole: Arc<AtomicBool>,
 }
 
 impl Beginning {
-    /// Stores for `id` what its files and its first snapshot consist of.
-    async fn bring(&self, store: &StoreClient, id: RecordingId, snapshot: &NewSnapshot) -> Result<()> {
+    /// Copies the blocks of the guest's files and of `snapshot` from the previous recording to the recording
+    /// `id`.
+    async fn copy_blocks(&self, store: &StoreClient, id: RecordingId, snapshot: &NewSnapshot) -> Result<()> {
         let (other, icount) = (store.reading(self.of.id), snapshot.row.icount);
         while !store.get(self.of.id).await?.snapshots.iter().any(|stored| stored.icount == icount) {
-            tokio::time::sleep(BEGINNING_POLL).await;
+            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
         }
-        // Its root counts events in another way, and is the only one that is new.
+        // Only the root block differs between the two recordings, because it contains the event number.
         let place = SnapshotPlace::try_from(&snapshot.row)?;
-        let own = place.root;
+        let own_root = place.root;
         let root =
             snapshot.blocks.iter().find(|(hash, _)| *hash == place.root).and_then(|(_, root)| root.plain());
-        let root = root.context("a snapshot has no root")?;
+        let root = root.context("the start snapshot has no root block")?;
         let (manifest, mut source) =
             (self.of.clone(), BlockCache::with(other.clone(), vec![(place.root, root)]));
         let list_blocks = snapshot.list_blocks;
-        let named = tokio::task::spawn_blocking(move || {
+        let hashes = tokio::task::spawn_blocking(move || {
             referenced_blocks(&manifest, &[place], list_blocks, &mut source)
         })
         .await??;
-        let named: Vec<Hash> = named.into_iter().filter(|hash| *hash != own).collect();
-        for part in named.chunks(BEGINNING_BLOCKS) {
+        let hashes: Vec<Hash> = hashes.into_iter().filter(|hash| *hash != own_root).collect();
+        for part in hashes.chunks(COPY_BATCH_BLOCKS) {
             let blocks = other.get_blocks(part).await?;
             store.put_blocks(id, part.iter().copied().zip(blocks)).await?;
         }
@@ -98,8 +101,8 @@ impl From<Snapshot> for NewSnapshot {
 }
 
 impl NewSnapshot {
-    /// Stores it, as of the recording `id`, by its writer of this epoch: first its blocks, so that
-    /// no row names what is not there.
+    /// Stores the snapshot for the recording `id`, as the writer with the given epoch. The blocks are stored
+    /// first, so that the metadata never refers to missing blocks.
     #[boxed]
     pub async fn store(self, store: &StoreClient, id: RecordingId, epoch: u64) -> Result<(), StoreError> {
         store.put_blocks(id, self.blocks).await?;
@@ -111,36 +114,36 @@ impl NewSnapshot {
     }
 }
 
-/// Takes snapshots on their way to the store, in the order taken.
+/// The sending side of a FIFO queue of snapshots to upload.
 #[derive(Clone)]
 pub struct SnapshotQueue {
     sender: mpsc::UnboundedSender<NewSnapshot>,
     waiting_bytes: Arc<AtomicU64>,
 }
 
-/// A [`SnapshotQueue`]'s other end.
+/// The receiving side of a [`SnapshotQueue`].
 pub(crate) struct WaitingSnapshots {
     receiver: mpsc::UnboundedReceiver<NewSnapshot>,
     bytes: Arc<AtomicU64>,
 }
 
 impl WaitingSnapshots {
-    /// The next one and its bytes, which count until [`WaitingSnapshots::done`]; `None`, when
-    /// there will be no more.
+    /// Returns the next snapshot and its size, or `None` once all senders are dropped. The size counts
+    /// against the queue's limit until it is passed to [`WaitingSnapshots::done`].
     pub(crate) async fn next(&mut self) -> Option<(NewSnapshot, u64)> {
         let snapshot = self.receiver.recv().await?;
         let bytes = snapshot.bytes();
         Some((snapshot, bytes))
     }
 
-    /// So many bytes wait no longer.
+    /// Subtracts the size of an uploaded snapshot from the queue's total.
     pub(crate) fn done(&self, bytes: u64) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
 impl SnapshotQueue {
-    /// An empty queue, and where its snapshots come out.
+    /// Creates an empty queue and its receiver.
     pub(crate) fn new() -> (SnapshotQueue, WaitingSnapshots) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let waiting_bytes: Arc<AtomicU64> = Arc::default();
@@ -148,38 +151,39 @@ impl SnapshotQueue {
         (SnapshotQueue { sender, waiting_bytes }, waiting)
     }
 
-    /// Takes a snapshot.
+    /// Queues a snapshot for upload.
     pub fn push(&self, snapshot: NewSnapshot) {
         self.waiting_bytes.fetch_add(snapshot.bytes(), Ordering::Relaxed);
-        // Where nobody stores any more, the recording is at its end: `Live::refused` says why.
+        // Sending fails only if the uploader has stopped. The recording then fails with the uploader's error.
         let _ = self.sender.send(snapshot);
     }
 
-    /// Whether the guest must pause, for those that wait to be stored.
+    /// Returns whether the guest must pause because too much snapshot data is waiting for upload.
     pub fn is_full(&self) -> bool {
         !self.sender.is_closed() && self.waiting_bytes.load(Ordering::Relaxed) > SNAPSHOT_BYTES_MAX
     }
 }
 
-/// An open recording.
+/// An open recording and the background tasks that upload its chunks and snapshots.
 pub struct Live {
     store: StoreClient,
     id: RecordingId,
     epoch: u64,
-    /// Its writer's, who may delete it again.
+    /// The writer's token, which authorizes deleting the recording.
     pub token: [u8; 16],
-    /// Where events go.
+    /// Receives the recording's events.
     pub chunker: Chunker,
-    /// Where snapshots go; taken by whoever makes them, dropped at the end.
+    /// Receives the recording's snapshots. The producer takes the queue, and must drop it before the
+    /// recording is sealed.
     pub snapshots: Option<SnapshotQueue>,
     uploads: JoinHandle<StoreError>,
-    /// None, once it has come to its end.
+    /// The snapshot upload task, or `None` after it has finished.
     snapshot_uploads: Option<JoinHandle<Result<()>>>,
-    life: Option<SignsOfLife>,
+    heartbeat: Option<SignsOfLife>,
 }
 
 impl Live {
-    /// Opens the recording and begins to deliver.
+    /// Opens the recording in the store, creates its outbox, and starts the upload tasks.
     #[boxed]
     pub async fn open(
         store: &StoreClient,
@@ -190,7 +194,8 @@ impl Live {
     ) -> Result<Live> {
         let token: [u8; 16] = rand::random();
         let id = manifest.id;
-        let opened = store.open(id, &token, &manifest.encode(), false).await.context("open the recording")?;
+        let opened =
+            store.open(id, &token, &manifest.encode(), false).await.context("cannot open the recording")?;
         let outbox = Outbox::create(outbox_dir, id, token, outbox_bytes)?;
         let chunker = Chunker::new(ChunkBuilder::new(id), outbox);
         let uploader = Uploader {
@@ -201,9 +206,10 @@ impl Live {
             committed: watermarks.committed.clone(),
         };
         let (queue, waiting) = SnapshotQueue::new();
-        let (apart, epoch, span) = (store.apart(), opened.epoch, tracing::Span::current());
-        let uploading =
-            in_background(move || upload_snapshots(apart, id, epoch, waiting).instrument(span.clone()));
+        let (snapshot_store, epoch, span) = (store.apart(), opened.epoch, tracing::Span::current());
+        let uploading = in_background(move || {
+            upload_snapshots(snapshot_store, id, epoch, waiting).instrument(span.clone())
+        });
         Ok(Live {
             store: store.clone(),
             id,
@@ -213,37 +219,38 @@ impl Live {
             snapshots: Some(queue),
             uploads: tokio::spawn(async move { uploader.run().await }.in_current_span()),
             snapshot_uploads: Some(tokio::spawn(uploading)),
-            life: None,
+            heartbeat: None,
         })
     }
 
-    /// Tells the coordinator that this recorder lives; `fenced` is called when it was replaced.
+    /// Starts sending heartbeats to the coordinator. Calls `fenced` if this writer has been replaced.
     pub fn show_life(&mut self, coordinator: String, fenced: impl Fn() + Send + 'static) {
         if let Ok(channel) = channel::connect(&coordinator) {
             let coordinator = CoordinatorClient::new(channel);
-            self.life = Some(SignsOfLife::show(&coordinator, self.id, self.epoch, fenced));
+            self.heartbeat = Some(SignsOfLife::show(&coordinator, self.id, self.epoch, fenced));
         }
     }
 
-    /// The same, if there is a coordinator.
-    pub(crate) fn show_life_as(&mut self, life: &Option<(String, Arc<dyn Fn() + Send + Sync>)>) {
-        if let Some((coordinator, fenced)) = life.clone() {
+    /// Starts sending heartbeats if `config` provides a coordinator address and a callback for fencing.
+    pub(crate) fn show_life_as(&mut self, config: &Option<(String, Arc<dyn Fn() + Send + Sync>)>) {
+        if let Some((coordinator, fenced)) = config.clone() {
             self.show_life(coordinator, move || fenced());
         }
     }
 
-    /// The recording.
+    /// Returns the recording's id.
     pub(crate) fn id(&self) -> RecordingId {
         self.id
     }
 
-    /// Where its events and snapshots go; taken once.
+    /// Returns the writer for the recording's events and snapshots, or `None` if it has already been taken.
     pub(crate) fn way(&mut self, manifest: &Manifest) -> Option<Way> {
         let (manifest, chunker) = (Arc::new(manifest.clone()), self.chunker.clone());
         Some(Way { manifest, chunker, snapshots: self.snapshots.take()? })
     }
 
-    /// Delivers nothing more of it, and leaves it open: who may end it.
+    /// Stops uploading and deletes the outbox, but leaves the recording open. Returns the id, epoch and token
+    /// that are needed to seal and delete the recording.
     pub(crate) async fn abandon(mut self) -> Result<(RecordingId, u64, [u8; 16])> {
         self.uploads.abort();
         let _ended = (&mut self.uploads).await;
@@ -257,22 +264,23 @@ impl Live {
         Ok((self.id, self.epoch, self.token))
     }
 
-    /// Ends when the store takes no more of this recording, with the reason.
+    /// Waits until an upload fails permanently, and returns the error message.
     #[boxed]
     pub async fn refused(&mut self) -> String {
         let error = tokio::select! {
             error = &mut self.uploads => error.map_or_else(anyhow::Error::from, anyhow::Error::from),
-            error = refusal(&mut self.snapshot_uploads) => error,
+            error = task_failure(&mut self.snapshot_uploads) => error,
         };
-        let kept = self.chunker.with_outbox(|outbox| outbox.path().display().to_string());
-        let kept = kept.unwrap_or_default();
+        let outbox_path = self.chunker.with_outbox(|outbox| outbox.path().display().to_string());
+        let outbox_path = outbox_path.unwrap_or_default();
         format!(
-            "the store takes no more of this recording ({error:#}); what it did not take is kept in {kept}"
+            "the store accepts no more data for this recording ({error:#}); the remaining events are kept in {outbox_path}"
         )
     }
 
-    /// Delivers the rest and seals. Whoever made snapshots has dropped its queue. `done` is
-    /// called when nothing is left to deliver; the store's own tidying comes after that.
+    /// Uploads the remaining data and seals the recording. The snapshot producer must have dropped its queue.
+    ///
+    /// Calls `done` once the recording is sealed, before its chunks are compacted.
     pub async fn seal(mut self, is_cut: bool, done: impl FnOnce()) -> Result<()> {
         self.snapshots = None;
         self.chunker.flush(true);
@@ -284,16 +292,16 @@ impl Live {
         };
         tokio::select! {
             () = drained => {}
-            why = self.refused() => bail!(why),
+            reason = self.refused() => bail!(reason),
         }
         if let Some(uploads) = &mut self.snapshot_uploads {
             let stored = uploads.await;
             self.snapshot_uploads = None;
-            stored.context("upload snapshots")??;
+            stored.context("the snapshot upload task failed")??;
         }
         let (events, chunks, last) = self.chunker.end();
         let sealed = self.store.seal(self.id, self.epoch, events, last, is_cut);
-        sealed.await.context("seal the recording")?;
+        sealed.await.context("cannot seal the recording")?;
         if let Some(outbox) = self.chunker.take_outbox() {
             outbox.remove()?;
         }
@@ -301,7 +309,7 @@ impl Live {
         if chunks > FEW_CHUNKS {
             compact(&self.store, self.id, self.epoch).await;
         }
-        // As above: what it holds of a trace goes before the process may end.
+        // Wait for the upload task to end, so that its tracing spans are closed before the process exits.
         self.uploads.abort();
         let _ended = (&mut self.uploads).await;
         Ok(())
@@ -317,8 +325,8 @@ impl Drop for Live {
     }
 }
 
-/// Why the task came to its end, if that was an error; otherwise never.
-async fn refusal(task: &mut Option<JoinHandle<Result<()>>>) -> anyhow::Error {
+/// Returns the task's error if the task fails. Never returns if the task succeeds.
+async fn task_failure(task: &mut Option<JoinHandle<Result<()>>>) -> anyhow::Error {
     if let Some(running) = task {
         let ended = running.await;
         *task = None;
@@ -329,22 +337,23 @@ async fn refusal(task: &mut Option<JoinHandle<Result<()>>>) -> anyhow::Error {
     std::future::pending().await
 }
 
-/// Runs a task on one thread of its own, which stands back for the guest's. That one is never
-/// idle: the runtime's threads, which made requests of a snapshot's blocks all at once, took its
-/// core for as long. (It stands back when the guest has ended, too: on a busy host the last snapshots
-/// take longer for it.) Dropping what this gives ends the task.
+/// Runs a task on a dedicated low-priority thread. Dropping the returned future cancels the task.
+///
+/// The guest's thread is never idle, so encoding a snapshot's blocks on the shared runtime's threads would
+/// take CPU time from the guest. The priority stays low after the guest has ended, so the last snapshots
+/// upload more slowly on a busy host.
 fn in_background<F>(task: impl FnOnce() -> F + Send + 'static) -> impl Future<Output = Result<()>> + Send
 where
     F: Future<Output = Result<()>>,
 {
     let (mut sender, receiver) = oneshot::channel();
     let spawned = thread::Builder::new().name("snapshots".into()).spawn(move || {
-        // Made here: a runtime may not be dropped within another.
+        // Create the runtime on this thread, because a runtime must not be dropped inside another runtime.
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => return drop(sender.send(Err(error.into()))),
         };
-        // Linux has it for each thread. Where it can't be had, all is as with the others.
+        // On Linux, the nice value is per thread. If the call fails, the thread keeps its normal priority.
         let _ = rustix::process::nice(NICE);
         let done = runtime.block_on(async {
             tokio::select! {
@@ -352,18 +361,19 @@ where
                 done = task() => Some(done),
             }
         });
-        // The task is gone by now, with its part of a trace: whoever waits may end the process.
+        // The task and its tracing spans have been dropped, so the receiver may safely exit the process.
         if let Some(done) = done {
             let _ = sender.send(done);
         }
     });
     async {
-        spawned.context("start the thread of snapshots")?;
-        receiver.await.context("the thread of snapshots has ended")?
+        spawned.context("cannot start the snapshot upload thread")?;
+        receiver.await.context("the snapshot upload thread ended unexpectedly")?
     }
 }
 
-/// Stores snapshots in the order taken: a snapshot's blocks include none of earlier ones.
+/// Stores snapshots in the order in which they were taken, because each snapshot omits the blocks of earlier
+/// ones.
 async fn upload_snapshots(
     store: StoreClient,
     id: RecordingId,
@@ -373,13 +383,16 @@ async fn upload_snapshots(
     while let Some((mut snapshot, bytes)) = snapshots.next().await {
         let beginning = snapshot.beginning.take();
         if let Some(beginning) = &beginning {
-            beginning.bring(&store, id, &snapshot).await.context("store where the recording begins")?;
+            beginning
+                .copy_blocks(&store, id, &snapshot)
+                .await
+                .context("cannot store the recording's start snapshot")?;
         }
         loop {
             match snapshot.clone().store(&store, id, epoch).await {
                 Ok(()) => break,
                 Err(StoreError::Unavailable(_)) => {}
-                Err(error) => return Err(error).context("store a snapshot"),
+                Err(error) => return Err(error).context("cannot store a snapshot"),
             }
         }
         if let Some(beginning) = beginning {
@@ -395,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_guest_waits_for_snapshots_only_while_somebody_stores_them() {
+    fn snapshot_queue_is_never_full_without_a_receiver() {
         let (queue, waiting) = SnapshotQueue::new();
         let data = Block::Plain(vec![0; SNAPSHOT_BYTES_MAX as usize].into());
         let large = NewSnapshot {
@@ -415,17 +428,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_in_the_background_stands_back_and_ends_with_who_waits_for_it() -> Result<()> {
-        let here = rustix::process::nice(0)?;
-        let there = Arc::new(AtomicU64::new(0));
-        let seen = there.clone();
+    async fn background_task_has_low_priority_and_is_cancelled_on_drop() -> Result<()> {
+        let own_nice = rustix::process::nice(0)?;
+        let task_nice = Arc::new(AtomicU64::new(0));
+        let seen = task_nice.clone();
         let task = move || async move {
             seen.store(rustix::process::nice(0)? as u64, Ordering::Relaxed);
-            bail!("no room")
+            bail!("disk full")
         };
-        assert_eq!(in_background(task).await.map_err(|error| error.to_string()), Err("no room".into()));
-        assert_eq!(there.load(Ordering::Relaxed), (here + NICE).min(19) as u64);
-        assert_eq!(rustix::process::nice(0)?, here);
+        assert_eq!(in_background(task).await.map_err(|error| error.to_string()), Err("disk full".into()));
+        assert_eq!(task_nice.load(Ordering::Relaxed), (own_nice + NICE).min(19) as u64);
+        assert_eq!(rustix::process::nice(0)?, own_nice);
 
         let (held, ended) = oneshot::channel::<()>();
         let waits = in_background(move || async move {
@@ -433,21 +446,21 @@ mod tests {
             std::future::pending().await
         });
         drop(waits);
-        assert!(ended.await.is_err(), "the task was dropped");
+        assert!(ended.await.is_err(), "dropping the future must cancel the task");
         Ok(())
     }
 
     #[tokio::test]
-    async fn only_a_task_that_failed_refuses() {
-        let mut task = Some(tokio::spawn(async { Err(anyhow::anyhow!("no room")) }));
-        assert_eq!(refusal(&mut task).await.to_string(), "no room");
+    async fn task_failure_returns_only_for_failed_task() {
+        let mut task = Some(tokio::spawn(async { Err(anyhow::anyhow!("disk full")) }));
+        assert_eq!(task_failure(&mut task).await.to_string(), "disk full");
         let mut task = Some(tokio::spawn(async { Ok(()) }));
         while !task.as_ref().is_none_or(JoinHandle::is_finished) {
             tokio::task::yield_now().await;
         }
         tokio::select! {
             biased;
-            error = refusal(&mut task) => assert!(false, "{error}"),
+            error = task_failure(&mut task) => assert!(false, "{error}"),
             () = std::future::ready(()) => {}
         }
         assert!(task.is_none());

@@ -1,13 +1,16 @@
-//! The outbox: chunks on their way to the store, in a file of bounded size.
+//! The outbox: a file that buffers a bounded amount of chunks until the store acknowledges them.
 //!
 //! ```text
-//! "HDLO" | version u32 | recording 16 | token 16, then per chunk:
-//! bytes u32 | crc32c u32 | chunk
+//! header:     "HDLO" | version u32 | recording id, 16 bytes | token, 16 bytes
+//! each chunk: length u32 | checksum u32 | chunk
 //! ```
-//! It survives the loss of the store for as long as it has room, and the node's
-//! own death. What is acknowledged is punched out, so the file's blocks are those
-//! in flight. With no room left, or a full disk, a chunk waits in memory and the
-//! outbox says so: the guest pauses, and nothing is lost.
+//!
+//! Numbers are little-endian. The checksum is the first four bytes of the chunk's BLAKE3 hash.
+//!
+//! The outbox lets a recording continue while the store is unavailable, and preserves its events if the
+//! recorder crashes. Holes are punched over acknowledged chunks, so only unacknowledged chunks use disk
+//! space. If the outbox or the disk is full, new chunks wait in memory and the guest pauses, so no event is
+//! lost.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -22,14 +25,14 @@ const MAGIC: &[u8; 4] = b"HDLO";
 const VERSION: u32 = 1;
 const HEADER_BYTES: u64 = 40;
 const FRAME_BYTES: u64 = 8;
-/// The file's first block, which the header keeps from being punched out.
+/// The size of the file's first block. That block contains the header, so it never becomes a hole.
 const FIRST_BLOCK: u64 = 4096;
-/// Acknowledged bytes are given back in steps of this size.
+/// Disk space of acknowledged chunks is freed in multiples of this size.
 const PUNCH_BYTES: u64 = 4 << 20;
 
-/// A chunk's place in the file.
+/// The location of a chunk in the file.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Extent {
     at: u64,
     bytes: u32,
     end_event: u64,
@@ -42,43 +45,46 @@ pub struct Outbox {
     file: File,
     end: u64,
     punched: u64,
-    /// Chunks not acknowledged, oldest first.
-    pending: VecDeque<Place>,
+    /// The unacknowledged chunks in the file, oldest first.
+    pending: VecDeque<Extent>,
     pending_bytes: u64,
     written_events: u64,
     bytes_max: u64,
-    /// Chunks for which there was no room.
+    /// The chunks that are held in memory because the outbox or the disk is full.
     waiting: VecDeque<Chunk>,
     is_draining: bool,
 }
 
-/// What an outbox left behind says of itself.
+/// The contents of an outbox that a crashed recorder left behind.
 pub struct LeftBehind {
-    /// Whose.
+    /// The id of the recording that the outbox belongs to.
     pub recording: RecordingId,
     /// The writer's token.
     pub token: [u8; 16],
-    /// Its chunks, up to the first that is not whole.
+    /// The intact chunks, in order.
     pub chunks: Vec<Chunk>,
 }
 
 impl Outbox {
-    /// Creates the outbox of `recording` in `dir`, for at most `bytes_max` bytes.
+    /// Creates the outbox of `recording` in `dir`. The file holds at most `bytes_max` bytes of unacknowledged
+    /// chunks.
     pub fn create(dir: &Path, recording: RecordingId, token: [u8; 16], bytes_max: u64) -> Result<Outbox> {
-        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = dir.join(format!("{recording}.outbox"));
-        // Locked before it has the name that others look for: they recover what nobody holds.
+        // Lock the file under a temporary name first, because other processes recover any `*.outbox` file
+        // that is not locked.
         let new = path.with_extension("new");
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create_new(true).open(&new);
-        let file = file.with_context(|| format!("create {}", new.display()))?;
-        flock(&file, FlockOperation::NonBlockingLockExclusive).context("lock the outbox")?;
+        let file = file.with_context(|| format!("cannot create {}", new.display()))?;
+        flock(&file, FlockOperation::NonBlockingLockExclusive).context("cannot lock the outbox")?;
         let mut header = MAGIC.to_vec();
         header.extend_from_slice(&VERSION.to_le_bytes());
         header.extend_from_slice(&recording.0);
         header.extend_from_slice(&token);
-        file.write_all_at(&header, 0).with_context(|| format!("write to {}", new.display()))?;
-        std::fs::rename(&new, &path).with_context(|| format!("put {} in place", path.display()))?;
+        file.write_all_at(&header, 0).with_context(|| format!("cannot write to {}", new.display()))?;
+        std::fs::rename(&new, &path)
+            .with_context(|| format!("cannot rename the new outbox to {}", path.display()))?;
         Ok(Outbox {
             path,
             file,
@@ -93,7 +99,7 @@ impl Outbox {
         })
     }
 
-    /// Takes a chunk; it is in the file, or waits until there is room.
+    /// Appends a chunk to the file. If there is no space, holds the chunk in memory until there is.
     pub fn push(&mut self, chunk: Chunk) {
         self.waiting.push_back(chunk);
         self.write_waiting();
@@ -102,7 +108,8 @@ impl Outbox {
     fn write_waiting(&mut self) {
         while let Some(chunk) = self.waiting.front() {
             let bytes = chunk.bytes.len() as u64;
-            // One chunk always fits, or a small bound would stop everything.
+            // An empty outbox accepts a chunk of any size. Otherwise a small limit could block the recording
+            // forever.
             if self.pending_bytes > 0 && self.pending_bytes + bytes > self.bytes_max {
                 return;
             }
@@ -111,12 +118,12 @@ impl Outbox {
             frame.extend_from_slice(&checksum(&chunk.bytes).to_le_bytes());
             frame.extend_from_slice(&chunk.bytes);
             if let Err(error) = self.file.write_all_at(&frame, self.end) {
-                tracing::warn!(%error, path = %self.path.display(), "the outbox can't be written: waiting");
+                tracing::warn!(%error, path = %self.path.display(), "cannot write to the outbox, will retry");
                 return;
             }
             let end_event = chunk.header.end_event();
             let at = self.end + FRAME_BYTES;
-            self.pending.push_back(Place { at, bytes: bytes as u32, end_event });
+            self.pending.push_back(Extent { at, bytes: bytes as u32, end_event });
             self.pending_bytes += bytes;
             self.written_events = end_event;
             self.end += frame.len() as u64;
@@ -124,7 +131,8 @@ impl Outbox {
         }
     }
 
-    /// Whether the guest must pause: from no room left until half of it is free again.
+    /// Returns whether the guest must pause. Once the outbox is full, this stays true until it has drained to
+    /// half its limit.
     pub fn is_full(&mut self) -> bool {
         self.write_waiting();
         if !self.waiting.is_empty() || self.pending_bytes >= self.bytes_max {
@@ -135,48 +143,49 @@ impl Outbox {
         self.is_draining
     }
 
-    /// Whether all is acknowledged.
+    /// Returns whether the store has acknowledged every chunk.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty() && self.waiting.is_empty()
     }
 
-    /// Events that are in the file, or were: the rest waits for room.
+    /// Returns the number of events written to the file so far, including acknowledged events but not those
+    /// waiting in memory.
     pub fn written_events(&self) -> u64 {
         self.written_events
     }
 
-    /// Bytes not acknowledged.
+    /// Returns the total size of the unacknowledged chunks in the file.
     pub fn pending_bytes(&self) -> u64 {
         self.pending_bytes
     }
 
-    /// The `n`th chunk that is not acknowledged.
+    /// Reads the unacknowledged chunk at index `n`, where 0 is the oldest.
     pub fn pending(&mut self, n: usize) -> Result<Option<Chunk>> {
         self.write_waiting();
-        let Some(place) = self.pending.get(n) else { return Ok(None) };
-        let mut bytes = vec![0; place.bytes as usize];
+        let Some(extent) = self.pending.get(n) else { return Ok(None) };
+        let mut bytes = vec![0; extent.bytes as usize];
         self.file
-            .read_exact_at(&mut bytes, place.at)
-            .with_context(|| format!("read {}", self.path.display()))?;
-        Ok(Some(Chunk::parse(Bytes::from(bytes)).context("the outbox holds a damaged chunk")?))
+            .read_exact_at(&mut bytes, extent.at)
+            .with_context(|| format!("cannot read {}", self.path.display()))?;
+        Ok(Some(Chunk::parse(Bytes::from(bytes)).context("the outbox contains a corrupt chunk")?))
     }
 
-    /// All chunks up to event `committed` are on a majority's disks; how many and
-    /// how many bytes that were.
+    /// Releases the chunks whose events are all below `committed`, the store's commit watermark. Returns the
+    /// number and total size of the released chunks.
     pub fn acknowledge(&mut self, committed: u64) -> (usize, u64) {
         let (mut count, mut bytes) = (0, 0);
         let mut free_to = self.punched;
-        while let Some(place) = self.pending.front().filter(|place| place.end_event <= committed) {
-            bytes += u64::from(place.bytes);
-            self.pending_bytes -= u64::from(place.bytes);
-            free_to = place.at + u64::from(place.bytes);
+        while let Some(extent) = self.pending.front().filter(|extent| extent.end_event <= committed) {
+            bytes += u64::from(extent.bytes);
+            self.pending_bytes -= u64::from(extent.bytes);
+            free_to = extent.at + u64::from(extent.bytes);
             self.pending.pop_front();
             count += 1;
         }
         let len = (free_to - self.punched) / PUNCH_BYTES * PUNCH_BYTES;
         if len > 0 {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            // A file system without holes only costs disk.
+            // Ignore errors: on a file system without hole punching, the file only uses more disk space.
             let _ = fallocate(&self.file, flags, self.punched, len);
             self.punched += len;
         }
@@ -184,30 +193,31 @@ impl Outbox {
         (count, bytes)
     }
 
-    /// Removes the file: everything in it is committed and sealed.
+    /// Deletes the file after the recording is sealed. Fails if any chunk is unacknowledged.
     pub fn remove(self) -> Result<()> {
-        ensure!(self.is_empty(), "the outbox still has chunks");
+        ensure!(self.is_empty(), "cannot remove the outbox: it still has unacknowledged chunks");
         self.discard()
     }
 
-    /// Removes the file with whatever is in it.
+    /// Deletes the file, even if it contains unacknowledged chunks.
     pub fn discard(self) -> Result<()> {
-        std::fs::remove_file(&self.path).with_context(|| format!("remove {}", self.path.display()))
+        std::fs::remove_file(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))
     }
 
-    /// Where it lies.
+    /// Returns the path of the outbox file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// The low half of BLAKE3: a torn frame must only be noticed, the chunk has its own hash.
+/// Returns the first four bytes of the BLAKE3 hash. That is enough to detect a torn write, and each chunk
+/// also has its own full hash.
 fn checksum(bytes: &[u8]) -> u32 {
     let hash = blake3::hash(bytes);
     u32::from_le_bytes(hash.as_bytes()[..4].try_into().expect("4 bytes"))
 }
 
-/// Outboxes in `dir` that no living process holds, locked for who recovers them.
+/// Finds the outboxes in `dir` that no running process has locked, and locks them for recovery.
 pub fn left_behind(dir: &Path) -> Vec<(PathBuf, File)> {
     let Ok(entries) = std::fs::read_dir(dir) else { return vec![] };
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
@@ -221,10 +231,10 @@ pub fn left_behind(dir: &Path) -> Vec<(PathBuf, File)> {
         .collect()
 }
 
-/// The file's header and what is left of its chunks: the hole before them, as long
-/// as all that was ever acknowledged, is not read.
+/// Reads the file's first block and the data after the hole. Skips the hole, which is as large as all
+/// acknowledged chunks together.
 fn read_past_hole(path: &Path, file: &File) -> Result<Bytes> {
-    let read = || format!("read {}", path.display());
+    let read = || format!("cannot read {}", path.display());
     let end = file.metadata().with_context(read)?.len();
     let mut bytes = vec![0; end.min(FIRST_BLOCK) as usize];
     file.read_exact_at(&mut bytes, 0).with_context(read)?;
@@ -241,10 +251,10 @@ fn read_past_hole(path: &Path, file: &File) -> Result<Bytes> {
     Ok(Bytes::from(bytes))
 }
 
-/// Whose outbox it is, and the writer's token.
+/// Reads the recording id and the writer's token from an outbox's header.
 pub fn writer_of(path: &Path, file: &File) -> Result<(RecordingId, [u8; 16])> {
     let mut header = [0; HEADER_BYTES as usize];
-    file.read_exact_at(&mut header, 0).context("the outbox has no whole header")?;
+    file.read_exact_at(&mut header, 0).context("cannot read the outbox's header")?;
     let version = u32::from_le_bytes(header[4..8].try_into().expect("4 bytes"));
     ensure!(
         &header[..4] == MAGIC && version == VERSION,
@@ -254,7 +264,7 @@ pub fn writer_of(path: &Path, file: &File) -> Result<(RecordingId, [u8; 16])> {
     Ok((RecordingId::from_slice(&header[8..24])?, header[24..40].try_into().expect("16 bytes")))
 }
 
-/// Reads an outbox that was left behind, as far as it is whole.
+/// Reads the intact chunks of an abandoned outbox. Skips holes and torn frames.
 pub fn read_left_behind(path: &Path, file: &File) -> Result<LeftBehind> {
     let (recording, token) = writer_of(path, file)?;
     let bytes = read_past_hole(path, file)?;
@@ -264,16 +274,16 @@ pub fn read_left_behind(path: &Path, file: &File) -> Result<LeftBehind> {
         let len = u32::from_le_bytes(head[..4].try_into().expect("4 bytes")) as usize;
         let sum = u32::from_le_bytes(head[4..].try_into().expect("4 bytes"));
         if len == 0 {
-            // Punched out: acknowledged. Frames go on behind the hole.
+            // A zero length marks a hole over acknowledged chunks. More frames may follow the hole.
             let Some(next) = bytes[at..].iter().position(|byte| *byte != 0) else { break };
-            let Some(resume) = resume_at(&bytes, at + next) else { break };
+            let Some(resume) = find_next_frame(&bytes, at + next) else { break };
             at = resume;
             continue;
         }
         let from = at + FRAME_BYTES as usize;
         let Some(chunk) = bytes.get(from..from.saturating_add(len)) else { break };
         if checksum(chunk) != sum {
-            match resume_at(&bytes, at + 1) {
+            match find_next_frame(&bytes, at + 1) {
                 Some(resume) => at = resume,
                 None => break,
             }
@@ -287,15 +297,16 @@ pub fn read_left_behind(path: &Path, file: &File) -> Result<LeftBehind> {
     Ok(LeftBehind { recording, token, chunks })
 }
 
-/// The next whole frame behind a hole, found by its chunk's magic and checksum.
-fn resume_at(bytes: &Bytes, from: usize) -> Option<usize> {
+/// Returns the offset of the next intact frame, found by searching for a chunk's magic number from `from`
+/// onwards and verifying the checksum.
+fn find_next_frame(bytes: &Bytes, from: usize) -> Option<usize> {
     let start = from.max(FRAME_BYTES as usize);
     (start..bytes.len().saturating_sub(4)).filter(|at| &bytes[*at..*at + 4] == b"HDLC").find_map(|at| {
         let frame = at - FRAME_BYTES as usize;
         let len = u32::from_le_bytes(bytes[frame..frame + 4].try_into().ok()?) as usize;
         let sum = u32::from_le_bytes(bytes[frame + 4..frame + 8].try_into().ok()?);
         let chunk = bytes.get(at..at.checked_add(len)?)?;
-        // An empty one would be found again and again.
+        // Reject empty frames, because the caller would treat one as a hole and find it again forever.
         (len > 0 && checksum(chunk) == sum).then_some(frame)
     })
 }

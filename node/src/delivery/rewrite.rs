@@ -1,8 +1,8 @@
-//! Writing a sealed recording's chunks anew.
+//! Compacts the chunks of a sealed recording.
 //!
-//! A live stream is cut into small chunks, since nobody wants to wait for large ones.
-//! Once it is sealed, the same events are written as large chunks, which take a third
-//! of the room. Each is read back and compared before it is sent.
+//! A live recording is split into small chunks to keep the commit latency low. After sealing, the same events
+//! are rewritten as large chunks, which need about a third of the space. Each new chunk is decoded and
+//! compared with the original events before it is sent.
 
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
@@ -12,53 +12,56 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// A large chunk's payload before compression: over half a million events without data.
-/// Far enough below what a payload may hold, with whatever the last event brings.
+/// The target payload size of a compacted chunk before compression. It holds over half a million events
+/// without data, and leaves enough margin below the payload limit for one more event of any size.
 pub const LARGE_BYTES: usize = 3 << 19;
-/// Events read at a time, if they are small.
+/// The maximum number of events to read per request.
 const WINDOW_EVENTS: u64 = 1 << 19;
-/// Payload bytes, before compression, read at a time.
+/// The approximate number of uncompressed payload bytes to read per request.
 const WINDOW_BYTES: u64 = 32 << 20;
-const TRIES: u32 = 3;
-/// Before the next try: a replica went away in the middle of it, maybe.
-const RETRY: Duration = Duration::from_millis(500);
-/// How long appended chunks wait for a leader, and between two attempts.
-const PATIENCE: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_millis(50);
-/// Chunks appended before the next ones are sent, so that patience is for few of them.
-const TOGETHER: usize = 64;
-/// All tries together: nobody waits longer for less room.
-const LIMIT: Duration = Duration::from_secs(300);
+const ATTEMPTS: u32 = 3;
+/// The delay before compaction is retried, for example after a replica has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long an append keeps retrying while the store has no leader.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay between attempts to append.
+const APPEND_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The number of chunks per append batch. Each batch has its own timeout.
+const BATCH_CHUNKS: usize = 64;
+/// The timeout for all compaction attempts together. Saving space is not worth a longer wait.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// So many small chunks are not worth it: the end of a short recording would take twice as long.
+/// Recordings with at most this many chunks are not compacted, because that would double the time needed to
+/// finish a short recording.
 pub(crate) const FEW_CHUNKS: u64 = 8;
 
-/// Writes the chunks of a sealed recording anew, if they are many. It is whole without that.
+/// Compacts a sealed recording if it has many chunks. Failures are only logged, because the recording is
+/// complete without compaction.
 #[boxed]
 pub async fn compact(store: &StoreClient, id: RecordingId, epoch: u64) {
     let tries = async {
-        for left in (0..TRIES).rev() {
+        for left in (0..ATTEMPTS).rev() {
             let tried = store.tried(id);
             match rewrite(store, id, epoch, LARGE_BYTES).await {
                 Ok(()) => return,
                 Err(error) if left > 0 => {
-                    tracing::debug!("write the chunks of {id} anew: {error:#}");
-                    if let Some(StoreError::Unavailable(why)) = error.downcast_ref::<StoreError>() {
-                        store.redirect(id, tried, &Status::unavailable(why.clone()));
+                    tracing::debug!("cannot compact recording {id}, will retry: {error:#}");
+                    if let Some(StoreError::Unavailable(reason)) = error.downcast_ref::<StoreError>() {
+                        store.redirect(id, tried, &Status::unavailable(reason.clone()));
                     }
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                Err(error) => tracing::warn!("the recording {id} stays in small chunks: {error:#}"),
+                Err(error) => tracing::warn!("cannot compact recording {id}: {error:#}"),
             }
         }
     };
-    if tokio::time::timeout(LIMIT, tries).await.is_err() {
-        tracing::warn!("the recording {id} stays in small chunks: the store was too slow");
+    if tokio::time::timeout(COMPACTION_TIMEOUT, tries).await.is_err() {
+        tracing::warn!("cannot compact recording {id}: timed out waiting for the store");
     }
 }
 
-/// Writes chunks of at least `large_bytes` in the place of a sealed recording's. Nothing is
-/// done if it has few chunks, or was written anew before.
+/// Replaces the chunks of a sealed recording with chunks of about `large_bytes` each. Does nothing if the
+/// recording has few chunks or is already compacted.
 #[boxed]
 pub async fn rewrite(store: &StoreClient, id: RecordingId, epoch: u64, large_bytes: usize) -> Result<()> {
     let row = store.get(id).await?;
@@ -67,93 +70,103 @@ pub async fn rewrite(store: &StoreClient, id: RecordingId, epoch: u64, large_byt
         return Ok(());
     }
     let old = Hash::from_slice(&row.last_chunk)?;
-    let mut larger = Larger { builder: ChunkBuilder::resume(id, 0, old), events: vec![], large_bytes };
+    let mut compactor = Compactor { builder: ChunkBuilder::resume(id, 0, old), events: vec![], large_bytes };
     let window = window_of(&row);
     let mut last = old;
     let (mut from, end) = (0, row.committed_events);
     while from < end {
         let chunks = store.read(id, from, (from + window).min(end)).await?;
-        let next = chunks.last().context("the log ends early")?.header.end_event();
-        let step = move || larger.take(&chunks, next == end).map(|made| (larger, made));
-        let made;
-        (larger, made) = tokio::task::spawn_blocking(step).await.context("make larger chunks")??;
+        let next = chunks
+            .last()
+            .with_context(|| format!("the log ends early, at event {from} of {end}"))?
+            .header
+            .end_event();
+        let step = move || compactor.take(&chunks, next == end).map(|merged| (compactor, merged));
+        let merged;
+        (compactor, merged) =
+            tokio::task::spawn_blocking(step).await.context("the compaction task failed")??;
         from = next;
-        last = made.last().map_or(last, Chunk::id);
-        try_append(store, id, epoch, true, made).await.map_err(StoreError::from)?;
+        last = merged.last().map_or(last, Chunk::id);
+        try_append(store, id, epoch, true, merged).await.map_err(StoreError::from)?;
     }
     store.adopt(id, epoch, old, last).await?;
     Ok(())
 }
 
-/// How many of a recording's events to read at a time.
+/// Returns the number of events to read per request, based on the recording's average event size.
 pub(crate) fn window_of(row: &v1::RecordingRow) -> u64 {
-    let each = (row.bytes_raw / row.committed_events.max(1)).max(1);
-    (WINDOW_BYTES / each).clamp(1, WINDOW_EVENTS)
+    let bytes_per_event = (row.bytes_raw / row.committed_events.max(1)).max(1);
+    (WINDOW_BYTES / bytes_per_event).clamp(1, WINDOW_EVENTS)
 }
 
-/// Makes larger chunks of small ones.
-struct Larger {
+/// Merges small chunks into large ones.
+struct Compactor {
     builder: ChunkBuilder,
-    /// What the builder holds, to compare.
+    /// The events in `builder`, kept to verify the finished chunk.
     events: Vec<Event>,
     large_bytes: usize,
 }
 
-impl Larger {
+impl Compactor {
     fn take(&mut self, chunks: &[Chunk], is_last: bool) -> Result<Vec<Chunk>> {
-        let mut made = vec![];
+        let mut merged = vec![];
         for chunk in chunks {
             for event in chunk.events()? {
-                // A checkpoint and its async events stay together.
+                // Never split between a checkpoint and its async events.
                 if self.builder.raw_bytes() >= self.large_bytes && !event.body.is_async() {
-                    made.extend(self.close()?);
+                    merged.extend(self.close()?);
                 }
                 self.builder.push(&event);
                 self.events.push(event);
             }
         }
         if is_last {
-            made.extend(self.close()?);
+            merged.extend(self.close()?);
         }
-        Ok(made)
+        Ok(merged)
     }
 
     fn close(&mut self) -> Result<Option<Chunk>> {
         let Some(chunk) = self.builder.take() else { return Ok(None) };
-        ensure!(chunk.events()? == self.events, "a chunk does not hold what was put into it");
+        ensure!(chunk.events()? == self.events, "a compacted chunk does not decode to the original events");
         self.events.clear();
         Ok(Some(chunk))
     }
 }
 
-/// Appends chunks, some at a time, and waits for all acknowledgements. While there is no leader
-/// it is tried again, what was taken before being acknowledged once more.
+/// Appends chunks in batches and waits until all are acknowledged.
+///
+/// Retries while the store has no leader. Retrying is safe, because the store acknowledges a duplicate chunk
+/// again.
 pub(crate) async fn append(
     store: &StoreClient,
     id: RecordingId,
     epoch: u64,
     chunks: Vec<Chunk>,
 ) -> Result<(), StoreError> {
-    for part in chunks.chunks(TOGETHER) {
-        let (began, mut full) = (Instant::now(), None);
+    for part in chunks.chunks(BATCH_CHUNKS) {
+        let (started, mut full_since) = (Instant::now(), None);
         loop {
             let tried = store.tried(id);
             let Err(status) = try_append(store, id, epoch, false, part.to_vec()).await else { break };
             match StoreError::from(status.clone()) {
-                StoreError::Unavailable(_) if began.elapsed() < PATIENCE => {
+                StoreError::Unavailable(_) if started.elapsed() < APPEND_TIMEOUT => {
                     store.redirect(id, tried, &status);
                 }
-                // A leader without room hands over to one that has some.
-                StoreError::Full(_) if full.get_or_insert_with(Instant::now).elapsed() < FULL_PATIENCE => {}
+                // Retry for a while, because a leader whose disk is full transfers leadership to a replica
+                // with free space.
+                StoreError::Full(_)
+                    if full_since.get_or_insert_with(Instant::now).elapsed() < FULL_PATIENCE => {}
                 error => return Err(error),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(APPEND_RETRY_DELAY).await;
         }
     }
     Ok(())
 }
 
-/// The same in one attempt. `rewrites`: they are a sealed recording's, written anew.
+/// Makes one attempt to append chunks. `rewrites` is true if they are the compacted chunks of a sealed
+/// recording.
 async fn try_append(
     store: &StoreClient,
     id: RecordingId,

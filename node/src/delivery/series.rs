@@ -1,4 +1,5 @@
-//! The recordings that one guest's recorder writes, one after the other, where only the last part is kept.
+//! Manages the recordings of one guest. With `--keep-last`, opens new recordings and deletes old ones as the
+//! guest runs.
 
 use crate::console::Watermarks;
 use crate::delivery::live::Live;
@@ -12,34 +13,34 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// How often an end is tried that other writes come before.
-const TRIES: u32 = 10;
+/// The maximum number of attempts to seal a recording while appends are still in flight.
+const SEAL_ATTEMPTS: u32 = 10;
 
-/// Told when a recording's writer was replaced.
+/// The callback that is called when a recording's writer has been replaced.
 type Fenced = Arc<dyn Fn() + Send + Sync>;
 
-/// An open recording, and those before and behind it.
+/// The current recording of a guest, its successor, and the tasks that delete its predecessors.
 pub struct Series {
     store: StoreClient,
     manifest: Manifest,
     outbox_dir: PathBuf,
     outbox_bytes: u64,
-    life: Option<(String, Fenced)>,
+    heartbeat: Option<(String, Fenced)>,
     main: Live,
     next: Option<Live>,
     opening: Option<JoinHandle<Result<(Live, Manifest)>>>,
     out: Out,
-    asked: Option<mpsc::UnboundedReceiver<Ask>>,
-    ended: JoinSet<()>,
+    requests: Option<mpsc::UnboundedReceiver<Ask>>,
+    deletions: JoinSet<()>,
 }
 
-/// What is left of it.
+/// The recording that remains when a series is sealed.
 pub struct Kept {
-    /// The recording.
+    /// The recording's id.
     pub id: RecordingId,
-    /// Its writer's token.
+    /// The writer's token, which authorizes deleting the recording.
     pub token: [u8; 16],
-    /// Where it begins, in the guest's own counts.
+    /// The recording's start, as the guest's icount and the offset of the recording's event numbers.
     pub from: Position,
 }
 
@@ -54,44 +55,47 @@ impl Series {
         watermarks: &Watermarks,
     ) -> Result<Series> {
         let mut main = Live::open(store, manifest, outbox_dir, outbox_bytes, watermarks).await?;
-        let out = Out::new(main.way(manifest).context("the queue is taken once")?);
+        let out = Out::new(main.way(manifest).context("the recording's snapshot queue was already taken")?);
         Ok(Series {
             store: store.clone(),
             manifest: manifest.clone(),
             outbox_dir: outbox_dir.into(),
             outbox_bytes,
-            life: None,
+            heartbeat: None,
             main,
             next: None,
             opening: None,
             out,
-            asked: None,
-            ended: JoinSet::new(),
+            requests: None,
+            deletions: JoinSet::new(),
         })
     }
 
-    /// Where events and snapshots go.
+    /// Returns the writer that receives the guest's events and snapshots.
     pub fn out(&self) -> Out {
         self.out.clone()
     }
 
-    /// From now on only the last `length` is kept. Of the guest's first events, so many are in each log.
+    /// Enables rotation, so that only the last `length` of execution is retained. Every log starts with the
+    /// guest's first `prologue_events` events.
     pub fn keep_last(&mut self, length: Length, prologue_events: usize) {
-        self.asked = Some(self.out.keep_last(length, prologue_events));
+        self.requests = Some(self.out.keep_last(length, prologue_events));
     }
 
-    /// Tells the coordinator that this recorder lives; `fenced` is called when it was replaced.
+    /// Starts sending heartbeats for this and all later recordings. Calls `fenced` if the writer has been
+    /// replaced.
     pub fn show_life(&mut self, coordinator: String, fenced: impl Fn() + Send + Sync + 'static) {
-        self.life = Some((coordinator, Arc::new(fenced)));
-        self.main.show_life_as(&self.life);
+        self.heartbeat = Some((coordinator, Arc::new(fenced)));
+        self.main.show_life_as(&self.heartbeat);
     }
 
-    /// Opens and ends recordings, until the store takes no more of the first, with the reason.
+    /// Opens and deletes recordings as requested, until the upload of the current recording fails
+    /// permanently. Returns the error message.
     #[boxed]
     pub async fn refused(&mut self) -> String {
         loop {
-            let Series { main, next, opening, asked, .. } = self;
-            let of_next = async {
+            let Series { main, next, opening, requests, .. } = self;
+            let next_failure = async {
                 match next {
                     Some(next) => next.refused().await,
                     None => std::future::pending().await,
@@ -103,16 +107,16 @@ impl Series {
                     None => std::future::pending().await,
                 }
             };
-            let ask = async {
-                match asked {
-                    Some(asked) => asked.recv().await,
+            let request = async {
+                match requests {
+                    Some(requests) => requests.recv().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                why = main.refused() => return why,
-                why = of_next => {
-                    tracing::warn!("the guest's last part will be kept later: {why}");
+                reason = main.refused() => return reason,
+                reason = next_failure => {
+                    tracing::warn!("cannot write the next recording for --keep-last, will retry: {reason}");
                     self.out.lost();
                     let lost = self.next.take();
                     self.discard(lost);
@@ -120,20 +124,20 @@ impl Series {
                 opened = opened => {
                     self.opening = None;
                     match opened.map_err(anyhow::Error::from).flatten() {
-                        Ok((live, manifest)) => self.begin(live, &manifest),
+                        Ok((live, manifest)) => self.register_next(live, &manifest),
                         Err(error) => {
-                            tracing::warn!("the guest's last part will be kept later: {error:#}");
+                            tracing::warn!("cannot open the next recording for --keep-last, will retry: {error:#}");
                             self.out.lost();
                         }
                     }
                 }
-                Some(ask) = ask => self.answer(ask),
+                Some(request) = request => self.handle_request(request),
             }
         }
     }
 
-    fn answer(&mut self, ask: Ask) {
-        match ask {
+    fn handle_request(&mut self, request: Ask) {
+        match request {
             Ask::Open => {
                 let (store, manifest) = (self.store.clone(), later(&self.manifest));
                 let (dir, bytes) = (self.outbox_dir.clone(), self.outbox_bytes);
@@ -151,8 +155,8 @@ impl Series {
         }
     }
 
-    fn begin(&mut self, mut live: Live, manifest: &Manifest) {
-        live.show_life_as(&self.life);
+    fn register_next(&mut self, mut live: Live, manifest: &Manifest) {
+        live.show_life_as(&self.heartbeat);
         if let Some(way) = live.way(manifest) {
             self.out.opened(way);
         }
@@ -162,20 +166,22 @@ impl Series {
     fn discard(&mut self, live: Option<Live>) {
         let Some(live) = live else { return };
         let store = self.store.clone();
-        self.ended.spawn(async move {
+        self.deletions.spawn(async move {
             if let Err(error) = discard(&store, live).await {
-                tracing::warn!("a part of the guest is not deleted: {error:#}");
+                tracing::warn!("cannot delete a recording that --keep-last no longer needs: {error:#}");
             }
         });
     }
 
-    /// Delivers the rest of the recording that is kept, seals it, and deletes the others. Whoever made snapshots has
-    /// ended. `done` is called when nothing is left to deliver.
+    /// Finishes uploading the current recording, seals it, and deletes the other recordings. The snapshot
+    /// producer must have stopped.
+    ///
+    /// Calls `done` once the recording is sealed, before its chunks are compacted.
     pub async fn seal(mut self, is_cut: bool, done: impl FnOnce()) -> Result<Kept> {
         let from = self.out.end();
-        while let Some(ask) = self.asked.as_mut().and_then(|asked| asked.try_recv().ok()) {
-            if ask == Ask::Change {
-                self.answer(ask);
+        while let Some(request) = self.requests.as_mut().and_then(|requests| requests.try_recv().ok()) {
+            if request == Ask::Change {
+                self.handle_request(request);
             }
         }
         if let Some(opening) = self.opening.take() {
@@ -186,19 +192,19 @@ impl Series {
         self.discard(next);
         let (id, token) = (self.main.id(), self.main.token);
         self.main.seal(is_cut, done).await?;
-        self.ended.join_all().await;
+        self.deletions.join_all().await;
         Ok(Kept { id, token, from })
     }
 }
 
-/// Deletes a recording that is being written here.
+/// Seals and deletes a recording that this process is writing.
 async fn discard(store: &StoreClient, live: Live) -> Result<()> {
     let (id, epoch, token) = live.abandon().await?;
-    for _ in 0..TRIES {
+    for _ in 0..SEAL_ATTEMPTS {
         let row = store.get(id).await?;
         let last = Hash::from_slice(&row.last_chunk).unwrap_or(Hash::ZERO);
         match store.seal(id, epoch, row.committed_events, last, true).await {
-            // A chunk that was on its way has come.
+            // An in-flight chunk was committed after the row was read. Retry with the new end of the log.
             Err(StoreError::Conflict(_) | StoreError::Gap(_)) => {}
             Err(error) => return Err(error.into()),
             Ok(()) => break,

@@ -1,8 +1,8 @@
-//! The uploader: sends the outbox's chunks, in order, and lets the acknowledged go.
+//! Sends the outbox's chunks to the store in order, and releases them once they are acknowledged.
 //!
-//! Chunks are sent ahead within the store's credit. When the stream breaks, the
-//! next one begins at the oldest chunk that is not acknowledged: a chunk that was
-//! committed meanwhile is acknowledged again, by its id.
+//! Chunks are pipelined up to the credit (a number of bytes) that the store grants. If the stream breaks, a
+//! new stream restarts at the oldest unacknowledged chunk. The store recognizes an already committed chunk by
+//! its id and acknowledges it again.
 
 use crate::delivery::chunker::Chunker;
 use crate::metrics::METRICS;
@@ -16,85 +16,90 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Credit before the store has granted any.
+/// The number of bytes that may be in flight before the store has granted any credit.
 const FIRST_CREDIT_BYTES: u64 = 1 << 20;
-/// Pause before a broken stream is opened anew.
-const RECONNECT: Duration = Duration::from_millis(50);
-/// A stream with chunks in flight and no answer for so long is broken.
-const SILENCE: Duration = Duration::from_secs(3);
+/// The delay before reopening a broken stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// A stream counts as broken if the store does not respond for this long while chunks are in flight.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the uploader needs to know.
+/// Uploads the chunks of one recording.
 pub struct Uploader {
-    /// The store.
+    /// The client for the store.
     pub store: StoreClient,
-    /// The recording.
+    /// The recording's id.
     pub recording: RecordingId,
     /// The writer's epoch.
     pub epoch: u64,
-    /// Where chunks come from.
+    /// The chunker whose outbox supplies the chunks.
     pub chunker: Chunker,
     /// The committed watermark, in events.
     pub committed: Arc<AtomicU64>,
 }
 
 impl Uploader {
-    /// Sends for ever; ends only with an error that no retry can mend.
+    /// Uploads chunks until a permanent error occurs, and returns that error.
     #[boxed]
     pub async fn run(&self) -> StoreError {
-        // Since when, and at which watermark, the store has no room.
+        // The time at which the store first reported being full, and the commit watermark at that time.
         let mut full: Option<(tokio::time::Instant, u64)> = None;
         loop {
-            // Events go to the outbox's file in time, whether or not a replica takes them.
+            // Keep flushing events to the outbox file even while no replica is reachable.
             self.chunker.flush(false);
             let tried = self.store.tried(self.recording);
             match self.stream().await {
-                // A leader without room hands over to one that has some.
-                Err(Broken::For(StoreError::Full(why))) => {
+                // Retry for a while, because a leader whose disk is full transfers leadership to a replica
+                // with free space.
+                Err(StreamError::Fatal(StoreError::Full(reason))) => {
                     let committed = self.committed.load(Ordering::Relaxed);
                     let since = match full {
                         Some((since, before)) if before == committed => since,
                         _ => tokio::time::Instant::now(),
                     };
                     if since.elapsed() > FULL_PATIENCE {
-                        return StoreError::Full(why);
+                        return StoreError::Full(reason);
                     }
                     full = Some((since, committed));
                 }
-                Err(Broken::For(error)) => return error,
-                Err(Broken::Retry(status)) => {
+                Err(StreamError::Fatal(error)) => return error,
+                Err(StreamError::Retry(status)) => {
                     tracing::debug!(%status, "the append stream broke");
                     self.store.redirect(self.recording, tried, &status);
                 }
                 Ok(()) => {}
             }
-            tokio::time::sleep(RECONNECT).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    async fn stream(&self) -> Result<(), Broken> {
-        let mut client = self.store.leader(self.recording).map_err(Broken::For)?;
+    async fn stream(&self) -> Result<(), StreamError> {
+        let mut client = self.store.leader(self.recording).map_err(StreamError::Fatal)?;
         let (sender, requests) = mpsc::channel(64);
-        let response = tokio::time::timeout(SILENCE, client.append(ReceiverStream::new(requests))).await;
-        let response = response.map_err(|_| Broken::Retry(Status::unavailable("no answer in time")))?;
-        let mut replies = response.map_err(Broken::of)?.into_inner();
-        // Sent and not acknowledged, in this stream.
+        let response =
+            tokio::time::timeout(REPLY_TIMEOUT, client.append(ReceiverStream::new(requests))).await;
+        let response = response
+            .map_err(|_| StreamError::Retry(Status::unavailable("timed out opening the append stream")))?;
+        let mut replies = response.map_err(StreamError::from_status)?.into_inner();
+        // The number and size of the chunks that this stream has sent and the store has not yet acknowledged.
         let (mut sent, mut sent_bytes, mut credit) = (0usize, 0u64, FIRST_CREDIT_BYTES);
-        let mut heard = tokio::time::Instant::now();
+        let mut last_reply = tokio::time::Instant::now();
         loop {
-            let look_again = self.chunker.flush(false);
-            if sent > 0 && heard.elapsed() > SILENCE {
-                return Err(Broken::Retry(Status::unavailable("no acknowledgement in time")));
+            let next_flush = self.chunker.flush(false);
+            if sent > 0 && last_reply.elapsed() > REPLY_TIMEOUT {
+                return Err(StreamError::Retry(Status::unavailable(
+                    "timed out waiting for an acknowledgement",
+                )));
             }
             while sent_bytes < credit {
                 let next = self.chunker.with_outbox(|outbox| outbox.pending(sent));
                 let Some(Ok(Some(chunk))) = next else {
                     if let Some(Err(error)) = next {
-                        return Err(Broken::For(StoreError::Corrupt(error.to_string())));
+                        return Err(StreamError::Fatal(StoreError::Corrupt(error.to_string())));
                     }
                     break;
                 };
                 if sent == 0 {
-                    heard = tokio::time::Instant::now();
+                    last_reply = tokio::time::Instant::now();
                 }
                 sent += 1;
                 sent_bytes += chunk.bytes.len() as u64;
@@ -111,9 +116,9 @@ impl Uploader {
             }
             tokio::select! {
                 reply = replies.message() => {
-                    let reply = reply.map_err(Broken::of)?;
-                    let reply = reply.ok_or_else(|| Broken::Retry(Status::unavailable("the stream ended")))?;
-                    heard = tokio::time::Instant::now();
+                    let reply = reply.map_err(StreamError::from_status)?;
+                    let reply = reply.ok_or_else(|| StreamError::Retry(Status::unavailable("the store closed the append stream")))?;
+                    last_reply = tokio::time::Instant::now();
                     credit = reply.credit_bytes.max(1);
                     let committed = reply.committed_events;
                     let freed = self.chunker.with_outbox(|o| (o.acknowledge(committed), o.is_empty()));
@@ -128,25 +133,25 @@ impl Uploader {
                     METRICS.delivered(committed.saturating_sub(before), waiting);
                 }
                 () = self.chunker.added.notified() => {}
-                () = tokio::time::sleep_until(look_again.into()) => {}
+                () = tokio::time::sleep_until(next_flush.into()) => {}
             }
         }
     }
 }
 
-enum Broken {
-    /// Open another stream, maybe elsewhere.
+enum StreamError {
+    /// A transient error: open a new stream, possibly to another replica.
     Retry(Status),
-    /// Stop.
-    For(StoreError),
+    /// A permanent error: stop uploading.
+    Fatal(StoreError),
 }
 
-impl Broken {
-    fn of(status: Status) -> Broken {
+impl StreamError {
+    fn from_status(status: Status) -> StreamError {
         match StoreError::from(status.clone()) {
-            // A gap is mended by beginning at the oldest chunk again.
-            StoreError::Unavailable(_) | StoreError::Gap(_) => Broken::Retry(status),
-            error => Broken::For(error),
+            // A new stream restarts at the oldest unacknowledged chunk, which fills the gap.
+            StoreError::Unavailable(_) | StoreError::Gap(_) => StreamError::Retry(status),
+            error => StreamError::Fatal(error),
         }
     }
 }

@@ -1,13 +1,16 @@
-//! Where a recorder's events and snapshots go: into a recording. Where only the last part of a guest is kept, into two:
+//! Routes a guest's events and snapshots to its recording. With `--keep-last`, routes them to two overlapping
+//! recordings:
 //!
 //! ```text
 //! the guest  ----------------------------------------------------------------->
-//! first      power-on ------------------------| deleted: the second has all that is to be kept
+//! first      power-on ------------------------| deleted once the second is long enough
 //! second                 snapshot ------------+-------------------|
 //! third                                          snapshot --------+---------
 //! ```
-//! Each begins when the one before has as much as is to be kept, so that there is once to twice as much. Events are
-//! counted anew in each. [`crate::delivery::series`] opens and deletes them.
+//!
+//! A new recording starts when the current one reaches the requested length, so the retained recording covers
+//! between one and two times that length. Each recording numbers its events from zero.
+//! [`crate::delivery::series`] opens and deletes the recordings.
 
 use crate::delivery::chunker::Chunker;
 use crate::delivery::live::{Beginning, NewSnapshot, SnapshotQueue};
@@ -19,87 +22,92 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Events that wait for a snapshot at most; beyond it they are forgotten, and the next ones wait.
+/// The maximum number of events to buffer while the next recording waits for its start snapshot. A full
+/// buffer is cleared, and buffering restarts with the following events.
 const WAITING_EVENTS_MAX: usize = 1 << 20;
 
-/// How much of a guest is kept.
+/// The amount of recent execution that `--keep-last` retains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Length {
-    /// So much time.
+    /// A wall-clock duration.
     Time(Duration),
-    /// So many instructions.
+    /// A number of instructions.
     Instructions(u64),
-    /// So many bytes of log and of memory that has changed.
+    /// A number of bytes of log and snapshot data.
     Bytes(u64),
 }
 
-/// What the one that opens recordings is asked for.
+/// A request to the series, which opens and deletes recordings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// The next recording.
+    /// Open the next recording.
     Open,
-    /// The first may go: the next takes its place.
+    /// Delete the current recording, and make the next recording current.
     Change,
 }
 
-/// An open recording, as it is written to.
+/// The manifest of an open recording, and the queues for its events and snapshots.
 pub(crate) struct Way {
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) chunker: Chunker,
     pub(crate) snapshots: SnapshotQueue,
 }
 
-/// A recording, and which part of the guest it has.
+/// An open recording and the point in the guest's execution at which it starts.
 struct Track {
-    way: Way,
-    /// Events of the guest that it lacks.
-    lacks: u64,
-    since: Instant,
+    writer: Way,
+    /// The difference between the guest's event numbers and this recording's event numbers.
+    event_offset: u64,
+    started: Instant,
     icount: u64,
-    /// Of the snapshots behind its beginning.
+    /// The total size of the recording's snapshots, excluding the start snapshot.
     snapshot_bytes: u64,
-    /// The store has all of its first snapshot.
-    is_whole: Arc<AtomicBool>,
+    /// Whether the start snapshot is completely stored.
+    is_start_stored: Arc<AtomicBool>,
 }
 
 impl Track {
-    fn new(way: Way, lacks: u64, icount: u64, is_whole: Arc<AtomicBool>) -> Track {
-        Track { way, lacks, since: Instant::now(), icount, snapshot_bytes: 0, is_whole }
+    fn new(writer: Way, event_offset: u64, icount: u64, is_start_stored: Arc<AtomicBool>) -> Track {
+        Track { writer, event_offset, started: Instant::now(), icount, snapshot_bytes: 0, is_start_stored }
     }
 
     fn add(&mut self, snapshot: NewSnapshot) {
         self.snapshot_bytes += snapshot.bytes();
-        self.way.snapshots.push(snapshot);
+        self.writer.snapshots.push(snapshot);
     }
 
-    fn has(&self, length: Length, icount: u64) -> bool {
+    fn has_reached(&self, length: Length, icount: u64) -> bool {
         match length {
-            Length::Time(time) => self.since.elapsed() >= time,
+            Length::Time(time) => self.started.elapsed() >= time,
             Length::Instructions(count) => icount.saturating_sub(self.icount) >= count,
-            Length::Bytes(bytes) => self.snapshot_bytes + self.way.chunker.bytes() >= bytes,
+            Length::Bytes(bytes) => self.snapshot_bytes + self.writer.chunker.bytes() >= bytes,
         }
     }
 }
 
+/// The state of the recording that will replace the current one.
 enum Next {
     None,
-    Asked,
-    /// It is open, and waits for a snapshot. The guest's events from `first` on are here.
+    Requested,
+    /// The recording is open and waits for its start snapshot. `events` buffers the guest's events from
+    /// number `first` onwards.
     Open {
-        way: Way,
+        writer: Way,
         first: u64,
         events: Vec<Event>,
     },
-    Begun(Track),
+    Started(Track),
 }
 
+/// The rotation state for `--keep-last`.
 struct Tail {
     length: Length,
-    /// What each log begins with, whichever part it has: QEMU reads it before it loads a state.
+    /// The first events of the guest, which are copied to the start of every log because QEMU reads them
+    /// before it loads a snapshot.
     prologue: Vec<Event>,
     prologue_events: usize,
     next: Next,
-    asks: mpsc::UnboundedSender<Ask>,
+    requests: mpsc::UnboundedSender<Ask>,
 }
 
 struct State {
@@ -109,29 +117,34 @@ struct State {
     icount: u64,
 }
 
-/// Takes what a recorder produces. Clones are the same.
+/// Receives a recorder's events and snapshots and forwards them to the open recordings. Clones share their
+/// state.
 #[derive(Clone)]
 pub struct Out(Arc<Mutex<State>>);
 
 impl Out {
-    /// Into a recording from power-on.
-    pub(crate) fn new(way: Way) -> Out {
-        let main = Track::new(way, 0, 0, Arc::default());
+    /// Creates a writer for a recording that starts at power-on.
+    pub(crate) fn new(writer: Way) -> Out {
+        let main = Track::new(writer, 0, 0, Arc::default());
         Out(Arc::new(Mutex::new(State { main, tail: None, events: 0, icount: 0 })))
     }
 
-    /// From now on only the last `length` is kept. Of the guest's first events, so many are in each log.
+    /// Enables rotation, so that only the last `length` of execution is retained. Every log starts with the
+    /// guest's first `prologue_events` events.
+    ///
+    /// Returns the channel on which requests to open and rotate recordings arrive.
     pub(crate) fn keep_last(&self, length: Length, prologue_events: usize) -> mpsc::UnboundedReceiver<Ask> {
-        let (asks, asked) = mpsc::unbounded_channel();
-        self.lock().tail = Some(Tail { length, prologue: vec![], prologue_events, next: Next::None, asks });
-        asked
+        let (requests, receiver) = mpsc::unbounded_channel();
+        self.lock().tail =
+            Some(Tail { length, prologue: vec![], prologue_events, next: Next::None, requests });
+        receiver
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
 
-    /// Takes the events of whole steps.
+    /// Appends events. A checkpoint and its async events must be passed in the same call.
     pub fn events(&self, events: Vec<Event>) {
         let Some(last) = events.last() else { return };
         let mut state = self.lock();
@@ -139,7 +152,7 @@ impl Out {
         *icount = last.icount;
         let before = *count;
         *count += events.len() as u64;
-        let Some(tail) = tail else { return main.way.chunker.push(events) };
+        let Some(tail) = tail else { return main.writer.chunker.push(events) };
         let missing = tail.prologue_events.saturating_sub(tail.prologue.len());
         tail.prologue.extend(events.iter().take(missing).cloned());
         match &mut tail.next {
@@ -149,105 +162,116 @@ impl Out {
             Next::Open { first, events: waiting, .. } => {
                 (*first, *waiting) = (before, events.clone());
             }
-            Next::Begun(next) => next.way.chunker.push(events.clone()),
-            Next::None | Next::Asked => {}
+            Next::Started(next) => next.writer.chunker.push(events.clone()),
+            Next::None | Next::Requested => {}
         }
-        main.way.chunker.push(events);
-        tail.turn(main, *icount);
+        main.writer.chunker.push(events);
+        tail.rotate_if_due(main, *icount);
     }
 
-    /// Takes a snapshot of the guest at `at`, all events up to which were taken; `make` counts its event anew.
+    /// Adds a snapshot taken at position `at`. All events before that position must already have been
+    /// appended.
+    ///
+    /// `make` builds the snapshot for a given event number, which differs for each recording.
     pub fn snapshot(&self, at: Position, make: &dyn Fn(u64) -> NewSnapshot) {
         let mut state = self.lock();
         let State { main, tail, .. } = &mut *state;
-        main.add(make(at.event - main.lacks));
+        main.add(make(at.event - main.event_offset));
         let Some(tail) = tail else { return };
         match std::mem::replace(&mut tail.next, Next::None) {
-            Next::Begun(mut next) => {
-                next.add(make(at.event - next.lacks));
-                tail.next = Next::Begun(next);
+            Next::Started(mut next) => {
+                next.add(make(at.event - next.event_offset));
+                tail.next = Next::Started(next);
             }
-            Next::Open { way, first, events }
+            Next::Open { writer, first, events }
                 if (first..=first + events.len() as u64).contains(&at.event) =>
             {
                 let own = events.into_iter().skip((at.event - first) as usize);
                 let events: Vec<Event> = tail.prologue.iter().cloned().chain(own).collect();
                 let before = tail.prologue.len() as u64;
-                let is_whole: Arc<AtomicBool> = Arc::default();
-                let beginning = Beginning { of: main.way.manifest.clone(), is_whole: is_whole.clone() };
+                let is_start_stored: Arc<AtomicBool> = Arc::default();
+                let beginning =
+                    Beginning { of: main.writer.manifest.clone(), is_whole: is_start_stored.clone() };
                 if !events.is_empty() {
-                    way.chunker.push(events);
+                    writer.chunker.push(events);
                 }
-                way.snapshots.push(NewSnapshot { beginning: Some(beginning), ..make(before) });
-                let lacks = at.event - before;
-                tail.next = Next::Begun(Track::new(way, lacks, at.icount, is_whole));
+                writer.snapshots.push(NewSnapshot { beginning: Some(beginning), ..make(before) });
+                let event_offset = at.event - before;
+                tail.next = Next::Started(Track::new(writer, event_offset, at.icount, is_start_stored));
             }
             other => tail.next = other,
         }
     }
 
-    /// A snapshot is wanted soon, for the next recording to begin.
+    /// Returns whether the next recording is waiting for a snapshot to start from.
     pub fn wants_snapshot(&self) -> bool {
         matches!(&self.lock().tail, Some(Tail { next: Next::Open { .. }, .. }))
     }
 
-    /// Whether the guest must pause, since there is no room for more.
+    /// Returns whether the guest must pause because an outbox or a snapshot queue is full.
     pub fn is_full(&self) -> bool {
         let state = self.lock();
-        let is_full = |way: &Way| {
-            way.snapshots.is_full() || way.chunker.with_outbox(|outbox| outbox.is_full()).unwrap_or(false)
+        let is_full = |writer: &Way| {
+            writer.snapshots.is_full()
+                || writer.chunker.with_outbox(|outbox| outbox.is_full()).unwrap_or(false)
         };
         let next = match &state.tail {
-            Some(Tail { next: Next::Begun(next), .. }) => Some(&next.way),
+            Some(Tail { next: Next::Started(next), .. }) => Some(&next.writer),
             _ => None,
         };
-        is_full(&state.main.way) || next.is_some_and(is_full)
+        is_full(&state.main.writer) || next.is_some_and(is_full)
     }
 
-    /// How many of the guest's events are in an outbox's file, or beyond it.
+    /// Returns the number of guest events that have been written to the outbox file, including those already
+    /// uploaded.
     pub(crate) fn written(&self) -> u64 {
         let state = self.lock();
-        let written = state.main.way.chunker.with_outbox(|outbox| outbox.written_events()).unwrap_or(0);
-        state.main.lacks + written
+        let written = state.main.writer.chunker.with_outbox(|outbox| outbox.written_events()).unwrap_or(0);
+        state.main.event_offset + written
     }
 
-    /// The next recording is open.
-    pub(crate) fn opened(&self, way: Way) {
+    /// Registers the newly opened next recording, which will start at the next snapshot.
+    pub(crate) fn opened(&self, writer: Way) {
         let mut state = self.lock();
         let first = state.events;
         if let Some(tail) = &mut state.tail {
-            tail.next = Next::Open { way, first, events: vec![] };
+            tail.next = Next::Open { writer, first, events: vec![] };
         }
     }
 
-    /// There is none, or none any more: another one will be asked for.
+    /// Forgets the next recording after it has failed or could not be opened. A replacement is requested with
+    /// later events.
     pub(crate) fn lost(&self) {
         if let Some(tail) = &mut self.lock().tail {
             tail.next = Next::None;
         }
     }
 
-    /// There will be no more. Where the recording begins that stays, with how many events it lacks.
+    /// Stops rotation and closes the snapshot queue. Returns the start icount and the event offset of the
+    /// retained recording.
     pub(crate) fn end(&self) -> Position {
         let mut state = self.lock();
         state.tail = None;
-        // Whoever stores snapshots waits for others as long as there is a queue.
-        state.main.way.snapshots = SnapshotQueue::new().0;
-        Position { icount: state.main.icount, event: state.main.lacks }
+        // Drop the queue's sender, because the snapshot uploader runs until all senders are gone.
+        state.main.writer.snapshots = SnapshotQueue::new().0;
+        Position { icount: state.main.icount, event: state.main.event_offset }
     }
 }
 
 impl Tail {
-    /// Asks for the next recording, or puts it in the place of the first.
-    fn turn(&mut self, main: &mut Track, icount: u64) {
+    /// Requests the next recording when the current one is long enough, and switches to the next recording
+    /// when that one is long enough too.
+    fn rotate_if_due(&mut self, main: &mut Track, icount: u64) {
         match std::mem::replace(&mut self.next, Next::None) {
-            Next::None if main.has(self.length, icount) => {
-                // Where nobody listens any more, the recording is at its end.
-                let _ = self.asks.send(Ask::Open);
-                self.next = Next::Asked;
+            Next::None if main.has_reached(self.length, icount) => {
+                // Sending fails only if the series has ended, and then no further recording is needed.
+                let _ = self.requests.send(Ask::Open);
+                self.next = Next::Requested;
             }
-            Next::Begun(next) if next.has(self.length, icount) && next.is_whole.load(Ordering::Acquire) => {
-                let _ = self.asks.send(Ask::Change);
+            Next::Started(next)
+                if next.has_reached(self.length, icount) && next.is_start_stored.load(Ordering::Acquire) =>
+            {
+                let _ = self.requests.send(Ask::Change);
                 *main = next;
             }
             other => self.next = other,
@@ -255,7 +279,7 @@ impl Tail {
     }
 }
 
-/// Of the recording that has this manifest, for one that begins later.
+/// Returns a copy of `manifest` with a new id, for a recording of the same guest that starts at a snapshot.
 pub(crate) fn later(manifest: &Manifest) -> Manifest {
     Manifest { id: RecordingId(rand::random()), is_tail: true, ..manifest.clone() }
 }

@@ -1,4 +1,4 @@
-//! What a guest has printed, for those who watch it.
+//! Buffers the console output of running guests and streams it to attached clients.
 
 use heddle_proto::v1;
 use parking_lot::Mutex;
@@ -8,78 +8,80 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
-/// What is kept of the console for who comes late.
+/// The amount of recent output that is retained for clients that attach late.
 const KEPT_BYTES: usize = 1 << 20;
-/// A text that is looked for may come in two parts.
-const AGAIN_BYTES: usize = 256;
+/// The amount of earlier output that is searched again with each write, because a search text may be split
+/// across writes.
+const OVERLAP_BYTES: usize = 256;
 
 #[derive(Default)]
 struct Printed {
     bytes: Vec<u8>,
-    /// Bytes that were printed before these.
-    before: u64,
+    /// The number of older bytes that were dropped from the front of `bytes`.
+    dropped: u64,
 }
 
-/// A guest's console.
+/// The console of one running guest.
 pub struct Screen {
     printed: Mutex<Printed>,
-    /// How much was printed in all, and when.
+    /// The total number of bytes printed, and the time of the last output.
     changed: watch::Sender<(u64, Instant)>,
     typed: mpsc::Sender<Vec<u8>>,
     stop: mpsc::UnboundedSender<u16>,
 }
 
 impl Screen {
-    /// A console on which nothing is printed yet.
+    /// Creates an empty console that forwards input to `typed` and stop requests to `stop`.
     pub fn new(typed: mpsc::Sender<Vec<u8>>, stop: mpsc::UnboundedSender<u16>) -> Screen {
         Screen { printed: Mutex::default(), changed: watch::channel((0, Instant::now())).0, typed, stop }
     }
 
-    /// Prints; what is new, with a little before it.
+    /// Appends guest output. Returns the new text, preceded by a little earlier output, for the caller to
+    /// search.
     pub fn print(&self, bytes: &[u8]) -> String {
         let mut printed = self.printed.lock();
-        let from = printed.bytes.len().saturating_sub(AGAIN_BYTES);
+        let from = printed.bytes.len().saturating_sub(OVERLAP_BYTES);
         printed.bytes.extend_from_slice(bytes);
         let new = String::from_utf8_lossy(&printed.bytes[from..]).into_owned();
         if printed.bytes.len() > 2 * KEPT_BYTES {
-            let gone = printed.bytes.len() - KEPT_BYTES;
-            printed.bytes.drain(..gone);
-            printed.before += gone as u64;
+            let excess = printed.bytes.len() - KEPT_BYTES;
+            printed.bytes.drain(..excess);
+            printed.dropped += excess as u64;
         }
-        self.changed.send_replace((printed.before + printed.bytes.len() as u64, Instant::now()));
+        self.changed.send_replace((printed.dropped + printed.bytes.len() as u64, Instant::now()));
         new
     }
 
-    /// Whether anything was printed.
+    /// Returns whether the guest has printed anything.
     pub fn has_printed(&self) -> bool {
         self.changed.borrow().0 > 0
     }
 
-    /// How long nothing was printed.
+    /// Returns the time since the guest last printed.
     pub fn quiet_for(&self) -> Duration {
         self.changed.borrow().1.elapsed()
     }
 
-    /// The last lines.
+    /// Returns the last `bytes_max` bytes of output.
     pub fn end(&self, bytes_max: usize) -> String {
         let printed = self.printed.lock();
         let from = printed.bytes.len().saturating_sub(bytes_max);
         String::from_utf8_lossy(&printed.bytes[from..]).into_owned()
     }
 
-    /// What was printed behind the first `at` bytes, and where that ends.
+    /// Returns the retained output from offset `at` onwards, and the offset of its end.
     fn after(&self, at: u64) -> (Vec<u8>, u64) {
         let printed = self.printed.lock();
-        let from = (at.saturating_sub(printed.before) as usize).min(printed.bytes.len());
-        (printed.bytes[from..].to_vec(), printed.before + printed.bytes.len() as u64)
+        let from = (at.saturating_sub(printed.dropped) as usize).min(printed.bytes.len());
+        (printed.bytes[from..].to_vec(), printed.dropped + printed.bytes.len() as u64)
     }
 }
 
-/// The consoles of the guests that run here, by their jobs.
+/// The consoles of the guests that run on this node, keyed by job id.
 #[derive(Clone, Default)]
 pub struct Screens(Arc<Mutex<HashMap<String, Arc<Screen>>>>);
 
-/// A console that is to be found while this lives.
+/// A guard that unregisters a console when dropped.
 pub struct Shown {
     screens: Screens,
     job: String,
@@ -92,26 +94,33 @@ impl Drop for Shown {
 }
 
 impl Screens {
-    /// Lets others find a console.
+    /// Registers the console of `job`, so that clients can attach until the returned guard is dropped.
     pub fn show(&self, job: &str, screen: Arc<Screen>) -> Shown {
         self.0.lock().insert(job.into(), screen);
         Shown { screens: self.clone(), job: job.into() }
     }
 
-    /// Connects somebody to a console: the first message says which.
+    /// Attaches a client to a console and returns the stream of guest output. The client's first message
+    /// names the job.
     pub async fn connect(
         &self,
         mut typed: Streaming<v1::ConsoleRequest>,
     ) -> Result<mpsc::Receiver<Result<v1::ConsoleReply, Status>>, Status> {
-        let first = typed.message().await?.ok_or_else(|| Status::invalid_argument("no job is named"))?;
+        let first = typed
+            .message()
+            .await?
+            .ok_or_else(|| Status::invalid_argument("the console request does not name a job"))?;
         let find = || self.0.lock().get(&first.job).cloned();
-        // Its files may still be on their way here.
-        let until = tokio::time::Instant::now() + Duration::from_secs(30);
+        // Wait for the console to appear, because the node may still be fetching the guest's files.
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
         let screen = loop {
             match find() {
                 Some(screen) => break screen,
-                None if tokio::time::Instant::now() > until => {
-                    return Err(Status::not_found(format!("no guest runs here for {}", first.job)));
+                None if tokio::time::Instant::now() > deadline => {
+                    return Err(Status::not_found(format!(
+                        "no guest of job {} is running on this node",
+                        first.job
+                    )));
                 }
                 None => tokio::time::sleep(Duration::from_millis(20)).await,
             }
@@ -140,7 +149,7 @@ impl Screens {
                 if !reply.printed.is_empty() && sender.send(Ok(reply)).await.is_err() {
                     return;
                 }
-                // Ends with the guest.
+                // The channel closes when the guest ends.
                 if changed.changed().await.is_err() {
                     return;
                 }
@@ -155,14 +164,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_screen_keeps_its_end_and_finds_what_came_in_two_parts() {
+    fn retains_recent_output_and_finds_text_split_across_writes() {
         let screen = Screen::new(mpsc::channel(1).0, mpsc::unbounded_channel().0);
         screen.print(b"Kernel pa");
         assert!(screen.print(b"nic - not").contains("Kernel panic"));
         assert_eq!(screen.after(9), (b"nic - not".to_vec(), 18));
-        let much = vec![b'.'; KEPT_BYTES];
+        let filler = vec![b'.'; KEPT_BYTES];
         for _ in 0..3 {
-            screen.print(&much);
+            screen.print(&filler);
         }
         let (kept, end) = screen.after(0);
         assert_eq!(end, 18 + 3 * KEPT_BYTES as u64);

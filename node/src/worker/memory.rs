@@ -1,5 +1,8 @@
-//! A node's memory. Files and disks of a recording are loaded whole, so tasks wait for each other's, and one whose
-//! files alone are more than there is is refused: the kernel would end the node, and the next one after it.
+//! Limits the total memory that a node's tasks use.
+//!
+//! A task loads all files and disks of its recording into memory, so it waits until enough memory is free. A
+//! task whose files alone exceed the limit is rejected. Otherwise the kernel's OOM killer would end this
+//! node, and then every node that retries the task.
 
 use anyhow::{Result, ensure};
 use heddle_proto::EmulatorSpec;
@@ -9,17 +12,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const MIB: u64 = 1 << 20;
 
-/// What a task takes while it runs.
+/// The memory that a task needs while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Need {
-    /// Its files, which are in memory from the first moment.
+    /// The total size of the guest's files in bytes. They are always fully loaded.
     files: u64,
-    /// The guest's RAM, of which it may touch little.
+    /// The size of the guest's RAM in bytes. The guest may touch only a small fraction of it.
     ram: u64,
 }
 
 impl Need {
-    /// Of a replay of this recording.
+    /// Returns the memory needed to replay the recording that `manifest` describes.
     pub(crate) fn of(manifest: &Manifest) -> Need {
         let sum = |images: &mut dyn Iterator<Item = &Image>| {
             images.fold(0u64, |sum, image| sum.saturating_add(image.bytes))
@@ -35,45 +38,48 @@ impl Need {
     }
 }
 
-/// The memory that a node's tasks share. Clones are the same.
+/// The memory budget that a node's tasks share. Clones refer to the same budget.
 #[derive(Clone)]
 pub(crate) struct Memory {
-    all_mib: u32,
+    total_mib: u32,
     free: Arc<Semaphore>,
-    /// Held by a task that waits for room.
+    /// Locked while a task is waiting for memory.
     waiting: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Memory {
-    /// So many MiB, or what this host or its control group has.
+    /// Creates a budget of `mib` MiB. The default is the host's memory or the cgroup limit, whichever is
+    /// smaller.
     pub(crate) fn new(mib: Option<u32>) -> Memory {
-        let all_mib = mib.unwrap_or_else(|| u32::try_from(available() / MIB).unwrap_or(u32::MAX)).max(1);
-        // A semaphore has a limit, too, of more than any host.
-        let permits = (all_mib as usize).min(Semaphore::MAX_PERMITS);
-        Memory { all_mib, free: Arc::new(Semaphore::new(permits)), waiting: Arc::default() }
+        let total_mib = mib.unwrap_or_else(|| u32::try_from(available() / MIB).unwrap_or(u32::MAX)).max(1);
+        // Tokio limits a semaphore's permits, although the limit exceeds the memory of any real host.
+        let permits = (total_mib as usize).min(Semaphore::MAX_PERMITS);
+        Memory { total_mib, free: Arc::new(Semaphore::new(permits)), waiting: Arc::default() }
     }
 
-    /// Waits until there is room for a task. One that could need more than there is runs alone.
+    /// Waits until the task's memory is free, and reserves it. A task that may need more than the whole
+    /// budget reserves all of it, and so runs alone.
     pub(crate) async fn take(&self, need: Need) -> Result<OwnedSemaphorePermit> {
-        let all = u64::from(self.all_mib) * MIB;
+        let total = u64::from(self.total_mib) * MIB;
         ensure!(
-            need.files <= all,
-            "the recording's files have {} MiB, and this node has {} MiB of memory for its tasks (--memory)",
+            need.files <= total,
+            "the recording's files need {} MiB, but this node has only {} MiB of memory for its tasks (--memory)",
             need.files / MIB,
-            self.all_mib
+            self.total_mib
         );
-        let mib = need.files.saturating_add(need.ram).div_ceil(MIB).clamp(1, u64::from(self.all_mib));
+        let mib = need.files.saturating_add(need.ram).div_ceil(MIB).clamp(1, u64::from(self.total_mib));
         let _others_wait = self.waiting.lock().await;
         Ok(self.free.clone().acquire_many_owned(mib as u32).await?)
     }
 
-    /// Waits while a task waits for room: what this node can't do yet, another may.
+    /// Waits until no task is waiting for memory. The node leases no new tasks in the meantime, so that other
+    /// nodes can take them.
     pub(crate) async fn has_room(&self) {
         drop(self.waiting.lock().await);
     }
 }
 
-/// What this host has, or its control group may take, in bytes.
+/// Returns the host's total memory or the cgroup limit, whichever is smaller, in bytes.
 fn available() -> u64 {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let host = read("/proc/meminfo");
@@ -89,16 +95,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn tasks_share_what_there_is() {
+    async fn tasks_share_the_memory_budget() {
         let memory = Memory::new(Some(1000));
         let need = |files, ram| Need { files: files * MIB, ram: ram * MIB };
         let first = memory.take(need(300, 300)).await.unwrap();
         let mut second = std::pin::pin!(memory.take(need(300, 200)));
         let soon = std::time::Duration::from_millis(20);
-        assert!(tokio::time::timeout(soon, &mut second).await.is_err(), "it waits for the first");
+        assert!(
+            tokio::time::timeout(soon, &mut second).await.is_err(),
+            "the second task must wait for the first"
+        );
         drop(first);
         drop(second.await.unwrap());
-        // Guests touch little of their RAM as a rule: such a one runs, alone.
+        // A guest whose RAM exceeds the budget still runs, but alone, because most guests touch little of
+        // their RAM.
         let alone = memory.take(need(10, 64_000)).await.unwrap();
         assert_eq!((alone.num_permits(), memory.free.available_permits()), (1000, 0));
         let error = memory.take(need(2000, 1)).await.unwrap_err().to_string();
@@ -106,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_has_some() {
+    fn detects_host_memory() {
         assert!(available() > 64 * MIB && available() < u64::MAX);
     }
 }

@@ -1,8 +1,8 @@
-//! A gdb remote server over a debugger's session: forwards, backwards, and no writes.
+//! A gdb remote server for replays of the built-in machine. It supports forward and reverse execution, and
+//! rejects writes.
 //!
-//! gdb speaks to [`serve`] over a stream; [`target`] answers with what the session shows, and
-//! [`threads`] for each of several harts.
-//! The protocol is the crate `gdbstub`'s.
+//! [`serve`] accepts connections, and the `gdbstub` crate implements the protocol. [`target`] answers gdb's
+//! requests from the debugger session, and [`threads`] presents multiple harts as threads.
 
 mod riscv;
 mod target;
@@ -19,19 +19,19 @@ use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use target::Debuggee;
 
-/// One gdb, by whatever way it came.
-type Caller = Box<dyn ConnectionExt<Error = io::Error>>;
+/// A connection to gdb, over either kind of socket.
+type GdbConnection = Box<dyn ConnectionExt<Error = io::Error>>;
 
-/// Where a gdb can come in.
+/// The socket on which the server accepts gdb connections.
 pub enum Door {
-    /// A Unix socket: whoever may open it.
+    /// A Unix socket. File permissions control who can connect.
     Unix(UnixListener),
-    /// A port, in clear: whoever reaches it.
+    /// A TCP socket, without encryption or authentication.
     Tcp(TcpListener),
 }
 
 impl Door {
-    fn accept(&self) -> io::Result<Caller> {
+    fn accept(&self) -> io::Result<GdbConnection> {
         Ok(match self {
             Door::Unix(listener) => Box::new(listener.accept()?.0),
             Door::Tcp(listener) => Box::new(listener.accept()?.0),
@@ -39,51 +39,52 @@ impl Door {
     }
 }
 
-/// Serves one gdb after the other, each from where the last one left, until one says `kill`.
-pub fn serve(door: &Door, session: Session) -> Result<()> {
+/// Serves gdb connections one at a time until a client sends `kill`. Each connection starts at the position
+/// where the previous one stopped.
+pub fn serve(listener: &Door, session: Session) -> Result<()> {
     let mut debuggee = Debuggee::new(session);
     loop {
-        let caller = door.accept().context("wait for gdb")?;
-        match GdbStub::new(caller).run_blocking::<Loop>(&mut debuggee) {
+        let connection = listener.accept().context("cannot accept a connection from gdb")?;
+        match GdbStub::new(connection).run_blocking::<EventLoop>(&mut debuggee) {
             Ok(DisconnectReason::Kill) => return Ok(()),
             Ok(_) => {}
             Err(error) if error.is_target_error() => bail!("{error}"),
-            // Gone without a word, or no gdb: the next one may be better.
+            // The client disconnected abruptly or was not gdb. Wait for the next connection.
             Err(error) if error.is_connection_error() => {}
-            Err(error) => tracing::warn!(%error, "gdb is not understood"),
+            Err(error) => tracing::warn!(%error, "gdb protocol error"),
         }
-        debuggee.forget_points();
+        debuggee.clear_stop_points();
     }
 }
 
-/// Who waits for the session, and for gdb meanwhile.
-enum Loop {}
+/// Runs the session until it stops, while polling the connection for an interrupt from gdb.
+enum EventLoop {}
 
-impl BlockingEventLoop for Loop {
+impl BlockingEventLoop for EventLoop {
     type Target = Debuggee;
-    type Connection = Caller;
+    type Connection = GdbConnection;
     type StopReason = MultiThreadStopReason<u64>;
 
     fn wait_for_stop_reason(
         target: &mut Debuggee,
-        conn: &mut Caller,
+        conn: &mut GdbConnection,
     ) -> Result<
         Event<Self::StopReason>,
-        WaitForStopReasonError<<Debuggee as Target>::Error, <Caller as Connection>::Error>,
+        WaitForStopReasonError<<Debuggee as Target>::Error, <GdbConnection as Connection>::Error>,
     > {
-        let mut failed = None;
+        let mut connection_error = None;
         let mut is_interrupted = || match conn.peek() {
             Ok(byte) => byte.is_some(),
             Err(error) => {
-                failed = Some(error);
+                connection_error = Some(error);
                 true
             }
         };
-        let stopped = match target.go(&mut is_interrupted) {
+        let stopped = match target.run_action(&mut is_interrupted) {
             Ok(stopped) => stopped,
             Err(error) => return Err(WaitForStopReasonError::Target(error)),
         };
-        if let Some(error) = failed {
+        if let Some(error) = connection_error {
             return Err(WaitForStopReasonError::Connection(error));
         }
         match stopped {

@@ -1,9 +1,9 @@
-//! What gdb is told of the hart: RV64 with F and D, and what a `g` packet has in it.
+//! Describes the hart to gdb: RV64 with the F and D extensions, and the register layout of a `g` packet.
 
 use gdbstub::arch::{Arch, Registers};
 use heddle_replay_engine::machine::hart::Hart;
 
-/// The architecture, as gdb describes targets.
+/// The RV64 architecture definition for `gdbstub`.
 pub(super) enum Riscv64 {}
 
 impl Arch for Riscv64 {
@@ -17,7 +17,7 @@ impl Arch for Riscv64 {
     }
 }
 
-/// Registers in the order of the description: x0..x31, pc, f0..f31, fflags, frm, fcsr.
+/// A hart's registers, in the order of the target description: x0..x31, pc, f0..f31, fflags, frm, fcsr.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct HartRegisters {
     x: [u64; 32],
@@ -27,8 +27,8 @@ pub(super) struct HartRegisters {
 }
 
 impl HartRegisters {
-    /// The hart's.
-    pub(super) fn of(hart: &Hart) -> HartRegisters {
+    /// Copies the registers of `hart`.
+    pub(super) fn from_hart(hart: &Hart) -> HartRegisters {
         let mut registers =
             HartRegisters { pc: hart.pc, f: hart.f, fcsr: u32::from(hart.fcsr), ..HartRegisters::default() };
         registers.x.copy_from_slice(&hart.x[..32]);
@@ -51,7 +51,7 @@ impl Registers for HartRegisters {
     }
 
     fn gdb_deserialize(&mut self, _: &[u8]) -> Result<(), ()> {
-        // What gdb wants to write is refused, whatever it is.
+        // There is no need to parse the values, because the target rejects all register writes.
         Ok(())
     }
 }

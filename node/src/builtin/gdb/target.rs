@@ -1,4 +1,5 @@
-//! The session as gdb's target: registers, memory, breakpoints, and ways to go.
+//! Implements gdb's target operations on a debugger session: registers, memory, breakpoints and execution
+//! control.
 
 use super::riscv::{HartRegisters, Riscv64};
 use super::threads::thread;
@@ -23,79 +24,91 @@ use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::debugger::{AccessKind, Found, Points, Session, Stop, Watchpoint};
 use std::collections::BTreeSet;
 
-/// gdb's error numbers are Linux's. Of a thread that is not there:
+/// The Linux error number for a thread that does not exist. gdb uses Linux's error numbers.
 pub(super) const ESRCH: u8 = 3;
 const EFAULT: u8 = 14;
 const EROFS: u8 = 30;
-/// Most watchpoints: each is compared with every instruction.
+/// The maximum number of watchpoints. It is limited because every instruction is checked against each
+/// watchpoint.
 const WATCHPOINTS_MAX: usize = 64;
 
-/// Which way gdb wants to go.
+/// The way in which gdb has asked to resume execution.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Order {
+pub(super) enum ResumeAction {
     Continue,
-    /// Of the hart of this number.
+    /// Single-step the hart with this index.
     Step(usize),
     ReverseContinue,
     ReverseStep,
 }
 
-/// A session, and what gdb has asked of it.
+/// A debugger session, with the breakpoints and the resume action that gdb has set.
 pub(super) struct Debuggee {
     pub(super) session: Session,
-    pub(super) order: Order,
-    /// The hart that is to continue, if one was named.
-    pub(super) named: Option<usize>,
-    /// Nothing is to be told but of the one that was named, or is stepped.
-    pub(super) is_alone: bool,
-    /// Where gdb was last told of the hart whose turn it is there: that it is at a breakpoint
-    /// there is no news.
-    pub(super) told: Option<u64>,
+    pub(super) action: ResumeAction,
+    /// The hart that gdb asked to continue, if gdb specified one.
+    pub(super) continued_hart: Option<usize>,
+    /// Whether scheduler locking is on. If so, only stops of the continued or stepped hart are reported.
+    pub(super) is_scheduler_locked: bool,
+    /// The icount of the last reported stop, if that stop was reported for the current hart. A breakpoint at
+    /// this icount is not reported again.
+    pub(super) reported_icount: Option<u64>,
     software: BTreeSet<u64>,
     hardware: BTreeSet<u64>,
 }
 
 impl Debuggee {
-    /// A debuggee that stands where the session does.
+    /// Creates a debuggee at the session's current position.
     pub(super) fn new(session: Session) -> Debuggee {
         let (software, hardware) = (BTreeSet::new(), BTreeSet::new());
-        let order = Order::Continue;
-        Debuggee { session, order, named: None, is_alone: false, told: None, software, hardware }
+        let action = ResumeAction::Continue;
+        Debuggee {
+            session,
+            action,
+            continued_hart: None,
+            is_scheduler_locked: false,
+            reported_icount: None,
+            software,
+            hardware,
+        }
     }
 
-    /// The gdb that has set them is gone.
-    pub(super) fn forget_points(&mut self) {
+    /// Removes all breakpoints and watchpoints. Called when gdb disconnects.
+    pub(super) fn clear_stop_points(&mut self) {
         self.software.clear();
         self.hardware.clear();
         self.session.points = Points::default();
-        self.told = None;
+        self.reported_icount = None;
     }
 
-    /// Goes where it was told to; `None` when gdb has something to say before.
-    pub(super) fn go(
+    /// Performs the requested resume action and returns the stop reason, or `None` if data from gdb
+    /// interrupted it.
+    pub(super) fn run_action(
         &mut self,
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Option<MultiThreadStopReason<u64>>, String> {
         let here = self.session.icount();
-        self.session.points.only = self.alone();
-        let stop = match (self.order, self.alone()) {
-            (Order::Continue, None) => self.run_on(is_interrupted)?,
-            (Order::Continue, Some(hart)) => self.run_alone(hart, is_interrupted)?,
-            (Order::Step(hart), _) => self.step_hart(hart, is_interrupted)?,
-            (Order::ReverseContinue, _) => self.session.run_backward(0, is_interrupted)?,
-            (Order::ReverseStep, _) => self.session.run_backward(here.saturating_sub(1), is_interrupted)?,
+        self.session.points.only = self.locked_hart();
+        let stop = match (self.action, self.locked_hart()) {
+            (ResumeAction::Continue, None) => self.run_all(is_interrupted)?,
+            (ResumeAction::Continue, Some(hart)) => self.run_locked(hart, is_interrupted)?,
+            (ResumeAction::Step(hart), _) => self.step_hart(hart, is_interrupted)?,
+            (ResumeAction::ReverseContinue, _) => self.session.run_backward(0, is_interrupted)?,
+            (ResumeAction::ReverseStep, _) => {
+                self.session.run_backward(here.saturating_sub(1), is_interrupted)?
+            }
         };
         let hart = self.stopped_hart(stop);
         if stop != Stop::Interrupted {
             let is_current = hart == self.session.machine().current_hart();
-            self.told = is_current.then(|| self.session.icount());
+            self.reported_icount = is_current.then(|| self.session.icount());
         }
-        let log = |pos| MultiThreadStopReason::ReplayLog { tid: self.named_thread(hart), pos };
-        Ok(Some(match (stop, self.order) {
+        let log = |pos| MultiThreadStopReason::ReplayLog { tid: self.thread_id(hart), pos };
+        Ok(Some(match (stop, self.action) {
             (Stop::Interrupted, _) => return Ok(None),
-            (Stop::There, Order::ReverseContinue) => log(ReplayLogPosition::Begin),
-            (Stop::There, Order::ReverseStep) if here == 0 => log(ReplayLogPosition::Begin),
-            (Stop::There, _) => self.done(hart),
+            (Stop::There, ResumeAction::ReverseContinue) => log(ReplayLogPosition::Begin),
+            (Stop::There, ResumeAction::ReverseStep) if here == 0 => log(ReplayLogPosition::Begin),
+            (Stop::There, _) => self.step_done(hart),
             (Stop::End, _) => log(ReplayLogPosition::End),
             (Stop::Found(Found::Breakpoint), _) => self.breakpoint(hart),
             (Stop::Found(Found::Watchpoint(watchpoint)), _) => MultiThreadStopReason::Watch {
@@ -106,7 +119,7 @@ impl Debuggee {
         }))
     }
 
-    /// Reads what a hart sees of memory; how many bytes could be read.
+    /// Reads memory through a hart's address translation. Returns the number of bytes read.
     pub(super) fn read_memory(&self, hart: usize, address: u64, out: &mut [u8]) -> TargetResult<usize, Self> {
         let view = self.session.machine().view_of(hart).ok_or(TargetError::Errno(ESRCH))?;
         match view.read(address, out) {
@@ -115,22 +128,22 @@ impl Debuggee {
         }
     }
 
-    /// Its thread, if gdb is told of more than one.
-    fn named_thread(&self, hart: usize) -> Option<Tid> {
+    /// Returns the thread id of `hart`, or `None` if the machine has only one hart.
+    fn thread_id(&self, hart: usize) -> Option<Tid> {
         self.session.machine().named_hart().map(|_| thread(hart))
     }
 
-    /// A step is done: by whom, if it could be another.
-    fn done(&self, hart: usize) -> MultiThreadStopReason<u64> {
-        match self.named_thread(hart) {
+    /// Returns the stop reason for a completed step. It names the thread if the machine has several harts.
+    fn step_done(&self, hart: usize) -> MultiThreadStopReason<u64> {
+        match self.thread_id(hart) {
             Some(tid) => MultiThreadStopReason::SignalWithThread { tid, signal: Signal::SIGTRAP },
             None => MultiThreadStopReason::DoneStep,
         }
     }
 
-    /// gdb's user wants it to stop.
+    /// Returns the stop reason for an interrupt (Ctrl-C) from gdb.
     pub(super) fn interrupted(&self) -> MultiThreadStopReason<u64> {
-        match self.named_thread(self.stopped_hart(Stop::Interrupted)) {
+        match self.thread_id(self.stopped_hart(Stop::Interrupted)) {
             Some(tid) => MultiThreadStopReason::SignalWithThread { tid, signal: Signal::SIGINT },
             None => MultiThreadStopReason::Signal(Signal::SIGINT),
         }
@@ -149,12 +162,9 @@ impl Debuggee {
         self.session.points.breakpoints = self.software.union(&self.hardware).copied().collect();
     }
 
-    /// The answer to whatever would make this another execution than the recorded one.
-    pub(super) fn refuse<T>(&self, what: &str) -> TargetResult<T, Debuggee> {
-        tracing::warn!(
-            icount = self.session.icount(),
-            "gdb wants to write {what}: a replay is not to be changed"
-        );
+    /// Rejects a write from gdb, because the write would make the replay differ from the recording.
+    pub(super) fn refuse<T>(&self, object: &str) -> TargetResult<T, Debuggee> {
+        tracing::warn!(icount = self.session.icount(), "gdb cannot write to {object}: a replay is read-only");
         Err(TargetError::Errno(EROFS))
     }
 }
@@ -199,7 +209,7 @@ impl Target for Debuggee {
 
 impl SingleThreadBase for Debuggee {
     fn read_registers(&mut self, registers: &mut HartRegisters) -> TargetResult<(), Self> {
-        *registers = HartRegisters::of(self.session.machine().hart());
+        *registers = HartRegisters::from_hart(self.session.machine().hart());
         Ok(())
     }
 
@@ -212,7 +222,7 @@ impl SingleThreadBase for Debuggee {
     }
 
     fn write_addrs(&mut self, _: u64, bytes: &[u8]) -> TargetResult<(), Self> {
-        // gdb asks with nothing whether it could write binary data.
+        // gdb sends an empty write to probe for binary write support.
         if bytes.is_empty() { Ok(()) } else { self.refuse("memory") }
     }
 
@@ -221,10 +231,10 @@ impl SingleThreadBase for Debuggee {
     }
 }
 
-/// A replay takes no signals: the log has what happens to it.
+/// Signals from gdb are ignored, because the log determines everything that happens in a replay.
 impl SingleThreadResume for Debuggee {
     fn resume(&mut self, _: Option<Signal>) -> Result<(), String> {
-        self.order = Order::Continue;
+        self.action = ResumeAction::Continue;
         Ok(())
     }
 
@@ -243,21 +253,21 @@ impl SingleThreadResume for Debuggee {
 
 impl SingleThreadSingleStep for Debuggee {
     fn step(&mut self, _: Option<Signal>) -> Result<(), String> {
-        self.order = Order::Step(0);
+        self.action = ResumeAction::Step(0);
         Ok(())
     }
 }
 
 impl ReverseStep<()> for Debuggee {
     fn reverse_step(&mut self, _: ()) -> Result<(), String> {
-        self.order = Order::ReverseStep;
+        self.action = ResumeAction::ReverseStep;
         Ok(())
     }
 }
 
 impl ReverseCont<()> for Debuggee {
     fn reverse_cont(&mut self) -> Result<(), String> {
-        self.order = Order::ReverseContinue;
+        self.action = ResumeAction::ReverseContinue;
         Ok(())
     }
 }
@@ -276,7 +286,8 @@ impl Breakpoints for Debuggee {
     }
 }
 
-/// No instruction is replaced by another: code is compared with where pc is.
+/// Software breakpoints do not patch guest memory. The session compares the pc with the breakpoint addresses
+/// instead.
 impl SwBreakpoint for Debuggee {
     fn add_sw_breakpoint(&mut self, address: u64, _: usize) -> TargetResult<bool, Self> {
         self.software.insert(address);
@@ -305,8 +316,8 @@ impl HwBreakpoint for Debuggee {
     }
 }
 
-/// On RISC-V gdb takes it that a watchpoint stops before the access: it steps once without
-/// the watchpoint, in the way it goes, then looks at the memory.
+/// On RISC-V, gdb expects a watchpoint to stop before the access. gdb then removes the watchpoint, steps once
+/// in the current direction, and reads the memory.
 impl HwWatchpoint for Debuggee {
     fn add_hw_watchpoint(&mut self, address: u64, bytes: u64, kind: WatchKind) -> TargetResult<bool, Self> {
         let watchpoints = &mut self.session.points.watchpoints;
@@ -324,8 +335,8 @@ impl HwWatchpoint for Debuggee {
         kind: WatchKind,
     ) -> TargetResult<bool, Self> {
         let watchpoints = &mut self.session.points.watchpoints;
-        let gone = watchpoint(address, bytes, kind);
-        let at = watchpoints.iter().position(|watchpoint| *watchpoint == gone);
+        let removed = watchpoint(address, bytes, kind);
+        let at = watchpoints.iter().position(|watchpoint| *watchpoint == removed);
         Ok(at.map(|at| watchpoints.swap_remove(at)).is_some())
     }
 }
@@ -352,7 +363,7 @@ impl MonitorCmd for Debuggee {
             }
             _ => outputln!(
                 out,
-                "monitor icount: instructions so far; monitor where: also event and instruction"
+                "monitor icount: print the instruction count; monitor where: also print the event number and the current instruction"
             ),
         }
         Ok(())

@@ -1,7 +1,6 @@
-//! What gdb is told of several harts: all that they meet, but nothing of another one's while
-//! one goes alone.
+//! Tests which stops are reported to gdb on a machine with several harts, with and without scheduler locking.
 
-use super::target::{Debuggee, Order};
+use super::target::{Debuggee, ResumeAction};
 use super::threads::thread;
 use gdbstub::common::Signal;
 use gdbstub::stub::MultiThreadStopReason as Reason;
@@ -25,7 +24,8 @@ const ADD: u64 = RAM_BASE + 0xc;
 /// The word that all harts load.
 const WORD: u64 = RAM_BASE + 0x1000;
 
-/// Three harts with turns of four instructions. They execute, by icount:
+/// A program for three harts, each of which runs four instructions per time slice. The table shows the icount
+/// of each instruction:
 ///
 /// ```text
 /// hart 0  0 csrr  1 pause                   6 load  7 add  8 bne  9 pause
@@ -49,7 +49,8 @@ fn machine() -> Machine {
     ram.write(0, &bytes).unwrap();
     let hart = || {
         let mut hart = Hart::new(RAM_BASE);
-        // s0, s1: the word, and how often; s2, s3: what switches off, and where.
+        // s0 is the address to load, s1 the iteration count, s2 the power-off value, and s3 the address to
+        // write it to.
         for (register, value) in [(8, WORD), (9, 50), (18, 0x5555), (19, 0x10_0000)] {
             hart.x[register] = value;
         }
@@ -69,7 +70,7 @@ struct Recorded(Vec<Event>);
 
 impl BlockSource for Recorded {
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
-        Err(format!("there are no blocks, and {} are wanted", hashes.len()))
+        Err(format!("cannot read {} blocks: the test recording has none", hashes.len()))
     }
 }
 
@@ -85,7 +86,7 @@ impl Origin for Recorded {
     }
 }
 
-/// A debuggee that stands at an icount.
+/// Records the test program and returns a debuggee at icount `at`.
 fn debuggee(at: u64) -> Debuggee {
     let queue = AsyncQueue::default();
     let mut emulator = Emulator::record(machine(), positions(), Sleep::On, queue.clone());
@@ -98,134 +99,136 @@ fn debuggee(at: u64) -> Debuggee {
 }
 
 impl Debuggee {
-    fn breaks_at(&mut self, address: u64) {
+    fn set_breakpoint(&mut self, address: u64) {
         assert!(self.add_sw_breakpoint(address, 4).is_ok());
     }
 
-    fn breaks_no_more_at(&mut self, address: u64) {
+    fn clear_breakpoint(&mut self, address: u64) {
         assert!(self.remove_sw_breakpoint(address, 4).is_ok());
     }
 
-    /// Goes, and is told something: where, and what.
-    fn heard(&mut self) -> (u64, Reason<u64>) {
-        let reason = self.go(&mut || false).unwrap().unwrap();
+    /// Resumes execution and returns the icount and the reason of the next stop.
+    fn next_stop(&mut self) -> (u64, Reason<u64>) {
+        let reason = self.run_action(&mut || false).unwrap().unwrap();
         (self.session.icount(), reason)
     }
 
-    /// `vCont;c`.
-    fn continued(&mut self) -> (u64, Reason<u64>) {
+    /// Continues all threads, like the packet `vCont;c`.
+    fn continue_all(&mut self) -> (u64, Reason<u64>) {
         self.clear_resume_actions().unwrap();
-        self.heard()
+        self.next_stop()
     }
 
-    /// `vCont;c:THREAD`.
-    fn continued_alone(&mut self, hart: usize) -> (u64, Reason<u64>) {
+    /// Continues one thread with scheduler locking, like the packet `vCont;c:THREAD`.
+    fn continue_locked(&mut self, hart: usize) -> (u64, Reason<u64>) {
         self.clear_resume_actions().unwrap();
         self.set_resume_action_continue(thread(hart), None).unwrap();
         self.set_resume_action_scheduler_lock().unwrap();
-        self.heard()
+        self.next_stop()
     }
 
-    /// `vCont;s:THREAD`, and `;c` if the others go, too.
-    fn stepped(&mut self, hart: usize, is_alone: bool) -> (u64, Reason<u64>) {
+    /// Steps one thread, like the packet `vCont;s:THREAD`. Without scheduler locking, the packet also has
+    /// `;c`.
+    fn step_thread(&mut self, hart: usize, is_locked: bool) -> (u64, Reason<u64>) {
         self.clear_resume_actions().unwrap();
         self.set_resume_action_step(thread(hart), None).unwrap();
-        if is_alone {
+        if is_locked {
             self.set_resume_action_scheduler_lock().unwrap();
         }
-        self.heard()
+        self.next_stop()
     }
 }
 
-/// A breakpoint that this hart is at.
+/// Returns the stop reason for a software breakpoint on `hart`.
 fn at_breakpoint(hart: usize) -> Reason<u64> {
     Reason::SwBreak(thread(hart))
 }
 
-/// This hart is about to load the word that is watched.
+/// Returns the stop reason for `hart` being about to load the watched word.
 fn at_load(hart: usize) -> Reason<u64> {
     Reason::Watch { tid: thread(hart), kind: WatchKind::Read, addr: WORD }
 }
 
-fn done(hart: usize) -> Reason<u64> {
+fn step_finished(hart: usize) -> Reason<u64> {
     Reason::SignalWithThread { tid: thread(hart), signal: Signal::SIGTRAP }
 }
 
 #[test]
-fn who_is_stepped_over_a_breakpoint_takes_no_other_past_it() {
+fn stepping_over_breakpoint_skips_no_breakpoint_of_other_harts() {
     let mut debuggee = debuggee(0);
-    debuggee.breaks_at(PAUSE);
-    // Every pause, in the order in which they are executed.
+    debuggee.set_breakpoint(PAUSE);
+    // The breakpoint must be hit at every `pause` instruction, in execution order.
     for (n, icount) in [1, 3, 5, 9, 13, 17, 21].into_iter().enumerate() {
         let hart = n % HARTS;
-        assert_eq!(debuggee.continued(), (icount, at_breakpoint(hart)));
-        // As gdb does it: without this breakpoint, with one at the next instruction.
-        debuggee.breaks_no_more_at(PAUSE);
-        debuggee.breaks_at(LOAD);
-        assert_eq!(debuggee.continued_alone(hart), (icount + 1, at_breakpoint(hart)));
-        debuggee.breaks_no_more_at(LOAD);
-        debuggee.breaks_at(PAUSE);
+        assert_eq!(debuggee.continue_all(), (icount, at_breakpoint(hart)));
+        // Step over the breakpoint as gdb does: remove it, and set another at the next instruction.
+        debuggee.clear_breakpoint(PAUSE);
+        debuggee.set_breakpoint(LOAD);
+        assert_eq!(debuggee.continue_locked(hart), (icount + 1, at_breakpoint(hart)));
+        debuggee.clear_breakpoint(LOAD);
+        debuggee.set_breakpoint(PAUSE);
     }
 }
 
 #[test]
-fn a_breakpoint_where_another_ended_is_told_with_the_next_order() {
+fn pending_breakpoint_is_reported_on_next_resume() {
     let mut debuggee = debuggee(9);
-    debuggee.breaks_at(LOAD);
-    // Behind its pause hart 0 is at the breakpoint; it is hart 1's turn, which is there, too.
-    assert_eq!(debuggee.stepped(0, true), (10, done(0)));
-    assert_eq!(debuggee.continued(), (10, at_breakpoint(1)));
-    assert_eq!(debuggee.continued(), (14, at_breakpoint(2)));
+    debuggee.set_breakpoint(LOAD);
+    // After its `pause`, hart 0 is at the breakpoint. Hart 1 runs next and is at the breakpoint too.
+    assert_eq!(debuggee.step_thread(0, true), (10, step_finished(0)));
+    assert_eq!(debuggee.continue_all(), (10, at_breakpoint(1)));
+    assert_eq!(debuggee.continue_all(), (14, at_breakpoint(2)));
     assert!(debuggee.remove_sw_breakpoint(LOAD, 4).is_ok());
     assert!(debuggee.add_hw_breakpoint(LOAD, 4).is_ok());
-    assert_eq!(debuggee.continued(), (18, Reason::HwBreak(thread(0))));
+    assert_eq!(debuggee.continue_all(), (18, Reason::HwBreak(thread(0))));
 }
 
 #[test]
-fn while_one_goes_alone_nothing_is_told_of_the_others() {
+fn scheduler_locking_hides_stops_of_other_harts() {
     let mut debuggee = debuggee(6);
     assert!(debuggee.add_hw_watchpoint(WORD, 4, WatchKind::Read).is_ok());
-    debuggee.breaks_at(ADD);
-    // Its own load is told, not those of harts 0 and 1 before it, nor their breakpoints.
-    assert_eq!(debuggee.continued_alone(2), (14, at_load(2)));
-    assert_eq!(debuggee.stepped(2, true), (14, at_load(2)));
+    debuggee.set_breakpoint(ADD);
+    // Only hart 2's load is reported. The earlier loads and breakpoints of harts 0 and 1 are not.
+    assert_eq!(debuggee.continue_locked(2), (14, at_load(2)));
+    assert_eq!(debuggee.step_thread(2, true), (14, at_load(2)));
     assert!(debuggee.remove_hw_watchpoint(WORD, 4, WatchKind::Read).is_ok());
-    assert_eq!(debuggee.continued_alone(2), (15, at_breakpoint(2)));
-    // Then again of all of them.
+    assert_eq!(debuggee.continue_locked(2), (15, at_breakpoint(2)));
+    // Without scheduler locking, stops of all harts are reported again.
     assert!(debuggee.add_hw_watchpoint(WORD, 4, WatchKind::Read).is_ok());
-    assert_eq!(debuggee.continued(), (18, at_load(0)));
-    // Alone, and with nothing to stop at, it goes to the end, which is told as its own.
-    debuggee.forget_points();
-    let (_, reason) = debuggee.continued_alone(2);
+    assert_eq!(debuggee.continue_all(), (18, at_load(0)));
+    // With no breakpoints or watchpoints, the replay runs to the end of the log, which is reported for the
+    // locked hart.
+    debuggee.clear_stop_points();
+    let (_, reason) = debuggee.continue_locked(2);
     assert!(matches!(reason, Reason::ReplayLog { tid: Some(tid), .. } if tid == thread(2)), "{reason:?}");
 }
 
 #[test]
-fn who_is_stepped_lets_the_others_meet_their_breakpoints() {
+fn unlocked_step_reports_breakpoints_of_other_harts() {
     let mut debuggee = debuggee(6);
-    debuggee.breaks_at(ADD);
-    assert_eq!(debuggee.stepped(2, false), (7, at_breakpoint(0)));
-    assert_eq!(debuggee.stepped(2, false), (11, at_breakpoint(1)));
-    assert_eq!(debuggee.stepped(2, false), (15, done(2)));
-    // Alone it is not held up by them. The step ends at one of its own.
+    debuggee.set_breakpoint(ADD);
+    assert_eq!(debuggee.step_thread(2, false), (7, at_breakpoint(0)));
+    assert_eq!(debuggee.step_thread(2, false), (11, at_breakpoint(1)));
+    assert_eq!(debuggee.step_thread(2, false), (15, step_finished(2)));
+    // With scheduler locking, the other harts' breakpoints do not interrupt the step.
     let mut debuggee = self::debuggee(6);
-    debuggee.breaks_at(ADD);
-    assert_eq!(debuggee.stepped(2, true), (15, done(2)));
-    // Backwards nobody is alone.
-    debuggee.order = Order::ReverseContinue;
-    assert_eq!(debuggee.heard(), (11, at_breakpoint(1)));
+    debuggee.set_breakpoint(ADD);
+    assert_eq!(debuggee.step_thread(2, true), (15, step_finished(2)));
+    // Reverse execution ignores scheduler locking.
+    debuggee.action = ResumeAction::ReverseContinue;
+    assert_eq!(debuggee.next_stop(), (11, at_breakpoint(1)));
 }
 
 #[test]
-fn an_interruption_is_told_of_the_one_that_goes_alone() {
-    for (is_alone, hart) in [(false, 0), (true, 2)] {
+fn interrupt_is_reported_for_locked_hart() {
+    for (is_locked, hart) in [(false, 0), (true, 2)] {
         let mut debuggee = debuggee(6);
         debuggee.clear_resume_actions().unwrap();
-        if is_alone {
+        if is_locked {
             debuggee.set_resume_action_continue(thread(2), None).unwrap();
             debuggee.set_resume_action_scheduler_lock().unwrap();
         }
-        assert_eq!(debuggee.go(&mut || true), Ok(None));
+        assert_eq!(debuggee.run_action(&mut || true), Ok(None));
         let interrupted = Reason::SignalWithThread { tid: thread(hart), signal: Signal::SIGINT };
         assert_eq!(debuggee.interrupted(), interrupted);
     }

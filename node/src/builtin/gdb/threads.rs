@@ -1,18 +1,20 @@
-//! Several harts, as gdb's threads: hart 0 is thread 1.
+//! Presents each hart to gdb as a thread. Hart 0 is thread 1.
 //!
-//! All stop together and go together, since a replay has but one way to go: a thread that is
-//! stepped takes the others along, in the turns that they had. gdb may still ask for one to go
-//! alone, which is how it steps over a breakpoint, and must then hear of no other.
+//! All harts stop and resume together, because a replay must follow the recorded schedule. Stepping one
+//! thread therefore also runs the other harts for their recorded time slices. gdb may still ask to run only
+//! one thread (scheduler locking), which it does to step over a breakpoint. The server must then report no
+//! stops of other threads.
 //!
 //! ```text
 //! hart 0  ....b#...........    b  is at a breakpoint    #  executes
-//! hart 1  ......b##########                             .  waits for its turn
+//! hart 1  ......b##########                             .  waits for its time slice
 //! ```
-//! As soon as hart 0 has executed its one instruction gdb is told so, and of hart 1's breakpoint
-//! with the next order: nothing is passed over.
+//!
+//! In this example, the server reports a stop as soon as hart 0 has executed its one instruction. It reports
+//! hart 1's breakpoint when gdb next resumes, so no breakpoint is missed.
 
 use super::riscv::HartRegisters;
-use super::target::{Debuggee, ESRCH, Order};
+use super::target::{Debuggee, ESRCH, ResumeAction};
 use gdbstub::common::{Signal, Tid};
 use gdbstub::target::ext::base::multithread::{
     MultiThreadBase, MultiThreadResume, MultiThreadResumeOps, MultiThreadSchedulerLocking,
@@ -23,46 +25,48 @@ use gdbstub::target::ext::base::singlethread::SingleThreadBase;
 use gdbstub::target::{TargetError, TargetResult};
 use heddle_replay_engine::debugger::{Found, Stop};
 
-/// The thread that a hart is.
+/// Returns the thread id of a hart.
 pub(super) fn thread(hart: usize) -> Tid {
     Tid::MIN.saturating_add(hart)
 }
 
-/// The hart that a thread is; gdb may ask for one that is none.
+/// Returns the hart index for a thread id. The index may be out of range, because gdb can send any id.
 fn hart(thread: Tid) -> usize {
     thread.get() - 1
 }
 
 impl Debuggee {
-    /// The hart that is to go alone.
-    pub(super) fn alone(&self) -> Option<usize> {
-        match self.order {
-            Order::Continue if self.is_alone => self.named,
-            Order::Step(hart) if self.is_alone => Some(hart),
+    /// Returns the only hart whose stops may be reported, if scheduler locking is on.
+    pub(super) fn locked_hart(&self) -> Option<usize> {
+        match self.action {
+            ResumeAction::Continue if self.is_scheduler_locked => self.continued_hart,
+            ResumeAction::Step(hart) if self.is_scheduler_locked => Some(hart),
             _ => None,
         }
     }
 
-    /// The hart that gdb is told has stopped so.
+    /// Returns the hart for which `stop` is reported to gdb.
     pub(super) fn stopped_hart(&self, stop: Stop) -> usize {
-        match (stop, self.order) {
-            (Stop::There, Order::Step(hart)) => hart,
-            _ => self.alone().unwrap_or(self.session.machine().current_hart()),
+        match (stop, self.action) {
+            (Stop::There, ResumeAction::Step(hart)) => hart,
+            _ => self.locked_hart().unwrap_or(self.session.machine().current_hart()),
         }
     }
 
-    /// Goes on until something is found.
-    pub(super) fn run_on(&mut self, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
-        if self.has_news() {
+    /// Runs forward until any hart hits a breakpoint or watchpoint.
+    pub(super) fn run_all(&mut self, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
+        if self.has_unreported_breakpoint() {
             return Ok(Stop::Found(Found::Breakpoint));
         }
         self.session.run_forward(u64::MAX, is_interrupted)
     }
 
-    /// Goes on until this hart has something found. At a breakpoint behind its next instruction,
-    /// where gdb has one to step over that instruction, it is as soon as pc is there: by the
-    /// time that its turn comes again the others would have gone by their own breakpoints.
-    pub(super) fn run_alone(
+    /// Runs forward until `hart` hits a breakpoint or watchpoint.
+    ///
+    /// gdb steps over an instruction by setting a breakpoint after it. That breakpoint is reported as soon as
+    /// the hart's pc reaches it, because the other harts could pass their own breakpoints before the hart's
+    /// next time slice.
+    pub(super) fn run_locked(
         &mut self,
         hart: usize,
         is_interrupted: &mut dyn FnMut() -> bool,
@@ -77,14 +81,15 @@ impl Debuggee {
         self.session.run_forward(u64::MAX, is_interrupted)
     }
 
-    /// Goes on until this hart has executed an instruction, the others in their turns before.
+    /// Runs forward until `hart` has executed one instruction. Other harts run first if their time slices
+    /// come first.
     pub(super) fn step_hart(
         &mut self,
         hart: usize,
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Stop, String> {
         loop {
-            if self.has_news() {
+            if self.has_unreported_breakpoint() {
                 return Ok(Stop::Found(Found::Breakpoint));
             }
             let (here, next) = (self.session.icount(), self.session.machine().current_hart());
@@ -95,12 +100,12 @@ impl Debuggee {
         }
     }
 
-    /// Whether the next instruction is at a breakpoint that gdb waits for and was not told of.
-    /// The session itself looks for those behind here.
-    fn has_news(&self) -> bool {
+    /// Returns whether the next instruction has a breakpoint that must be reported and has not been yet. The
+    /// session itself detects only breakpoints after the current position.
+    fn has_unreported_breakpoint(&self) -> bool {
         let current = self.session.machine().current_hart();
-        let is_meant = self.alone().is_none_or(|alone| alone == current);
-        is_meant && self.told != Some(self.session.icount()) && self.is_at_breakpoint(current)
+        let is_reportable = self.locked_hart().is_none_or(|locked| locked == current);
+        is_reportable && self.reported_icount != Some(self.session.icount()) && self.is_at_breakpoint(current)
     }
 
     fn is_at_breakpoint(&self, hart: usize) -> bool {
@@ -112,7 +117,7 @@ impl Debuggee {
 impl MultiThreadBase for Debuggee {
     fn read_registers(&mut self, registers: &mut HartRegisters, tid: Tid) -> TargetResult<(), Self> {
         let hart = self.session.machine().hart_at(hart(tid)).ok_or(TargetError::Errno(ESRCH))?;
-        *registers = HartRegisters::of(hart);
+        *registers = HartRegisters::from_hart(hart);
         Ok(())
     }
 
@@ -120,7 +125,7 @@ impl MultiThreadBase for Debuggee {
         self.refuse("registers")
     }
 
-    /// As that hart sees it: each may have page tables of its own.
+    /// Reads memory through the given thread's hart, because each hart may have its own page tables.
     fn read_addrs(&mut self, address: u64, out: &mut [u8], tid: Tid) -> TargetResult<usize, Self> {
         self.read_memory(hart(tid), address, out)
     }
@@ -145,13 +150,13 @@ impl MultiThreadResume for Debuggee {
     }
 
     fn clear_resume_actions(&mut self) -> Result<(), String> {
-        self.order = Order::Continue;
-        (self.named, self.is_alone) = (None, false);
+        self.action = ResumeAction::Continue;
+        (self.continued_hart, self.is_scheduler_locked) = (None, false);
         Ok(())
     }
 
     fn set_resume_action_continue(&mut self, tid: Tid, _: Option<Signal>) -> Result<(), String> {
-        self.named = Some(hart(tid));
+        self.continued_hart = Some(hart(tid));
         Ok(())
     }
 
@@ -174,32 +179,33 @@ impl MultiThreadResume for Debuggee {
 
 impl MultiThreadSingleStep for Debuggee {
     fn set_resume_action_step(&mut self, tid: Tid, _: Option<Signal>) -> Result<(), String> {
-        self.order = Order::Step(hart(tid));
+        self.action = ResumeAction::Step(hart(tid));
         Ok(())
     }
 }
 
-/// gdb asks for it to step over a breakpoint, by one at the next instruction, and for
-/// `scheduler-locking`. The others can't be held, but nothing that they meet is told meanwhile:
-/// a gdb that steps one thread takes a stop of another for a fault of its own, and aborts.
+/// gdb requests scheduler locking to step over a breakpoint, and when the user sets `scheduler-locking`.
+///
+/// A replay cannot hold the other harts back, so their stops are suppressed instead. gdb aborts with an
+/// internal error if another thread stops while it is stepping one thread.
 impl MultiThreadSchedulerLocking for Debuggee {
     fn set_resume_action_scheduler_lock(&mut self) -> Result<(), String> {
-        self.is_alone = true;
+        self.is_scheduler_locked = true;
         Ok(())
     }
 }
 
-/// One instruction of whoever executed it: gdb does not say which thread it means.
+/// Steps back one instruction, whichever hart executed it, because gdb's request does not specify a thread.
 impl ReverseStep<Tid> for Debuggee {
     fn reverse_step(&mut self, _: Tid) -> Result<(), String> {
-        self.order = Order::ReverseStep;
+        self.action = ResumeAction::ReverseStep;
         Ok(())
     }
 }
 
 impl ReverseCont<Tid> for Debuggee {
     fn reverse_cont(&mut self) -> Result<(), String> {
-        self.order = Order::ReverseContinue;
+        self.action = ResumeAction::ReverseContinue;
         Ok(())
     }
 }
