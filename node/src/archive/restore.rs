@@ -173,8 +173,9 @@ pub async fn adopt(
     push(catalog, archive, id, false).await.map(drop)
 }
 
-/// Applies the label changes of a newer entry to a recording, except to its legal hold. Fails if the cluster and the
-/// archive have both changed a label, because retention rules select by label and a wrong guess could delete the recording.
+/// Applies the label changes of a newer entry to a recording, except to its legal hold. Fails if the cluster
+/// and the archive have both changed a label, because retention rules select by label and a wrong guess could
+/// delete the recording.
 async fn merge_labels(
     store: &StoreClient,
     row: &v1::RecordingRow,

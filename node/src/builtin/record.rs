@@ -90,7 +90,7 @@ pub struct RecordRequest {
 #[derive(Debug, thiserror::Error)]
 pub enum BadRequest {
     /// A value is out of range.
-    #[error("{option} is {value}: {rule}")]
+    #[error("{option} is {value}; expected {rule}")]
     Bound {
         /// The command-line option that sets the value.
         option: &'static str,
@@ -475,15 +475,15 @@ mod tests {
         let cases = [
             (
                 RecordRequest { memory_bytes: 3 << 20, ..request() },
-                "--memory is 3145728: a multiple of 2 MiB",
+                "--memory is 3145728; expected a multiple of 2 MiB",
             ),
-            (RecordRequest { shift: 11, ..request() }, "--shift is 11: at most 10"),
-            (RecordRequest { harts: 9, ..request() }, "--harts is 9: from 1 to 8"),
+            (RecordRequest { shift: 11, ..request() }, "--shift is 11; expected at most 10"),
+            (RecordRequest { harts: 9, ..request() }, "--harts is 9; expected from 1 to 8"),
             (
                 RecordRequest { drives: vec![file(512); 8], has_rng: true, ..request() },
-                "--virtio-console) is 9: ",
+                "--virtio-console) is 9; expected ",
             ),
-            (RecordRequest { seed: Some(7), dtb: Some(file(64)), ..request() }, "--seed is 7: none where"),
+            (RecordRequest { seed: Some(7), dtb: Some(file(64)), ..request() }, "--seed is 7; expected no"),
             (RecordRequest { dtb: Some(file(64)), ..request() }, "--dtb: not a valid device tree"),
             (
                 RecordRequest { bios: None, kernel: Some(file(64)), ..request() },
