@@ -1,10 +1,10 @@
-//! The exact instruction at which two sides of a QEMU recording part.
+//! Finds the exact instruction at which two replays of a QEMU recording diverge.
 //!
-//! Both sides are run from the same position and stopped at the same icounts; where
-//! registers differ, the interval behind the last equal stop is searched again, finer,
-//! to a single instruction. If registers are equal to the end, whole states are compared
-//! in the same way. What was put in on side B, and has only been copied since, is an
-//! input and no effect.
+//! The baseline (side A) and the candidate (side B) start at the same position and pause at the same icounts.
+//! When their registers differ, the interval after the last matching pause is searched again in smaller
+//! steps, down to a single instruction. If the registers always match, the search is repeated with full
+//! snapshots. Bytes that were changed in the candidate's input files and merely copied into RAM are reported
+//! as inputs, not as effects.
 
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::Captured;
@@ -18,35 +18,35 @@ use heddle_qemu::vmstate::PAGE;
 use heddle_replay_engine::page_tree::BlockSource;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Stops of a round that compares registers: cheap.
+/// The number of pauses in a pass that compares registers, which is cheap.
 const REGISTER_PROBES: u64 = 48;
-/// Stops of a round that compares whole states: a third of a second each.
+/// The number of pauses in a pass that compares snapshots, which takes about a third of a second each time.
 const STATE_PROBES: u64 = 8;
-/// Effects beyond so many say no more.
+/// The number of differing pages after which the comparison stops, because more would add no information.
 const EFFECTS_MAX: usize = 400;
-/// Lines of the card.
+/// The maximum number of differences in a divergence report.
 const LINES_MAX: usize = 24;
 
-/// One side.
+/// One of the two replays being compared.
 #[derive(Clone)]
 pub struct Side {
-    /// What is replayed.
+    /// The span to replay.
     pub span: QemuSpan,
-    /// By which QEMU.
+    /// The QEMU that replays the span.
     pub build: QemuBuild,
 }
 
-/// What was put in on side B: pairs of bytes that differ, by file.
+/// The differences between the input files and disks of the baseline and the candidate.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
-    /// For people.
+    /// A description of each file or disk that differs.
     pub lines: Vec<String>,
-    /// Pairs (A, B) of differing bytes.
+    /// The distinct pairs of baseline byte and candidate byte at the offsets that differ.
     pairs: BTreeSet<(u8, u8)>,
 }
 
 impl Inputs {
-    /// Compares the files and disks of two sides.
+    /// Compares the files and disks of two spans.
     pub fn of(a: &QemuSpan, b: &QemuSpan) -> Inputs {
         let mut inputs = Inputs::default();
         let files = a.contents.files.iter().zip(&b.contents.files).enumerate();
@@ -70,21 +70,21 @@ impl Inputs {
         inputs
     }
 
-    /// Whether two pages differ only in bytes that differ in the inputs.
+    /// Returns whether every pair of differing bytes in two pages also occurs among the input differences.
     fn explain(&self, a: &[u8], b: &[u8]) -> bool {
         a.iter().zip(b).filter(|(x, y)| x != y).all(|(x, y)| self.pairs.contains(&(*x, *y)))
     }
 }
 
-enum Stop {
-    /// They part behind `lo`, at `hi` at the latest.
-    Parted { lo: u64, hi: u64 },
-    /// Equal at every stop.
+enum PassResult {
+    /// The replays diverge after icount `lo`, and no later than `hi`.
+    Diverged { lo: u64, hi: u64 },
+    /// The replays matched at every pause.
     Equal,
 }
 
-/// Finds the first effect between `from` and `to`; and how many instructions both sides
-/// replayed for it.
+/// Finds the first divergence between the start of the span and icount `to`. Also returns the total number of
+/// instructions that the search replayed.
 pub fn first_effect(
     a: &Side,
     b: &Side,
@@ -94,19 +94,20 @@ pub fn first_effect(
     let inputs = Inputs::of(&a.span, &b.span);
     let from = a.span.from.icount;
     let mut replayed = 0;
-    // What a fault printed it may have forgotten soon after: no stop would see it.
+    // Search up to the first console difference first. A fault may print wrong output and leave no trace in
+    // the state, so that pausing at intervals would miss it.
     let printed = console_difference(a, b, to, &mut replayed)?;
     let searches = printed.map(|at| (false, at)).into_iter().chain([(false, to), (true, to)]);
-    for (is_deep, to) in searches {
+    for (compares_snapshots, to) in searches {
         let (mut lo, mut hi) = (from, to);
         let mut is_found = false;
         while hi - lo > 1 || !is_found {
             if is_cancelled() {
                 bail!("the task was cancelled");
             }
-            match round(a, b, (lo, hi), is_deep, &inputs, &mut replayed)? {
-                Stop::Equal => break,
-                Stop::Parted { lo: l, hi: h } => {
+            match search_pass(a, b, (lo, hi), compares_snapshots, &inputs, &mut replayed)? {
+                PassResult::Equal => break,
+                PassResult::Diverged { lo: l, hi: h } => {
                     is_found = true;
                     if (l, h) == (lo, hi) {
                         break;
@@ -116,7 +117,7 @@ pub fn first_effect(
             }
         }
         if is_found {
-            let finding = card(a, b, (lo, hi), &inputs, &mut replayed)?;
+            let finding = build_report(a, b, (lo, hi), &inputs, &mut replayed)?;
             return Ok((Some(finding), replayed));
         }
     }
@@ -125,7 +126,7 @@ pub fn first_effect(
     Ok(((!inputs.lines.is_empty()).then_some(only_inputs), replayed))
 }
 
-/// The icount of the character write that first printed something else on side B.
+/// Returns the icount of the first console write whose output differs between the two replays.
 fn console_difference(a: &Side, b: &Side, to: u64, replayed: &mut u64) -> Result<Option<u64>> {
     let (mut x, mut y) = (start(a)?, start(b)?);
     let from = x.icount;
@@ -145,29 +146,29 @@ fn console_difference(a: &Side, b: &Side, to: u64, replayed: &mut u64) -> Result
     Ok(None)
 }
 
-/// Runs both sides over an interval with stops in it.
-fn round(
+/// Runs both replays from `lo` to `hi`, comparing them at evenly spaced icounts.
+fn search_pass(
     a: &Side,
     b: &Side,
     (lo, hi): (u64, u64),
-    is_deep: bool,
+    compares_snapshots: bool,
     inputs: &Inputs,
     replayed: &mut u64,
-) -> Result<Stop> {
-    let probes = if is_deep { STATE_PROBES } else { REGISTER_PROBES };
+) -> Result<PassResult> {
+    let probes = if compares_snapshots { STATE_PROBES } else { REGISTER_PROBES };
     let step = (hi - lo).div_ceil(probes).max(1);
     let (mut x, mut y) = (start(a)?, start(b)?);
     let from = x.icount;
     advance_both(&mut x, &mut y, lo)?;
     let mut equal_at = lo;
     let mut next = lo;
-    let mut found = Stop::Equal;
+    let mut found = PassResult::Equal;
     while next < hi {
         next = (next + step).min(hi);
         let (reached_a, reached_b) = advance_both(&mut x, &mut y, next)?;
         let end = match (reached_a, reached_b) {
             (Reached::There, Reached::There) => {
-                let is_equal = if is_deep {
+                let is_equal = if compares_snapshots {
                     is_state_equal(a, &mut x, &mut y, inputs)?
                 } else {
                     x.registers()? == y.registers()?
@@ -178,18 +179,18 @@ fn round(
                 }
                 next
             }
-            (Reached::Ended(said), _) | (Reached::Stuck(_), Reached::Ended(said)) => {
-                bail!("the recorded side does not replay: {said}")
+            (Reached::Ended(stderr), _) | (Reached::Stuck(_), Reached::Ended(stderr)) => {
+                bail!("QEMU exited while replaying the baseline: {stderr}")
             }
-            // Side A reached it, and side B never will.
+            // The baseline reached the target icount, but the candidate is stuck before it.
             (Reached::There, Reached::Stuck(at)) => at.max(equal_at) + 1,
             (Reached::There, Reached::Ended(_)) => next,
-            // Both stand still: the guest has switched itself off.
+            // Both replays stopped at the same icount, so the guest has powered off.
             (Reached::Stuck(at), Reached::Stuck(other)) if at == other => break,
             (Reached::Stuck(at), Reached::Stuck(other)) => at.min(other).max(equal_at) + 1,
             (Reached::Stuck(at), Reached::There) => at.max(equal_at) + 1,
         };
-        found = Stop::Parted { lo: equal_at, hi: end.min(hi).max(equal_at + 1) };
+        found = PassResult::Diverged { lo: equal_at, hi: end.min(hi).max(equal_at + 1) };
         break;
     }
     *replayed += (x.icount - from) + (y.icount.saturating_sub(from));
@@ -200,28 +201,36 @@ fn start(side: &Side) -> Result<Stepped> {
     Stepped::start(&side.span, &side.build, false)
 }
 
-/// Both sides at once: each needs a core of its own.
+/// Advances both replays in parallel. Each needs its own core.
 fn advance_both(x: &mut Stepped, y: &mut Stepped, to: u64) -> Result<(Reached, Reached)> {
     std::thread::scope(|scope| {
         let other = scope.spawn(|| y.advance(to));
         let first = x.advance(to)?;
-        let second = other.join().map_err(|_| anyhow::anyhow!("a side's thread panicked"))??;
+        let second =
+            other.join().map_err(|_| anyhow::anyhow!("the candidate's replay thread panicked"))??;
         Ok((first, second))
     })
 }
 
 fn is_state_equal(a: &Side, x: &mut Stepped, y: &mut Stepped, inputs: &Inputs) -> Result<bool> {
-    // Queued async events: nothing can be saved here, and the next stop will tell.
+    // QEMU cannot save while async events are queued. Treat the states as equal, and compare at the next
+    // pause.
     let (Some(x), Some(y)) = (x.capture()?, y.capture()?) else { return Ok(true) };
     if x.digest() == y.digest() {
         return Ok(true);
     }
-    let (effects, _) = split(a, &x, &y, inputs)?;
+    let (effects, _) = classify_differences(a, &x, &y, inputs)?;
     Ok(effects.is_empty())
 }
 
-/// What two states differ in: effects, and copies of inputs.
-fn split(a: &Side, x: &Captured, y: &Captured, inputs: &Inputs) -> Result<(Difference, Vec<String>)> {
+/// Compares two snapshots. Returns the real effects, and separately the pages that differ only by copied
+/// input bytes.
+fn classify_differences(
+    a: &Side,
+    x: &Captured,
+    y: &Captured,
+    inputs: &Inputs,
+) -> Result<(Difference, Vec<String>)> {
     let blocks = x.blocks.iter().chain(&y.blocks).cloned().collect();
     let mut source = Overlay { blocks, below: a.span.blocks().clone() };
     let mut found = difference(&x.root, &y.root, &mut source)?;
@@ -234,11 +243,11 @@ fn split(a: &Side, x: &Captured, y: &Captured, inputs: &Inputs) -> Result<(Diffe
         }
         let page = (address / PAGE as u64) as usize;
         if !hashes.contains_key(&block) {
-            let both = [hashes_of(x, &block, &mut source)?, hashes_of(y, &block, &mut source)?];
+            let both = [ram_page_hashes(x, &block, &mut source)?, ram_page_hashes(y, &block, &mut source)?];
             hashes.insert(block.clone(), both);
         }
-        let [of_x, of_y] = &hashes[&block];
-        let (p, q) = (page_of(of_x[page], &mut source)?, page_of(of_y[page], &mut source)?);
+        let [x_hashes, y_hashes] = &hashes[&block];
+        let (p, q) = (read_page(x_hashes[page], &mut source)?, read_page(y_hashes[page], &mut source)?);
         if inputs.explain(&p, &q) {
             copies.push(format!("page {block} {address:#x}"));
         } else {
@@ -249,13 +258,13 @@ fn split(a: &Side, x: &Captured, y: &Captured, inputs: &Inputs) -> Result<(Diffe
     Ok((found, copies))
 }
 
-fn hashes_of(state: &Captured, block: &str, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+fn ram_page_hashes(state: &Captured, block: &str, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     let found = state.root.ram.iter().find(|(name, _, _)| name == block);
-    let (_, bytes, tree) = found.context("the RAM block is there")?;
+    let (_, bytes, tree) = found.with_context(|| format!("the snapshot has no RAM block {block}"))?;
     page_hashes(*bytes, *tree, source)
 }
 
-fn page_of(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
+fn read_page(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     if hash == Hash::ZERO {
         return Ok(vec![0; PAGE]);
     }
@@ -263,8 +272,14 @@ fn page_of(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     Ok(found.into_iter().next().unwrap_or_default())
 }
 
-/// Both sides once more, to the instruction before and to the difference.
-fn card(a: &Side, b: &Side, (lo, hi): (u64, u64), inputs: &Inputs, replayed: &mut u64) -> Result<Finding> {
+/// Replays both sides again, pausing at `lo` and `hi`, and builds the divergence report.
+fn build_report(
+    a: &Side,
+    b: &Side,
+    (lo, hi): (u64, u64),
+    inputs: &Inputs,
+    replayed: &mut u64,
+) -> Result<Finding> {
     let (mut x, mut y) = (start(a)?, start(b)?);
     let from = x.icount;
     advance_both(&mut x, &mut y, lo)?;
@@ -277,9 +292,9 @@ fn card(a: &Side, b: &Side, (lo, hi): (u64, u64), inputs: &Inputs, replayed: &mu
         (Reached::There, Reached::There) => {
             differs.extend(differing(&x.registers()?, &y.registers()?));
             if let (Some(p), Some(q)) = (x.capture()?, y.capture()?) {
-                let (effects, of_inputs) = split(a, &p, &q, inputs)?;
+                let (effects, input_copies) = classify_differences(a, &p, &q, inputs)?;
                 differs.extend(effects.lines(LINES_MAX));
-                copies = of_inputs;
+                copies = input_copies;
             }
             "state"
         }
@@ -289,15 +304,15 @@ fn card(a: &Side, b: &Side, (lo, hi): (u64, u64), inputs: &Inputs, replayed: &mu
             differs.extend(differing(&x.registers()?, &y.registers()?));
             "stall"
         }
-        (_, Reached::Ended(said)) => {
-            differs.push(format!("side B ended: {said}"));
+        (_, Reached::Ended(stderr)) => {
+            differs.push(format!("side B ended: {stderr}"));
             "wrong kind"
         }
         (Reached::Stuck(at), _) => {
             differs.push(format!("side A stands still at icount {at}, side B goes on"));
             "wrong icount"
         }
-        (Reached::Ended(said), _) => bail!("the recorded side does not replay: {said}"),
+        (Reached::Ended(stderr), _) => bail!("QEMU exited while replaying the baseline: {stderr}"),
     };
     differs.truncate(LINES_MAX);
     *replayed += (x.icount - from) + y.icount.saturating_sub(from);

@@ -16,12 +16,12 @@ use tokio::runtime::Handle;
 
 /// The interval at which the server's thread empties the tap's ring and checks whether QEMU has exited.
 const POLL: Duration = Duration::from_millis(50);
-/// The targets that are big-endian, unless their guest switches.
+/// The targets that are big-endian by default.
 const BIG_ENDIAN: [&str; 11] =
     ["hppa", "m68k", "microblaze", "mips", "mips64", "or1k", "ppc", "ppc64", "s390x", "sparc", "sparc64"];
 /// The bit of a PowerPC's MSR that makes it little-endian.
 const LITTLE_ENDIAN: u64 = 1;
-/// QEMU's flags of a MIPS that has a branch still to take.
+/// The bits of QEMU's MIPS `hflags` that indicate a pending branch.
 const BRANCH: u64 = 0x80_3800;
 
 /// Replays the recording in `row` up to `icount` and starts a gdb server there.
@@ -109,7 +109,7 @@ fn wait_for_exit(mut replay: Stepped, stop_requested: &mpsc::Receiver<()>) -> Re
         replay.forget_marks()?;
         let process = &mut replay.started().process;
         if let Some(status) = process.try_wait()? {
-            ensure!(status.success(), "QEMU ended ({status}): {}", process.said());
+            ensure!(status.success(), "QEMU ended ({status}): {}", process.read_stderr());
             break;
         }
     }
@@ -118,22 +118,24 @@ fn wait_for_exit(mut replay: Stepped, stop_requested: &mpsc::Receiver<()>) -> Re
 
 /// Returns the commands that connect gdb to a guest, given QEMU's dump of its registers.
 fn commands(arch: &str, board: &str, registers: &str, socket: &Path) -> Vec<String> {
-    let mut commands = Vec::from_iter(settings(arch, registers).into_iter().map(String::from));
+    let mut commands = Vec::from_iter(gdb_settings(arch, registers).into_iter().map(String::from));
     commands.push(format!("target remote {}", socket.display()));
-    // QEMU saves a state when gdb connects. This board does not go on from it, so a step back would hang.
+    // QEMU saves a snapshot when gdb connects. The powernv board cannot resume from that snapshot, so a
+    // reverse step would hang.
     if board.starts_with("powernv") {
         commands.push("monitor delvm start_debugging".into());
     }
     commands
 }
 
-fn settings(arch: &str, registers: &str) -> Vec<&'static str> {
+fn gdb_settings(arch: &str, registers: &str) -> Vec<&'static str> {
     let mut settings = vec![];
     if BIG_ENDIAN.contains(&arch) {
-        let is_switched = arch == "ppc64" && number(registers, "MSR") & LITTLE_ENDIAN != 0;
+        let is_switched = arch == "ppc64" && register_value(registers, "MSR") & LITTLE_ENDIAN != 0;
         settings.push(if is_switched { "set endian little" } else { "set endian big" });
     }
-    // Without an OS, gdb leaves the stepping to QEMU. Its own steps take a branch and its delay slot as one, but not back.
+    // With `osabi none`, gdb lets QEMU do the stepping. Otherwise gdb would step over a branch and its delay
+    // slot together, but would not do the same in reverse.
     match arch {
         "mips" | "mipsel" => settings.extend(["set architecture mips:isa32", "set osabi none"]),
         "mips64" | "mips64el" => {
@@ -144,14 +146,14 @@ fn settings(arch: &str, registers: &str) -> Vec<&'static str> {
     settings
 }
 
-/// Whether a MIPS stands in a branch's delay slot. QEMU saves a state when gdb connects, and there it lacks the branch:
-/// steps back would show instructions that never ran.
+/// Returns whether a MIPS guest is paused in a branch delay slot. The snapshot that QEMU saves when gdb
+/// connects would then lack the pending branch, so reverse steps would show instructions that never ran.
 fn is_in_delay_slot(arch: &str, registers: &str) -> bool {
-    arch.starts_with("mips") && number(registers, "ds") & BRANCH != 0
+    arch.starts_with("mips") && register_value(registers, "ds") & BRANCH != 0
 }
 
-/// The number behind a word of a register dump, or 0.
-fn number(registers: &str, name: &str) -> u64 {
+/// Returns the hexadecimal value that follows the word `name` in a register dump, or 0 if there is none.
+fn register_value(registers: &str, name: &str) -> u64 {
     let digits = registers.split_whitespace().skip_while(|word| *word != name).nth(1);
     digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0)
 }

@@ -1,5 +1,5 @@
-//! A self-test of a QEMU build: record, replay, snapshot, restore, in seconds. Builds
-//! differ, and some hang where others don't.
+//! Tests whether a QEMU build can record, replay and restore snapshots. The test takes a few seconds, and is
+//! needed because some builds hang where others work.
 
 use crate::blocks::BlockCache;
 use crate::control::Control;
@@ -24,91 +24,96 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-/// Nobody listens there: what is not held can't be had.
+/// A store address at which nothing listens. The self-test keeps all of its blocks in memory.
 const NO_STORE: &str = "http://127.0.0.1:1";
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(4);
-/// A self-test waits less for a hang than a real replay.
-const STALL: Duration = Duration::from_secs(4);
+/// The stall timeout of the self-test, which is shorter than that of a real replay.
+const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What one check came to.
+/// The result of one check.
 #[derive(Clone, Debug)]
 pub struct Check {
-    /// `record` (with snapshots), `replay` or `restore`.
+    /// The name of the check: `record` (which includes saving snapshots), `replay` or `restore`.
     pub name: &'static str,
-    /// How long it took; why it failed.
+    /// The duration of the check, or the reason why it failed.
     pub result: Result<Duration, String>,
 }
 
-/// Where results are kept, for the nodes of this user on this machine.
-fn kept(build: &str) -> PathBuf {
+/// Returns the file that stores a build's results. All of this user's nodes on this host read it.
+fn results_path(build: &str) -> PathBuf {
     let dir = heddle_dir(BaseDir::State).unwrap_or_else(|| std::env::temp_dir().join("heddle"));
     dir.join("doctor").join(build)
 }
 
-/// Keeps what a test came to: what failed is off for that build until it is tested again.
+/// Saves the results of a self-test. Each feature that failed stays disabled for this build until it passes a
+/// later test.
 pub fn remember(build: &str, checks: &[Check]) -> Result<()> {
-    let path = kept(build);
+    let path = results_path(build);
     let failed: Vec<String> = checks
         .iter()
         .filter_map(|check| {
             Some(format!("{} {}", check.name, check.result.as_ref().err()?.replace('\n', " ")))
         })
         .collect();
-    let dir = path.parent().context("it has a directory")?;
-    std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-    std::fs::write(&path, failed.join("\n")).with_context(|| format!("write {}", path.display()))
+    let dir = path.parent().context("the results file has no parent directory")?;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    std::fs::write(&path, failed.join("\n")).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// What is known to fail on builds that nobody has tested here.
-const KNOWN: [(&str, &str, &str); 1] =
+/// The checks that are assumed to fail until a build has been tested on this host: name prefix, check and
+/// reason.
+const KNOWN_FAILURES: [(&str, &str, &str); 1] =
     [("qemu-riscv64-", "restore", "QEMU 7.2 and 10.0 do not restore the timer of riscv64")];
 
-/// A build can't do what is asked of it: another one may.
+/// The error for an operation that this build does not support, although another build might.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Unable(pub String);
 
-/// Fails with the reason if a test has found that a build can't do this.
+/// Returns an error if `check` failed in this build's self-test, or if the build is untested and known to
+/// fail it.
 pub fn ensure_able(build: &str, check: &str) -> Result<(), Unable> {
-    let Ok(failed) = std::fs::read_to_string(kept(build)) else {
-        let known = KNOWN.iter().find(|(prefix, known, _)| build.starts_with(prefix) && *known == check);
+    let Ok(failed) = std::fs::read_to_string(results_path(build)) else {
+        let known =
+            KNOWN_FAILURES.iter().find(|(prefix, known, _)| build.starts_with(prefix) && *known == check);
         return match known {
-            Some((_, _, why)) => {
-                Err(Unable(format!("{check} is off for {build} until `heddle doctor` has tested it: {why}")))
-            }
+            Some((_, _, reason)) => Err(Unable(format!(
+                "{check} is disabled for {build} until it passes `heddle doctor`: {reason}"
+            ))),
             None => Ok(()),
         };
     };
     let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
     match found {
-        Some(why) => Err(Unable(format!("{check} is off for {build}, as `heddle doctor` found: {why}"))),
+        Some(reason) => Err(Unable(format!(
+            "{check} is disabled for {build} because it failed in `heddle doctor`: {reason}"
+        ))),
         None => Ok(()),
     }
 }
 
-/// Whether there is a self-test guest for this architecture. A build of another one is neither
-/// known to work nor known to fail.
+/// Returns whether there is a self-test guest for `arch`. Builds for other architectures cannot be tested.
 pub fn has_guest(arch: &str) -> bool {
     SelfTest::of(arch).is_some()
 }
 
-/// What a short recording of the self-test guest came to, in memory.
-struct Recorded {
+/// A short in-memory recording of the self-test guest.
+struct TestRecording {
     span: QemuSpan,
-    /// From a snapshot in its middle to its end; or why QEMU saves none.
-    second: Result<QemuSpan, String>,
+    /// The span from a snapshot in the middle to the end, or the reason why QEMU cannot save snapshots.
+    from_snapshot: Result<QemuSpan, String>,
 }
 
-/// Tests a build; what each step came to, in order. A step that fails ends the test.
+/// Runs the checks on a build in order and returns their results. Stops at the first failure.
 pub fn examine(build: &QemuBuild) -> Vec<Check> {
     let mut checks = vec![];
     let mut run = |name: &'static str, step: &mut dyn FnMut() -> Result<()>| -> bool {
-        let began = Instant::now();
-        let result = step().map(|()| began.elapsed()).map_err(|error| format!("{error:#}"));
-        let is_good = result.is_ok();
+        let start_time = Instant::now();
+        let result = step().map(|()| start_time.elapsed()).map_err(|error| format!("{error:#}"));
+        let is_ok = result.is_ok();
         checks.push(Check { name, result });
-        is_good
+        is_ok
     };
     let mut recorded = None;
     let is_recorded = run("record", &mut || {
@@ -116,22 +121,27 @@ pub fn examine(build: &QemuBuild) -> Vec<Check> {
         Ok(())
     });
     let Some(recorded) = recorded.filter(|_| is_recorded) else { return checks };
-    let judged = |span: &QemuSpan| -> Result<()> {
-        let control = Control { stall_after: Some(STALL), ..Control::default() };
+    let verify = |span: &QemuSpan| -> Result<()> {
+        let control = Control { stall_after: Some(STALL_TIMEOUT), ..Control::default() };
         let TaskResult::Replay(verdict) = replay(span, build, &control)?.result else { return Ok(()) };
         ensure!(verdict.is_match(), "{}", verdict.divergence().map_or_else(String::new, ToString::to_string));
-        ensure!(verdict.role_checked > 0, "the tap saw no event handled");
+        ensure!(verdict.role_checked > 0, "the tap did not observe any event during the replay");
         Ok(())
     };
-    if run("replay", &mut || judged(&recorded.span)) {
+    if run("replay", &mut || verify(&recorded.span)) {
         run("restore", &mut || {
-            judged(recorded.second.as_ref().map_err(|why| anyhow!("QEMU saves no state: {why}"))?)
+            verify(
+                recorded
+                    .from_snapshot
+                    .as_ref()
+                    .map_err(|reason| anyhow!("QEMU cannot save snapshots: {reason}"))?,
+            )
         });
     }
     checks
 }
 
-fn record(build: &QemuBuild) -> Result<Recorded> {
+fn record(build: &QemuBuild) -> Result<TestRecording> {
     let SelfTest { image, line, places } = SelfTest::of(&build.arch)
         .with_context(|| format!("there is no self-test guest for {}", build.arch))?;
     let line: Vec<String> =
@@ -161,15 +171,15 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
     let mut process = Process::start(Launch { stdin: Stdio::piped(), ..build.recording(&spec, &scratch)? })?;
     let mut qmp = process.qmp()?;
     let blocked = qmp.blocked_reasons()?.join("; ");
-    let mut pump =
+    let mut reader =
         Pump::new(Decoder::new(dialect, HEADER_BYTES, 0), HEADER_BYTES, Position::default(), build.roles());
     let mut events: Vec<Event> = vec![];
     let mut saved: Vec<&str> = vec![];
-    let began = Instant::now();
+    let start_time = Instant::now();
     while saved.len() < places.len() {
         process.tail()?;
-        events.extend(pump.take(&mut process.ring)?);
-        if pump.position().icount > places[saved.len()] {
+        events.extend(reader.take(&mut process.ring)?);
+        if reader.position().icount > places[saved.len()] {
             let name = ["middle", "end"][saved.len()];
             process.stop_guest(&mut qmp)?;
             if !blocked.is_empty() || qmp.try_save(name)? {
@@ -180,18 +190,21 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
             }
         }
         if process.try_wait()?.is_some() {
-            bail!("the self-test guest ended before its state could be saved: {}", process.said());
+            bail!("the self-test guest ended before its state could be saved: {}", process.read_stderr());
         }
-        ensure!(began.elapsed() < LIMIT, "the self-test guest has not come that far in {LIMIT:?}");
+        ensure!(
+            start_time.elapsed() < TIMEOUT,
+            "the self-test guest did not reach its snapshot points within {TIMEOUT:?}"
+        );
         std::thread::sleep(POLL);
     }
     if !build.is_tapped {
-        // Its log is whole once it has ended.
+        // Without the tap, the log file is complete only after QEMU has exited.
         let _ = qmp.command("quit", serde_json::json!({}));
-        process.wait(LIMIT)?;
+        process.wait(TIMEOUT)?;
         process.tail()?;
     }
-    events.extend(pump.take(&mut process.ring)?);
+    events.extend(reader.take(&mut process.ring)?);
     let manifest = Manifest {
         version: MANIFEST_VERSION,
         id: RecordingId::default(),
@@ -202,28 +215,34 @@ fn record(build: &QemuBuild) -> Result<Recorded> {
         emulator: EmulatorSpec::Qemu(spec),
         is_tail: false,
     };
-    let part = |start, end, known| {
-        let blocks = BlockCache::with(StoreClient::new(vec![NO_STORE.into()]), known);
+    let make_span = |start, end, blocks_in_memory| {
+        let blocks = BlockCache::with(StoreClient::new(vec![NO_STORE.into()]), blocks_in_memory);
         QemuSpan::of_parts(manifest.clone(), contents.clone(), &events, start, end, blocks)
     };
     if !blocked.is_empty() {
-        return Ok(Recorded { span: part(None, None, Default::default())?, second: Err(blocked) });
+        return Ok(TestRecording {
+            span: make_span(None, None, Default::default())?,
+            from_snapshot: Err(blocked),
+        });
     }
     let mut middle = capture(&mut Tracker::default(), "middle", &scratch.vm_state(), &[])?;
     let end = capture(&mut Tracker::default(), "end", &scratch.vm_state(), &[])?;
     let _ = qmp.command("quit", serde_json::json!({}));
-    let end_event = pump.event_at(end.root.log_offset);
+    let end_event = reader.event_at(end.root.log_offset);
     let end = end.finish(end_event);
-    // Everything a restore needs is in the capture: the store is never asked.
-    let at_the_end = end.blocks.iter().filter_map(|(hash, block)| Some((*hash, block.plain()?)));
-    let known: Vec<_> = middle.blocks.iter().cloned().chain(at_the_end).collect();
+    // The captured snapshots contain every block that a restore needs, so the store is never contacted.
+    let end_blocks = end.blocks.iter().filter_map(|(hash, block)| Some((*hash, block.plain()?)));
+    let blocks_in_memory: Vec<_> = middle.blocks.iter().cloned().chain(end_blocks).collect();
     let end = Hash::from_slice(&end.row.root)?;
-    let part = |start| part(start, Some(end), known.clone());
-    middle.root.position.event = pump.event_at(middle.root.log_offset);
-    let mut span = part(None)?;
+    let make_span = |start| make_span(start, Some(end), blocks_in_memory.clone());
+    middle.root.position.event = reader.event_at(middle.root.log_offset);
+    let mut span = make_span(None)?;
     span.skip_saving(middle.root.position);
     if !middle.root.leaves.keys().any(|device| device.starts_with("cpu.")) {
-        return Ok(Recorded { span, second: Err("the CPU's registers are missing".into()) });
+        return Ok(TestRecording {
+            span,
+            from_snapshot: Err("the snapshot lacks the CPU's registers".into()),
+        });
     }
-    Ok(Recorded { span, second: Ok(part(Some(middle.root))?) })
+    Ok(TestRecording { span, from_snapshot: Ok(make_span(Some(middle.root))?) })
 }

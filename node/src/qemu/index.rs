@@ -13,7 +13,7 @@ use heddle_store::StoreClient;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 
-/// Further places that are tried where async events are queued.
+/// The number of candidate icounts for each snapshot, because QEMU cannot save while async events are queued.
 const ALTERNATIVES: usize = 6;
 
 /// Replays `span` and stores up to `count` snapshots of it. Returns the icounts of the new snapshots.
@@ -26,52 +26,55 @@ pub async fn index(
     control: Control,
 ) -> Result<Vec<u64>> {
     let row = store.get(span.manifest.id).await?;
-    let taken: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
-    let wanted = places(&span, count as usize, &taken);
+    let existing: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
+    let wanted = choose_icounts(&span, count as usize, &existing);
     let (store, runtime, id, epoch) = (store.clone(), Handle::current(), span.manifest.id, row.epoch);
     let done = tokio::task::spawn_blocking(move || {
-        let mut made = vec![];
+        let mut icounts = vec![];
         let is_cancelled = || control.cancel.load(Ordering::Relaxed);
         stepper::index(&span, &build, &wanted, &is_cancelled, |captured: Captured| {
             let icount = captured.root.position.icount;
             let event = span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64;
             runtime.block_on(captured.finish(event).store(&store, id, epoch))?;
-            made.push(icount);
+            icounts.push(icount);
             Ok(())
         })?;
-        anyhow::Ok(made)
+        anyhow::Ok(icounts)
     });
     done.await?
 }
 
-/// Where `count` snapshots cut a recording into parts of equal cost. Each place is in
-/// the middle of a run of instructions, where the log alone tells how to go on; no two
-/// are in one run, since a state in its middle already knows of the whole run.
-fn places(span: &QemuSpan, count: usize, taken: &[u64]) -> Vec<Vec<u64>> {
+/// Chooses candidate icounts for `count` snapshots that split the recording into spans of equal replay cost.
+///
+/// Each candidate lies strictly inside a gap between two events, where the log alone determines how to
+/// continue. A gap gets at most one snapshot, because a state saved inside it already includes the gap's
+/// whole instruction count.
+fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
     let (events, begin) = (&span.events, span.from.icount);
     let cost = |at: usize| u128::from(events[at].icount - begin) + at as u128 * u128::from(EVENT_COST);
     let is_free = |at: &usize| {
         let (from, to) = (events[*at].icount, events[at + 1].icount);
-        // Not behind a shutdown, whose instructions come after it.
+        // Skip the gap after a shutdown event, because the log stores that event before the instructions that
+        // lead up to it.
         let is_shutdown = matches!(events[*at].body, Body::Qemu(QemuEvent::Shutdown { .. }));
-        to > from + 1 && !is_shutdown && !taken.iter().any(|icount| (from..=to).contains(icount))
+        to > from + 1 && !is_shutdown && !existing.iter().any(|icount| (from..=to).contains(icount))
     };
     let gaps: Vec<usize> = (0..events.len().saturating_sub(1)).filter(is_free).collect();
     let Some(whole) = events.len().checked_sub(1).map(cost) else { return vec![] };
     let mut next = 0;
-    let mut places = vec![];
+    let mut candidates = vec![];
     for part in 1..=count as u128 {
         let ideal = whole * part / (count as u128 + 1);
         let first = gaps.partition_point(|at| cost(*at) < ideal).saturating_sub(1).max(next);
-        // A long run is cut where the ideal is, not at its beginning.
-        let place = |at: &usize| {
+        // In a long gap, choose the icount closest to the ideal split point.
+        let icount_in_gap = |at: &usize| {
             let (from, to) = (events[*at].icount, events[at + 1].icount);
             let inside = ideal.saturating_sub(*at as u128 * u128::from(EVENT_COST)) as u64;
             (begin + inside).clamp(from + 1, to - 1)
         };
-        let alternatives: Vec<u64> = gaps.iter().skip(first).take(ALTERNATIVES).map(place).collect();
+        let alternatives: Vec<u64> = gaps.iter().skip(first).take(ALTERNATIVES).map(icount_in_gap).collect();
         next = first + alternatives.len();
-        places.push(alternatives);
+        candidates.push(alternatives);
     }
-    places
+    candidates
 }

@@ -1,4 +1,4 @@
-//! Logs of plain QEMU: taken in as recordings, with the command line that made them, and given back.
+//! Imports log files written by plain QEMU as recordings, and exports recordings as such log files.
 
 use crate::console::Watermarks;
 use crate::delivery::live::Live;
@@ -15,38 +15,38 @@ use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The outbox of an import, which takes as much as comes.
+/// The outbox limit for an import, which is effectively unlimited.
 const OUTBOX_BYTES: u64 = 1 << 40;
 
-/// A log to be taken in.
+/// A request to import a QEMU log file.
 pub struct LogImport {
-    /// The recording's name; without one, it is called by its id.
+    /// The recording's name. By default, the name is derived from the id.
     pub name: Option<String>,
-    /// Its labels.
+    /// The recording's labels.
     pub labels: BTreeMap<String, String>,
-    /// The line that made the log.
+    /// The QEMU command line that produced the log.
     pub planned: Planned,
-    /// The log.
+    /// The contents of the log file.
     pub log: Vec<u8>,
 }
 
-/// What became of it.
+/// The result of an import.
 pub struct Imported {
-    /// The recording.
+    /// The id of the new recording.
     pub id: RecordingId,
-    /// Its name.
+    /// The recording's name.
     pub name: String,
-    /// Where it ends.
+    /// The position after the last event.
     pub end: Position,
-    /// QEMU did not end cleanly: what it logged up to there is here.
+    /// Whether the log is truncated because QEMU did not exit cleanly.
     pub is_cut: bool,
 }
 
-/// Stores a log as a recording, with roles by the log's grammar.
+/// Stores a QEMU log as a recording, inferring each event's role from the sequence of events.
 #[boxed]
 pub async fn import(store: &StoreClient, import: LogImport, outbox_dir: &Path) -> Result<Imported> {
     let dialect = import.planned.build.dialect()?;
-    let (events, is_cut) = events_of(&import.log, dialect)?;
+    let (events, is_cut) = decode_log(&import.log, dialect)?;
     let mut manifest = prepare(store, &import.planned, import.name, import.labels).await?;
     if let EmulatorSpec::Qemu(spec) = &mut manifest.emulator {
         spec.roles = RoleSource::ByRule;
@@ -62,14 +62,14 @@ pub async fn import(store: &StoreClient, import: LogImport, outbox_dir: &Path) -
     Ok(Imported { id, name, end, is_cut })
 }
 
-/// A log's events; whether it breaks off.
-fn events_of(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
+/// Decodes a log file. Returns its events and whether it is truncated.
+fn decode_log(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
     let version = log.get(..4).map(|bytes| u32::from_be_bytes(bytes.try_into().expect("4 bytes")));
-    // A QEMU that was killed has not written it.
+    // QEMU writes the version when it closes the log, so the field is zero if QEMU was killed.
     let is_known = version == Some(dialect.version()) || version == Some(0);
     ensure!(
         is_known && log.len() as u64 > HEADER_BYTES,
-        "it is no log of this QEMU: a log begins with {:08x}, this with {:08x}",
+        "the file is not a log of this QEMU version: expected a header starting with {:08x} and then events, found {:08x}",
         dialect.version(),
         version.unwrap_or(0)
     );
@@ -78,9 +78,9 @@ fn events_of(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
     let mut located: Vec<Located> = std::iter::from_fn(|| decoder.next_event()).collect();
     if decoder.is_raw() {
         let at = located.last().map_or(HEADER_BYTES, |event| event.end);
-        anyhow::bail!("at byte {at} it has what this QEMU does not write: was it another version's?");
+        anyhow::bail!("cannot decode the log at byte {at}; another QEMU version may have written it");
     }
-    // Of a killed QEMU's, the last record may be cut.
+    // If QEMU was killed, the last record may be incomplete.
     let rest = decoder.finish().into_iter();
     located.extend(rest.filter(|event| !matches!(event.body, Body::Qemu(QemuEvent::Raw { .. }))));
     let mut events: Vec<Event> = Vec::with_capacity(located.len());
@@ -92,29 +92,30 @@ fn events_of(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
     Ok((events, is_cut))
 }
 
-/// The log as QEMU has written it.
+/// Encodes events in QEMU's log file format.
 pub fn log_of(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
     ensure!(
         spec.state.is_none(),
-        "it begins in a saved state, which QEMU's log does not have; `heddle export` without --qemu-log has all of it"
+        "the recording starts from a saved state, which a QEMU log cannot hold; run `heddle export` without --qemu-log"
     );
     let dialect = dialect_of(&spec.version)?;
     let (mut log, mut icount) = (header(dialect).to_vec(), 0);
-    encode(&mut log, &mut icount, events).context("it is no log of QEMU's")?;
+    encode(&mut log, &mut icount, events).context("cannot encode the events as a QEMU log")?;
     Ok(log)
 }
 
-/// The words of the line by which plain QEMU replays such a log, with the names that the recording's files had.
+/// Returns the command line with which plain QEMU replays the exported `log`. It refers to files by their
+/// original names.
 pub fn line_of(spec: &QemuSpec, log: &Path) -> Vec<String> {
     let mut line = vec![spec.program.clone()];
     for argument in &spec.arguments {
         let mut argument =
             argument.replace("{scratch}/", "").replace("format=qcow2,cache=unsafe", "snapshot=on");
         for (number, file) in spec.files.iter().enumerate() {
-            let mark = format!("{{file:{number}}}");
-            // Beside other options a comma is written twice.
-            let name = if argument == mark { file.name.clone() } else { file.name.replace(',', ",,") };
-            argument = argument.replace(&mark, &name);
+            let placeholder = format!("{{file:{number}}}");
+            // Inside a list of options, QEMU requires commas to be doubled.
+            let name = if argument == placeholder { file.name.clone() } else { file.name.replace(',', ",,") };
+            argument = argument.replace(&placeholder, &name);
         }
         for (number, disk) in spec.disks.iter().enumerate() {
             argument = argument.replace(

@@ -1,4 +1,5 @@
-//! A running QEMU: started with the tap, bounded, and always reaped.
+//! Starts and supervises a QEMU process: preloads the tap, applies resource limits, and always reaps the
+//! child.
 
 pub mod event_reader;
 pub mod namespace;
@@ -29,105 +30,108 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A program that has not loaded the tap and opened the log by then never will.
-const HELLO: Duration = Duration::from_secs(10);
-/// How long its monitor may take to listen.
-const CONNECT: Duration = Duration::from_secs(20);
-/// How long a process whose monitor failed may take to end.
-const GONE: Duration = Duration::from_secs(2);
+/// The time that QEMU has to load the tap and open the log.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that QEMU's monitor has to start listening.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that QEMU has to exit after its monitor has failed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
-/// What TCG and QEMU itself may take beside the guest's RAM.
-const OWN_MEMORY_BYTES: u64 = 8 << 30;
-/// CPU seconds after which a run is ended whatever it does.
+/// The address space that QEMU and TCG may use in addition to guest RAM.
+const OVERHEAD_BYTES: u64 = 8 << 30;
+/// The CPU time after which the kernel kills a replay.
 const CPU_SECONDS_MAX: u64 = 24 * 3600;
-/// Standard error that is kept.
+/// The maximum number of bytes that are read from QEMU's standard error.
 const STDERR_BYTES_MAX: u64 = 64 << 10;
-/// How long a stopped guest's requests may take to come back before its state is saved,
-/// and how long the main loop to take them.
-const SETTLE_MAX: Duration = Duration::from_secs(5);
-const SETTLE: Duration = Duration::from_millis(5);
-/// How long QEMU's clock may take to stand still, on a host that gives its threads no time.
-const STANDSTILL_MAX: Duration = Duration::from_secs(5);
-const STANDSTILL_POLL: Duration = Duration::from_micros(200);
-/// The number of the system call, as `/proc/PID/task/TID/syscall` begins.
+/// The maximum wait for a stopped guest's disk requests to complete before its state is saved.
+const DISK_IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The additional wait that lets QEMU's main loop handle the completed requests.
+const COMPLETION_DELAY: Duration = Duration::from_millis(5);
+/// The maximum wait for QEMU's clock to freeze, which can take long on an overloaded host.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
+const FREEZE_POLL: Duration = Duration::from_micros(200);
+/// The number of the futex system call, as it appears at the start of `/proc/PID/task/TID/syscall`.
 const FUTEX: &str = if cfg!(target_arch = "x86_64") { "202 " } else { "98 " };
-/// Bytes of a log that are read at a time.
+/// The number of bytes that are read from a log file at a time.
 const TAIL_BYTES: usize = 256 << 10;
-/// Of util-linux.
+/// The path of util-linux's `setpriv` program.
 const SETPRIV: &str = "/usr/bin/setpriv";
 
-/// What to start.
+/// The settings with which to start QEMU.
 pub struct Launch<'a> {
-    /// The program, a wrapper script maybe.
+    /// The QEMU executable, or a wrapper script that runs it.
     pub program: &'a Path,
-    /// The command line's own part.
+    /// The recording's arguments. [`Process::start`] adds Heddle's own.
     pub arguments: Vec<String>,
-    /// `-icount`'s options but for rr.
+    /// The options of `-icount`, except `rr`, `rrfile` and `rrsnapshot`.
     pub icount: &'a str,
-    /// Record or replay.
+    /// Whether QEMU records or replays.
     pub mode: Mode,
-    /// The log's path: read in a replay, only a name in a recording.
+    /// The path of the log. When recording with the tap, no file is written at this path.
     pub log: PathBuf,
-    /// The snapshot to begin from, or to make at power-on.
+    /// The value of `rrsnapshot`: the snapshot that a replay loads, or that a recording saves at power-on.
     pub snapshot: Option<&'a str>,
-    /// The guest begins in the saved state that `vm_state` has.
+    /// Whether the guest starts from the state saved in `vm_state`, by means of `-loadvm`.
     pub is_saved: bool,
-    /// The file for VM states.
+    /// The qcow2 file in which QEMU saves VM states.
     pub vm_state: PathBuf,
-    /// The run's own directory.
+    /// The scratch directory, which becomes QEMU's working directory.
     pub scratch: &'a Path,
-    /// Where the ring goes.
+    /// The path at which to create the ring file.
     pub ring: PathBuf,
-    /// The log's dialect.
+    /// The log format of this QEMU version.
     pub dialect: Dialect,
-    /// Guest RAM.
+    /// The size of guest RAM in bytes.
     pub memory_bytes: u64,
-    /// Standard input and output.
+    /// QEMU's standard input, which feeds the guest's console.
     pub stdin: Stdio,
-    /// Where the console goes.
+    /// QEMU's standard output, which receives the guest's console output.
     pub stdout: Stdio,
-    /// Both threads on one core, if one is free: a replay's threads take turns anyway.
+    /// Whether to pin QEMU to one free core. This suits a replay, because its two threads never run at the
+    /// same time.
     pub is_pinned: bool,
-    /// Begin with the guest stopped.
+    /// Whether QEMU starts with the guest paused (`-S`).
     pub is_stopped: bool,
-    /// Where the main loop may sleep in a replay.
+    /// The file that lists the log ranges in which the tap may keep QEMU's main loop asleep during a replay.
     pub holds: Option<PathBuf>,
-    /// What it may see; without a room it sees what its user does.
+    /// The sandbox policy. Without one, QEMU can access everything that the current user can.
     pub room: Option<Room>,
-    /// Whether the program loads the tap. If not, it writes its log to a file.
+    /// Whether this QEMU loads the tap. If it does not, it writes its log to a file.
     pub is_tapped: bool,
 }
 
-/// A log that a program without the tap writes.
+/// Follows the log file that a QEMU without the tap writes.
 struct Tail {
     path: PathBuf,
-    /// As soon as it is there.
+    /// The open log file, or `None` until QEMU has created it.
     file: Option<File>,
-    /// How far it was read.
+    /// The offset up to which the file has been read.
     at: u64,
 }
 
-/// A QEMU that runs. Dropping it kills and reaps it.
+/// A running QEMU. Dropping this value kills and reaps the process.
 pub struct Process {
     child: Child,
-    /// The tap's ring.
+    /// The ring file shared with the tap.
     pub ring: Ring,
-    /// The log, of a program without the tap.
+    /// The log file being followed, if QEMU records without the tap.
     tail: Option<Tail>,
     qmp_path: PathBuf,
     stderr: PathBuf,
     _core: Option<File>,
-    /// Dropped last: the process dies with the thread that started it.
+    /// This field must be dropped last, because QEMU is killed when the thread that started it exits.
     _starter: Option<Starter>,
 }
 
 impl Process {
-    /// Starts QEMU. Without a room it must be called from a thread that lives as long as the
-    /// process: the process dies with it.
+    /// Starts QEMU and waits until it has opened the log.
+    ///
+    /// Without a sandbox, the calling thread must outlive QEMU, because QEMU is killed when that thread
+    /// exits.
     pub fn start(launch: Launch) -> Result<Process> {
         let tap = write_tap(launch.scratch)?;
         let ring = Ring::create(&launch.ring, launch.mode, launch.dialect)?;
-        if launch.room.as_ref().is_some_and(|room| room.has_own_files) {
+        if launch.room.as_ref().is_some_and(|policy| policy.has_own_files) {
             ring.forget_node()?;
         }
         let qmp_path = launch.scratch.join("qmp");
@@ -138,8 +142,8 @@ impl Process {
             icount.push_str(&format!(",rrsnapshot={snapshot}"));
         }
         let mut command = match (launch.is_tapped, Path::new(SETPRIV).exists()) {
-            // Without the tap, which sees to it, somebody else must end it with its node. The
-            // kernel forgets that wish when a set-uid or set-gid program starts.
+            // Normally the tap makes QEMU exit when the node dies. Without the tap, `setpriv` does this. The
+            // kernel clears the parent-death signal if the program is set-uid or set-gid.
             (false, true) => {
                 let mut command = Command::new(SETPRIV);
                 command.args(["--pdeathsig", "KILL", "--"]).arg(launch.program);
@@ -155,13 +159,14 @@ impl Process {
                 .envs(launch.holds.map(|holds| ("HEDDLE_TAP_HOLDS", holds)));
         }
         command
-            // QEMU hands some of its heap to guests: a multiboot kernel's last page is padded with whatever was there.
-            // With this, glibc gives it zeros.
+            // QEMU exposes parts of its heap to guests, for example as padding in the last page of a
+            // multiboot kernel. This setting makes glibc fill new allocations with zeros.
             .env("MALLOC_PERTURB_", "255")
-            // Also from its threads' caches: devices save FIFOs that nothing was ever put into.
+            // Allocations from glibc's per-thread caches are not zeroed, so disable those caches. Otherwise,
+            // snapshots would contain uninitialized bytes from device FIFOs that were never written.
             .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
-            // The first drive is the one that QEMU saves VM states to. Nothing in a scratch
-            // directory outlives the run, so nothing there is flushed.
+            // QEMU saves VM states to the first drive. Flushing is disabled because the scratch directory is
+            // deleted after the run.
             .arg("-drive")
             .arg(format!(
                 "if=none,id={VM_STATE},format=qcow2,cache=unsafe,file={}",
@@ -178,16 +183,16 @@ impl Process {
             .args(launch.is_saved.then_some(["-loadvm", VM_STATE]).into_iter().flatten())
             .stdin(launch.stdin)
             .stdout(launch.stdout)
-            .stderr(File::create(&stderr).context("create QEMU's standard error")?)
+            .stderr(File::create(&stderr).context("cannot create the file for QEMU's standard error")?)
             .current_dir(launch.scratch)
             .process_group(0);
-        let what = || format!("start {}", launch.program.display());
+        let context = || format!("cannot start {}", launch.program.display());
         let (child, starter) = match launch.room {
-            Some(room) => {
-                let (child, starter) = sandbox::start(command, room).with_context(what)?;
+            Some(policy) => {
+                let (child, starter) = sandbox::start(command, policy).with_context(context)?;
                 (child, Some(starter))
             }
-            None => (command.spawn().with_context(what)?, None),
+            None => (command.spawn().with_context(context)?, None),
         };
         if !launch.is_tapped {
             ring.set_by_rule()?;
@@ -199,31 +204,31 @@ impl Process {
         if launch.is_pinned {
             process._core = process.pin();
         }
-        process.await_hello(launch.program, launch.is_tapped)?;
+        process.wait_for_startup(launch.program, launch.is_tapped)?;
         Ok(process)
     }
 
-    /// Takes what a program without the tap has logged into the ring. What it still
-    /// buffers is lost with it.
+    /// Copies new bytes from the log file into the ring, if QEMU records without the tap. Bytes that QEMU has
+    /// not flushed yet are lost if it is killed.
     pub fn tail(&mut self) -> Result<()> {
         let Some(Tail { path, file, at }) = &mut self.tail else { return Ok(()) };
-        let what = || format!("read {}", path.display());
+        let context = || format!("cannot read {}", path.display());
         if file.is_none() {
             *file = File::open(&*path).ok();
         }
         let Some(file) = file else { return Ok(()) };
-        let bytes = file.metadata().with_context(what)?.len();
+        let bytes = file.metadata().with_context(context)?.len();
         while *at < bytes {
             let mut buffer = vec![0; TAIL_BYTES.min((bytes - *at) as usize)];
-            file.read_exact_at(&mut buffer, *at).with_context(what)?;
-            let taken = self.ring.push(&buffer)?;
-            *at += taken as u64;
-            if taken < buffer.len() {
+            file.read_exact_at(&mut buffer, *at).with_context(context)?;
+            let copied = self.ring.push(&buffer)?;
+            *at += copied as u64;
+            if copied < buffer.len() {
                 // The ring is full.
                 return Ok(());
             }
         }
-        // The version is written over the header when the log is closed.
+        // QEMU writes the version into the header only when it closes the log.
         let mut version = [0; 4];
         if file.read_exact_at(&mut version, 0).is_ok() && version != [0; 4] {
             self.ring.close()?;
@@ -231,10 +236,10 @@ impl Process {
         Ok(())
     }
 
-    /// Whether such a log has more than was taken.
+    /// Returns whether the log file has bytes that [`Process::tail`] has not copied yet.
     pub fn has_tail(&self) -> Result<bool> {
         let Some(Tail { path, file: Some(file), at }) = &self.tail else { return Ok(false) };
-        let bytes = file.metadata().with_context(|| format!("read {}", path.display()))?.len();
+        let bytes = file.metadata().with_context(|| format!("cannot read {}", path.display()))?.len();
         Ok(*at < bytes)
     }
 
@@ -243,19 +248,20 @@ impl Process {
     }
 
     fn limit(&self, memory_bytes: u64, mode: Mode) {
-        let memory = memory_bytes.saturating_mul(2).saturating_add(OWN_MEMORY_BYTES);
-        // A recording may run for as long as its user likes.
+        let memory = memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
+        // Only replays have a CPU limit, because a user may record for any length of time.
         let cpu = (mode == Mode::Replay).then_some(CPU_SECONDS_MAX);
         for (resource, limit) in
             [(Resource::As, Some(memory)), (Resource::Cpu, cpu), (Resource::Core, Some(0))]
         {
             let limit = Rlimit { current: limit, maximum: limit };
-            // A host that bounds it lower already keeps its own bound.
+            // If the host already enforces a lower limit, this call fails and that limit stays in effect.
             let _ = rustix::process::prlimit(Some(self.pid()), resource, limit);
         }
     }
 
-    /// Gives the process a core of its own, if this host has one that no other replay holds.
+    /// Pins the process to a core that no other replay uses, if there is one. Returns the lock file that
+    /// reserves the core.
     fn pin(&self) -> Option<File> {
         let allowed = sched_getaffinity(None).ok()?;
         let cores = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core));
@@ -274,8 +280,8 @@ impl Process {
         None
     }
 
-    /// Lets all its threads run everywhere again: parked, the vCPU thread spins, and the
-    /// main loop would wait for it on one core.
+    /// Allows QEMU's threads to run on any core again. At the end of a replay the vCPU thread spins, and on a
+    /// single core it would delay the main loop.
     pub fn unpin(&mut self) {
         let Some(_core) = self._core.take() else { return };
         let Ok(allowed) = sched_getaffinity(None) else { return };
@@ -288,24 +294,24 @@ impl Process {
         }
     }
 
-    fn await_hello(&mut self, program: &Path, is_tapped: bool) -> Result<()> {
-        let until = Instant::now() + HELLO;
+    fn wait_for_startup(&mut self, program: &Path, is_tapped: bool) -> Result<()> {
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             if self.ring.stage()? >= Stage::Open || (!is_tapped && self.qmp_path.exists()) {
                 return Ok(());
             }
             if let Some(status) = self.try_wait()? {
-                // It may have opened the log and ended at once.
+                // QEMU may have opened the log and exited since the previous check.
                 if self.ring.stage()? >= Stage::Open {
                     return Ok(());
                 }
-                bail!("{} ended at once, {status}: {}", program.display(), self.said());
+                bail!("{} exited during startup ({status}): {}", program.display(), self.read_stderr());
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let stage = self.ring.stage()?;
                 bail!(
-                    "{} does not say hello through the tap ({stage:?}): a static, musl or set-uid build can't be \
-                     recorded with its true thread roles",
+                    "{} did not open its log through Heddle's tap library (stage: {stage:?}); thread roles \
+                     cannot be observed in a static, musl or set-uid QEMU",
                     program.display()
                 );
             }
@@ -313,13 +319,13 @@ impl Process {
         }
     }
 
-    /// How it ended, if it has.
+    /// Returns QEMU's exit status, or `None` if it is still running.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
-        self.child.try_wait().context("ask after QEMU")
+        self.child.try_wait().context("cannot check whether QEMU has exited")
     }
 
-    /// What it printed on standard error, at most the last of it.
-    pub fn said(&self) -> String {
+    /// Returns QEMU's standard error output, limited to the first 64 KiB.
+    pub fn read_stderr(&self) -> String {
         let mut text = vec![];
         if let Ok(file) = File::open(&self.stderr) {
             let _ = file.take(STDERR_BYTES_MAX).read_to_end(&mut text);
@@ -327,56 +333,57 @@ impl Process {
         String::from_utf8_lossy(&text).trim().to_string()
     }
 
-    /// The process id, for tests and people.
+    /// Returns QEMU's process id.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// User and system seconds so far; `None` once it has ended.
+    /// Returns the user and system CPU time that QEMU has used, in seconds, or `None` if it has exited.
     pub fn cpu_seconds(&self) -> Option<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).ok()?;
-        // Behind the name, which may hold anything but the last bracket.
+        // The fields follow the last `)`, because the command name before it can contain any character.
         let mut fields = stat.rsplit(')').next()?.split_whitespace().skip(11);
         let mut ticks = || fields.next()?.parse::<f64>().ok();
         Some((ticks()? + ticks()?) / rustix::param::clock_ticks_per_second() as f64)
     }
 
-    /// Standard input, if it is a pipe.
+    /// Takes QEMU's standard input, if it is a pipe.
     pub fn take_stdin(&mut self) -> Option<std::process::ChildStdin> {
         self.child.stdin.take()
     }
 
-    /// Standard output, if it is a pipe.
+    /// Takes QEMU's standard output, if it is a pipe.
     pub fn take_stdout(&mut self) -> Option<std::process::ChildStdout> {
         self.child.stdout.take()
     }
 
-    /// Stops a guest that is being recorded, such that a replay can follow.
+    /// Pauses a guest that is being recorded, in a way that keeps the log replayable.
     ///
-    /// QEMU's timers on the host's clock run on while a guest is stopped, but do other
-    /// things: the one that ends a warp gives up the time that the guest has slept, where
-    /// a replay, which is never stopped, adds it. So none may be due between its last run and the
-    /// stop. The clock stands still meanwhile, and what is due by then has its turn first.
+    /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. In particular,
+    /// the timer that ends a clock warp discards the time that the guest slept, whereas a replay is not
+    /// paused and adds that time. No timer may therefore become due between the last timer run and the pause.
+    /// To ensure this, the tap freezes QEMU's clock, and timers that are already due run before the pause.
     pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<()> {
         self.ring.stop_clock(true)?;
-        let stopped = self.stop_on_time(qmp);
+        let stopped = self.stop_with_frozen_clock(qmp);
         self.ring.stop_clock(false)?;
         stopped
     }
 
-    fn stop_on_time(&self, qmp: &mut Qmp) -> Result<()> {
-        // The main loop answers, and then runs its timers; only then does it look for more.
+    fn stop_with_frozen_clock(&self, qmp: &mut Qmp) -> Result<()> {
+        // QEMU's main loop runs its timers after answering a command and before reading the next one.
         qmp.status()?;
-        let began = Instant::now();
-        // Without the tap no clock stands still.
-        while self.tail.is_none() && began.elapsed() < STANDSTILL_MAX {
+        let start_time = Instant::now();
+        // Only the tap can freeze the clock, so skip the wait if there is no tap.
+        while self.tail.is_none() && start_time.elapsed() < FREEZE_TIMEOUT {
             let now = clock_gettime(ClockId::Monotonic);
             let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32).as_nanos() as u64;
             match self.ring.clock_limit()? {
                 Some(limit) if limit <= now => break,
-                Some(_) => std::thread::sleep(STANDSTILL_POLL),
+                Some(_) => std::thread::sleep(FREEZE_POLL),
                 None => {
-                    // It has run its timers since it was asked first. If it looked at no clock, there are none.
+                    // This second query ensures that QEMU has run its timers since the first. If QEMU still
+                    // has not read the clock, it has no timers.
                     qmp.status()?;
                     if self.ring.clock_limit()?.is_none() {
                         break;
@@ -388,19 +395,19 @@ impl Process {
         qmp.command("stop", json!({})).map(drop)
     }
 
-    /// Waits until its requests to disks have come back, as far as that can be seen. The
-    /// guest is stopped, so no new ones come.
+    /// Waits until QEMU's disk requests appear to have completed. The guest must be paused, so that it issues
+    /// no new requests.
     pub fn settle(&self) {
-        let began = Instant::now();
-        while self.is_at_disks() && began.elapsed() < SETTLE_MAX {
+        let start_time = Instant::now();
+        while self.has_pending_disk_io() && start_time.elapsed() < DISK_IO_TIMEOUT {
             std::thread::sleep(POLL);
         }
-        // The main loop still has to take what came back.
-        std::thread::sleep(SETTLE);
+        // Give the main loop time to handle the completions.
+        std::thread::sleep(COMPLETION_DELAY);
     }
 
-    /// Whether a thread of QEMU's pool is at work. One that is not waits on a futex.
-    fn is_at_disks(&self) -> bool {
+    /// Returns whether any thread in QEMU's I/O thread pool is busy. Idle threads wait on a futex.
+    fn has_pending_disk_io(&self) -> bool {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", self.child.id())) else { return false };
         threads.flatten().any(|thread| {
             let read = |name| std::fs::read_to_string(thread.path().join(name)).unwrap_or_default();
@@ -409,23 +416,23 @@ impl Process {
         })
     }
 
-    /// Connects to its monitor on a thread of its own, as long as QEMU `is_alive`.
+    /// Connects to QEMU's monitor on a new thread, which gives up when `is_alive` becomes false.
     pub fn connecting(&self, is_alive: Arc<AtomicBool>) -> JoinHandle<Result<Qmp>> {
         let path = self.qmp_path.clone();
-        std::thread::spawn(move || Qmp::connect(&path, CONNECT, || is_alive.load(Ordering::Relaxed)))
+        std::thread::spawn(move || Qmp::connect(&path, CONNECT_TIMEOUT, || is_alive.load(Ordering::Relaxed)))
     }
 
-    /// Connects to its monitor.
+    /// Connects to QEMU's monitor.
     pub fn qmp(&mut self) -> Result<Qmp> {
         let path = self.qmp_path.clone();
-        let connected = Qmp::connect(&path, CONNECT, || matches!(self.child.try_wait(), Ok(None)));
-        connected.with_context(|| self.said())
+        let connected = Qmp::connect(&path, CONNECT_TIMEOUT, || matches!(self.child.try_wait(), Ok(None)));
+        connected.with_context(|| self.read_stderr())
     }
 
-    /// Waits for its end; kills it after `limit`.
+    /// Waits for QEMU to exit. If it is still running after `limit`, kills it and returns `None`.
     pub fn wait(&mut self, limit: Duration) -> Result<Option<ExitStatus>> {
-        let until = Instant::now() + limit;
-        while Instant::now() < until {
+        let deadline = Instant::now() + limit;
+        while Instant::now() < deadline {
             if let Some(status) = self.try_wait()? {
                 return Ok(Some(status));
             }
@@ -435,13 +442,13 @@ impl Process {
         Ok(None)
     }
 
-    /// Its end, if it has ended or soon does: its monitor fell silent. One that lives on has
-    /// another trouble, and is killed.
+    /// Waits briefly for QEMU to exit after its monitor has stopped responding. If QEMU keeps running, the
+    /// failure has another cause, so this method kills QEMU and returns `None`.
     pub fn end_in_silence(&mut self) -> Result<Option<ExitStatus>> {
-        self.wait(GONE)
+        self.wait(EXIT_TIMEOUT)
     }
 
-    /// Ends it and everything it has started.
+    /// Kills QEMU's whole process group and reaps QEMU.
     pub fn kill(&mut self) {
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();

@@ -1,4 +1,4 @@
-//! Recording a QEMU of the user's, live.
+//! Records a guest by running the user's QEMU command line and streaming its log to the store.
 
 mod driver;
 mod flatten;
@@ -44,60 +44,64 @@ use std::sync::mpsc as threads;
 
 const CONSOLE_BYTES: usize = 16 << 10;
 
-/// What to record.
+/// A request to record a QEMU guest.
 pub struct QemuRequest {
-    /// The recording's name; without one, it is called by its id.
+    /// The recording's name. By default, the name is derived from the id.
     pub name: Option<String>,
-    /// Its labels.
+    /// The recording's labels.
     pub labels: BTreeMap<String, String>,
-    /// The user's command line, taken apart by [`plan`].
+    /// The user's command line, as parsed by [`plan`].
     pub planned: Planned,
-    /// Instructions between snapshots, 0 for none but the last.
+    /// The number of instructions between snapshots, or 0 for no periodic snapshots.
     pub snapshot_every: u64,
-    /// Whether the last state is saved: without it the end has no digest.
+    /// Whether to save a final snapshot. Without one, the end of the recording has no digest.
     pub last_snapshot: bool,
-    /// How much of the guest is kept, if not all.
+    /// The length of the final part of the run to keep, or `None` to keep the whole run.
     pub keep_last: Option<Length>,
-    /// Where the outbox and the ring go.
+    /// The directory for the outbox and the ring file.
     pub outbox_dir: PathBuf,
-    /// How large the outbox may become.
+    /// The maximum size of the outbox in bytes.
     pub outbox_bytes: u64,
-    /// Another user's guest: QEMU sees its own files alone.
+    /// Whether the guest belongs to another user, so that QEMU must run in a sandbox.
     pub is_foreign: bool,
 }
 
-/// A command line that was taken apart and checked, and the build that it is for.
+/// A parsed and validated command line, together with the QEMU build that it runs.
 pub struct Planned {
-    /// The build.
+    /// The QEMU build.
     pub build: QemuBuild,
-    /// The command line.
+    /// The parsed command line.
     pub plan: Plan,
-    /// Where disks are that were made for it.
+    /// The temporary directory that holds any flattened disks and the extracted initial state.
     pub made: Option<Temporary>,
 }
 
-/// Checks the command line, before anything runs or is stored. `by_rule` allows a build
-/// that does not load the tap, whose threads are told apart by rule.
-pub fn plan(command: &[String], by_rule: bool, manner: Manner) -> Result<Planned> {
+/// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
+/// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
+pub fn plan(command: &[String], infer_roles: bool, plan_mode: Manner) -> Result<Planned> {
     let (program, arguments) = command.split_first().context("the command line is empty")?;
     let build = QemuBuild::probe(Path::new(program))?;
     ensure_able(&build.name, "record")?;
     ensure!(
-        build.is_tapped || by_rule,
-        "{} does not load the tap: a static, musl or set-uid build can't be recorded with its true thread \
-         roles; --roles by-rule records it with the roles that the log's grammar implies",
+        build.is_tapped || infer_roles,
+        "{} does not load Heddle's tap library, so its thread roles cannot be observed; for a static, \
+         musl or set-uid QEMU, pass --roles infer to infer them from the log",
         build.program.display()
     );
-    let target = Target { arch: &build.arch, dialect: build.dialect()?, manner };
+    let target = Target { arch: &build.arch, dialect: build.dialect()?, manner: plan_mode };
     let mut plan = command::plan(arguments, target)?;
     for (number, path) in plan.files.iter().enumerate() {
-        let mark = format!("{{file:{number}}}");
+        let placeholder = format!("{{file:{number}}}");
         input_file::judge(path)?;
-        if plan.arguments.windows(2).any(|pair| pair == ["-kernel", &mark] || pair == ["-bios", &mark]) {
+        if plan
+            .arguments
+            .windows(2)
+            .any(|pair| pair == ["-kernel", &placeholder] || pair == ["-bios", &placeholder])
+        {
             input_file::judge_program(path)?;
         }
     }
-    let state = initial_state::saved(&plan, manner)?;
+    let state = initial_state::saved(&plan, plan_mode)?;
     let snapshot = plan.begin.as_ref().and_then(|begin| match begin {
         Begin::Snapshot(name) => Some(name.as_str()),
         Begin::File(_) | Begin::Output(_) => None,
@@ -106,16 +110,17 @@ pub fn plan(command: &[String], by_rule: bool, manner: Manner) -> Result<Planned
     if let Some(state) = state {
         let dir = match &mut made {
             Some(dir) => dir,
-            None => made.insert(Temporary::new("heddle-state-").context("make a directory for the state")?),
+            None => made
+                .insert(Temporary::new("heddle-state-").context("cannot create a directory for the state")?),
         };
         let path = dir.path().join("state");
-        std::fs::write(&path, state).with_context(|| format!("write {}", path.display()))?;
+        std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
         plan.begin = Some(Begin::File(path));
     }
     Ok(Planned { build, plan, made })
 }
 
-/// Stores the files that the command line names, and makes the manifest.
+/// Uploads the files that the command line refers to, and returns the recording's manifest.
 pub(super) async fn prepare(
     store: &StoreClient,
     planned: &Planned,
@@ -137,15 +142,18 @@ pub(super) async fn prepare(
             "raw" => bytes.len() as u64 / 512 * 512,
             "qcow2" => {
                 let file = std::fs::File::open(&disk.path)?;
-                let image = Qcow2::open(&file).with_context(|| format!("read {}", disk.path.display()))?;
+                let image =
+                    Qcow2::open(&file).with_context(|| format!("cannot read {}", disk.path.display()))?;
                 ensure!(
                     !image.has_backing,
-                    "{} is an overlay over another file; flatten it: qemu-img convert",
+                    "disk {} has a backing file; flatten it with `qemu-img convert`",
                     disk.path.display()
                 );
                 image.guest_bytes
             }
-            other => bail!("{} is {other}; raw and qcow2 can be recorded", disk.path.display()),
+            other => {
+                bail!("disk {} has the unsupported format {other}; use raw or qcow2", disk.path.display())
+            }
         };
         disks.push(QemuDisk { image, format, guest_bytes });
     }
@@ -166,11 +174,12 @@ pub(super) async fn prepare(
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };
-    // A replay anywhere must be able to run it: the same checks as theirs.
-    allowlist::check(&spec.arguments)?;
-    let (watched, planned, shape) = (build.clone(), plan.clone(), spec.clone());
-    let taken = move || firmware::taken(&watched, &shape, scratch_of(&shape, &planned)?);
-    for (name, bytes) in tokio::task::spawn_blocking(taken).await?? {
+    // Apply the same allowlist as a replay does, so that any node can replay the recording.
+    allowed::check(&spec.arguments)?;
+    let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
+    let find_firmware =
+        move || firmware::taken(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);
+    for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
         spec.firmware.push(put_image(store, id, &name, &bytes).await?);
     }
     let manifest = Manifest {
@@ -186,40 +195,40 @@ pub(super) async fn prepare(
     Ok(Manifest::decode(&manifest.encode())?)
 }
 
-async fn manifest_of(store: &StoreClient, request: &QemuRequest) -> Result<Manifest> {
+async fn prepare_request(store: &StoreClient, request: &QemuRequest) -> Result<Manifest> {
     prepare(store, &request.planned, request.name.clone(), request.labels.clone()).await
 }
 
-/// Stores a guest that is to run elsewhere.
+/// Stores a guest as a template, so that a worker node can record it.
 #[boxed]
 pub async fn store_guest(store: &StoreClient, request: &QemuRequest) -> Result<RecordingId> {
-    let mut manifest = manifest_of(store, request).await?;
+    let mut manifest = prepare_request(store, request).await?;
     manifest.labels.insert(TEMPLATE.into(), "true".into());
     store_empty(store, &manifest).await?;
     Ok(manifest.id)
 }
 
-/// A run's directory with the user's own files.
-fn scratch_of(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
+/// Creates a scratch directory that links to the user's files.
+fn create_scratch(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
     let bases = plan.disks.iter().map(|disk| std::path::absolute(&disk.path));
     let files = plan.files.iter().map(std::path::absolute);
-    let bases = bases.collect::<Result<Vec<_>, _>>().context("find the disks")?;
-    let files = files.collect::<Result<Vec<_>, _>>().context("find the files")?;
+    let bases = bases.collect::<Result<Vec<_>, _>>().context("cannot find the disks")?;
+    let files = files.collect::<Result<Vec<_>, _>>().context("cannot find the files")?;
     let state = match &plan.begin {
-        Some(Begin::File(path)) => Some(std::fs::read(path).context("read the state to begin in")?),
+        Some(Begin::File(path)) => Some(std::fs::read(path).context("cannot read the initial VM state")?),
         _ => None,
     };
     Scratch::of_user(spec, files, bases, state.as_deref())
 }
 
 async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
-    let own = path.to_path_buf();
-    let bytes = Bytes::from(tokio::task::spawn_blocking(move || input_file::read(&own)).await??);
+    let owned_path = path.to_path_buf();
+    let bytes = Bytes::from(tokio::task::spawn_blocking(move || input_file::read(&owned_path)).await??);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok((put_image(store, id, &name, &bytes).await?, bytes))
 }
 
-/// Records, and seals the recording.
+/// Records a guest until it exits or is stopped, and then seals the recording.
 #[boxed]
 pub async fn record(
     store: &StoreClient,
@@ -230,10 +239,10 @@ pub async fn record(
 ) -> Result<Recorded> {
     ensure!(
         request.planned.build.is_tapped || (request.snapshot_every == 0 && request.keep_last.is_none()),
-        "without the tap the place of a state in the log is not known while QEMU records; leave out \
-         --snapshot-every and --keep-last, and let `heddle index` make snapshots afterwards"
+        "cannot take snapshots while recording with a QEMU that does not load Heddle's tap library; omit \
+         --snapshot-every and --keep-last, and add snapshots afterwards with `heddle index`"
     );
-    let manifest = manifest_of(store, &request).await?;
+    let manifest = prepare_request(store, &request).await?;
     let (id, name) = (manifest.id, manifest.name.clone());
     let mut series =
         Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
@@ -245,23 +254,24 @@ pub async fn record(
         let stop = stop.clone();
         series.show_life(address, move || stop.store(1, Ordering::Relaxed));
     }
-    let Console { mut input, mut output, stop: mut stop_asked } = console;
-    let (type_sender, typed) = threads::sync_channel::<Vec<u8>>(16);
-    let asked = stop.clone();
-    let typing = tokio::spawn(async move {
+    let Console { mut input, mut output, stop: mut stop_requests } = console;
+    let (input_sender, input_receiver) = threads::sync_channel::<Vec<u8>>(16);
+    let stop_code = stop.clone();
+    let input_task = tokio::spawn(async move {
         loop {
             tokio::select! {
                 Some(data) = input.recv() => {
-                    let sender = type_sender.clone();
-                    // A guest that reads nothing makes the user wait, not the others.
+                    let sender = input_sender.clone();
+                    // Send on a blocking thread, so that a guest that reads no input does not stall other
+                    // tasks.
                     let _ = tokio::task::spawn_blocking(move || sender.send(data)).await;
                 }
-                Some(code) = stop_asked.recv() => asked.store(code, Ordering::Relaxed),
+                Some(code) = stop_requests.recv() => stop_code.store(code, Ordering::Relaxed),
                 else => return,
             }
         }
     });
-    let _typing = AbortOnDrop(typing.abort_handle());
+    let _input_task = AbortOnDrop(input_task.abort_handle());
     let driver = Driver {
         out: series.out(),
         watermarks: watermarks.clone(),
@@ -276,14 +286,16 @@ pub async fn record(
     let ring_path = ring.clone();
     let Planned { build, plan, made } = request.planned;
     let is_tail = request.keep_last.is_some();
-    let own_dir = request.is_foreign.then(|| request.outbox_dir.clone());
+    let writable_dir = request.is_foreign.then(|| request.outbox_dir.clone());
     let mut guest = tokio::task::spawn_blocking(move || {
         let _made = made;
-        let EmulatorSpec::Qemu(spec) = &manifest.emulator else { bail!("the manifest is not QEMU's") };
-        let scratch = scratch_of(spec, &plan)?;
-        // What is the host's alone is in no recording.
+        let EmulatorSpec::Qemu(spec) = &manifest.emulator else {
+            bail!("the manifest does not describe a QEMU recording")
+        };
+        let scratch = create_scratch(spec, &plan)?;
+        // Add the host-specific arguments, which are not stored in the recording.
         let live = QemuSpec { arguments: plan.live_arguments(), ..spec.clone() };
-        let room = own_dir.map(|dir| Room {
+        let policy = writable_dir.map(|dir| Room {
             readable: build.readable.clone(),
             writable: vec![dir],
             scratch: scratch.path().to_path_buf(),
@@ -291,19 +303,23 @@ pub async fn record(
         });
         let mut process = Process::start(Launch {
             ring: ring_path.clone(),
-            room,
+            room: policy,
             stdin: Stdio::piped(),
             stdout: Stdio::piped(),
             ..build.recording(&live, &scratch)?
         })?;
         if is_tail {
-            // Who comes after a killed node would look in it for events that no recording has.
+            // Unlink the ring file. Otherwise, crash recovery would search it for events that belong to no
+            // recording.
             let _ = std::fs::remove_file(&ring_path);
         }
         if let Some(stdin) = process.take_stdin() {
             let taken = driver.taken.clone();
-            let writer = move || type_all(&typed, stdin, &taken);
-            std::thread::Builder::new().name("typing".into()).spawn(writer).context("start a thread")?;
+            let writer = move || type_all(&input_receiver, stdin, &taken);
+            std::thread::Builder::new()
+                .name("typing".into())
+                .spawn(writer)
+                .context("cannot start a thread")?;
         }
         let printer = process.take_stdout().map(|mut stdout| {
             std::thread::spawn(move || {
@@ -314,26 +330,26 @@ pub async fn record(
             })
         });
         let done = driver.run(&mut process, &scratch);
-        let said = process.said();
+        let stderr = process.read_stderr();
         drop(process);
         if let Some(printer) = printer {
             let _ = printer.join();
         }
-        done.map(|done| (done, said))
+        done.map(|done| (done, stderr))
     });
     let done = tokio::select! {
         done = &mut guest => done?,
-        why = series.refused() => {
+        reason = series.refused() => {
             stop.store(1, Ordering::Relaxed);
             let _ = guest.await;
-            bail!(why);
+            bail!(reason);
         }
     };
-    let (done, said) = match done {
+    let (done, stderr) = match done {
         Ok(done) => done,
         Err(error) if error.is::<NeverRan>() => {
             let Kept { id, token, .. } = series.seal(true, || drop(std::fs::remove_file(&ring))).await?;
-            store.delete_as(id, &token).await.context("delete a recording of nothing")?;
+            store.delete_as(id, &token).await.context("cannot delete the empty recording")?;
             return Err(error);
         }
         Err(error) => return Err(error),
@@ -350,6 +366,6 @@ pub async fn record(
         is_cut: done.is_cut,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,
-        said,
+        said: stderr,
     })
 }

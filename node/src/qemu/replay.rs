@@ -1,5 +1,7 @@
-//! Replaying a span of a QEMU recording: from power-on or a snapshot, to the next
-//! snapshot or the end, parked there, and judged by position, roles and digest.
+//! Replays a span of a QEMU recording, and verifies its final position, thread roles and state digest.
+//!
+//! The replay starts at power-on or at a snapshot. At the end of the span QEMU *parks*: it has no more events
+//! to replay, but keeps running so that its state can be inspected.
 
 use crate::control::{Control, Replayed};
 use crate::qemu::install::builds::QemuBuild;
@@ -22,25 +24,25 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(2);
-const SAVE: Duration = Duration::from_secs(10);
-/// No progress in the log for so long: the icount is asked for.
-const ASK: Duration = Duration::from_millis(700);
-/// How often a QEMU without the tap is asked for its icount, and how long it stands still
-/// at the last one before that is the end.
-const ASK_WITHOUT_TAP: Duration = Duration::from_millis(20);
-const REST: Duration = Duration::from_secs(2);
-/// No progress in icount for so long is a stall.
-const STALL: Duration = Duration::from_secs(8);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// If the log offset does not advance for this long, QEMU is asked for its icount.
+const ICOUNT_QUERY_DELAY: Duration = Duration::from_millis(700);
+/// The interval between icount queries to a QEMU without the tap.
+const ICOUNT_POLL: Duration = Duration::from_millis(20);
+/// Without the tap, a replay counts as finished once it has stayed at the final icount for this long.
+const END_DELAY: Duration = Duration::from_secs(2);
+/// By default, a replay counts as stalled if it makes no progress for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 const CONSOLE_BYTES_MAX: u64 = 64 << 20;
 
-/// Watches a replay through the tap.
-struct Watch<'a> {
+/// Tracks a replay's progress through the tap, and checks which thread handles each event.
+struct Tracer<'a> {
     span: &'a QemuSpan,
     feed: &'a Feed,
     marks: Marks,
-    /// Not guessed by rule: those are no measure.
-    has_true_roles: bool,
-    /// Events whose role was looked at.
+    /// Whether the recorded roles were observed by the tap. Inferred roles are not reliable enough to check.
+    has_observed_roles: bool,
+    /// The number of events that QEMU has handled so far.
     seen: usize,
     role_checked: u64,
     role_mismatches: u64,
@@ -48,13 +50,13 @@ struct Watch<'a> {
     first_mismatch: Option<(usize, Role)>,
 }
 
-impl<'a> Watch<'a> {
-    fn new(span: &'a QemuSpan, feed: &'a Feed) -> Watch<'a> {
-        Watch {
+impl<'a> Tracer<'a> {
+    fn new(span: &'a QemuSpan, feed: &'a Feed) -> Tracer<'a> {
+        Tracer {
             span,
             feed,
             marks: Marks::default(),
-            has_true_roles: span.spec().is_ok_and(|spec| spec.roles == RoleSource::Tap),
+            has_observed_roles: span.spec().is_ok_and(|spec| spec.roles == RoleSource::Tap),
             seen: 0,
             role_checked: 0,
             role_mismatches: 0,
@@ -63,13 +65,13 @@ impl<'a> Watch<'a> {
         }
     }
 
-    fn event(&self, place: usize) -> (u64, &'a Event) {
-        let index = self.feed.places[place].event;
+    fn event(&self, slot: usize) -> (u64, &'a Event) {
+        let index = self.feed.places[slot].event;
         (index, &self.span.events[(index - self.span.from.event) as usize])
     }
 
-    /// Takes what the tap has seen up to `offset`. Whoever reads behind an event has
-    /// handled it; the last event before a cut has no such reader.
+    /// Checks the roles of the events that QEMU has handled up to log offset `offset`. The thread that reads
+    /// past an event is the one that handled it, so the last event of a span cannot be checked.
     fn take(&mut self, process: &mut Process, offset: u64) -> Result<()> {
         for (from, thread) in process.ring.take_marks()? {
             if from >= self.feed.offset {
@@ -78,13 +80,13 @@ impl<'a> Watch<'a> {
         }
         let handled = self.feed.handled(offset);
         while self.seen < handled {
-            let place = self.seen;
+            let slot = self.seen;
             self.seen += 1;
-            let (_, event) = self.event(place);
-            let thread = self.marks.at(self.feed.places[place].end);
-            let is_last = place + 1 == self.feed.places.len();
+            let (_, event) = self.event(slot);
+            let thread = self.marks.at(self.feed.places[slot].end);
+            let is_last = slot + 1 == self.feed.places.len();
             let Some(role) = thread.and_then(|thread| thread.role()) else { continue };
-            if is_last || !self.has_true_roles || !is_pinned(&event.body) {
+            if is_last || !self.has_observed_roles || !is_pinned(&event.body) {
                 continue;
             }
             if let Body::Checkpoint(kind) = &event.body {
@@ -94,19 +96,19 @@ impl<'a> Watch<'a> {
             self.role_checked += 1;
             if role != event.role {
                 self.role_mismatches += 1;
-                self.first_mismatch.get_or_insert((place, role));
+                self.first_mismatch.get_or_insert((slot, role));
             }
         }
         Ok(())
     }
 
-    fn divergence(&self, place: usize, kind: DivergenceKind, found: Side, pc: u64) -> Divergence {
-        let place = place.min(self.feed.places.len().saturating_sub(1));
+    fn divergence(&self, slot: usize, kind: DivergenceKind, found: Side, pc: u64) -> Divergence {
+        let slot = slot.min(self.feed.places.len().saturating_sub(1));
         let (position, expected) = if self.feed.places.is_empty() {
             let what = "the end of the log".to_string();
             (self.span.to, Side { what, role: None, icount: self.span.to.icount })
         } else {
-            let (index, event) = self.event(place);
+            let (index, event) = self.event(slot);
             let what = event.body.to_string();
             let position = Position { icount: event.icount, event: index };
             (position, Side { what, role: Some(event.role), icount: event.icount })
@@ -115,69 +117,69 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// How far a replay got.
+/// The way in which a replay ended.
 enum End {
-    /// Parked behind the last event.
+    /// QEMU handled all events and parked.
     Parked,
-    /// It stands still: icount, and what QEMU says.
+    /// The replay stopped making progress at this icount.
     Stuck(u64),
-    /// QEMU ended: how, and what it said.
+    /// QEMU exited. The string holds its standard error and exit status.
     Ended(String),
     /// An event was handled by the wrong thread.
     WrongRole,
 }
 
-/// Replays a span and judges it. Called from a thread that lives as long.
+/// Replays a span and returns the verdict. This call blocks until the replay ends.
 pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<Replayed> {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let mut started = span.start(build, Run { is_pinned: true, is_stopped: false })?;
-    let started_ms = began.elapsed().as_millis() as u64;
+    let started_ms = start_time.elapsed().as_millis() as u64;
     let feed = std::mem::take(&mut started.feed);
-    let mut watch = Watch::new(span, &feed);
+    let mut tracer = Tracer::new(span, &feed);
     let mut qmp = None;
     let end = if build.is_tapped {
-        follow(&mut started.process, &mut watch, &mut qmp, control)?
+        follow(&mut started.process, &mut tracer, &mut qmp, control)?
     } else {
-        follow_icount(&mut started.process, &mut watch, &mut qmp, control)?
+        follow_icount(&mut started.process, &mut tracer, &mut qmp, control)?
     };
-    let followed_ms = began.elapsed().as_millis() as u64;
+    let followed_ms = start_time.elapsed().as_millis() as u64;
     let mut captured = None;
     let outcome = match end {
         End::WrongRole => {
-            let (place, role) = watch.first_mismatch.context("there is one")?;
-            let (_, event) = watch.event(place);
+            let (slot, role) = tracer.first_mismatch.context("no role mismatch was recorded")?;
+            let (_, event) = tracer.event(slot);
             let found = Side { what: event.body.to_string(), role: Some(role), icount: event.icount };
-            Outcome::Diverged(Box::new(watch.divergence(place, DivergenceKind::WrongRole, found, 0)))
+            Outcome::Diverged(Box::new(tracer.divergence(slot, DivergenceKind::WrongRole, found, 0)))
         }
         End::Stuck(icount) => {
-            let pc = stuck_at(&mut started.process, &mut qmp);
+            let pc = stuck_pc(&mut started.process, &mut qmp);
             let what = "stuck, waiting for it".to_string();
             let found = Side { what, role: None, icount };
-            Outcome::Diverged(Box::new(watch.divergence(watch.seen, DivergenceKind::Stall, found, pc)))
+            Outcome::Diverged(Box::new(tracer.divergence(tracer.seen, DivergenceKind::Stall, found, pc)))
         }
-        End::Ended(said) => {
-            let kind = match said.as_str() {
-                said if said.contains("error reading the replay data") => DivergenceKind::LogEndedEarly,
-                said if said.contains("in the replay log") || said.contains("event kind") => {
+        End::Ended(output) => {
+            let kind = match output.as_str() {
+                output if output.contains("error reading the replay data") => DivergenceKind::LogEndedEarly,
+                output if output.contains("in the replay log") || output.contains("event kind") => {
                     DivergenceKind::WrongKind
                 }
-                said => bail!("QEMU ended in the middle of a replay: {said}"),
+                output => bail!("QEMU exited during the replay: {output}"),
             };
             let last = feed.places.len().checked_sub(1);
-            let icount = last.map_or(span.to.icount, |last| watch.event(watch.seen.min(last)).1.icount);
-            let found = Side { what: said, role: None, icount };
-            Outcome::Diverged(Box::new(watch.divergence(watch.seen, kind, found, 0)))
+            let icount = last.map_or(span.to.icount, |last| tracer.event(tracer.seen.min(last)).1.icount);
+            let found = Side { what: output, role: None, icount };
+            Outcome::Diverged(Box::new(tracer.divergence(tracer.seen, kind, found, 0)))
         }
         End::Parked => {
             started.process.unpin();
             let qmp = connected(&mut started.process, &mut qmp)?;
-            tracing::debug!(connected_ms = began.elapsed().as_millis() as u64, "connected");
-            let (outcome, state) = judge_parked(qmp, &watch, &started.scratch)?;
+            tracing::debug!(connected_ms = start_time.elapsed().as_millis() as u64, "connected");
+            let (outcome, state) = verify_parked(qmp, &tracer, &started.scratch)?;
             captured = state;
             outcome
         }
     };
-    let judged_ms = began.elapsed().as_millis() as u64;
+    let judged_ms = start_time.elapsed().as_millis() as u64;
     tracing::debug!(started_ms, followed_ms, judged_ms, from = span.from.icount, "replayed a span");
     let console = console(&started.scratch)?;
     let reached = match &outcome {
@@ -191,7 +193,7 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
     } else {
         "icount, events and roles; the recording has no digest at its end".to_string()
     };
-    let coverage = match (build.is_tapped, watch.has_true_roles) {
+    let coverage = match (build.is_tapped, tracer.has_observed_roles) {
         (true, true) => coverage,
         (true, false) => format!("{coverage}; roles were recorded by rule and not checked"),
         (false, _) if span.digest.is_some() => format!("{coverage}; without the tap, roles were not checked"),
@@ -202,10 +204,10 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
         from: span.from,
         to: reached,
         instructions: reached.icount.saturating_sub(span.from.icount),
-        events: watch.seen as u64,
-        role_checked: watch.role_checked,
-        role_mismatches: watch.role_mismatches,
-        checkpoints: watch.checkpoints,
+        events: tracer.seen as u64,
+        role_checked: tracer.role_checked,
+        role_mismatches: tracer.role_mismatches,
+        checkpoints: tracer.checkpoints,
         digest: captured.as_ref().map(|state: &Captured| state.digest()),
         coverage,
         proof: if span.from == Position::default() && span.is_last { Proof::Whole } else { Proof::Spans },
@@ -223,113 +225,119 @@ fn connected<'q>(process: &mut Process, qmp: &'q mut Option<Qmp>) -> Result<&'q 
     if qmp.is_none() {
         *qmp = Some(process.qmp()?);
     }
-    qmp.as_mut().context("it was just connected")
+    qmp.as_mut().context("QEMU's monitor is not connected")
 }
 
-/// Follows a replay until it parks, stands still, ends, or leaves its roles.
-fn follow(process: &mut Process, watch: &mut Watch, qmp: &mut Option<Qmp>, control: &Control) -> Result<End> {
-    let stall = control.stall_after.unwrap_or(STALL);
-    let end = watch.feed.end_offset();
+/// Follows a replay until QEMU parks, stalls, exits, or handles an event on the wrong thread.
+fn follow(
+    process: &mut Process,
+    tracer: &mut Tracer,
+    qmp: &mut Option<Qmp>,
+    control: &Control,
+) -> Result<End> {
+    let stall = control.stall_after.unwrap_or(STALL_TIMEOUT);
+    let end = tracer.feed.end_offset();
     let (mut last_offset, mut last_icount) = (0, 0);
-    let (mut moved, mut asked) = (Instant::now(), Instant::now());
+    let (mut last_progress, mut last_query) = (Instant::now(), Instant::now());
     loop {
         if control.cancel.load(Ordering::Relaxed) {
             bail!("the task was cancelled");
         }
         let status = process.try_wait()?;
         let offset = process.ring.offset()?;
-        watch.take(process, offset)?;
-        if watch.first_mismatch.is_some() {
+        tracer.take(process, offset)?;
+        if tracer.first_mismatch.is_some() {
             return Ok(End::WrongRole);
         }
         if offset > end {
             return Ok(End::Parked);
         }
         if let Some(status) = status {
-            return Ok(End::Ended(format!("{} ({status})", process.said())));
+            return Ok(End::Ended(format!("{} ({status})", process.read_stderr())));
         }
         if offset != last_offset {
             last_offset = offset;
-            moved = Instant::now();
-            asked = moved;
-            if let Some(place) = watch.seen.checked_sub(1) {
-                control.progress.store(watch.event(place).1.icount, Ordering::Relaxed);
+            last_progress = Instant::now();
+            last_query = last_progress;
+            if let Some(slot) = tracer.seen.checked_sub(1) {
+                control.progress.store(tracer.event(slot).1.icount, Ordering::Relaxed);
             }
-        } else if asked.elapsed() > ASK {
-            // A guest that computes reads nothing for long; only its icount tells.
-            asked = Instant::now();
-            let next = (watch.seen < watch.feed.places.len()).then(|| watch.event(watch.seen));
+        } else if last_query.elapsed() > ICOUNT_QUERY_DELAY {
+            // A compute-bound guest can run for a long time without reading the log, so check whether its
+            // icount is advancing.
+            last_query = Instant::now();
+            let next = (tracer.seen < tracer.feed.places.len()).then(|| tracer.event(tracer.seen));
             tracing::debug!(
                 ?next,
                 offset,
-                still_ms = moved.elapsed().as_millis() as u64,
-                "the log stands still"
+                still_ms = last_progress.elapsed().as_millis() as u64,
+                "the log offset is not advancing"
             );
             if let Ok(icount) = connected(process, qmp).and_then(Qmp::icount)
                 && icount != last_icount
             {
                 last_icount = icount;
-                moved = Instant::now();
+                last_progress = Instant::now();
                 control.progress.store(icount, Ordering::Relaxed);
             }
         }
-        if moved.elapsed() > stall {
+        if last_progress.elapsed() > stall {
             return Ok(End::Stuck(last_icount));
         }
         std::thread::sleep(POLL);
     }
 }
 
-/// Follows a replay that has no tap, by its icount alone.
+/// Follows a replay without the tap, by polling its icount.
 fn follow_icount(
     process: &mut Process,
-    watch: &mut Watch,
+    tracer: &mut Tracer,
     qmp: &mut Option<Qmp>,
     control: &Control,
 ) -> Result<End> {
-    let stall = control.stall_after.unwrap_or(STALL);
+    let stall = control.stall_after.unwrap_or(STALL_TIMEOUT);
     let mut last_icount = u64::MAX;
-    let mut moved = Instant::now();
+    let mut last_progress = Instant::now();
     loop {
         if control.cancel.load(Ordering::Relaxed) {
             bail!("the task was cancelled");
         }
         if let Some(status) = process.try_wait()? {
-            return Ok(End::Ended(format!("{} ({status})", process.said())));
+            return Ok(End::Ended(format!("{} ({status})", process.read_stderr())));
         }
         if let Ok(icount) = connected(process, qmp).and_then(Qmp::icount)
             && icount != last_icount
         {
             last_icount = icount;
-            moved = Instant::now();
+            last_progress = Instant::now();
             control.progress.store(icount, Ordering::Relaxed);
-            while watch.seen < watch.feed.places.len() && watch.event(watch.seen).1.icount < icount {
-                watch.seen += 1;
+            while tracer.seen < tracer.feed.places.len() && tracer.event(tracer.seen).1.icount < icount {
+                tracer.seen += 1;
             }
         }
-        // What comes at the last icount needs a moment; the digest tells whether it came.
-        if last_icount == watch.span.to.icount && moved.elapsed() > REST {
-            watch.seen = watch.feed.places.len();
+        // Allow time for the events at the final icount. The digest check shows whether QEMU handled them.
+        if last_icount == tracer.span.to.icount && last_progress.elapsed() > END_DELAY {
+            tracer.seen = tracer.feed.places.len();
             return Ok(End::Parked);
         }
-        if moved.elapsed() > stall {
+        if last_progress.elapsed() > stall {
             return Ok(End::Stuck(last_icount));
         }
-        std::thread::sleep(ASK_WITHOUT_TAP);
+        std::thread::sleep(ICOUNT_POLL);
     }
 }
 
-/// All events are handled: position first, then the digest. Without a digest to
-/// compare, nothing is saved: async events may be queued, and stay so.
-fn judge_parked(qmp: &mut Qmp, watch: &Watch, scratch: &Scratch) -> Result<(Outcome, Option<Captured>)> {
-    let span = watch.span;
+/// Verifies a parked replay's icount and then its digest. If there is no digest to compare, no snapshot is
+/// saved, because async events could be queued forever.
+fn verify_parked(qmp: &mut Qmp, tracer: &Tracer, scratch: &Scratch) -> Result<(Outcome, Option<Captured>)> {
+    let span = tracer.span;
     qmp.command("stop", serde_json::json!({}))?;
     tracing::debug!("stopped");
     let icount = qmp.icount()?;
-    tracing::debug!("asked its icount");
+    tracing::debug!("queried the icount");
     if icount != span.to.icount {
         let found = Side { what: "parked".into(), role: None, icount };
-        let divergence = watch.divergence(watch.seen, DivergenceKind::WrongIcount, found, 0);
+        let divergence = tracer.divergence(tracer.seen, DivergenceKind::WrongIcount, found, 0);
         return Ok((Outcome::Diverged(Box::new(divergence)), None));
     }
     let Some(digest) = span.digest else { return Ok((Outcome::Match, None)) };
@@ -339,7 +347,8 @@ fn judge_parked(qmp: &mut Qmp, watch: &Watch, scratch: &Scratch) -> Result<(Outc
     }
     let differs = span.differs_from_end(&captured).unwrap_or_else(|error| vec![format!("{error:#}")]);
     if differs.is_empty() {
-        // All that a digest covers is the same: an older build told the digest by another rule.
+        // Everything that the digest covers is equal, so an older release of Heddle must have computed the
+        // recorded digest differently.
         return Ok((Outcome::Match, Some(captured)));
     }
     let expected = Side { what: format!("digest {}", digest.short()), role: None, icount };
@@ -357,33 +366,34 @@ fn judge_parked(qmp: &mut Qmp, watch: &Watch, scratch: &Scratch) -> Result<(Outc
     Ok((Outcome::Diverged(Box::new(divergence)), Some(captured)))
 }
 
-/// Saves a stopped replay's state and takes it apart.
+/// Saves a paused replay's state and splits it into blocks.
 fn save(qmp: &mut Qmp, scratch: &Scratch) -> Result<Captured> {
-    let began = Instant::now();
-    qmp.save(VM_STATE_CHECK, SAVE)?;
-    tracing::debug!(saved_ms = began.elapsed().as_millis() as u64, "saved a state");
+    let start_time = Instant::now();
+    qmp.save(VM_STATE_CHECK, SAVE_TIMEOUT)?;
+    tracing::debug!(saved_ms = start_time.elapsed().as_millis() as u64, "saved a state");
     capture(&mut Tracker::default(), VM_STATE_CHECK, &scratch.vm_state(), &scratch.overlays)
 }
 
-/// The name under which a parked state is saved.
+/// The name of the snapshot that is saved to verify the final state.
 const VM_STATE_CHECK: &str = "heddle-check";
 
-/// The guest's program counter, as far as it can be had from a QEMU that is stuck.
-fn stuck_at(process: &mut Process, qmp: &mut Option<Qmp>) -> u64 {
-    let said = connected(process, qmp).and_then(|qmp| qmp.human("info registers"));
-    said.map_or(0, |said| pc_of(&said))
+/// Returns the program counter of a stalled guest, or 0 if QEMU does not report it.
+fn stuck_pc(process: &mut Process, qmp: &mut Option<Qmp>) -> u64 {
+    let output = connected(process, qmp).and_then(|qmp| qmp.human("info registers"));
+    output.map_or(0, |output| pc_of(&output))
 }
 
-/// What a run has printed so far: on the terminal, or else on a first serial line that led elsewhere.
+/// Returns the guest's console output so far. If the console is empty, returns the output of the first serial
+/// port that was redirected to a file.
 pub fn console(scratch: &Scratch) -> Result<Vec<u8>> {
     use std::io::Read;
     let mut bytes = vec![];
-    let file = File::open(scratch.path().join("console")).context("open the console's file")?;
-    file.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("read the console's file")?;
+    let file = File::open(scratch.path().join("console")).context("cannot open the console's file")?;
+    file.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("cannot read the console's file")?;
     if bytes.is_empty()
         && let Ok(line) = File::open(scratch.path().join("serial0"))
     {
-        line.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("read the serial line's file")?;
+        line.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("cannot read the serial line's file")?;
     }
     Ok(bytes)
 }

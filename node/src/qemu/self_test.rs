@@ -1,20 +1,21 @@
-//! The guests that `doctor` tries a QEMU with, one for each target.
+//! The guests with which `heddle doctor` tests a QEMU, one for each target architecture.
 
 use bytes::Bytes;
 use heddle_replay_engine::guest::{TICK_ARM_ELF, TICK_ARM64_ELF, TICK_ELF, TICK_RISCV_ELF};
 
-/// A guest, whose file is called `guest`.
+/// A self-test guest.
 pub struct SelfTest {
-    /// That file.
+    /// The contents of the guest's image file.
     pub image: Bytes,
-    /// The board, and how the file is loaded.
+    /// The QEMU arguments that select the board and load the image from a file named `guest`.
     pub line: &'static str,
-    /// Icounts behind which its state is saved, in its middle and near its end.
+    /// The icounts after which the test saves snapshots: one in the middle of the run and one near its end.
     pub places: [u64; 2],
 }
 
 const MIPS: &str = "24420001 1000fffe 00000000";
-/// These two boards take firmware as an ELF alone: its header and one segment's stand before the last line.
+/// The Alpha and HPPA boards accept only ELF firmware. In their images, the last line is the code, and the
+/// lines before it are the ELF header and one program header.
 const ALPHA: &str = "\
     7f454c46 02010100 00000000 00000000 02002690 01000000 00000000 00fcffff \
     40000000 00000000 00000000 00000000 00000000 40003800 01000000 00000000 \
@@ -28,8 +29,8 @@ const HPPA: &str = "\
     34210002 e81f1fed 08000240";
 const POWER: &str = "38630001 4bfffffc";
 
-/// Targets whose guest counts in a register for ever. Its instructions, as they lie in memory: add one, branch back, and
-/// a no-op where branches are delayed.
+/// The minimal guests, which increment a register forever: architecture, image in hex, and QEMU arguments.
+/// The code is an add, a branch back, and a no-op if the architecture has delay slots.
 const LOOPS: [(&str, &str, &str); 26] = [
     ("alpha", ALPHA, "-M clipper -nodefaults -bios guest"),
     ("avr", "0196 fecf", "-M uno -bios guest"),
@@ -39,7 +40,7 @@ const LOOPS: [(&str, &str, &str); 26] = [
     ("m68k", "5280 60fc", "-M mcf5208evb -kernel guest"),
     ("microblaze", "30630001 b800fffc", "-M petalogix-s3adsp1800 -kernel guest"),
     ("microblazeel", "01006330 fcff00b8", "-M petalogix-s3adsp1800 -kernel guest"),
-    // A little-endian Malta swaps its firmware's bytes.
+    // A little-endian Malta board byte-swaps its firmware, so all four MIPS targets use the same image.
     ("mips", MIPS, "-M malta -bios guest"),
     ("mipsel", MIPS, "-M malta -bios guest"),
     ("mips64", MIPS, "-M malta -bios guest"),
@@ -65,7 +66,8 @@ const LOOPS: [(&str, &str, &str); 26] = [
 ];
 
 impl SelfTest {
-    /// The guest of a target. Those that are programs take timer interrupts, and sleep between their rounds.
+    /// Returns the guest for `arch`, if there is one. The x86, Arm and riscv64 guests also handle timer
+    /// interrupts and sleep between iterations.
     pub fn of(arch: &str) -> Option<SelfTest> {
         let places = [2_000_000, 5_000_000];
         let (image, line, places) = match arch {
@@ -75,13 +77,8 @@ impl SelfTest {
             "arm" => (TICK_ARM_ELF.into(), "-M virt -m 16 -kernel guest", places),
             _ => {
                 let (_, code, line) = LOOPS.iter().find(|(known, ..)| *known == arch)?;
-                let digits: Vec<u8> =
-                    code.chars().filter_map(|digit| Some(digit.to_digit(16)? as u8)).collect();
-                (
-                    digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect(),
-                    *line,
-                    [2_000_000, 150_000_000],
-                )
+                let image = hex::decode(code.replace(' ', "")).expect("the guest images are valid hex");
+                (Bytes::from(image), *line, [2_000_000, 150_000_000])
             }
         };
         Some(SelfTest { image, line, places })

@@ -1,11 +1,10 @@
-//! QEMU's snapshots as deduplicated blocks, and their digests.
+//! Converts QEMU's snapshots to and from deduplicated blocks, and computes their digests.
 //!
-//! A VM state is one stream, in which a page that did not change moves when another
-//! one does. So RAM is cut out page by page into a page tree, as the built-in
-//! machine's is: a page that did not change is the same block, and costs nothing. What
-//! is not RAM, about half a megabyte, is stored in blocks of 64 KiB; a disk is its
-//! overlay's clusters. A restore puts the stream together again, in a qcow2 file that
-//! holds just this snapshot.
+//! QEMU saves a VM state as one stream, in which a change to one page can shift all later pages. To allow
+//! deduplication, RAM is extracted into a page tree like that of the built-in machine, so an unchanged page
+//! needs no new block. The rest of the stream, about half a megabyte, is stored in 64 KiB blocks. A disk is
+//! stored as the clusters of its overlay. A restore reassembles the stream into a qcow2 file that holds only
+//! this snapshot.
 
 pub mod difference;
 pub mod qcow2;
@@ -30,35 +29,35 @@ use std::path::{Path, PathBuf};
 pub const VM_STATE: &str = "heddle-vmstate";
 const VERSION: u32 = 1;
 const BLOB_BLOCK: usize = 64 << 10;
-/// Pages whose hashes are held before the tree has them: those under a node of its second level.
-const HASHED_TOGETHER: usize = 1 << 14;
-/// Bounds what a root may make a restore allocate.
+/// The number of pages hashed in one batch, which is the number under one second-level node of the page tree.
+const HASH_BATCH_PAGES: usize = 1 << 14;
+/// Limits that keep a corrupt root block from causing huge allocations.
 const RAM_BYTES_MAX: u64 = 64 << 30;
 const BLOB_BYTES_MAX: u64 = 256 << 20;
 
-/// Bytes in blocks.
+/// A byte string that is stored as a list of blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Blob {
     bytes: u64,
     blocks: Vec<Hash>,
 }
 
-/// The root block.
+/// The root block of a snapshot, which refers to all of its other blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     version: u32,
-    /// Where it stands.
+    /// The snapshot's position in the recording.
     pub position: Position,
-    /// Offset in the log where a replay from here reads on.
+    /// The log offset at which a replay from this snapshot continues reading.
     pub log_offset: u64,
-    /// Instructions that the log has already told of: more than were executed when the
-    /// state was saved by a replay between two events.
+    /// The icount up to which QEMU had read the log. It exceeds the executed icount if a replay saved the
+    /// snapshot between two events.
     pub log_icount: u64,
-    /// Digest of the state.
+    /// The digest of the machine's state.
     pub digest: Hash,
-    /// RAM blocks: name, bytes, root of the page tree.
+    /// The name, size in bytes and page tree root of each RAM block.
     pub ram: Vec<(String, u64, Hash)>,
-    /// A hash for each device, vCPU and disk.
+    /// The hash of each device, vCPU and disk.
     pub leaves: BTreeMap<String, Hash>,
     pub(crate) head: Vec<u8>,
     pub(crate) ram_header: Vec<u8>,
@@ -67,22 +66,23 @@ pub struct Root {
     disks: Vec<Blob>,
 }
 
-/// A state, taken apart; all but its event index, which the log's reader knows.
+/// A snapshot that has been split into blocks, but whose event index is not known yet.
 #[derive(Clone)]
 pub struct Captured {
-    /// The root, with an event index of zero.
+    /// The root block, with an event index of zero.
     pub root: Root,
-    /// Blocks that are new since the last state that the same [`Tracker`] saw.
+    /// The blocks to store. They exclude RAM pages that are unchanged since the [`Tracker`]'s previous
+    /// snapshot.
     pub blocks: Vec<(Hash, Bytes)>,
 }
 
 impl Captured {
-    /// Its digest.
+    /// Returns the digest of the machine's state.
     pub fn digest(&self) -> Hash {
         self.root.digest
     }
 
-    /// What goes into the store, once the event index is known.
+    /// Sets the event index and returns the snapshot in the form in which it is stored.
     pub fn finish(mut self, event: u64) -> live::NewSnapshot {
         self.root.position.event = event;
         let root = Bytes::from(serde_json::to_vec(&self.root).expect("a root has string keys only"));
@@ -100,7 +100,7 @@ impl Captured {
     }
 }
 
-/// Keeps page trees from state to state, so that only what changed is new.
+/// Keeps the page trees between snapshots, so that each snapshot emits only the pages that changed.
 #[derive(Default)]
 pub struct Tracker {
     trees: BTreeMap<String, (u64, PageTree)>,
@@ -115,15 +115,15 @@ fn put_blob(blocks: &mut Vec<(Hash, Bytes)>, bytes: &[u8]) -> Blob {
     Blob { bytes: bytes.len() as u64, blocks: hashes.collect() }
 }
 
-/// Reads the snapshot `name` out of the files that a QEMU saved it to, and takes it apart.
+/// Reads snapshot `name` from QEMU's VM state file and disk overlays, and splits it into blocks.
 pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[PathBuf]) -> Result<Captured> {
-    let open = |path: &Path| File::open(path).with_context(|| format!("open {}", path.display()));
+    let open = |path: &Path| File::open(path).with_context(|| format!("cannot open {}", path.display()));
     let file = open(vm_state)?;
     let container = Qcow2::open(&file)?;
     let mut bytes = container.vm_state(&container.snapshot(name)?)?;
     let mut state = VmState::parse(&bytes)?;
-    if let Some((place, executed)) = state.uncounted() {
-        bytes[place].copy_from_slice(&executed.to_be_bytes());
+    if let Some((range, executed)) = state.uncounted() {
+        bytes[range].copy_from_slice(&executed.to_be_bytes());
         state = VmState::parse(&bytes)?;
     }
     let mut blocks = vec![];
@@ -135,7 +135,7 @@ pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[Path
             (*bytes, *tree) = fresh();
         }
         let pages: Vec<usize> = (0..block.pages.len()).collect();
-        for part in pages.chunks(HASHED_TOGETHER) {
+        for part in pages.chunks(HASH_BATCH_PAGES) {
             let bytes = |page: &usize| (*page as u32, state.page(index, *page).unwrap_or_default());
             tree.update(page_hashes(part.iter().map(bytes)));
         }
@@ -160,11 +160,11 @@ pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[Path
     let digest =
         vmstate::digest(ram.iter().map(|(name, bytes, root)| (name.as_str(), *bytes, *root)), &leaves);
     let icount = state.icount().context("the VM state has no icount")?;
-    let ahead = state.instructions_ahead().context("the VM state stands in the middle of an event")?;
+    let ahead = state.instructions_ahead().context("the VM state was saved in the middle of an event")?;
     let root = Root {
         version: VERSION,
         position: Position { icount, event: 0 },
-        log_icount: icount.checked_add(ahead).context("the VM state's icount is beyond any")?,
+        log_icount: icount.checked_add(ahead).context("the VM state's icount overflows")?,
         log_offset: state.log_offset().context("the VM state has no log offset")?,
         digest,
         ram,
@@ -178,15 +178,16 @@ pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[Path
     Ok(Captured { root, blocks })
 }
 
-/// Gives back the disk space of a state that was captured.
+/// Frees the disk space of a VM state that has been captured.
 pub fn discard(name: &str, vm_state: &Path) -> Result<()> {
     let file = File::options().read(true).write(true).open(vm_state);
-    let file = file.with_context(|| format!("open {}", vm_state.display()))?;
+    let file = file.with_context(|| format!("cannot open {}", vm_state.display()))?;
     let container = Qcow2::open(&file)?;
     container.punch_vm_state(&container.snapshot(name)?)
 }
 
-/// A disk's own clusters: index and hash of each, the data as blocks.
+/// Adds a disk overlay's allocated clusters to `blocks`, and returns an encoded list of their indexes and
+/// hashes.
 fn disk_clusters(file: &File, name: &str, blocks: &mut Vec<(Hash, Bytes)>) -> Result<Vec<u8>> {
     let image = Qcow2::open(file)?;
     let mut list = vec![];
@@ -208,34 +209,44 @@ fn disk_clusters(file: &File, name: &str, blocks: &mut Vec<(Hash, Bytes)>) -> Re
     Ok(list)
 }
 
-/// Reads a root block.
+/// Fetches and validates a snapshot's root block.
 pub fn read_root(hash: Hash, source: &mut dyn BlockSource) -> Result<Root> {
     let block =
-        source.blocks(&[hash]).map_err(|error| anyhow!(error)).context("fetch the snapshot's root")?;
-    let root: Root = serde_json::from_slice(&block[0]).context("the snapshot's root does not parse")?;
-    ensure!(root.version == VERSION, "snapshot version {} is not known; {VERSION} is", root.version);
+        source.blocks(&[hash]).map_err(|error| anyhow!(error)).context("cannot fetch the snapshot's root")?;
+    let root: Root = serde_json::from_slice(&block[0]).context("cannot parse the snapshot's root block")?;
+    ensure!(root.version == VERSION, "unsupported snapshot version {}; expected {VERSION}", root.version);
     let ram = root.ram.iter().map(|(_, bytes, _)| bytes).fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
-    ensure!(ram <= RAM_BYTES_MAX, "the snapshot claims {ram} bytes of RAM");
+    ensure!(ram <= RAM_BYTES_MAX, "the snapshot has too much RAM ({ram} bytes)");
     Ok(root)
 }
 
 pub(crate) fn get_blob(blob: &Blob, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
-    ensure!(blob.bytes <= BLOB_BYTES_MAX, "a part of the snapshot claims {} bytes", blob.bytes);
-    // How many there must be is known before they are read: a list may name one block often.
+    ensure!(blob.bytes <= BLOB_BYTES_MAX, "a section of the snapshot is too large ({} bytes)", blob.bytes);
+    // Check the block count before fetching, because a corrupt list could repeat one block any number of
+    // times.
     let expected = blob.bytes.div_ceil(BLOB_BLOCK as u64);
-    ensure!(blob.blocks.len() as u64 == expected, "a part of the snapshot has another number of blocks");
+    ensure!(
+        blob.blocks.len() as u64 == expected,
+        "a section of the snapshot has {} blocks instead of {expected}",
+        blob.blocks.len()
+    );
     let mut bytes = Vec::with_capacity(blob.bytes as usize);
     for part in blob.blocks.chunks(64) {
         for block in source.blocks(part).map_err(|e| anyhow!(e))? {
-            ensure!(block.len() <= BLOB_BLOCK, "a block of a part of the snapshot is too long");
+            ensure!(block.len() <= BLOB_BLOCK, "a block of the snapshot is too large");
             bytes.extend_from_slice(&block);
         }
     }
-    ensure!(bytes.len() as u64 == blob.bytes, "a part of the snapshot has another length");
+    ensure!(
+        bytes.len() as u64 == blob.bytes,
+        "a section of the snapshot has {} bytes instead of {}",
+        bytes.len(),
+        blob.bytes
+    );
     Ok(bytes)
 }
 
-/// The hashes of all blocks of a snapshot, its root among them.
+/// Returns the hashes of all blocks of a snapshot, including its root.
 pub fn blocks_of(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     let root = read_root(hash, source)?;
     let mut blocks = vec![hash];
@@ -253,7 +264,7 @@ pub fn blocks_of(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> 
     Ok(blocks)
 }
 
-/// A disk's list of clusters: number and hash of each.
+/// Decodes a disk's cluster list into the index and hash of each cluster.
 fn clusters(list: &[u8]) -> impl Iterator<Item = (u64, Hash)> {
     list.chunks_exact(40).map(|entry| {
         let (number, hash) = entry.split_at(8);
@@ -261,14 +272,14 @@ fn clusters(list: &[u8]) -> impl Iterator<Item = (u64, Hash)> {
     })
 }
 
-/// The pages of a snapshot's RAM block that are not zeros.
+/// Returns the pages of one RAM block of a snapshot. Pages of zeros are `None`.
 pub fn pages(root: &Root, block: usize, source: &mut dyn BlockSource) -> Result<Vec<Option<Vec<u8>>>> {
     let (_, bytes, tree) = &root.ram[block];
     let count = bytes.div_ceil(PAGE as u64) as usize;
     let mut found: Vec<Option<Vec<u8>>> = vec![None; count];
     PageTree::restore(count, *tree, source, |page, bytes| {
         if bytes.len() != PAGE {
-            return Err(format!("a page has {} bytes", bytes.len()));
+            return Err(format!("a RAM page has {} bytes instead of {PAGE}", bytes.len()));
         }
         found[page as usize] = Some(bytes.to_vec());
         Ok(())
@@ -277,8 +288,8 @@ pub fn pages(root: &Root, block: usize, source: &mut dyn BlockSource) -> Result<
     Ok(found)
 }
 
-/// Writes what a QEMU needs to begin at a snapshot: the VM state's file, and an overlay
-/// for each disk over the files in `bases`.
+/// Writes the files that QEMU needs to start from a snapshot: the VM state file, and an overlay for each disk
+/// image in `bases`.
 pub fn restore(
     root: &Root,
     source: &mut dyn BlockSource,
@@ -287,7 +298,10 @@ pub fn restore(
     vm_state: &Path,
     overlays: &[PathBuf],
 ) -> Result<()> {
-    ensure!(root.disks.len() == spec.disks.len(), "the snapshot has other disks than the recording");
+    ensure!(
+        root.disks.len() == spec.disks.len(),
+        "the snapshot and the recording have different numbers of disks"
+    );
     let mut parts = WithoutRam {
         head: root.head.clone(),
         ram_header: root.ram_header.clone(),
@@ -314,10 +328,10 @@ pub fn restore(
         for part in wanted.chunks(64) {
             data.extend(part.iter().copied().zip(source.blocks(part).map_err(|e| anyhow!(e))?));
         }
-        let most = disk.guest_bytes.div_ceil(CLUSTER as u64);
+        let cluster_count = disk.guest_bytes.div_ceil(CLUSTER as u64);
         ensure!(
-            entries.iter().all(|(number, _)| *number < most),
-            "a disk's snapshot reaches beyond the disk"
+            entries.iter().all(|(number, _)| *number < cluster_count),
+            "the snapshot has a cluster past the end of disk {index}"
         );
         let clusters =
             entries.iter().map(|(number, hash)| (*number, data.get(hash).map(Vec::as_slice))).collect();
@@ -327,7 +341,7 @@ pub fn restore(
     Ok(())
 }
 
-/// An overlay over `base`.
+/// Creates a qcow2 overlay with `base` as its backing file.
 pub fn write_overlay(
     path: &Path,
     guest_bytes: u64,
@@ -335,11 +349,11 @@ pub fn write_overlay(
     format: &str,
     snapshot: Option<NewSnapshot>,
 ) -> Result<()> {
-    let base = base.to_str().context("a path that is not UTF-8")?;
+    let base = base.to_str().context("the disk's path is not valid UTF-8")?;
     qcow2::write(path, &Contents { guest_bytes, backing: Some((base, format)), snapshot })
 }
 
-/// A file for VM states.
+/// Creates the qcow2 file in which QEMU saves VM states.
 pub fn write_vm_state(path: &Path, snapshot: Option<NewSnapshot>) -> Result<()> {
     qcow2::write(path, &Contents { guest_bytes: 1 << 20, backing: None, snapshot })
 }

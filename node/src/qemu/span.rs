@@ -1,4 +1,4 @@
-//! A span of a QEMU recording: everything that its replay needs, from the store.
+//! Fetches everything needed to replay a span of a QEMU recording, and starts the replay.
 
 use crate::blocks::BlockCache;
 use crate::bounds::from_beginning;
@@ -27,46 +27,47 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-/// What QEMU reads before it loads a snapshot: the machine's start, and one event ahead.
+/// The size of the log prefix that QEMU may read before it loads a snapshot. The prefix covers machine
+/// startup and one event of read-ahead.
 const PROLOGUE_BYTES: usize = 4096;
-/// More events than that has.
+/// An upper bound on the number of events that QEMU reads before it loads a snapshot.
 pub(crate) const PROLOGUE_EVENTS: u64 = 256;
-/// More clock reads than any machine's devices make when their state is saved.
+/// An upper bound on the number of clock reads that devices make while a snapshot is saved.
 const SAVING_READS_MAX: u64 = 32;
-/// How many differences a divergence names.
+/// The maximum number of differences that a divergence lists.
 const DIFFERENCES_SHOWN: usize = 8;
 
-/// All that a span's replay needs, fetched.
+/// A span of a QEMU recording, with the data needed to replay it.
 #[derive(Clone)]
 pub struct QemuSpan {
     /// The recording's manifest.
     pub manifest: Manifest,
-    /// Files and disks.
+    /// The contents of the recording's files and disks.
     pub contents: Contents,
-    /// The events from the span's beginning to its end.
+    /// The events from the start of the span to its end.
     pub events: Vec<Event>,
     prologue: Vec<u8>,
-    /// Events that only a saving of the state caused, inside the span.
+    /// The indexes of events that were caused only by saving a snapshot, and that the replay must omit.
     skipped: BTreeSet<u64>,
-    /// Those at its end.
+    /// The clock reads caused by saving the snapshot at the end of the span.
     reads: Vec<Event>,
-    /// The snapshot at its beginning.
+    /// The snapshot at the start of the span, if there is one.
     pub start: Option<Root>,
-    /// Where it begins.
+    /// The position at which the span starts.
     pub from: Position,
-    /// Where it ends.
+    /// The position at which the span ends.
     pub to: Position,
-    /// The digest there.
+    /// The expected digest at the end of the span.
     pub digest: Option<Hash>,
-    /// The snapshot there.
+    /// The root hash of the snapshot at the end of the span.
     pub end: Option<Hash>,
-    /// Whether it reaches the recording's end.
+    /// Whether the span reaches the end of the recording.
     pub is_last: bool,
     blocks: BlockCache,
 }
 
 impl QemuSpan {
-    /// Fetches what `bounds` names.
+    /// Fetches the span of recording `id` that `bounds` selects.
     #[boxed]
     pub async fn fetch(
         store: &StoreClient,
@@ -75,12 +76,12 @@ impl QemuSpan {
         bounds: v1::SpanBounds,
     ) -> Result<QemuSpan> {
         let blocks = blocks.reading(id);
-        let row = store.get(id).await.context("look up the recording")?;
+        let row = store.get(id).await.context("cannot look up the recording")?;
         let manifest = Manifest::decode(&row.manifest)?;
         let bounds = from_beginning(&manifest, &row, bounds)?;
-        let spec = manifest.qemu().context("the recording is not QEMU's")?;
-        allowlist::check(&spec.arguments)?;
-        allowlist::check_icount(&spec.icount)?;
+        let spec = manifest.qemu().context("the recording was not made with QEMU")?;
+        allowed::check(&spec.arguments)?;
+        allowed::check_icount(&spec.icount)?;
         let mut contents = Contents::default();
         for file in &spec.files {
             contents.files.push(blocks.image(file).await?);
@@ -94,7 +95,8 @@ impl QemuSpan {
         for disk in &spec.disks {
             contents.disks.push(blocks.image(&disk.image).await?);
         }
-        // The end is the last snapshot, if nothing but the end's bookkeeping follows it.
+        // If no instructions were executed after the last snapshot, that snapshot marks the end of the
+        // recording.
         let last = row.snapshots.iter().max_by_key(|snapshot| (snapshot.icount, snapshot.event));
         let last =
             last.filter(|last| last.icount == row.committed_icount && last.event <= row.committed_events);
@@ -115,7 +117,8 @@ impl QemuSpan {
         let mut events = read_events(store, id, bounds.from_event, beyond).await?;
         let mut skipped = BTreeSet::new();
         for snapshot in &row.snapshots {
-            // At the span's beginning, whoever loads the state reads as often as it was read.
+            // Keep the clock reads of the snapshot at the start of the span, because loading it repeats those
+            // reads.
             if snapshot.event > bounds.from_event && snapshot.event < to.event {
                 let at = (snapshot.event - bounds.from_event) as usize;
                 let count = saving_reads(&events, at, snapshot.icount) as u64;
@@ -143,7 +146,7 @@ impl QemuSpan {
         let from = Position { icount: bounds.from_icount, event: bounds.from_event };
         ensure!(
             start.as_ref().is_none_or(|root| root.position == from),
-            "the snapshot stands elsewhere than the span begins"
+            "the snapshot is not at the start of the span"
         );
         let first = if start.is_some() { bounds.from_event.min(PROLOGUE_EVENTS) } else { 0 };
         let prologue = prologue(&read_events(store, id, 0, first).await?)?;
@@ -164,8 +167,8 @@ impl QemuSpan {
         })
     }
 
-    /// A span of a recording that is all in memory: from `start`, or power-on, to the
-    /// snapshot `end`, which `blocks` has, or to the last event.
+    /// Builds a span from an in-memory recording. The span starts at the snapshot `start`, or else at
+    /// power-on. It ends at the snapshot `end`, which must be in `blocks`, or else at the last event.
     pub fn of_parts(
         manifest: Manifest,
         contents: Contents,
@@ -176,8 +179,9 @@ impl QemuSpan {
     ) -> Result<QemuSpan> {
         let last = end.map(|end| read_root(end, &mut blocks)).transpose()?;
         let from = start.as_ref().map_or_else(Position::default, |root| root.position);
-        let behind = Position { icount: log.last().map_or(0, |event| event.icount), event: log.len() as u64 };
-        let to = last.as_ref().map_or(behind, |last| last.position);
+        let log_end =
+            Position { icount: log.last().map_or(0, |event| event.icount), event: log.len() as u64 };
+        let to = last.as_ref().map_or(log_end, |last| last.position);
         let all = to.event as usize..(to.event as usize + saving_reads(log, to.event as usize, to.icount));
         let prologue = prologue(&log[..from.event.min(PROLOGUE_EVENTS) as usize])?;
         Ok(QemuSpan {
@@ -197,17 +201,17 @@ impl QemuSpan {
         })
     }
 
-    /// Events that a passing replay does not have: the saving of a state at `position`
-    /// caused them.
+    /// Omits the clock reads caused by saving a snapshot at `position`, because a replay that runs past the
+    /// snapshot does not make them.
     pub fn skip_saving(&mut self, position: Position) {
         let at = position.event.saturating_sub(self.from.event) as usize;
         let count = saving_reads(&self.events, at, position.icount) as u64;
         self.skipped.extend(position.event..position.event + count);
     }
 
-    /// The recording's emulator.
+    /// Returns the recording's QEMU configuration.
     pub fn spec(&self) -> Result<&QemuSpec> {
-        self.manifest.qemu().context("the recording is not QEMU's")
+        self.manifest.qemu().context("the recording was not made with QEMU")
     }
 
     /// Returns the span with some of its files, its disks or its log replaced.
@@ -234,30 +238,30 @@ impl QemuSpan {
         Ok(self)
     }
 
-    /// Takes another recording's log instead. Up to their first difference both have the
-    /// same events; behind it, the other's are shifted by what it has more or less.
+    /// Replaces the span's events with those of the recording `other`. After the first event that differs,
+    /// event indexes are shifted by the difference in the lengths of the two logs.
     #[boxed]
     pub async fn take_log(&mut self, store: &StoreClient, other: RecordingId) -> Result<()> {
         let (a, b) = (store.get(self.manifest.id).await?, store.get(other).await?);
         let shift = b.committed_events as i64 - a.committed_events as i64;
         let to = self.to.event;
-        let far = to.saturating_add_signed(shift).max(to).min(b.committed_events);
-        let mine = read_events(store, self.manifest.id, 0, to).await?;
-        let theirs = read_events(store, other, 0, far).await?;
-        let same = mine.iter().zip(&theirs).take_while(|(x, y)| x == y).count() as u64;
+        let read_to = to.saturating_add_signed(shift).max(to).min(b.committed_events);
+        let own_events = read_events(store, self.manifest.id, 0, to).await?;
+        let other_events = read_events(store, other, 0, read_to).await?;
+        let same = own_events.iter().zip(&other_events).take_while(|(x, y)| x == y).count() as u64;
         let at = |event: u64| if same >= event { event } else { event.saturating_add_signed(shift) };
-        let (from, to) = (at(self.from.event), at(to).min(theirs.len() as u64));
+        let (from, to) = (at(self.from.event), at(to).min(other_events.len() as u64));
         self.skipped = self.skipped.iter().map(|event| at(*event)).collect();
-        self.events = theirs.get(from as usize..to as usize).unwrap_or_default().to_vec();
+        self.events = other_events.get(from as usize..to as usize).unwrap_or_default().to_vec();
         Ok(())
     }
 
-    /// Where blocks come from.
+    /// Returns the cache that provides the recording's blocks.
     pub fn blocks(&self) -> &BlockCache {
         &self.blocks
     }
 
-    /// What a state differs in from the snapshot at the span's end, for people.
+    /// Describes how `captured` differs from the snapshot at the end of the span.
     pub(crate) fn differs_from_end(&self, captured: &Captured) -> Result<Vec<String>> {
         let mut source =
             Overlay { blocks: captured.blocks.iter().cloned().collect(), below: self.blocks.clone() };
@@ -265,12 +269,12 @@ impl QemuSpan {
         Ok(difference(&end, &captured.root, &mut source)?.lines(DIFFERENCES_SHOWN))
     }
 
-    /// What QEMU is fed.
+    /// Encodes the span's events as the log that QEMU reads.
     pub fn feed(&self) -> Result<Feed> {
         let undecoded = self.events.iter().position(|e| matches!(e.body, Body::Qemu(QemuEvent::Raw { .. })));
         if let Some(at) = undecoded {
             bail!(
-                "event {} could not be decoded when it was recorded: nothing behind it replays",
+                "event {} could not be decoded when it was recorded, so the replay cannot continue past it",
                 self.from.event + at as u64
             );
         }
@@ -284,16 +288,17 @@ impl QemuSpan {
     }
 
     fn write_log(&self, path: &Path, feed: &Feed) -> Result<()> {
-        let what = || format!("write {}", path.display());
-        let file = File::create(path).with_context(what)?;
+        let context = || format!("cannot write {}", path.display());
+        let file = File::create(path).with_context(context)?;
         let dialect = dialect_of(&self.spec()?.version)?;
-        file.write_all_at(&header(dialect), 0).with_context(what)?;
+        file.write_all_at(&header(dialect), 0).with_context(context)?;
         let before = feed.offset.saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
-        file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(what)?;
-        file.write_all_at(&feed.bytes, feed.offset).with_context(what)
+        file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(context)?;
+        file.write_all_at(&feed.bytes, feed.offset).with_context(context)
     }
 
-    /// Puts everything in a scratch directory and starts QEMU there. Called from a thread of its own.
+    /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not
+    /// run on an async thread.
     pub fn start(&self, build: &QemuBuild, run: Run) -> Result<Started> {
         let spec = self.spec()?;
         let feed = self.feed()?;
@@ -318,7 +323,7 @@ impl QemuSpan {
             dialect: build.dialect()?,
             memory_bytes: spec.memory_bytes,
             stdin: Stdio::piped(),
-            stdout: Stdio::from(File::create(&console).context("create the console's file")?),
+            stdout: Stdio::from(File::create(&console).context("cannot create the console's file")?),
             is_pinned: run.is_pinned,
             is_stopped: run.is_stopped,
             holds,
@@ -334,11 +339,11 @@ impl QemuSpan {
     }
 }
 
-/// Blocks of a state that was just captured, before those of the store.
+/// A block source that looks in a freshly captured snapshot before it asks the store.
 pub struct Overlay {
-    /// The captured ones.
+    /// The blocks of the captured snapshot.
     pub blocks: HashMap<Hash, Bytes>,
-    /// The store's.
+    /// The source of all other blocks.
     pub below: BlockCache,
 }
 
@@ -357,26 +362,26 @@ impl BlockSource for Overlay {
     }
 }
 
-/// How a run is started.
+/// The options for starting a replay.
 #[derive(Clone, Copy, Default)]
 pub struct Run {
-    /// On one core.
+    /// Whether to pin QEMU to one core.
     pub is_pinned: bool,
-    /// With the guest stopped.
+    /// Whether QEMU starts with the guest paused.
     pub is_stopped: bool,
 }
 
-/// A replay that runs.
+/// A running replay.
 pub struct Started {
-    /// QEMU.
+    /// The QEMU process.
     pub process: Process,
-    /// Its directory.
+    /// QEMU's scratch directory.
     pub scratch: Scratch,
-    /// What it is fed.
+    /// The log that QEMU is replaying.
     pub feed: Feed,
 }
 
-/// What a log begins with, from its first events.
+/// Encodes the first events of a recording as the log prefix that QEMU reads before it loads a snapshot.
 fn prologue(first: &[Event]) -> Result<Vec<u8>> {
     let mut bytes = vec![];
     log::encode(&mut bytes, &mut 0, &with_second_reset(first))?;
@@ -384,9 +389,10 @@ fn prologue(first: &[Event]) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Where a recording without a last snapshot is replayed to. One that QEMU closed itself
-/// ends with the guest's instruction that made it exit, which a replay would do again:
-/// it is parked before that.
+/// Returns the position at which to end the replay of a recording that has no final snapshot.
+///
+/// If QEMU closed the log itself, the last instruction is the one that made QEMU exit. The replay stops just
+/// before that instruction, so that QEMU does not exit again.
 async fn end_without_snapshot(
     store: &StoreClient,
     id: RecordingId,
@@ -406,10 +412,12 @@ async fn end_without_snapshot(
     Ok(Position { icount, event: whole.event - closing as u64 })
 }
 
-/// In a range's end: the main loop must not wake there, whatever the host is busy with.
+/// A flag in a range's end offset. It tells the tap to keep the main loop asleep in that range even if the
+/// host is slow.
 const STRICT: u64 = 1 << 63;
 
-/// Where the main loop may sleep. `is_strict`: nobody stops this replay in the middle.
+/// Writes the file that lists the log ranges in which the tap may keep QEMU's main loop asleep. `is_strict`
+/// must be true only if the replay will not be paused midway.
 fn write_holds(scratch: &Scratch, feed: &Feed, is_strict: bool) -> Result<PathBuf> {
     let path = scratch.path().join("holds");
     let bytes: Vec<u8> = feed
@@ -420,7 +428,7 @@ fn write_holds(scratch: &Scratch, feed: &Feed, is_strict: bool) -> Result<PathBu
             [range.from.to_ne_bytes(), (range.to | flag).to_ne_bytes()].concat()
         })
         .collect();
-    std::fs::write(&path, bytes).with_context(|| format!("write {}", path.display()))?;
+    std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(path)
 }
 
@@ -428,15 +436,20 @@ async fn read_events(store: &StoreClient, id: RecordingId, from: u64, to: u64) -
     if from >= to {
         return Ok(vec![]);
     }
-    let chunks = store.read(id, from, to).await.context("read the log")?;
+    let chunks = store.read(id, from, to).await.context("cannot read the log")?;
     let mut events = vec![];
     for chunk in &chunks {
         let first = chunk.header.first_event;
-        let found = chunk.events().with_context(|| format!("chunk at event {first}"))?;
+        let found = chunk.events().with_context(|| format!("cannot decode the chunk at event {first}"))?;
         let wanted = (from.saturating_sub(first) as usize).min(found.len())
             ..(to.saturating_sub(first) as usize).min(found.len());
         events.extend_from_slice(&found[wanted]);
     }
-    ensure!(events.len() as u64 == to - from, "the log has {} of {} events", events.len(), to - from);
+    ensure!(
+        events.len() as u64 == to - from,
+        "the store returned only {} of {} events",
+        events.len(),
+        to - from
+    );
     Ok(events)
 }

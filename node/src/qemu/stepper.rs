@@ -1,4 +1,4 @@
-//! A replay that is stopped at chosen icounts: for snapshots, hunts and debuggers.
+//! Runs a replay in steps, pausing at chosen icounts for indexing, hunting and debugging.
 
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
@@ -9,33 +9,33 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a stop before the icount is asked for.
-const LOOK: Duration = Duration::from_millis(400);
-/// No progress in icount for so long: it will not come.
-const STUCK: Duration = Duration::from_secs(5);
+/// The time to wait for a `STOP` event before checking the icount.
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// The replay counts as stuck if its icount does not change for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a run came to.
+/// The outcome of advancing a replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reached {
-    /// Stopped where it was to stop.
+    /// The replay paused at the requested icount.
     There,
-    /// It stands still before that, at this icount.
+    /// The replay stopped making progress at this earlier icount.
     Stuck(u64),
-    /// QEMU ended, saying this.
+    /// QEMU exited. The string holds its standard error and exit status.
     Ended(String),
 }
 
-/// A stopped replay.
+/// A paused replay that can be advanced in steps.
 pub struct Stepped {
     started: Started,
     qmp: Qmp,
-    /// Instructions executed.
+    /// The number of instructions executed so far.
     pub icount: u64,
     saved: u32,
 }
 
 impl Stepped {
-    /// Starts a span's replay, stopped at its beginning.
+    /// Starts a replay of `span`, paused at the span's start.
     pub fn start(span: &QemuSpan, build: &QemuBuild, is_pinned: bool) -> Result<Stepped> {
         let run = Run { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
@@ -43,15 +43,17 @@ impl Stepped {
         Ok(Stepped { started, qmp, icount: span.from.icount, saved: 0 })
     }
 
-    /// Runs to `icount` and stops there.
+    /// Runs the replay to `icount` and pauses it there.
     pub fn advance(&mut self, icount: u64) -> Result<Reached> {
         if icount <= self.icount {
             return Ok(Reached::There);
         }
         self.try_advance(icount).or_else(|error| {
-            // Its monitor fell silent because it ended.
+            // The monitor may have failed because QEMU exited.
             match self.started.process.end_in_silence()? {
-                Some(status) => Ok(Reached::Ended(format!("{} ({status})", self.started.process.said()))),
+                Some(status) => {
+                    Ok(Reached::Ended(format!("{} ({status})", self.started.process.read_stderr())))
+                }
                 None => Err(error),
             }
         })
@@ -61,24 +63,24 @@ impl Stepped {
         self.qmp.events.clear();
         self.qmp.command("replay-break", json!({ "icount": icount }))?;
         self.qmp.command("cont", json!({}))?;
-        let (mut last, mut moved) = (self.icount, Instant::now());
+        let (mut last, mut last_progress) = (self.icount, Instant::now());
         loop {
-            if self.qmp.wait_for("STOP", LOOK)? {
+            if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
                 self.icount = self.qmp.icount()?;
                 if self.icount >= icount {
                     return Ok(Reached::There);
                 }
-                // The guest switched itself off first.
+                // The guest powered off before reaching `icount`.
                 return Ok(Reached::Stuck(self.icount));
             }
             self.forget_marks()?;
             if let Some(status) = self.started.process.try_wait()? {
-                return Ok(Reached::Ended(format!("{} ({status})", self.started.process.said())));
+                return Ok(Reached::Ended(format!("{} ({status})", self.started.process.read_stderr())));
             }
             let at = self.qmp.icount()?;
             if at != last {
-                (last, moved) = (at, Instant::now());
-            } else if moved.elapsed() > STUCK {
+                (last, last_progress) = (at, Instant::now());
+            } else if last_progress.elapsed() > STALL_TIMEOUT {
                 self.icount = at;
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));
@@ -87,32 +89,32 @@ impl Stepped {
         }
     }
 
-    /// Makes room for the tap's marks, which nobody reads here: without it QEMU would wait.
+    /// Discards the tap's marks. Nothing reads them here, but QEMU would block if the mark ring filled up.
     pub fn forget_marks(&mut self) -> Result<()> {
         self.started.process.ring.take_marks().map(drop)
     }
 
-    /// All registers of all vCPUs, as QEMU prints them.
+    /// Returns the registers of all vCPUs, as printed by QEMU.
     pub fn registers(&mut self) -> Result<String> {
         self.qmp.human("info registers -a")
     }
 
-    /// The instruction at the program counter, disassembled.
+    /// Returns the disassembly of the instruction at the program counter.
     pub fn instruction(&mut self) -> Result<String> {
-        let said = self.qmp.human("x /1i $pc")?;
-        let line = said.lines().next().unwrap_or_default();
-        // "0xffffffff81000000:  90   nop": the bytes are of no use on a card.
+        let output = self.qmp.human("x /1i $pc")?;
+        let line = output.lines().next().unwrap_or_default();
+        // QEMU prints lines like "0xffffffff81000000:  90   nop". Strip the address and the opcode bytes.
         let text = line.split_once(':').map_or(line, |(_, rest)| rest);
         Ok(text.split_whitespace().skip_while(|word| is_hex_byte(word)).collect::<Vec<_>>().join(" "))
     }
 
-    /// The state, taken apart. `None` while async events are queued, with which QEMU
-    /// saves nothing.
+    /// Saves the current state and splits it into blocks. Returns `None` if QEMU cannot save because async
+    /// events are queued.
     pub fn capture(&mut self) -> Result<Option<Captured>> {
         if self.saved == 0 {
             self.ensure_savable()?;
         }
-        // A name of its own each time: deleting a state would wait for the guest's requests.
+        // Use a new name each time, because replacing a snapshot would wait for the guest's disk requests.
         self.saved += 1;
         let name = format!("heddle-{}", self.saved);
         if !self.qmp.try_save(&name)? {
@@ -124,24 +126,24 @@ impl Stepped {
         Ok(Some(captured))
     }
 
-    /// Fails with the reason if QEMU can't save this machine.
+    /// Returns an error if QEMU cannot save this machine's state.
     pub fn ensure_savable(&mut self) -> Result<()> {
         let blocked = self.qmp.blocked_reasons()?;
-        anyhow::ensure!(blocked.is_empty(), "QEMU can't save this machine's state: {}", blocked.join("; "));
+        anyhow::ensure!(blocked.is_empty(), "QEMU cannot save this machine's state: {}", blocked.join("; "));
         Ok(())
     }
 
-    /// Runs a command of QEMU's monitor.
+    /// Runs a human monitor (HMP) command and returns its output.
     pub fn human(&mut self, command: &str) -> Result<String> {
         self.qmp.human(command)
     }
 
-    /// What the guest has printed so far.
+    /// Returns the guest's console output so far.
     pub fn console(&self) -> Result<Vec<u8>> {
         console(&self.started.scratch)
     }
 
-    /// The process behind it.
+    /// Returns the underlying QEMU process and its scratch directory.
     pub fn started(&mut self) -> &mut Started {
         &mut self.started
     }
@@ -151,19 +153,19 @@ fn is_hex_byte(word: &str) -> bool {
     word.len() == 2 && word.chars().all(|c| c.is_ascii_hexdigit())
 }
 
-/// The program counter out of a register dump.
+/// Extracts the program counter from a register dump. Returns 0 if none is found.
 pub fn pc_of(registers: &str) -> u64 {
     ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC "]
         .iter()
-        .find_map(|mark| {
-            let rest = registers.split(mark).nth(1)?.trim_start().trim_start_matches("0x");
+        .find_map(|prefix| {
+            let rest = registers.split(prefix).nth(1)?.trim_start().trim_start_matches("0x");
             let digits: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
             u64::from_str_radix(&digits, 16).ok()
         })
         .unwrap_or(0)
 }
 
-/// Names and values of a register dump: `NAME=VALUE`, `NAME VALUE` or `NAME =VALUES`.
+/// Parses a register dump into names and values. Accepts `NAME=VALUE`, `NAME VALUE` and `NAME =VALUES`.
 pub fn named(registers: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = vec![];
     for line in registers.lines() {
@@ -195,7 +197,7 @@ pub fn named(registers: &str) -> Vec<(String, String)> {
     found
 }
 
-/// What differs between two register dumps.
+/// Returns one line for each register that differs between two dumps.
 pub fn differing(a: &str, b: &str) -> Vec<String> {
     if a == b {
         return vec![];
@@ -206,9 +208,10 @@ pub fn differing(a: &str, b: &str) -> Vec<String> {
     if lines.is_empty() { vec!["registers, in their number".into()] } else { lines }
 }
 
-/// Makes snapshots at the icounts in `wanted` (rising, each between two events): QEMU is
-/// stopped there and its state taken. `take` gets each. Where async events are queued,
-/// the next of its alternatives is taken.
+/// Replays `span`, and passes one snapshot to `take` for each entry of `wanted`.
+///
+/// Each entry lists candidate icounts, which must be in ascending order and lie between two events. If QEMU
+/// cannot save at a candidate because async events are queued, the next candidate is tried.
 pub fn index(
     span: &QemuSpan,
     build: &QemuBuild,
@@ -216,29 +219,32 @@ pub fn index(
     is_cancelled: &dyn Fn() -> bool,
     mut take: impl FnMut(Captured) -> Result<()>,
 ) -> Result<()> {
-    let mut stepped = Stepped::start(span, build, true)?;
+    let mut stepper = Stepped::start(span, build, true)?;
     for alternatives in wanted {
         for icount in alternatives {
             if is_cancelled() {
                 bail!("the task was cancelled");
             }
-            if *icount <= stepped.icount {
+            if *icount <= stepper.icount {
                 continue;
             }
-            match stepped.advance(*icount)? {
+            match stepper.advance(*icount)? {
                 Reached::There => {}
-                // The saving itself changes some devices, as e1000: what was made before that counts.
-                Reached::Stuck(at) if stepped.saved > 0 => {
+                // Saving changes the state of some devices, such as the e1000, which can stall the replay.
+                // The snapshots taken so far are still valid.
+                Reached::Stuck(at) if stepper.saved > 0 => {
                     tracing::warn!(
                         icount = at,
-                        "QEMU's replay stops behind a saved state: no more snapshots"
+                        "the replay stalled after saving a snapshot; no more snapshots will be taken"
                     );
                     return Ok(());
                 }
-                Reached::Stuck(at) => bail!("the replay is stuck at icount {at}: hunt the recording first"),
-                Reached::Ended(said) => bail!("QEMU ended while it replayed: {said}"),
+                Reached::Stuck(at) => {
+                    bail!("the replay is stuck at icount {at}; run `heddle hunt` on the recording first")
+                }
+                Reached::Ended(output) => bail!("QEMU exited during the replay: {output}"),
             }
-            if let Some(captured) = stepped.capture().context("save the state")? {
+            if let Some(captured) = stepper.capture().context("cannot save the state")? {
                 take(captured)?;
                 break;
             }

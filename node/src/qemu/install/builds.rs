@@ -1,4 +1,5 @@
-//! The QEMU builds that a node offers: found once, named by version and content.
+//! Identifies QEMU builds. Each build is named after its architecture, its version and the hash of its
+//! executable.
 
 use crate::qemu::install::discovery;
 use crate::qemu::install::firmware;
@@ -17,44 +18,46 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Kinds of files that 0.4.0 took for firmware, and the largest.
+/// The file extensions that release 0.4.0 treated as firmware.
 const FIRMWARE: [&str; 4] = ["bin", "rom", "elf", "img"];
+/// The size of the largest file that release 0.4.0 treated as firmware.
 const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
 pub use heddle_proto::qemu::BUILD_PREFIX as PREFIX;
 
-/// A QEMU on this machine.
+/// A QEMU build that can run on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QemuBuild {
-    /// `qemu-ARCH-VERSION-HASH`, the same on every machine with the same program. What else makes
-    /// a guest's machine, its firmware, comes with the recording.
+    /// The name, `qemu-ARCH-VERSION-HASH`, which is the same on every host with this executable. It does not
+    /// depend on the firmware, because recordings include their firmware.
     pub name: String,
-    /// Names under which older recordings may know it.
+    /// The names that recordings made by release 0.4.0 may use for this build.
     pub former_names: Vec<String>,
-    /// The program's hash.
+    /// The hash of the executable.
     hash: Hash,
-    /// Where it looks for firmware.
+    /// The directories in which QEMU searches for firmware.
     pub firmware: Vec<PathBuf>,
-    /// What a run of it reads, beside the system's programs and libraries.
+    /// The paths that this QEMU needs to read, in addition to the system's programs and libraries.
     pub readable: Vec<PathBuf>,
-    /// What is started: a wrapper script maybe.
+    /// The program to start, which may be a wrapper script.
     pub program: PathBuf,
-    /// The real program.
+    /// The real QEMU executable.
     pub binary: PathBuf,
-    /// The real program's file name.
+    /// The file name of the real executable.
     pub binary_name: String,
-    /// `x86_64`, `riscv64`, ...
+    /// The target architecture, such as `x86_64` or `riscv64`.
     pub arch: String,
-    /// `7.2.22`.
+    /// The QEMU version, such as `7.2.22`.
     pub version: String,
-    /// Whether it loads the tap. A static, musl or set-uid build does not: its threads
-    /// are told apart by rule.
+    /// Whether this QEMU loads the tap. A static, musl or set-uid build does not, so its thread roles must be
+    /// inferred.
     pub is_tapped: bool,
-    /// A user has brought it: it makes a room of its own.
+    /// Whether a user uploaded this build, in which case `program` runs it in its own namespaces.
+    #[serde(rename = "is_brought")]
     pub is_brought: bool,
 }
 
 impl QemuBuild {
-    /// One that a user has brought, which `program` starts.
+    /// Describes an uploaded build, which is started by the launch script `program`.
     pub(crate) fn brought(name: &str, spec: &QemuSpec, program: PathBuf) -> Result<QemuBuild> {
         let arch = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
         let binary = PathBuf::from(&spec.program);
@@ -67,14 +70,14 @@ impl QemuBuild {
             program,
             binary_name: binary.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             binary,
-            arch: arch.with_context(|| format!("{name:?} is no QEMU's name"))?.into(),
+            arch: arch.with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
             version: spec.version.clone(),
             is_tapped: spec.roles == RoleSource::Tap,
             is_brought: true,
         })
     }
 
-    /// How it is started to record, with nothing typed and no console.
+    /// Returns the settings for recording with this build, with no console input or output.
     pub fn recording<'a>(&'a self, spec: &'a QemuSpec, scratch: &'a Scratch) -> Result<Launch<'a>> {
         Ok(Launch {
             program: &self.program,
@@ -99,11 +102,11 @@ impl QemuBuild {
         })
     }
 
-    /// Looks at a program. It is started once, to say its version and which real
-    /// program a wrapper script ends in.
+    /// Identifies a QEMU by running it with `--version`. The run also reveals which executable a wrapper
+    /// script starts.
     pub fn probe(program: &Path) -> Result<QemuBuild> {
         let program = find(program)?;
-        let dir = tempfile::tempdir().context("make a scratch directory")?;
+        let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
         let ring_path = dir.path().join("ring");
         let ring = Ring::create(&ring_path, Mode::Replay, Dialect::Qemu7)?;
         let output = Command::new(&program)
@@ -112,14 +115,16 @@ impl QemuBuild {
             .env("HEDDLE_TAP_RING", &ring_path)
             .stdin(Stdio::null())
             .output()
-            .with_context(|| format!("start {}", program.display()))?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = said
+            .with_context(|| format!("cannot start {}", program.display()))?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let version = stdout
             .lines()
             .next()
             .and_then(|line| line.strip_prefix("QEMU emulator version "))
             .and_then(|rest| rest.split_whitespace().next())
-            .with_context(|| format!("{} --version does not speak like QEMU: {said:?}", program.display()))?;
+            .with_context(|| {
+                format!("`{} --version` did not print a QEMU version: {stdout:?}", program.display())
+            })?;
         let mut binary = ring.program()?;
         let is_tapped = !binary.as_os_str().is_empty();
         if !is_tapped {
@@ -127,15 +132,15 @@ impl QemuBuild {
             let read = File::open(&program).and_then(|mut file| file.read_exact(&mut magic));
             ensure!(
                 read.is_ok() && magic == *b"\x7fELF",
-                "{} does not load the tap, and is not a program itself: name the real one behind it",
+                "{} is not an ELF executable and does not load Heddle's tap library; specify the QEMU executable that it runs",
                 program.display()
             );
             binary = program.clone();
         }
         let binary_name = binary.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // A wrapper's name says the architecture that the user means.
+        // Take the architecture from the real executable's name, because a wrapper script can have any name.
         let arch = binary_name.strip_prefix("qemu-system-").unwrap_or("unknown").to_string();
-        let bytes = std::fs::read(&binary).with_context(|| format!("read {}", binary.display()))?;
+        let bytes = std::fs::read(&binary).with_context(|| format!("cannot read {}", binary.display()))?;
         let firmware = firmware::directories(&program)?;
         let mut build = QemuBuild {
             name: String::new(),
@@ -151,44 +156,44 @@ impl QemuBuild {
             is_tapped,
             is_brought: false,
         };
-        build.name = build.name_by(build.hash);
+        build.name = build.name_with_hash(build.hash);
         Ok(build)
     }
 
-    fn name_by(&self, hash: Hash) -> String {
+    fn name_with_hash(&self, hash: Hash) -> String {
         format!("{PREFIX}{}-{}-{}", self.arch, self.version, &hash.to_string()[..12])
     }
 
-    /// The same, which knows its former names.
+    /// Fills in the names that release 0.4.0 may have used for this build.
     pub(crate) fn with_former_names(mut self) -> Result<QemuBuild> {
         self.former_names = former_names(&self)?;
         Ok(self)
     }
 
-    /// Whether a recording's build is this one.
+    /// Returns whether `name` is the current name or a former name of this build.
     pub fn is_called(&self, name: &str) -> bool {
         self.name == name || self.former_names.iter().any(|former| former == name)
     }
 
-    /// Where the roles of its recordings' events come from.
+    /// Returns whether this build's recordings have observed or inferred thread roles.
     pub fn roles(&self) -> RoleSource {
         if self.is_tapped { RoleSource::Tap } else { RoleSource::ByRule }
     }
 
-    /// The dialect of its logs.
+    /// Returns the format of this build's logs.
     pub fn dialect(&self) -> Result<Dialect> {
         dialect_of(&self.version)
     }
 
-    /// The machine type with its version that `name` stands for; empty: the default.
+    /// Resolves a machine type alias to its versioned name. An empty `name` selects the default machine type.
     pub fn machine_type(&self, name: &str) -> Result<String> {
         let output = Command::new(&self.program)
             .args(["-machine", "help"])
             .stdin(Stdio::null())
             .output()
-            .with_context(|| format!("start {}", self.binary.display()))?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let found = said.lines().find_map(|line| {
+            .with_context(|| format!("cannot start {}", self.binary.display()))?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let found = stdout.lines().find_map(|line| {
             let first = line.split_whitespace().next()?;
             let is_wanted = if name.is_empty() { line.contains("(default)") } else { first == name };
             let alias = line.split_once("(alias of ").and_then(|(_, rest)| rest.split(')').next());
@@ -198,61 +203,69 @@ impl QemuBuild {
     }
 }
 
-/// The dialect of the logs of this version.
+/// Returns the log format of a QEMU version.
 pub(crate) fn dialect_of(version: &str) -> Result<Dialect> {
     Dialect::of_version(version).with_context(|| {
         format!(
-            "QEMU {version} writes a log that is not known here; those of the releases 7.0 to 11.1 are, and 7.2 and \
-             10.0 are tested"
+            "the log format of QEMU {version} is not supported; use a version from 7.0 to 11.1 (7.2 and \
+             10.0 are tested)"
         )
     })
 }
 
-/// The names that 0.4.0 may have given a program. It hashed all firmware beside it, of whatever
-/// architecture, so that its name changed with each file that came. What was there at a time are the
-/// files that are as old, so there is a name for each of their ages.
+/// Returns all names that release 0.4.0 may have given this build.
+///
+/// That release included every installed firmware file in the hash, so the name changed whenever a file was
+/// added. This function reconstructs each past set of files from their change times, and returns one name for
+/// each set.
 fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
     let mut files = vec![];
     for path in firmware::files_in(&build.firmware) {
         let kind = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-        let found = std::fs::metadata(&path).with_context(|| format!("look at {}", path.display()))?;
-        if FIRMWARE.contains(&kind) && found.len() <= FIRMWARE_BYTES_MAX {
-            let content = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
-            let link =
-                std::fs::symlink_metadata(&path).with_context(|| format!("look at {}", path.display()))?;
-            let since = |found: &Metadata| (found.ctime(), found.ctime_nsec());
+        let metadata =
+            std::fs::metadata(&path).with_context(|| format!("cannot inspect {}", path.display()))?;
+        if FIRMWARE.contains(&kind) && metadata.len() <= FIRMWARE_BYTES_MAX {
+            let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let link = std::fs::symlink_metadata(&path)
+                .with_context(|| format!("cannot inspect {}", path.display()))?;
+            let changed_at = |metadata: &Metadata| (metadata.ctime(), metadata.ctime_nsec());
             let name = path.file_name().unwrap_or_default().as_encoded_bytes().to_vec();
-            files.push((since(&found).max(since(&link)), [name, Hash::of(&content).0.to_vec()].concat()));
+            files.push((
+                changed_at(&metadata).max(changed_at(&link)),
+                [name, Hash::of(&content).0.to_vec()].concat(),
+            ));
         }
     }
-    // Before the first of them there was none.
-    let ages: BTreeSet<(i64, i64)> = files.iter().map(|(since, _)| *since).chain([(i64::MIN, 0)]).collect();
-    let name = |age: &(i64, i64)| {
-        let there = files.iter().filter(|(since, _)| since <= age);
-        let hashes: Vec<u8> = there.flat_map(|(_, hash)| hash.iter().copied()).collect();
-        build.name_by(Hash::of(&[build.hash.0, Hash::of(&hashes).0].concat()))
+    // `i64::MIN` represents the time before any firmware was installed.
+    let times: BTreeSet<(i64, i64)> =
+        files.iter().map(|(changed_at, _)| *changed_at).chain([(i64::MIN, 0)]).collect();
+    let name = |time: &(i64, i64)| {
+        let present = files.iter().filter(|(changed_at, _)| changed_at <= time);
+        let hashes: Vec<u8> = present.flat_map(|(_, hash)| hash.iter().copied()).collect();
+        build.name_with_hash(Hash::of(&[build.hash.0, Hash::of(&hashes).0].concat()))
     };
-    Ok(ages.iter().map(name).collect())
+    Ok(times.iter().map(name).collect())
 }
 
-/// The program, the libraries that it may have beside it, and its firmware, which links lead to.
+/// Returns the paths that a sandboxed QEMU must be able to read: its executable, libraries and firmware,
+/// including the targets of symbolic links.
 fn readable(program: &Path, binary: &Path, firmware: &[PathBuf]) -> Vec<PathBuf> {
     let mut readable = vec![program.to_path_buf(), binary.to_path_buf()];
-    // A build that was unpacked somewhere has `bin`, `lib` and more in one directory, a wrapper
-    // script maybe beside them. Where users keep other things, too, is no such directory.
-    let around = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
+    // A build that was unpacked from an archive keeps `bin`, `lib` and possibly a wrapper script under one
+    // prefix. Allow that prefix, unless it is or contains a shared directory such as the user's home.
+    let prefix = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
     let shared =
         [std::env::var_os("HOME").map(PathBuf::from), Some(std::env::temp_dir()), Some("/usr/bin".into())];
-    let is_its_own = |dir: &&Path| !shared.iter().flatten().any(|shared| shared.starts_with(dir));
-    let beside = [program.parent(), binary.parent(), around].into_iter().flatten().filter(is_its_own);
-    readable.extend(beside.map(Path::to_path_buf));
+    let is_dedicated = |dir: &&Path| !shared.iter().flatten().any(|shared| shared.starts_with(dir));
+    let nearby = [program.parent(), binary.parent(), prefix].into_iter().flatten().filter(is_dedicated);
+    readable.extend(nearby.map(Path::to_path_buf));
     readable.extend(firmware.iter().cloned());
     readable.extend(libraries(binary));
     readable.extend(firmware::files_in(firmware).iter().filter_map(|path| std::fs::canonicalize(path).ok()));
     readable
 }
 
-/// The directories of the libraries that a program is linked to.
+/// Returns the directories of the shared libraries that `binary` links to.
 fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
     let paths = loaded_by(binary, &BTreeSet::new());
     paths
@@ -274,7 +287,7 @@ pub(crate) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<
 
 fn find(program: &Path) -> Result<PathBuf> {
     if program.components().count() > 1 {
-        return std::fs::canonicalize(program).with_context(|| format!("find {}", program.display()));
+        return std::fs::canonicalize(program).with_context(|| format!("cannot find {}", program.display()));
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).map(|dir| dir.join(program)).find(|path| path.is_file()).with_context(|| {
@@ -282,18 +295,18 @@ fn find(program: &Path) -> Result<PathBuf> {
     })
 }
 
-/// The builds of a configuration: those it names, or all that are installed.
-/// What can't be used is said.
+/// Returns the builds that a node offers, and a warning for each named program that is unusable. If `named`
+/// is empty, offers all installed builds.
 pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
-    let (mut builds, mut said) = (vec![], vec![]);
+    let (mut builds, mut warnings) = (vec![], vec![]);
     for program in named {
         match QemuBuild::probe(program).and_then(QemuBuild::with_former_names) {
             Ok(build) => builds.push(build),
-            Err(error) => said.push(format!("{} is not offered: {error:#}", program.display())),
+            Err(error) => warnings.push(format!("cannot use QEMU {}: {error:#}", program.display())),
         }
     }
     if named.is_empty() {
         builds = discovery::installed();
     }
-    (builds, said)
+    (builds, warnings)
 }

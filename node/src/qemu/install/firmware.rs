@@ -1,6 +1,7 @@
-//! The firmware that QEMU takes unasked: found by watching it start, and brought by the recording.
-//! Which files those are depends on the whole command line, and what else lies beside them does
-//! not matter to a guest.
+//! Determines which firmware files QEMU loads implicitly, so that they can be stored with the recording.
+//!
+//! The set depends on the whole command line, so this module starts QEMU and observes which files it opens.
+//! Other files in the firmware directories cannot affect the guest.
 
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::scratch::Scratch;
@@ -16,23 +17,25 @@ use std::mem::MaybeUninit;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Bytes of events that are read at a time.
+/// The size of the buffer for inotify events.
 const EVENTS_BYTES: usize = 16 << 10;
-/// The largest file that QEMU takes unasked; larger ones are images for flash, which are named.
-const TAKEN_BYTES_MAX: u64 = 4 << 20;
+/// The maximum size of implicitly loaded firmware. Larger files are flash images, which the command line
+/// names explicitly.
+const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
 
-/// The directories where a program looks for firmware, in its order.
+/// Returns the directories in which `program` searches for firmware, in search order.
 pub fn directories(program: &Path) -> Result<Vec<PathBuf>> {
     let output = Command::new(program)
         .args(["-L", "help"])
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("start {}", program.display()))?;
-    ensure!(output.status.success(), "{} -L help fails: its firmware can't be found", program.display());
+        .with_context(|| format!("cannot start {}", program.display()))?;
+    ensure!(output.status.success(), "cannot find QEMU's firmware: `{} -L help` failed", program.display());
     Ok(String::from_utf8_lossy(&output.stdout).lines().map(PathBuf::from).collect())
 }
 
-/// The files in them, each directory's by name. A link is what it leads to.
+/// Returns the files in `directories`, sorted by name within each directory. Symbolic links to files are
+/// included.
 pub fn files_in(directories: &[PathBuf]) -> Vec<PathBuf> {
     let mut files = vec![];
     for directory in directories {
@@ -44,41 +47,42 @@ pub fn files_in(directories: &[PathBuf]) -> Vec<PathBuf> {
     files
 }
 
-/// What `build` reads of its firmware when it makes the machine of `spec`, whose files are in
-/// `scratch`, by name. The guest does not run.
+/// Returns the name and contents of each firmware file that `build` opens while creating the machine in
+/// `spec`. `scratch` must hold the machine's files. The guest is not started.
 pub fn taken(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result<Vec<(String, Bytes)>> {
-    // Copies, which nobody else opens: a machine may run many QEMUs.
+    // Watch private copies of the files, because other QEMU processes on this host may open the originals.
     let mut files: BTreeMap<String, Bytes> = BTreeMap::new();
     for path in files_in(&build.firmware) {
-        let bytes = std::fs::metadata(&path).map_or(u64::MAX, |found| found.len());
-        if let (Some(name), true) = (path.file_name().and_then(OsStr::to_str), bytes <= TAKEN_BYTES_MAX)
+        let bytes = std::fs::metadata(&path).map_or(u64::MAX, |metadata| metadata.len());
+        if let (Some(name), true) = (path.file_name().and_then(OsStr::to_str), bytes <= FIRMWARE_BYTES_MAX)
             && !files.contains_key(name)
         {
-            let content = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+            let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             files.insert(name.into(), content.into());
         }
     }
     let files: Vec<(String, Bytes)> = files.into_iter().collect();
     let dir = scratch.put_firmware(&files)?;
-    let watch = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).context("watch the firmware")?;
-    add_watch(&watch, &dir, WatchFlags::OPEN).context("watch the firmware")?;
+    let watch = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).context("cannot watch the firmware")?;
+    add_watch(&watch, &dir, WatchFlags::OPEN).context("cannot watch the firmware")?;
     let make_machine = |program, ring| {
         let ring = scratch.path().join(ring);
         let mut process =
             Process::start(Launch { program, ring, is_stopped: true, ..build.recording(spec, &scratch)? })?;
-        // Its main loop answers, and runs once the machine is made.
+        // QEMU answers from its main loop, which starts only after the machine has been created.
         let Err(error) = process.qmp().and_then(|mut qmp| qmp.status()) else { return Ok(()) };
-        match (process.end_in_silence()?, process.said()) {
+        match (process.end_in_silence()?, process.read_stderr()) {
             (None, _) => Err(error),
-            (_, said) if said.contains("for 'smp'") => {
-                bail!("this board has several CPUs, and QEMU records only one: take another")
+            (_, stderr) if stderr.contains("for 'smp'") => {
+                bail!("this board has several CPUs, but QEMU can record only one; choose another board")
             }
-            (Some(status), said) => bail!("QEMU does not make this machine ({status}): {said}"),
+            (Some(status), stderr) => bail!("QEMU cannot create this machine ({status}): {stderr}"),
         }
     };
     make_machine(&build.program, "ring")?;
     if build.program != build.binary {
-        // A script may name its own directories before ours. Its program may not run without it.
+        // A wrapper script may put its own firmware directories before ours, so also try the real executable.
+        // Ignore failures, because the executable may not work without the wrapper.
         let _ran = make_machine(&build.binary, "second-ring");
     }
     let mut opened = BTreeSet::new();
@@ -88,7 +92,7 @@ pub fn taken(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result
         match events.next() {
             Ok(event) => opened.extend(event.file_name().map(|name| name.to_string_lossy().into_owned())),
             Err(Errno::AGAIN) => break,
-            Err(error) => return Err(error).context("watch the firmware"),
+            Err(error) => return Err(error).context("cannot watch the firmware"),
         }
     }
     Ok(files.into_iter().filter(|(name, _)| opened.contains(name)).collect())

@@ -22,7 +22,7 @@ static DIRECTORIES: LazyLock<Mutex<HashMap<PathBuf, BTreeSet<PathBuf>>>> = LazyL
 pub(super) fn loadable(program: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut modules = BTreeSet::new();
     for dir in directories(program)? {
-        let context = || format!("list QEMU's modules in {}", dir.display());
+        let context = || format!("cannot list QEMU's modules in {}", dir.display());
         for entry in std::fs::read_dir(&dir).with_context(context)? {
             modules.insert(entry.with_context(context)?.path());
         }
@@ -52,7 +52,7 @@ fn directories(program: &Path) -> Result<BTreeSet<PathBuf>> {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .output()
-            .with_context(|| format!("start {}", program.display()))?;
+            .with_context(|| format!("cannot start {}", program.display()))?;
         dirs = directories_in(&String::from_utf8_lossy(&output.stderr));
         if !dirs.is_empty() {
             break;

@@ -1,6 +1,7 @@
-//! Emulators that users bring: stored with the libraries that they load, as a recording without events, and run by
-//! nodes whose configuration allows it. Such a program is another's: it sees its own files and the run's directory,
-//! has no network, no other processes and no credentials, and is refused where the kernel gives no such room.
+//! Stores, fetches and unpacks emulators that users upload. An emulator is stored with its libraries as a
+//! recording without events, and runs only on nodes that are configured to allow it. Uploaded programs are
+//! untrusted, so they run in namespaces with no network, no credentials, and no access to other processes or
+//! the host's files. If the kernel does not provide such namespaces, the node refuses to run them.
 //!
 //! A build's name depends only on its program, but hosts may have different loadable modules installed for it. The
 //! store can therefore hold several copies of one build. A host adds a copy if it has a module that no stored copy has,
@@ -32,10 +33,11 @@ use std::time::Instant;
 
 pub use heddle_proto::manifest::EMULATOR;
 
-/// Emulators that stay unpacked. One that is removed while it runs has its files open.
+/// The maximum number of emulators that stay unpacked. Removing one that is running is safe, because its
+/// files are already open.
 const UNPACKED_MAX: usize = 8;
 
-/// An emulator's files, packed by a user's machine.
+/// An emulator and its libraries, packed into a tar archive for upload.
 pub struct Packed {
     build: QemuBuild,
     modules: BTreeSet<PathBuf>,
@@ -47,7 +49,7 @@ pub fn pack(program: &Path) -> Result<Packed> {
     let build = QemuBuild::probe(program)?;
     ensure!(
         build.program == build.binary,
-        "{} is a script around {}: bring the program itself",
+        "{} is a wrapper script for {}; upload that executable instead",
         build.program.display(),
         build.binary.display()
     );
@@ -67,13 +69,15 @@ fn pack_with(build: QemuBuild, modules: BTreeSet<PathBuf>) -> Result<Packed> {
     for (name, path) in files {
         let name =
             name.strip_prefix("/").with_context(|| format!("{} is not an absolute path", path.display()))?;
-        archive.append_path_with_name(path, name).with_context(|| format!("pack {}", path.display()))?;
+        archive
+            .append_path_with_name(path, name)
+            .with_context(|| format!("cannot pack {}", path.display()))?;
     }
-    Ok(Packed { tar: archive.into_inner().context("pack the emulator")?, build, modules })
+    Ok(Packed { tar: archive.into_inner().context("cannot pack the emulator")?, build, modules })
 }
 
 impl Packed {
-    /// What jobs call it.
+    /// Returns the name by which jobs refer to this emulator.
     pub fn name(&self) -> String {
         format!("{BROUGHT}{}", self.build.name)
     }
@@ -83,7 +87,7 @@ impl Packed {
     #[boxed]
     pub async fn store(self, store: &StoreClient, labels: BTreeMap<String, String>) -> Result<()> {
         let name = self.name();
-        let (labelled, others): (Vec<_>, Vec<_>) = named(store, &name)
+        let (labelled, others): (Vec<_>, Vec<_>) = stored_copies(store, &name)
             .await?
             .into_iter()
             .partition(|copy| labels.iter().all(|(key, value)| copy.labels.get(key) == Some(value)));
@@ -107,12 +111,12 @@ impl Packed {
         let mut spec = self.spec(vec![]);
         spec.files.push(put_image(store, id, "emulator.tar", &self.tar.into()).await?);
         let build = self.build;
-        let own = [(EMULATOR.to_string(), name.clone())];
+        let emulator_label = [(EMULATOR.to_string(), name.clone())];
         let manifest = Manifest {
             version: MANIFEST_VERSION,
             id,
             name: build.name.clone(),
-            labels: labels.into_iter().chain(own).collect(),
+            labels: labels.into_iter().chain(emulator_label).collect(),
             created_unix_ms: unix_ms(),
             build: build.name,
             emulator: EmulatorSpec::Qemu(spec),
@@ -144,7 +148,7 @@ impl Packed {
 pub async fn keep(store: &StoreClient, builds: &[QemuBuild], name: &str) -> Result<Vec<RecordingId>> {
     let build = builds.iter().find(|build| build.is_called(name));
     let label = format!("{BROUGHT}{}", build.map_or(name, |build| &build.name));
-    let mut copies = without_redundant(named(store, &label).await?);
+    let mut copies = without_redundant(stored_copies(store, &label).await?);
     if let Some(build) = build {
         // A wrapper script may tell QEMU where its modules are.
         let program = build.program.clone();
@@ -157,10 +161,10 @@ pub async fn keep(store: &StoreClient, builds: &[QemuBuild], name: &str) -> Resu
             // Nodes select emulators by label, and must be allowed to run the copy that completes the oldest one.
             let labels = copies.first().map(|copy| copy.labels.clone()).unwrap_or_default();
             packed.store(store, labels).await?;
-            copies = without_redundant(named(store, &label).await?);
+            copies = without_redundant(stored_copies(store, &label).await?);
         }
     }
-    ensure!(!copies.is_empty(), "neither the store nor this host has {name}");
+    ensure!(!copies.is_empty(), "emulator {name} is neither in the store nor installed on this host");
     Ok(copies.iter().map(|copy| copy.id).collect())
 }
 
@@ -189,30 +193,38 @@ fn without_redundant(mut copies: Vec<Manifest>) -> Vec<Manifest> {
 }
 
 /// Returns the completely stored emulators with this name. Any user can store one under any name.
-async fn named(store: &StoreClient, name: &str) -> Result<Vec<Manifest>> {
+async fn stored_copies(store: &StoreClient, name: &str) -> Result<Vec<Manifest>> {
     let labels = [(EMULATOR.to_string(), name.to_string())].into();
     let rows = store.find(v1::ListRequest { labels, ..Default::default() }).await?;
     let sealed = rows.iter().filter(|row| row.state == RecordingState::Sealed && row.committed_events == 0);
     let manifests = sealed.filter_map(|row| Manifest::decode(&row.manifest).ok());
-    Ok(manifests.filter(|manifest| manifest.labels.get(EMULATOR).is_some_and(|its| its == name)).collect())
+    Ok(manifests
+        .filter(|manifest| manifest.labels.get(EMULATOR).is_some_and(|label| label == name))
+        .collect())
 }
 
-/// Whether this kernel gives a program a room of its own.
+/// Checks that the kernel allows the namespaces in which uploaded emulators run.
 pub fn has_rooms() -> Result<()> {
     let arguments =
         ["--user", "--map-root-user", "--mount", "--pid", "--ipc", "--uts", "--net", "--fork", "true"];
-    let done =
-        Command::new("unshare").args(arguments).stdin(Stdio::null()).output().context("start unshare")?;
-    let why = String::from_utf8_lossy(&done.stderr).trim().to_string();
-    ensure!(done.status.success(), "this kernel gives no namespaces to run a user's emulator in: {why}");
+    let output = Command::new("unshare")
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .context("cannot start unshare")?;
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_string();
+    ensure!(
+        output.status.success(),
+        "cannot create the namespaces that isolate uploaded emulators: {stderr}"
+    );
     Ok(())
 }
 
-/// The emulators that a node was brought.
+/// A node's cache of unpacked emulators that users have uploaded.
 #[derive(Clone)]
 pub struct Brought {
-    /// Whose it runs, by their labels; none: nobody's.
-    whose: Option<Selector>,
+    /// The label selector for the emulators that this node may run. `None` allows no uploaded emulators.
+    allowed: Option<Selector>,
     /// Keyed by the stored copies that were unpacked, so that a copy which is added later takes effect.
     unpacked: Arc<tokio::sync::Mutex<HashMap<Vec<RecordingId>, Arc<Unpacked>>>>,
 }
@@ -224,64 +236,73 @@ struct Unpacked {
 }
 
 impl Brought {
-    /// Runs those that have such labels.
-    pub fn new(whose: Option<Selector>) -> Brought {
-        Brought { whose, unpacked: Arc::default() }
+    /// Creates an empty cache that accepts the emulators matching `allowed`.
+    pub fn new(allowed: Option<Selector>) -> Brought {
+        Brought { allowed, unpacked: Arc::default() }
     }
 
-    /// The emulator of this name, fetched if it is not here yet.
+    /// Returns the emulator called `name`, fetching and unpacking it if necessary.
     #[boxed]
     pub async fn build(&self, store: &StoreClient, blocks: &BlockCache, name: &str) -> Result<QemuBuild> {
-        let Some(whose) = &self.whose else { bail!("this node runs no emulators that users bring") };
-        let mut named = named(store, name).await?;
-        ensure!(!named.is_empty(), "{name} is not in the store");
-        named.retain(|manifest| whose.selects(|key| manifest.labels.get(key).cloned()));
-        let copies = without_redundant(named);
-        let first = copies
-            .first()
-            .with_context(|| format!("this node runs emulators with {whose} alone, and {name} is none"))?;
+        let Some(allowed) = &self.allowed else {
+            bail!("this node is not configured to run uploaded emulators")
+        };
+        let mut matching = stored_copies(store, name).await?;
+        ensure!(!matching.is_empty(), "emulator {name} is not in the store");
+        matching.retain(|manifest| allowed.selects(|key| manifest.labels.get(key).cloned()));
+        let copies = without_redundant(matching);
+        let first = copies.first().with_context(|| {
+            format!("this node runs only emulators that match {allowed}, and {name} does not")
+        })?;
         let ids: Vec<RecordingId> = copies.iter().map(|copy| copy.id).collect();
         let mut unpacked = self.unpacked.lock().await;
-        if let Some(known) = unpacked.get(&ids) {
-            return Ok(known.build.clone());
+        if let Some(cached) = unpacked.get(&ids) {
+            return Ok(cached.build.clone());
         }
-        let (build, spec) = (first.build.clone(), first.qemu().context("it is no QEMU")?.clone());
+        let (build, spec) =
+            (first.build.clone(), first.qemu().context("the stored emulator is not a QEMU")?.clone());
         let modules = copies.iter().filter_map(Manifest::qemu).flat_map(|spec| &spec.arguments);
         let modules: Vec<PathBuf> = modules.map(PathBuf::from).collect();
         let mut tars = vec![];
         for copy in &copies {
-            let tar = copy.qemu().and_then(|spec| spec.files.first()).context("it has no files")?;
-            tars.push(blocks.reading(copy.id).image(tar).await.context("fetch the emulator")?);
+            let tar = copy
+                .qemu()
+                .and_then(|spec| spec.files.first())
+                .context("the stored emulator has no files")?;
+            tars.push(blocks.reading(copy.id).image(tar).await.context("cannot fetch the emulator")?);
         }
-        let done = tokio::task::spawn_blocking(move || unpack(&build, &spec, &modules, &tars)).await??;
-        let build = done.build.clone();
+        let emulator = tokio::task::spawn_blocking(move || unpack(&build, &spec, &modules, &tars)).await??;
+        let build = emulator.build.clone();
         if unpacked.len() >= UNPACKED_MAX
             && let Some(oldest) =
-                unpacked.iter().min_by_key(|(_, known)| known.at).map(|(ids, _)| ids.clone())
+                unpacked.iter().min_by_key(|(_, cached)| cached.at).map(|(ids, _)| ids.clone())
         {
             unpacked.remove(&oldest);
         }
-        unpacked.insert(ids, Arc::new(done));
+        unpacked.insert(ids, Arc::new(emulator));
         Ok(build)
     }
 }
 
 /// Unpacks the copies of an emulator, oldest first. `modules` lists the modules of all of them in the same order.
 fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[u8]>]) -> Result<Unpacked> {
-    let dir = Temporary::new("heddle-emulator-").context("make a directory for the emulator")?;
+    let dir = Temporary::new("heddle-emulator-").context("cannot create a directory for the emulator")?;
     let files = dir.path().join("files");
     for dir in [&files, &dir.path().join("root")] {
-        std::fs::create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
+        std::fs::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let module_dir = modules.first().and_then(|module| module.parent());
-    merge(&files, tars, modules, module_dir).context("unpack the emulator")?;
-    // Its name has the beginning of the program's hash.
+    merge(&files, tars, modules, module_dir).context("cannot unpack the emulator")?;
+    // The emulator's name ends with a prefix of its executable's hash. Verify that they match.
     let program = files.join(spec.program.trim_start_matches('/'));
-    let is_file = std::fs::symlink_metadata(&program).is_ok_and(|found| found.is_file());
-    ensure!(is_file, "the emulator's files lack {}", spec.program);
-    let hash = Hash::of(&std::fs::read(&program).context("read the emulator")?).to_string();
-    let said = name.rsplit('-').next().unwrap_or_default();
-    ensure!(said.len() >= 12 && hash.starts_with(said), "{name} is another program than its name says");
+    let is_file = std::fs::symlink_metadata(&program).is_ok_and(|metadata| metadata.is_file());
+    ensure!(is_file, "the emulator's archive does not contain {}", spec.program);
+    let hash = Hash::of(&std::fs::read(&program).context("cannot read the emulator")?).to_string();
+    let claimed = name.rsplit('-').next().unwrap_or_default();
+    ensure!(
+        claimed.len() >= 12 && hash.starts_with(claimed),
+        "the executable of emulator {name} does not match the hash in its name"
+    );
     let start = write_start(dir.path(), &spec.program, module_dir)?;
     let build = QemuBuild::brought(name, spec, start)?;
     Ok(Unpacked { build, at: Instant::now(), _dir: dir })

@@ -1,5 +1,5 @@
-//! From the tap's ring to events with their true roles; for a recording that runs, and
-//! for one whose node died.
+//! Decodes the bytes in the tap's ring into events, and assigns each event the role of the thread that wrote
+//! it. Both live recording and crash recovery use this module.
 
 use crate::qemu::process::ring::Ring;
 use anyhow::{Context, Result};
@@ -10,22 +10,22 @@ use heddle_qemu::roles::{Marks, by_rule};
 use std::collections::VecDeque;
 use std::path::Path;
 
-/// Turns the ring's bytes into events.
+/// Turns the bytes in the ring into events.
 pub(crate) struct Pump {
     decoder: Decoder,
     marks: Marks,
     read: u64,
-    /// Events of a group whose last is an async one: a chunk may not end there.
+    /// Trailing async events, which are held back because a chunk must not end with an async event.
     group: Vec<Event>,
     events: u64,
     pub(crate) icount: u64,
-    /// Offset and position behind each event that the outbox may not have yet.
+    /// The log offset and position after each event that may not be in the outbox yet.
     ends: VecDeque<(u64, Position)>,
     pub(crate) has_shutdown: bool,
-    /// Bytes that character devices were given.
+    /// The total number of input bytes delivered to character devices.
     pub(crate) char_bytes: u64,
-    /// The last event, whose role may tell the next one's, where no thread is known.
-    by_rule: Option<Event>,
+    /// The previous event, which helps to infer the next event's role when there is no tap.
+    previous: Option<Event>,
     roles: RoleSource,
 }
 
@@ -41,26 +41,26 @@ impl Pump {
             ends: VecDeque::new(),
             has_shutdown: false,
             char_bytes: 0,
-            by_rule: None,
+            previous: None,
             roles,
         }
     }
 
-    fn event(&mut self, located: Located, unknown: Role) -> Event {
+    fn event(&mut self, located: Located, default_role: Role) -> Event {
         let role = match self.roles {
             RoleSource::Tap => {
-                self.marks.at(located.start).and_then(|thread| thread.role()).unwrap_or(unknown)
+                self.marks.at(located.start).and_then(|thread| thread.role()).unwrap_or(default_role)
             }
-            RoleSource::ByRule => by_rule(self.by_rule.as_ref(), &located.body),
+            RoleSource::ByRule => by_rule(self.previous.as_ref(), &located.body),
         };
         let event = Event { icount: located.icount, role, body: located.body };
         if self.roles == RoleSource::ByRule {
-            self.by_rule = Some(event.clone());
+            self.previous = Some(event.clone());
         }
         event
     }
 
-    /// Takes what is new; the groups of events that are complete.
+    /// Reads new bytes from the ring, and returns the new events up to the last one that is not async.
     pub(crate) fn take(&mut self, ring: &mut Ring) -> Result<Vec<Event>> {
         let bytes = ring.read(self.read)?;
         for (offset, thread) in ring.take_marks()? {
@@ -88,8 +88,8 @@ impl Pump {
         Ok(complete)
     }
 
-    /// At the end: what is left. A record that was cut is left out; what could not be
-    /// decoded is kept.
+    /// Returns the remaining events at the end of the log. A truncated last record is dropped, but
+    /// undecodable bytes are kept as raw events.
     pub(crate) fn finish(&mut self) -> Vec<Event> {
         let mut rest = std::mem::take(&mut self.group);
         let keeps_raw = self.decoder.is_raw();
@@ -104,12 +104,13 @@ impl Pump {
         rest
     }
 
-    /// Where the log stands.
+    /// Returns the position after the last decoded event.
     pub(crate) fn position(&self) -> Position {
         Position { icount: self.icount, event: self.events }
     }
 
-    /// The number of events before `offset`, as far back as they are remembered.
+    /// Returns the number of events before log offset `offset`. The result is exact only if the event at that
+    /// offset has not been released.
     pub(crate) fn event_at(&self, offset: u64) -> u64 {
         match self.ends.iter().rev().find(|(end, _)| *end <= offset) {
             Some((_, position)) => position.event,
@@ -117,7 +118,8 @@ impl Pump {
         }
     }
 
-    /// Forgets events up to `written`; where the last of them ended.
+    /// Releases the first `written` events of the recording. Returns the offset and position after the last
+    /// event released by this call.
     pub(crate) fn written(&mut self, written: u64) -> Option<(u64, Position)> {
         let mut last = None;
         while self.ends.front().is_some_and(|(_, position)| position.event <= written) {
@@ -127,21 +129,22 @@ impl Pump {
     }
 }
 
-/// Events that a dead node left in its ring, from event `from` on; whole ones only.
+/// Returns the complete events that a crashed node left in its ring file, starting at event index `from`.
 pub(crate) fn left_in_ring(path: &Path, from: u64) -> Result<Vec<Event>> {
     let mut ring = Ring::open(path)?;
     let (offset, position) = (ring.taken(), ring.position()?);
-    // Before anything was given back, the log begins behind its header.
+    // If nothing has been released yet, the events start after the log's header.
     let offset = offset.max(HEADER_BYTES);
     let decoder = Decoder::new(ring.dialect()?, offset, position.icount);
-    let mut pump = Pump::new(decoder, offset, position, ring.roles()?);
+    let mut reader = Pump::new(decoder, offset, position, ring.roles()?);
     for (offset, thread) in ring.all_marks()? {
-        pump.marks.push(offset, thread);
+        reader.marks.push(offset, thread);
     }
-    let mut events = pump.take(&mut ring)?;
-    events.extend(pump.finish());
-    let known = from.checked_sub(position.event);
-    let known = known.with_context(|| format!("{} begins behind event {from}", path.display()))?;
-    events.drain(..(known as usize).min(events.len()));
+    let mut events = reader.take(&mut ring)?;
+    events.extend(reader.finish());
+    let already_stored = from.checked_sub(position.event);
+    let already_stored =
+        already_stored.with_context(|| format!("ring file {} starts after event {from}", path.display()))?;
+    events.drain(..(already_stored as usize).min(events.len()));
     Ok(events)
 }

@@ -1,5 +1,8 @@
-//! The room of an emulator that a user has brought: its own files, the directory of its run, and nothing else of the
-//! host. This program enters it first, in namespaces that `unshare` has made, and then becomes the emulator.
+//! Isolates an uploaded emulator in Linux namespaces. Of the host's files, the emulator sees only its own
+//! files and the scratch directory.
+//!
+//! A launch script runs `heddle` in new namespaces by means of `unshare`. There, [`enter`] builds a root file
+//! system and executes the emulator.
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -13,9 +16,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The argument that makes this program enter a room.
+/// The hidden first argument that makes `heddle` call [`enter`].
 pub const ENTER: &str = "enter-room";
-/// Starts it there; `HEDDLE` is this program. Nothing of the node's environment comes along but what the tap needs.
+/// The launch script. It clears the environment, except for the variables that QEMU and the tap need.
 const START: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
@@ -26,44 +29,51 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
     "$(cat "$here/heddle")" enter-room "$here" "$PWD" "$(cat "$here/program")" "$@"
 "#;
 
-/// The script that starts `program` in a room; its directory gets what it needs.
+/// Writes the launch script for `program` into `dir`, along with the files that the script reads. Returns the
+/// script's path.
 pub(crate) fn write_start(dir: &Path, program: &str, module_dir: Option<&Path>) -> Result<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
     let write = |name: &str, text: &[u8]| -> Result<PathBuf> {
         let path = dir.join(name);
-        fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     };
-    let own = std::env::current_exe().context("find this program")?;
-    write("heddle", own.as_os_str().as_encoded_bytes())?;
+    let heddle = std::env::current_exe().context("cannot find the heddle executable")?;
+    write("heddle", heddle.as_os_str().as_encoded_bytes())?;
     write("program", program.as_bytes())?;
     write("modules", module_dir.unwrap_or(Path::new("/")).as_os_str().as_encoded_bytes())?;
     let start = write("room", START.as_bytes())?;
-    fs::set_permissions(&start, fs::Permissions::from_mode(0o755)).context("write the room's script")?;
+    fs::set_permissions(&start, fs::Permissions::from_mode(0o755))
+        .context("cannot make the launch script executable")?;
     Ok(start)
 }
 
-/// Enters the room, and becomes the emulator: the directory with its files, that of its run, the program, its arguments.
+/// Switches to an isolated root file system and executes the emulator. Returns only on failure.
+///
+/// `arguments` holds the directory of the unpacked emulator, the scratch directory, the program, and then the
+/// program's arguments.
 pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
-    let [here, run, program, arguments @ ..] = arguments else {
-        anyhow::bail!("a room takes three arguments")
+    let [emulator_dir, scratch, program, arguments @ ..] = arguments else {
+        anyhow::bail!("usage: heddle {ENTER} EMULATOR_DIR SCRATCH_DIR PROGRAM [ARGUMENT...]")
     };
-    let (here, run) = (PathBuf::from(here), PathBuf::from(run));
-    let root = here.join("root");
-    mount("tmpfs", &root, "tmpfs", MountFlags::NOSUID, None).context("mount the room")?;
-    let above = run.iter().nth(1).context("the run's directory is no whole path")?;
-    for entry in fs::read_dir(here.join("files"))? {
+    let (emulator_dir, scratch) = (PathBuf::from(emulator_dir), PathBuf::from(scratch));
+    let root = emulator_dir.join("root");
+    mount("tmpfs", &root, "tmpfs", MountFlags::NOSUID, None)
+        .context("cannot mount the sandbox's root file system")?;
+    let scratch_top_dir = scratch.iter().nth(1).context("the scratch directory is not an absolute path")?;
+    for entry in fs::read_dir(emulator_dir.join("files"))? {
         let entry = entry?;
         let target = root.join(entry.file_name());
-        // The directory of the run has to find a place in there, too.
-        if entry.file_name() == above && entry.file_type()?.is_dir() {
+        // The scratch directory will be mounted below this directory, so it must stay writable. Mount its
+        // entries one by one.
+        if entry.file_name() == scratch_top_dir && entry.file_type()?.is_dir() {
             fs::create_dir(&target)?;
             for inner in fs::read_dir(entry.path())? {
                 let inner = inner?;
-                show(&inner.path(), &target.join(inner.file_name()))?;
+                bind_read_only(&inner.path(), &target.join(inner.file_name()))?;
             }
         } else {
-            show(&entry.path(), &target)?;
+            bind_read_only(&entry.path(), &target)?;
         }
     }
     fs::create_dir_all(root.join("dev"))?;
@@ -72,20 +82,23 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     for device in ["null", "zero", "urandom", "random"] {
         let target = root.join("dev").join(device);
         File::create(&target)?;
-        mount_bind(Path::new("/dev").join(device), &target).with_context(|| format!("show /dev/{device}"))?;
+        mount_bind(Path::new("/dev").join(device), &target)
+            .with_context(|| format!("cannot bind-mount /dev/{device}"))?;
     }
-    // A container may not let it be mounted; the emulator does without.
+    // Containers may forbid mounting /proc. The emulator works without it.
     let _missing = mount("proc", root.join("proc"), "proc", MountFlags::NOSUID, None);
-    let own_run = root.join(run.strip_prefix("/").context("the run's directory is no whole path")?);
-    fs::create_dir_all(&own_run)?;
-    mount_bind(&run, &own_run).context("show the run's directory")?;
-    // The host's files are gone from here on.
+    let scratch_mount =
+        root.join(scratch.strip_prefix("/").context("the scratch directory is not an absolute path")?);
+    fs::create_dir_all(&scratch_mount)?;
+    mount_bind(&scratch, &scratch_mount).context("cannot bind-mount the scratch directory")?;
+    // After these calls, the host's other files are unreachable.
     chdir(&root)?;
-    pivot_root(".", ".").context("leave the host's files")?;
-    unmount(".", UnmountFlags::DETACH).context("leave the host's files")?;
-    chdir(&run)?;
+    pivot_root(".", ".").context("cannot switch to the sandbox's root file system")?;
+    unmount(".", UnmountFlags::DETACH).context("cannot unmount the host's file system")?;
+    chdir(&scratch)?;
     for capability in CapabilitySet::all().iter() {
-        // One that this kernel does not know, nobody has.
+        // Dropping a capability that this kernel does not know fails, but no process can have that capability
+        // anyway.
         let _unknown = remove_capability_from_bounding_set(capability);
     }
     set_no_new_privs(true)?;
@@ -94,32 +107,32 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     if let Some(tap) = std::env::var_os("HEDDLE_ROOM_TAP").filter(|tap| !tap.is_empty()) {
         command.env("LD_PRELOAD", tap);
     }
-    Err(command.exec()).with_context(|| format!("start {}", Path::new(program).display()))
+    Err(command.exec()).with_context(|| format!("cannot start {}", Path::new(program).display()))
 }
 
-/// Shows a file or directory, to be read.
-fn show(source: &Path, target: &Path) -> Result<()> {
-    let found = fs::symlink_metadata(source)?;
-    // A link would lead to the host's.
-    ensure!(!found.is_symlink(), "{} is a link", source.display());
-    if found.is_dir() {
+/// Bind-mounts the file or directory `source` read-only at `target`.
+fn bind_read_only(source: &Path, target: &Path) -> Result<()> {
+    let metadata = fs::symlink_metadata(source)?;
+    // A symbolic link could point to one of the host's files.
+    ensure!(!metadata.is_symlink(), "cannot bind-mount {}: it is a symbolic link", source.display());
+    if metadata.is_dir() {
         fs::create_dir(target)?;
     } else {
         File::create(target)?;
     }
-    mount_bind(source, target).with_context(|| format!("show {}", source.display()))?;
-    // What the host's mount forbids has to stay so.
+    mount_bind(source, target).with_context(|| format!("cannot bind-mount {}", source.display()))?;
+    // The remount must preserve the restrictions of the host's mount.
     let host = statvfs(target)?.f_flag;
     let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
-    for (has, keeps) in [
+    for (host_flag, mount_flag) in [
         (StatVfsMountFlags::NOEXEC, MountFlags::NOEXEC),
         (StatVfsMountFlags::NOATIME, MountFlags::NOATIME),
         (StatVfsMountFlags::NODIRATIME, MountFlags::NODIRATIME),
         (StatVfsMountFlags::RELATIME, MountFlags::RELATIME),
     ] {
-        if host.contains(has) {
-            flags |= keeps;
+        if host.contains(host_flag) {
+            flags |= mount_flag;
         }
     }
-    mount_remount(target, flags, "").with_context(|| format!("show {}", source.display()))
+    mount_remount(target, flags, "").with_context(|| format!("cannot remount {} read-only", source.display()))
 }

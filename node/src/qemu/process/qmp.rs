@@ -1,4 +1,4 @@
-//! QEMU's machine protocol, as far as it is needed: commands with one answer each.
+//! A minimal synchronous client for the QEMU Machine Protocol (QMP).
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
@@ -7,66 +7,71 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A QEMU that answers nothing for so long is stuck: a replay holds its locks while it waits.
-const ANSWER: Duration = Duration::from_secs(20);
-/// The same while it records: a guest without timers gives the monitor one turn in 2^31 of its nanoseconds.
-const RECORDING: Duration = Duration::from_secs(300);
-/// The same while it saves its state.
-const SAVING: Duration = Duration::from_secs(900);
-/// The same where its user wants it to end: a guest that does nothing but trap never lets the monitor have its turn.
+/// The default response timeout. A QEMU that exceeds it is stuck, for example because a stalled replay holds
+/// its locks.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The response timeout while recording. If the guest has no timers, the monitor runs only once every 2^31 ns
+/// of guest time.
+const RECORDING_TIMEOUT: Duration = Duration::from_secs(300);
+/// The response timeout while QEMU saves a snapshot.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(900);
+/// The response timeout after a stop has been requested. It is short because a guest in a trap loop blocks
+/// the monitor forever.
 pub(crate) const HURRIED: Duration = Duration::from_secs(4);
-/// How often that is looked at.
-const SLICE: Duration = Duration::from_millis(250);
+/// The socket's read timeout, which determines how often the response timeouts are checked.
+const READ_TIMEOUT: Duration = Duration::from_millis(250);
 const CONNECT_POLL: Duration = Duration::from_millis(2);
-/// Longest answer: register dumps are a few KiB.
+/// The maximum size of a response. The largest real ones, register dumps, are a few KiB.
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
-/// Asks whether somebody waits for the end.
+/// A callback that returns whether a stop has been requested.
 pub type Hurry = Box<dyn Fn() -> bool + Send>;
 
-/// A connection to a QEMU.
+/// A connection to QEMU's monitor.
 pub struct Qmp {
     stream: UnixStream,
     reader: BufReader<UnixStream>,
-    /// The beginning of a line whose end had not come in time.
+    /// The part of a line that was received before the last read timed out.
     partial: String,
-    /// How long it may take to answer.
-    patience: Duration,
-    /// Whether somebody waits for the end.
-    is_hurried: Option<Hurry>,
-    /// The last command's.
-    number: u64,
-    /// Since when the last command, a [`Qmp::poll_status`], has no answer.
-    polled: Option<Instant>,
-    /// Events that came between answers: name and data.
+    /// The current response timeout.
+    timeout: Duration,
+    /// The callback that shortens the timeout once a stop has been requested.
+    is_stop_requested: Option<Hurry>,
+    /// The id of the last command sent.
+    last_id: u64,
+    /// The time at which [`Qmp::poll_status`] sent a query that is still unanswered.
+    polled_at: Option<Instant>,
+    /// The name and data of each QMP event received so far.
     pub events: Vec<(String, Value)>,
 }
 
 impl Qmp {
-    /// Connects, as soon as QEMU listens; `is_alive` ends the wait.
+    /// Connects to the socket at `path`. Retries until `limit` has passed or `is_alive` returns false.
     pub fn connect(path: &Path, limit: Duration, mut is_alive: impl FnMut() -> bool) -> Result<Qmp> {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         let stream = loop {
             match UnixStream::connect(path) {
                 Ok(stream) => break stream,
-                Err(_) if !is_alive() => bail!("QEMU ended before it could be asked anything"),
-                Err(error) if Instant::now() > until => {
-                    return Err(error).context("QEMU's monitor does not answer");
+                Err(_) if !is_alive() => bail!("QEMU exited before its monitor accepted a connection"),
+                Err(error) if Instant::now() > deadline => {
+                    return Err(error).context("cannot connect to QEMU's monitor");
                 }
                 Err(_) => std::thread::sleep(CONNECT_POLL),
             }
         };
-        stream.set_read_timeout(Some(SLICE)).context("set a time limit")?;
-        stream.set_write_timeout(Some(ANSWER)).context("set a time limit")?;
-        let reader = BufReader::new(stream.try_clone().context("clone the connection")?);
+        stream.set_read_timeout(Some(READ_TIMEOUT)).context("cannot set the monitor socket's timeout")?;
+        stream
+            .set_write_timeout(Some(RESPONSE_TIMEOUT))
+            .context("cannot set the monitor socket's timeout")?;
+        let reader = BufReader::new(stream.try_clone().context("cannot clone the monitor socket")?);
         let mut qmp = Qmp {
             stream,
             reader,
             partial: String::new(),
-            patience: ANSWER,
-            is_hurried: None,
-            number: 0,
-            polled: None,
+            timeout: RESPONSE_TIMEOUT,
+            is_stop_requested: None,
+            last_id: 0,
+            polled_at: None,
             events: vec![],
         };
         qmp.line()?;
@@ -74,29 +79,30 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// From now on it has less time to answer while `is_hurried`.
-    pub fn hurry_while(&mut self, is_hurried: Hurry) {
-        self.is_hurried = Some(is_hurried);
+    /// Shortens the response timeout whenever `is_stop_requested` returns true.
+    pub fn hurry_while(&mut self, is_stop_requested: Hurry) {
+        self.is_stop_requested = Some(is_stop_requested);
     }
 
-    /// From now on it has as long to answer as a guest that is recorded may keep it.
+    /// Extends the response timeout, because a guest that is being recorded can block the monitor for
+    /// minutes.
     pub fn be_patient(&mut self) {
-        self.patience = RECORDING;
+        self.timeout = RECORDING_TIMEOUT;
     }
 
-    /// The next line, if it comes within the connection's time limit.
+    /// Reads the next message, or returns `None` if the socket's read timeout expires first.
     fn try_line(&mut self) -> Result<Option<Value>> {
         match std::io::Read::take(&mut self.reader, LINE_BYTES_MAX).read_line(&mut self.partial) {
             Ok(0) => bail!("QEMU has closed its monitor"),
             Ok(_) => {}
-            // A line that comes in parts is kept until it is whole.
+            // Any incomplete line stays in `partial` for the next call.
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 return Ok(None);
             }
-            Err(error) => return Err(error).context("QEMU's monitor does not answer"),
+            Err(error) => return Err(error).context("cannot read from QEMU's monitor"),
         }
         let line = std::mem::take(&mut self.partial);
-        let mut line: Value = serde_json::from_str(&line).context("QEMU's answer does not parse")?;
+        let mut line: Value = serde_json::from_str(&line).context("cannot parse QEMU's QMP response")?;
         if let Some(event) = line["event"].as_str() {
             self.events.push((event.to_string(), line["data"].take()));
         }
@@ -104,81 +110,86 @@ impl Qmp {
     }
 
     fn line(&mut self) -> Result<Value> {
-        let began = Instant::now();
-        let mut hurried = None;
+        let start_time = Instant::now();
+        let mut stop_requested_at = None;
         loop {
             if let Some(line) = self.try_line()? {
                 return Ok(line);
             }
-            if self.patience != SAVING && self.is_hurried.as_ref().is_some_and(|is_hurried| is_hurried()) {
-                hurried.get_or_insert_with(Instant::now);
+            if self.timeout != SAVE_TIMEOUT
+                && self.is_stop_requested.as_ref().is_some_and(|is_stop_requested| is_stop_requested())
+            {
+                stop_requested_at.get_or_insert_with(Instant::now);
             }
-            let is_late = began.elapsed() > self.patience;
-            if is_late || hurried.is_some_and(|since| since.elapsed() > HURRIED) {
+            let is_timed_out = start_time.elapsed() > self.timeout;
+            if is_timed_out || stop_requested_at.is_some_and(|since| since.elapsed() > HURRIED) {
                 bail!("QEMU's monitor does not answer");
             }
         }
     }
 
-    fn ask(&mut self, name: &str, arguments: Value) -> Result<()> {
-        self.number += 1;
-        self.polled = None;
-        let mut line = json!({ "execute": name, "arguments": arguments, "id": self.number }).to_string();
+    fn send(&mut self, name: &str, arguments: Value) -> Result<()> {
+        self.last_id += 1;
+        self.polled_at = None;
+        let mut line = json!({ "execute": name, "arguments": arguments, "id": self.last_id }).to_string();
         line.push('\n');
-        self.stream.write_all(line.as_bytes()).with_context(|| format!("ask QEMU to {name}"))
+        self.stream.write_all(line.as_bytes()).with_context(|| format!("cannot send QMP command {name}"))
     }
 
-    /// Runs a command; its answer.
+    /// Runs a QMP command and returns its result.
     pub fn command(&mut self, name: &str, arguments: Value) -> Result<Value> {
-        self.ask(name, arguments)?;
+        self.send(name, arguments)?;
         loop {
-            let mut answer = self.line().with_context(|| format!("ask QEMU to {name}"))?;
-            // An event, a second greeting, or an answer that came after its time.
-            if answer["id"] != self.number {
+            let mut response = self.line().with_context(|| format!("no response to QMP command {name}"))?;
+            // Skip events, repeated greetings, and late responses to earlier commands.
+            if response["id"] != self.last_id {
                 continue;
             }
-            if let Some(error) = answer.get("error") {
+            if let Some(error) = response.get("error") {
                 return Err(anyhow!(
-                    "QEMU refuses {name}: {}",
-                    error["desc"].as_str().unwrap_or("no reason")
+                    "QMP command {name} failed: {}",
+                    error["desc"].as_str().unwrap_or("no reason given")
                 ));
             }
-            return Ok(answer["return"].take());
+            return Ok(response["return"].take());
         }
     }
 
-    /// Runs a command of the human monitor; what it printed.
+    /// Runs a human monitor (HMP) command and returns its output.
     pub fn human(&mut self, command: &str) -> Result<String> {
-        let answer = self.command("human-monitor-command", json!({ "command-line": command }))?;
-        Ok(answer.as_str().unwrap_or_default().trim().to_string())
+        let response = self.command("human-monitor-command", json!({ "command-line": command }))?;
+        Ok(response.as_str().unwrap_or_default().trim().to_string())
     }
 
-    /// Waits for an event; false if it does not come in time.
+    /// Waits for a QMP event. Returns false if the event does not arrive within `limit`.
     pub fn wait_for(&mut self, event: &str, limit: Duration) -> Result<bool> {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             if let Some(at) = self.events.iter().position(|(name, _)| name == event) {
                 self.events.remove(at);
                 return Ok(true);
             }
-            let left = until.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Ok(false);
             }
-            self.stream.set_read_timeout(Some(left)).context("set a time limit")?;
+            self.stream.set_read_timeout(Some(left)).context("cannot set the monitor socket's timeout")?;
             let read = self.try_line();
-            self.stream.set_read_timeout(Some(SLICE)).context("set a time limit")?;
+            self.stream
+                .set_read_timeout(Some(READ_TIMEOUT))
+                .context("cannot set the monitor socket's timeout")?;
             read?;
         }
     }
 
-    /// Instructions executed so far.
+    /// Returns the number of instructions executed so far.
     pub fn icount(&mut self) -> Result<u64> {
-        let answer = self.command("query-replay", json!({}))?;
-        answer["icount"].as_u64().context("QEMU says no icount")
+        let response = self.command("query-replay", json!({}))?;
+        response["icount"].as_u64().context("QEMU's response to query-replay has no icount")
     }
 
-    /// Why QEMU can't save this machine's state; nothing, if it can.
+    /// Returns the reasons why QEMU cannot save this machine's state. The list is empty if saving is
+    /// possible.
     pub fn blocked_reasons(&mut self) -> Result<Vec<String>> {
         const LARGE_PAGES: [&str; 6] = ["alpha", "cris", "loongarch64", "or1k", "sparc64", "tricore"];
         let target = self.command("query-target", json!({}))?;
@@ -187,61 +198,64 @@ impl Qmp {
         {
             return Ok(vec!["QEMU 7 crashes when it saves pages of more than 4 KiB".into()]);
         }
-        let answer = self.command("query-migrate", json!({}))?;
-        let reasons = answer["blocked-reasons"].as_array().into_iter().flatten();
+        let response = self.command("query-migrate", json!({}))?;
+        let reasons = response["blocked-reasons"].as_array().into_iter().flatten();
         Ok(reasons.filter_map(|reason| Some(reason.as_str()?.to_string())).collect())
     }
 
-    /// `running`, `paused`, `shutdown`, ...
+    /// Returns QEMU's run state, such as `running`, `paused` or `shutdown`.
     pub fn status(&mut self) -> Result<String> {
-        let answer = self.command("query-status", json!({}))?;
-        Ok(answer["status"].as_str().unwrap_or_default().to_string())
+        let response = self.command("query-status", json!({}))?;
+        Ok(response["status"].as_str().unwrap_or_default().to_string())
     }
 
-    /// The status, if QEMU says it soon. Otherwise the question stays open for the next call.
+    /// Returns the run state if QEMU responds promptly. Otherwise returns `None` and leaves the query pending
+    /// for the next call.
     pub fn poll_status(&mut self) -> Result<Option<String>> {
         if !self.is_late() {
-            self.ask("query-status", json!({}))?;
-            self.polled = Some(Instant::now());
+            self.send("query-status", json!({}))?;
+            self.polled_at = Some(Instant::now());
         }
         while let Some(line) = self.try_line()? {
-            if line["id"] == self.number {
-                self.polled = None;
+            if line["id"] == self.last_id {
+                self.polled_at = None;
                 return Ok(line["return"]["status"].as_str().map(String::from));
             }
         }
-        ensure!(self.polled.is_none_or(|at| at.elapsed() < self.patience), "QEMU's monitor does not answer");
+        ensure!(
+            self.polled_at.is_none_or(|at| at.elapsed() < self.timeout),
+            "QEMU's monitor does not answer"
+        );
         Ok(None)
     }
 
-    /// Whether such a question is open.
+    /// Returns whether a query from [`Qmp::poll_status`] is still pending.
     pub fn is_late(&self) -> bool {
-        self.polled.is_some()
+        self.polled_at.is_some()
     }
 
-    /// Saves the VM state under `name`; false if async events are queued, with which
-    /// QEMU refuses.
+    /// Saves the VM state as snapshot `name`. Returns false if QEMU refuses because async events are queued.
     pub fn try_save(&mut self, name: &str) -> Result<bool> {
-        // Gigabytes are written and flushed before it answers.
-        let patience = std::mem::replace(&mut self.patience, SAVING);
-        let said = self.human(&format!("savevm {name}"));
-        self.patience = patience;
-        match said?.as_str() {
+        // QEMU may write and flush gigabytes before it responds.
+        let timeout = std::mem::replace(&mut self.timeout, SAVE_TIMEOUT);
+        let output = self.human(&format!("savevm {name}"));
+        self.timeout = timeout;
+        match output?.as_str() {
             "" => Ok(true),
-            said if said.contains("Try once more later") => Ok(false),
-            said => bail!("QEMU does not save its state: {said}"),
+            output if output.contains("Try once more later") => Ok(false),
+            output => bail!("QEMU cannot save its state: {output}"),
         }
     }
 
-    /// Saves the VM state under `name`; tries again while async events are queued.
+    /// Saves the VM state as snapshot `name`, retrying for up to `limit` while async events are queued.
     pub fn save(&mut self, name: &str, limit: Duration) -> Result<()> {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             if self.try_save(name)? {
                 return Ok(());
             }
-            if Instant::now() > until {
-                bail!("QEMU does not save its state: async events stay queued");
+            if Instant::now() > deadline {
+                bail!("QEMU cannot save its state: async events are still queued after {limit:?}");
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -253,11 +267,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_monitor_that_is_late_is_asked_once_and_heard_later() {
+    fn poll_status_sends_one_query_and_accepts_a_late_response() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("qmp");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        let connecting = std::thread::spawn(move || Qmp::connect(&path, ANSWER, || true).unwrap());
+        let connecting = std::thread::spawn(move || Qmp::connect(&path, RESPONSE_TIMEOUT, || true).unwrap());
         let (mut qemu, _) = listener.accept().unwrap();
         qemu.write_all(b"{}\n{\"id\":1}\n").unwrap();
         let mut qmp = connecting.join().unwrap();
@@ -267,7 +281,7 @@ mod tests {
         qemu.write_all(b"\"return\":{\"status\":\"shutdown\"}}\n").unwrap();
         assert_eq!(qmp.poll_status().unwrap().as_deref(), Some("shutdown"));
         assert!(qmp.wait_for("STOP", Duration::ZERO).unwrap());
-        qmp.patience = SLICE / 2;
+        qmp.timeout = READ_TIMEOUT / 2;
         assert!(qmp.poll_status().is_err());
     }
 }

@@ -1,9 +1,9 @@
-//! The walls around a replaying QEMU. What it replays may come from anywhere: beside the rules for
-//! command lines, the kernel lets it see its scratch directory, its program, libraries and
-//! firmware, and no network.
+//! Sandboxes QEMU, because a recording may come from an untrusted source. In addition to the allowlist for
+//! command lines, the kernel limits QEMU to its scratch directory, executable, libraries and firmware, and
+//! blocks network access.
 //!
-//! Files are Landlock's, sockets seccomp's; neither needs privileges. Both hold for a thread and
-//! all that it starts from then on, so each QEMU is started by a thread of its own.
+//! Landlock restricts files and seccomp restricts sockets. Neither needs privileges. Both apply permanently
+//! to the calling thread and its children, so each QEMU is started from a dedicated thread.
 
 use anyhow::{Context, Result};
 use landlock::{
@@ -19,10 +19,10 @@ use std::process::{Child, Command};
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
-/// The newest rights of Landlock that are asked for; an older kernel has fewer.
+/// The newest Landlock ABI whose restrictions are requested. Older kernels enforce a subset.
 const RIGHTS: ABI = ABI::V5;
-/// Where a system has its programs and libraries, and what its administrator tells QEMU: nothing there
-/// is any user's.
+/// The paths of system programs, libraries and QEMU's configuration. They are readable in the sandbox because
+/// they hold no user data.
 const SYSTEM: [&str; 17] = [
     "/bin",
     "/sbin",
@@ -44,99 +44,104 @@ const SYSTEM: [&str; 17] = [
 ];
 const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/urandom", "/dev/random"];
 
-/// What a QEMU may see.
+/// The paths that a sandboxed QEMU may access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Room {
-    /// Read, and executed: beside the system's programs and libraries.
+    /// The paths that QEMU may read and execute, in addition to the system's programs and libraries.
     pub readable: Vec<PathBuf>,
-    /// Written, too.
+    /// The paths that QEMU may also write.
     pub writable: Vec<PathBuf>,
-    /// Its own directory.
+    /// The scratch directory, which is writable.
     pub scratch: PathBuf,
-    /// It gives itself other files than the host's: that takes mounts, which Landlock forbids.
+    /// Whether the process sets up its own root file system. Landlock is then skipped, because it forbids
+    /// mounting.
     pub has_own_files: bool,
 }
 
-/// The thread that a QEMU was started from. The process dies with it, so it waits.
+/// Keeps alive the thread that started QEMU, because QEMU is killed when that thread exits.
 pub struct Starter {
-    leave: Option<mpsc::Sender<()>>,
+    release: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for Starter {
     fn drop(&mut self) {
-        self.leave = None;
+        self.release = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-/// Starts `command` in `room`, as far as this kernel has walls.
-pub fn start(mut command: Command, room: Room) -> Result<(Child, Starter)> {
-    let (leave, left) = mpsc::channel::<()>();
+/// Starts `command` in a sandbox, using as many of the restrictions as this kernel supports.
+pub fn start(mut command: Command, policy: Room) -> Result<(Child, Starter)> {
+    let (release, released) = mpsc::channel::<()>();
     let (sender, started) = mpsc::channel();
     let body = move || {
-        for missing in enter(&room) {
-            tracing::debug!("a replay could see more than it should: {missing}");
+        for missing in enter(&policy) {
+            tracing::debug!("QEMU's sandbox is incomplete: {missing}");
         }
         let child = command.spawn();
         let is_running = child.is_ok();
-        let is_told = sender.send(child).is_ok();
-        if is_running && is_told {
-            // Ends when the sender is dropped.
-            let _ = left.recv();
+        let is_sent = sender.send(child).is_ok();
+        if is_running && is_sent {
+            // This call blocks until the `Starter` is dropped.
+            let _ = released.recv();
         }
     };
-    let thread = thread::Builder::new().name("starter".into()).spawn(body).context("start a thread")?;
-    let child = started.recv().context("the starting thread ended")??;
-    Ok((child, Starter { leave: Some(leave), thread: Some(thread) }))
+    let thread =
+        thread::Builder::new().name("starter".into()).spawn(body).context("cannot start a thread")?;
+    let child = started.recv().context("the thread that starts QEMU exited unexpectedly")??;
+    Ok((child, Starter { release: Some(release), thread: Some(thread) }))
 }
 
-/// What of the walls this kernel does not have, and what a QEMU that replays here could do then.
+/// Returns a description of each sandbox feature that this kernel lacks, and of the resulting risk.
 pub fn missing() -> Vec<String> {
-    let room = Room { scratch: std::env::temp_dir(), ..Room::default() };
-    let entered = thread::spawn(move || enter(&room)).join();
-    entered.unwrap_or_else(|_| vec!["the test of the sandbox panicked".into()])
+    let policy = Room { scratch: std::env::temp_dir(), ..Room::default() };
+    let entered = thread::spawn(move || enter(&policy)).join();
+    entered.unwrap_or_else(|_| vec!["the sandbox check panicked".into()])
 }
 
-/// Puts this thread, and what it starts, behind the walls for good; those that are missing.
-fn enter(room: &Room) -> Vec<String> {
+/// Permanently sandboxes the current thread and its future children. Returns a description of each
+/// restriction that could not be applied.
+fn enter(policy: &Room) -> Vec<String> {
     let mut missing = vec![];
-    let walls = if room.has_own_files { Ok(RulesetStatus::FullyEnforced) } else { without_files(room) };
-    match walls {
+    let status = if policy.has_own_files { Ok(RulesetStatus::FullyEnforced) } else { restrict_files(policy) };
+    match status {
         Ok(RulesetStatus::FullyEnforced) => {}
         Ok(RulesetStatus::PartiallyEnforced) => {
             missing.push(
-                "its Landlock is older than Linux 6.10: some of the host's files could be changed".into(),
+                "Landlock is incomplete before Linux 6.10, so QEMU could change some of the host's files"
+                    .into(),
             );
         }
         Ok(RulesetStatus::NotEnforced) => {
-            missing.push("it has no Landlock: the host's files could be read and written".into());
+            missing.push("the kernel has no Landlock, so QEMU could read and write the host's files".into());
         }
-        Err(error) => missing.push(format!("the host's files could be read and written: {error}")),
+        Err(error) => missing
+            .push(format!("cannot apply Landlock, so QEMU could read and write the host's files: {error}")),
     }
-    if let Err(error) = without_network().and_then(|filter| Ok(apply_filter(&filter)?)) {
-        missing.push(format!("the host's network could be reached: {error:#}"));
+    if let Err(error) = network_filter().and_then(|filter| Ok(apply_filter(&filter)?)) {
+        missing.push(format!("cannot apply seccomp, so QEMU could access the network: {error:#}"));
     }
     missing
 }
 
-fn without_files(room: &Room) -> Result<RulesetStatus, RulesetError> {
+fn restrict_files(policy: &Room) -> Result<RulesetStatus, RulesetError> {
     let (read, all) = (AccessFs::from_read(RIGHTS), AccessFs::from_all(RIGHTS));
     let system = SYSTEM.iter().map(Path::new);
-    let readable = system.chain(room.readable.iter().map(PathBuf::as_path));
+    let readable = system.chain(policy.readable.iter().map(PathBuf::as_path));
     let rules = Ruleset::default().handle_access(all)?.create()?;
     let rules = rules
         .add_rules(path_beneath_rules(readable, read))?
         .add_rules(path_beneath_rules(DEVICES, AccessFs::from_file(RIGHTS)))?
-        .add_rules(path_beneath_rules(room.writable.iter().chain([&room.scratch]), all))?;
+        .add_rules(path_beneath_rules(policy.writable.iter().chain([&policy.scratch]), all))?;
     Ok(rules.restrict_self()?.ruleset)
 }
 
-/// Sockets are Unix ones that others connect to, as the monitor's; io_uring would be another way to
-/// make any.
-fn without_network() -> Result<BpfProgram> {
+/// Builds a seccomp filter that allows only Unix stream sockets, such as the monitor's, and forbids
+/// `connect`. It also forbids io_uring, which could bypass these rules.
+fn network_filter() -> Result<BpfProgram> {
     let is = |argument, operator, value: i32| {
         SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value as u64)
     };
@@ -161,20 +166,20 @@ mod tests {
     use std::net::TcpListener;
     use std::process::Stdio;
 
-    /// What a shell can do in a room, as QEMU could.
-    fn said(room: &Path, script: &str) -> String {
+    /// Runs a shell script in the same sandbox as QEMU, and returns its standard output.
+    fn run_sandboxed(dir: &Path, script: &str) -> String {
         let mut command = Command::new("/bin/bash");
-        command.args(["-c", script]).current_dir(room).stdout(Stdio::piped()).stderr(Stdio::null());
-        let room = Room { scratch: room.to_path_buf(), ..Room::default() };
-        let (mut child, _starter) = start(command, room).unwrap();
-        let mut said = String::new();
-        child.stdout.take().unwrap().read_to_string(&mut said).unwrap();
+        command.args(["-c", script]).current_dir(dir).stdout(Stdio::piped()).stderr(Stdio::null());
+        let policy = Room { scratch: dir.to_path_buf(), ..Room::default() };
+        let (mut child, _starter) = start(command, policy).unwrap();
+        let mut output = String::new();
+        child.stdout.take().unwrap().read_to_string(&mut output).unwrap();
         child.wait().unwrap();
-        said
+        output
     }
 
     #[test]
-    fn only_the_scratch_directory_is_there_and_no_network() {
+    fn allows_only_the_scratch_directory_and_blocks_the_network() {
         if !missing().is_empty() {
             let reason = missing().join("; ");
             assert!(std::env::var_os("HEDDLE_REQUIRE").is_none(), "HEDDLE_REQUIRE is set, but {reason}");
@@ -184,10 +189,13 @@ mod tests {
         let secret = other.path().join("secret");
         std::fs::write(&secret, "a user's").unwrap();
         std::fs::write(scratch.path().join("own"), "the recording's").unwrap();
-        assert_eq!(said(scratch.path(), "cat own; echo new > new; cat new"), "the recording'snew\n");
+        assert_eq!(run_sandboxed(scratch.path(), "cat own; echo new > new; cat new"), "the recording'snew\n");
         let secret = secret.display();
         assert_eq!(
-            said(scratch.path(), &format!("cat {secret}; cat /etc/passwd; echo x > {secret}; ls ..")),
+            run_sandboxed(
+                scratch.path(),
+                &format!("cat {secret}; cat /etc/passwd; echo x > {secret}; ls ..")
+            ),
             ""
         );
         assert_eq!(std::fs::read_to_string(other.path().join("secret")).unwrap(), "a user's");
@@ -196,8 +204,8 @@ mod tests {
             "exec 3<>/dev/tcp/{} && echo reached",
             port.local_addr().unwrap().to_string().replace(':', "/")
         );
-        assert_eq!(said(scratch.path(), &reach), "");
-        // This thread has entered nothing.
+        assert_eq!(run_sandboxed(scratch.path(), &reach), "");
+        // The sandbox must not affect the calling thread.
         assert!(std::fs::read_to_string("/etc/passwd").is_ok());
     }
 }

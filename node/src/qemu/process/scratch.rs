@@ -1,4 +1,4 @@
-//! A run's own directory: what its command line names is put there, and nothing else.
+//! The scratch directory of a QEMU run, which holds the files that its command line refers to.
 
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
 use crate::qemu::snapshot::{Root, VM_STATE, restore, write_overlay, write_vm_state};
@@ -11,50 +11,50 @@ use heddle_replay_engine::page_tree::BlockSource;
 use std::fs::File;
 use std::path::{Component, Path, PathBuf};
 
-/// Where QEMU looks for firmware first.
+/// The subdirectory that QEMU searches first for firmware.
 const FIRMWARE: &str = "firmware";
 
-/// A run's directory, removed with it.
+/// A scratch directory, which is deleted when this value is dropped.
 pub struct Scratch {
     dir: Temporary,
     files: Vec<PathBuf>,
     bases: Vec<PathBuf>,
-    /// The recording's own firmware is here.
+    /// Whether the directory contains the recording's firmware.
     has_firmware: bool,
-    /// Overlays of the disks, in the manifest's order.
+    /// The paths of the disks' qcow2 overlays, in the manifest's order.
     pub overlays: Vec<PathBuf>,
 }
 
-/// Contents of files and disks, in the manifest's order.
+/// The contents of a recording's files and disks, in the manifest's order.
 #[derive(Clone, Default)]
 pub struct Contents {
-    /// Files read as they are.
+    /// The files that QEMU only reads, such as the kernel.
     pub files: Vec<Bytes>,
-    /// Disks' contents at the start.
+    /// The initial contents of the disks.
     pub disks: Vec<Bytes>,
-    /// Firmware, by name.
+    /// The name and contents of each firmware file.
     pub firmware: Vec<(String, Bytes)>,
-    /// The state to begin in.
+    /// The saved VM state from which the guest starts, if it does not start at power-on.
     pub state: Option<Bytes>,
 }
 
-/// A stored disk must not name another file: QEMU would open it on this host.
+/// Rejects a stored disk that has a backing file, because QEMU would open that path on this host.
 fn check_base(path: &Path, format: &str) -> Result<()> {
     match format {
         "raw" => Ok(()),
         "qcow2" => {
-            let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
-            ensure!(!Qcow2::open(&file)?.has_backing, "a stored disk names a file of the host");
+            let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+            ensure!(!Qcow2::open(&file)?.has_backing, "a stored disk refers to a backing file on the host");
             Ok(())
         }
-        other => bail!("a stored disk is {other}; raw and qcow2 are known"),
+        other => bail!("a stored disk has the unsupported format {other}; expected raw or qcow2"),
     }
 }
 
 impl Scratch {
-    /// An empty directory, with places for the files that `spec` names.
+    /// Creates an empty directory, and chooses paths for the files and disks in `spec`.
     fn new(spec: &QemuSpec) -> Result<Scratch> {
-        let dir = Temporary::new("heddle-run-").context("make a scratch directory")?;
+        let dir = Temporary::new("heddle-run-").context("cannot create a scratch directory")?;
         let path = |kind: &str, number: usize| dir.path().join(format!("{kind}{number}"));
         let disks = 0..spec.disks.len();
         Ok(Scratch {
@@ -66,7 +66,7 @@ impl Scratch {
         })
     }
 
-    /// For a recording: the user's own files are read where they are.
+    /// Creates the directory for a recording, with symbolic links to the user's files and disks.
     pub fn of_user(
         spec: &QemuSpec,
         files: Vec<PathBuf>,
@@ -75,13 +75,15 @@ impl Scratch {
     ) -> Result<Scratch> {
         let scratch = Scratch::new(spec)?;
         for (link, original) in scratch.files.iter().zip(&files).chain(scratch.bases.iter().zip(&bases)) {
-            std::os::unix::fs::symlink(original, link).with_context(|| format!("link {}", link.display()))?;
+            std::os::unix::fs::symlink(original, link)
+                .with_context(|| format!("cannot create the link {}", link.display()))?;
         }
-        scratch.begin(spec, state)?;
+        scratch.write_initial_images(spec, state)?;
         Ok(scratch)
     }
 
-    /// For a replay: everything comes from the store.
+    /// Creates the directory for a replay from stored contents. If `root` is given, restores that snapshot as
+    /// well.
     pub fn of_store(
         spec: &QemuSpec,
         contents: &Contents,
@@ -89,7 +91,7 @@ impl Scratch {
     ) -> Result<Scratch> {
         let mut scratch = Scratch::new(spec)?;
         let write = |path: &Path, bytes: &[u8]| {
-            std::fs::write(path, bytes).with_context(|| format!("write {}", path.display()))
+            std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
         };
         for (path, bytes) in scratch.files.iter().zip(&contents.files) {
             write(path, bytes)?;
@@ -104,7 +106,7 @@ impl Scratch {
             check_base(path, &disk.format)?;
         }
         match root {
-            None => scratch.begin(spec, contents.state.as_deref())?,
+            None => scratch.write_initial_images(spec, contents.state.as_deref())?,
             Some((root, source)) => {
                 restore(root, source, spec, &scratch.bases, &scratch.vm_state(), &scratch.overlays)?;
             }
@@ -112,23 +114,25 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// Gives QEMU firmware of its own, which it takes before any other; the directory.
+    /// Writes firmware files, which QEMU then prefers to the installed ones. Returns their directory.
     pub fn put_firmware(&mut self, files: &[(String, Bytes)]) -> Result<PathBuf> {
         let dir = self.path().join(FIRMWARE);
-        std::fs::create_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
+        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         for (name, bytes) in files {
             let is_name = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-            ensure!(is_name && !name.contains('/'), "a firmware file is called {name:?}");
+            ensure!(is_name && !name.contains('/'), "invalid firmware file name {name:?}");
             let path = dir.join(name);
-            std::fs::write(&path, bytes).with_context(|| format!("write {}", path.display()))?;
+            std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
         }
         self.has_firmware = true;
         Ok(dir)
     }
 
-    /// At power-on, or in `state`, of which the disks have a snapshot, too.
-    fn begin(&self, spec: &QemuSpec, state: Option<&[u8]>) -> Result<()> {
-        // It has no place in the log: without an icount, QEMU does not go back to it for gdb.
+    /// Writes the VM state file and the disk overlays. If `state` is given, each of them gets a snapshot for
+    /// `-loadvm`.
+    fn write_initial_images(&self, spec: &QemuSpec, state: Option<&[u8]>) -> Result<()> {
+        // The initial state is not part of the log. Giving it no icount keeps QEMU from loading it for
+        // reverse debugging.
         let snapshot =
             |vm_state| NewSnapshot { name: VM_STATE, icount: u64::MAX, clusters: vec![], vm_state };
         write_vm_state(&self.vm_state(), state.map(snapshot))?;
@@ -139,18 +143,18 @@ impl Scratch {
         Ok(())
     }
 
-    /// The directory.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The file for VM states.
+    /// Returns the path of the qcow2 file in which QEMU saves VM states.
     pub fn vm_state(&self) -> PathBuf {
         self.path().join("vm-state")
     }
 
-    /// The recorded part of the command line, relative to this directory: a guest can see
-    /// a file's name (multiboot passes it on), so it must be the same everywhere.
+    /// Returns the recorded arguments, with paths relative to this directory. The paths must be the same on
+    /// every host because a guest can see them, for example through multiboot.
     pub fn arguments(&self, spec: &QemuSpec) -> Result<Vec<String>> {
         let name = |path: &PathBuf| PathBuf::from(path.file_name().unwrap_or_default());
         let files: Vec<PathBuf> = self.files.iter().map(name).collect();

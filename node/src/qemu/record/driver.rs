@@ -1,8 +1,8 @@
-//! Driving a QEMU that records.
+//! The loop that drives a QEMU while it records.
 //!
-//! One thread drives: it takes the log from the tap's ring, decodes it, gives every
-//! event the role of the thread that wrote it, and hands it on. What is in the outbox's
-//! file is given back to the ring, so that one of the two always has it.
+//! A single thread reads the log from the tap's ring, decodes it into events with their thread roles, and
+//! sends them to the outbox. Ring space is released only after the events are in the outbox's file, so that a
+//! crash cannot lose them.
 
 use crate::console::Watermarks;
 use crate::delivery::writer::Out;
@@ -25,16 +25,18 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How often the ring is looked at: far below the chunker's linger, far above a wake-up's cost.
-const PUMP: Duration = Duration::from_millis(4);
-/// How often QEMU is asked whether it still runs.
-const LOOK: Duration = Duration::from_millis(250);
-/// A QEMU that was told to quit and does not is killed: what it logged is here.
-const QUIT: Duration = Duration::from_secs(10);
-/// Nobody asked for the end.
+/// The interval between reads of the ring. It is much shorter than the chunker's linger time, but long enough
+/// to make wake-ups cheap.
+const READ_INTERVAL: Duration = Duration::from_millis(4);
+/// The interval between queries of QEMU's run state.
+const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+/// The time that QEMU has to exit after `quit`. Killing it then is safe, because the ring already holds its
+/// log.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The value of the stop code while no stop has been requested.
 pub(super) const NO_STOP: u16 = u16::MAX;
 
-/// What came of it.
+/// The result of a finished recording.
 pub(super) struct Done {
     pub(super) end: Position,
     pub(super) digest: Option<Hash>,
@@ -44,7 +46,7 @@ pub(super) struct Done {
     pub(super) cpu_seconds: f64,
 }
 
-/// What a recording hands its events, states and progress to.
+/// The settings and outputs of the recording loop.
 pub(super) struct Driver {
     pub(super) out: Out,
     pub(super) watermarks: Watermarks,
@@ -56,26 +58,26 @@ pub(super) struct Driver {
     pub(super) taken: Taken,
 }
 
-/// A state that was saved and is being taken apart on a thread of its own. While it is,
-/// the ring gives nothing back: its place among the events is not known yet.
+/// A snapshot that a background thread is splitting into blocks. Meanwhile no ring space is released, because
+/// the snapshot's event index has yet to be determined.
 struct Capturing {
     thread: std::thread::JoinHandle<(Tracker, Result<Captured>)>,
 }
 
-/// A QEMU that ended by itself before its guest ran, and what it said.
+/// The reasons why a recording can fail before the guest has run.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NeverRan {
-    #[error("QEMU did not start its guest ({0}): {1}")]
+    #[error("QEMU exited before starting the guest ({0}): {1}")]
     Ended(ExitStatus, String),
-    /// Snapshots were asked for.
-    #[error("QEMU can't save this machine's state, so there can be no --snapshot-every: {0}")]
+    /// Periodic snapshots were requested, but QEMU cannot save this machine's state.
+    #[error("cannot use --snapshot-every because QEMU cannot save this machine's state: {0}")]
     Unsaved(String),
 }
 
-/// A recording in progress.
-struct Course {
-    pump: Pump,
-    /// Away while a state is taken apart.
+/// The mutable state of a recording in progress.
+struct Session {
+    reader: Pump,
+    /// The page tracker, or `None` while the capture thread owns it.
     tracker: Option<Tracker>,
     capturing: Option<Capturing>,
     next_snapshot: u64,
@@ -86,18 +88,18 @@ struct Course {
     digest: Option<Hash>,
     snapshots: u64,
     cpu_seconds: f64,
-    /// When QEMU was last asked whether it still runs.
-    looked: Instant,
-    /// Some device's state can't be saved.
-    is_unsaved: bool,
+    /// The time of the last query of QEMU's run state.
+    status_checked_at: Instant,
+    /// Whether QEMU cannot save the state of some device.
+    is_unsavable: bool,
 }
 
 impl Driver {
-    /// Records until QEMU ends, or somebody wants it to.
+    /// Records until QEMU exits or a stop is requested.
     pub(super) fn run(&self, process: &mut Process, scratch: &Scratch) -> Result<Done> {
         let decoder = Decoder::new(process.ring.dialect()?, HEADER_BYTES, 0);
-        let mut course = Course {
-            pump: Pump::new(decoder, HEADER_BYTES, Position::default(), self.roles),
+        let mut session = Session {
+            reader: Pump::new(decoder, HEADER_BYTES, Position::default(), self.roles),
             tracker: Some(Tracker::default()),
             capturing: None,
             next_snapshot: self.snapshot_after(0),
@@ -108,26 +110,27 @@ impl Driver {
             digest: None,
             snapshots: 0,
             cpu_seconds: 0.0,
-            looked: Instant::now(),
-            is_unsaved: false,
+            status_checked_at: Instant::now(),
+            is_unsavable: false,
         };
-        let status = match self.connect(&mut course, process)? {
-            Ok(mut qmp) => self.follow(&mut course, &mut qmp, process, scratch)?,
+        let status = match self.connect(&mut session, process)? {
+            Ok(mut qmp) => self.follow(&mut session, &mut qmp, process, scratch)?,
             Err(ended) => {
-                self.drain(&mut course, process)?;
-                let has_run = course.pump.position().icount > 0 || course.stop_code.is_some();
-                // It would not start, and has said why.
+                self.drain(&mut session, process)?;
+                let has_run = session.reader.position().icount > 0 || session.stop_code.is_some();
+                // QEMU failed to start, and its standard error explains why.
                 if !has_run && !ended.success() {
-                    return Err(NeverRan::Ended(ended, process.said()).into());
+                    return Err(NeverRan::Ended(ended, process.read_stderr()).into());
                 }
                 ended
             }
         };
-        self.finish(course, process, status)
+        self.finish(session, process, status)
     }
 
-    /// Takes QEMU's reasons why the machine's state can't be saved: with any, its recording is good, and has no snapshots.
-    fn judge(&self, course: &mut Course, reasons: &[String]) -> Result<()> {
+    /// Handles QEMU's reasons why it cannot save the machine's state. If there are any, recording continues
+    /// without snapshots, unless periodic snapshots were requested.
+    fn check_snapshot_support(&self, session: &mut Session, reasons: &[String]) -> Result<()> {
         if reasons.is_empty() {
             return Ok(());
         }
@@ -135,30 +138,31 @@ impl Driver {
             return Err(NeverRan::Unsaved(reasons.join("; ")).into());
         }
         tracing::warn!(
-            "the recording gets no snapshots, as QEMU can't save this machine's state: {}",
+            "the recording will have no snapshots because QEMU cannot save this machine's state: {}",
             reasons.join("; ")
         );
-        course.is_unsaved = true;
+        session.is_unsavable = true;
         Ok(())
     }
 
-    /// Connects to the monitor, and takes the log meanwhile: a QEMU whose ring is full answers nobody. Or how it has
-    /// ended.
-    fn connect(&self, course: &mut Course, process: &mut Process) -> Result<Result<Qmp, ExitStatus>> {
+    /// Connects to the monitor, or returns the exit status if QEMU exits first. Keeps reading the log
+    /// meanwhile, because QEMU does not respond while the ring is full.
+    fn connect(&self, session: &mut Session, process: &mut Process) -> Result<Result<Qmp, ExitStatus>> {
         let is_alive = Arc::new(AtomicBool::new(true));
         let mut connecting = Some(process.connecting(is_alive.clone()));
-        let mut asked_at = None;
+        let mut stop_requested_at = None;
         loop {
-            self.pump(&mut course.pump, process, false)?;
+            self.read_events(&mut session.reader, process, false)?;
             if self.stop.load(Ordering::Relaxed) != NO_STOP {
-                asked_at.get_or_insert_with(Instant::now);
+                stop_requested_at.get_or_insert_with(Instant::now);
             }
             if connecting.as_ref().is_some_and(JoinHandle::is_finished)
                 && let Some(connected) = connecting.take()
             {
-                match connected.join().map_err(|_| anyhow!("connecting panicked"))? {
+                match connected.join().map_err(|_| anyhow!("the thread that connects to QEMU panicked"))? {
                     Ok(qmp) => return Ok(Ok(qmp)),
-                    // Its guest leaves it no time, which may pass; or it has ended, which shows below.
+                    // Retry, because the guest may be blocking the monitor only temporarily. If QEMU has
+                    // exited, the check below detects that.
                     Err(_) => connecting = Some(process.connecting(is_alive.clone())),
                 }
             }
@@ -166,27 +170,27 @@ impl Driver {
                 is_alive.store(false, Ordering::Relaxed);
                 return Ok(Err(status));
             }
-            // It does not even take a connection.
-            if asked_at.is_some_and(|at| at.elapsed() > HURRIED) {
+            // A stop was requested, but QEMU still has not accepted the connection.
+            if stop_requested_at.is_some_and(|at| at.elapsed() > HURRIED) {
                 is_alive.store(false, Ordering::Relaxed);
-                return self.kill(course, process).map(Err);
+                return self.kill(session, process).map(Err);
             }
-            std::thread::sleep(PUMP);
+            std::thread::sleep(READ_INTERVAL);
         }
     }
 
-    /// Ends a QEMU that does not listen. What it has logged is here.
-    fn kill(&self, course: &mut Course, process: &mut Process) -> Result<ExitStatus> {
+    /// Kills an unresponsive QEMU. The events that it has logged remain in the ring.
+    fn kill(&self, session: &mut Session, process: &mut Process) -> Result<ExitStatus> {
         process.kill();
-        let asked = self.stop.load(Ordering::Relaxed);
-        course.stop_code = (asked != NO_STOP).then_some(asked);
-        process.try_wait()?.context("it was killed")
+        let requested_code = self.stop.load(Ordering::Relaxed);
+        session.stop_code = (requested_code != NO_STOP).then_some(requested_code);
+        process.try_wait()?.context("QEMU is still running after it was killed")
     }
 
-    /// Takes what it logs and saves its states, until it has ended.
+    /// Reads the log and saves snapshots until QEMU exits.
     fn follow(
         &self,
-        course: &mut Course,
+        session: &mut Session,
         qmp: &mut Qmp,
         process: &mut Process,
         scratch: &Scratch,
@@ -194,102 +198,107 @@ impl Driver {
         let stop = self.stop.clone();
         qmp.hurry_while(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
         match qmp.blocked_reasons() {
-            Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(course, process),
-            // One whose guest leaves it no time is asked again where its state is saved.
-            reasons => self.judge(course, &reasons.unwrap_or_default())?,
+            Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
+            // If the guest kept QEMU from answering, any problem shows up when a snapshot is saved.
+            reasons => self.check_snapshot_support(session, &reasons.unwrap_or_default())?,
         }
         qmp.be_patient();
         loop {
-            match self.step(course, qmp, process, scratch) {
+            match self.step(session, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
-                Ok(None) => std::thread::sleep(PUMP),
-                // Its guest leaves it no time for an answer, and its user wants the end.
-                Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(course, process),
-                // Its monitor fell silent because it was killed: what it logged is here.
+                Ok(None) => std::thread::sleep(READ_INTERVAL),
+                // A stop was requested, but the guest keeps QEMU from responding.
+                Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
+                // If the monitor failed because QEMU was killed, keep the events that were logged.
                 Err(error) => return process.end_in_silence()?.ok_or(error),
             }
         }
     }
 
-    /// One look at everything; QEMU's end, if it has come.
+    /// Runs one iteration of the recording loop. Returns QEMU's exit status if it has exited.
     fn step(
         &self,
-        course: &mut Course,
+        session: &mut Session,
         qmp: &mut Qmp,
         process: &mut Process,
         scratch: &Scratch,
     ) -> Result<Option<ExitStatus>> {
-        self.pump(&mut course.pump, process, course.capturing.is_some())?;
+        self.read_events(&mut session.reader, process, session.capturing.is_some())?;
         if let Some(status) = process.try_wait()? {
             return Ok(Some(status));
         }
-        if course.capturing.as_ref().is_some_and(|capturing| capturing.thread.is_finished()) {
+        if session.capturing.as_ref().is_some_and(|capturing| capturing.thread.is_finished()) {
             if self.roles == RoleSource::ByRule {
-                // The log's last bytes are in QEMU's buffer until it ends; where the state stands
-                // among the events is known only then.
+                // Without the tap, QEMU buffers the end of the log until it exits. The snapshot's event index
+                // can be determined only after that.
                 let _ = qmp.command("quit", serde_json::json!({}));
-                let status = process.wait(QUIT)?.context("QEMU did not quit when told to")?;
+                let status =
+                    process.wait(QUIT_TIMEOUT)?.context("QEMU did not exit after the quit command")?;
                 return Ok(Some(status));
             }
-            if let Err(error) = self.finish_capture(course) {
-                tracing::warn!("a snapshot is lost: {error:#}");
-                course.digest = None;
-                // What it had seen was not stored: the next one begins anew.
-                course.tracker = Some(Tracker::default());
+            if let Err(error) = self.finish_capture(session) {
+                tracing::warn!("cannot capture a snapshot: {error:#}");
+                session.digest = None;
+                // Reset the tracker, because the pages that it has seen were not stored.
+                session.tracker = Some(Tracker::default());
             }
-            if course.is_ending {
+            if session.is_ending {
                 let _ = qmp.command("quit", serde_json::json!({}));
-                let status = process.wait(QUIT)?.context("QEMU did not quit when told to")?;
+                let status =
+                    process.wait(QUIT_TIMEOUT)?.context("QEMU did not exit after the quit command")?;
                 return Ok(Some(status));
             }
         }
-        if course.is_ending {
+        if session.is_ending {
             return Ok(None);
         }
-        course.cpu_seconds = process.cpu_seconds().unwrap_or(course.cpu_seconds);
-        self.pause_if_full(process, qmp, &mut course.is_paused)?;
-        let asked = self.stop.load(Ordering::Relaxed);
-        course.stop_code = (asked != NO_STOP).then_some(asked);
-        // Not every stop is in the log, and one that is may be there before it is done.
-        let is_time = course.looked.elapsed() > LOOK;
-        let asks = is_time || std::mem::take(&mut course.pump.has_shutdown);
-        let has_stopped = asks && {
-            // The log is taken meanwhile, however long its guest keeps QEMU from answering.
+        session.cpu_seconds = process.cpu_seconds().unwrap_or(session.cpu_seconds);
+        self.pause_if_full(process, qmp, &mut session.is_paused)?;
+        let requested_code = self.stop.load(Ordering::Relaxed);
+        session.stop_code = (requested_code != NO_STOP).then_some(requested_code);
+        // Poll periodically as well as after a shutdown event, because some stops are not logged, and others
+        // are logged before they take effect.
+        let is_poll_due = session.status_checked_at.elapsed() > STATUS_INTERVAL;
+        let should_poll = is_poll_due || std::mem::take(&mut session.reader.has_shutdown);
+        let has_stopped = should_poll && {
+            // Do not block here, because the log must be read even while the guest keeps QEMU from
+            // responding.
             let status = qmp.poll_status()?;
-            course.looked = Instant::now();
+            session.status_checked_at = Instant::now();
             status.is_some_and(|status| !matches!(status.as_str(), "running" | "paused" | "suspended"))
         };
-        let wants_final = has_stopped || asked != NO_STOP;
-        let is_due = wants_final || course.pump.icount >= course.next_snapshot || self.out.wants_snapshot();
-        if is_due && course.capturing.is_none() && (wants_final || !(course.is_paused || qmp.is_late())) {
-            self.save(course, qmp, process, scratch, wants_final)?;
+        let wants_final = has_stopped || requested_code != NO_STOP;
+        let is_due =
+            wants_final || session.reader.icount >= session.next_snapshot || self.out.wants_snapshot();
+        if is_due && session.capturing.is_none() && (wants_final || !(session.is_paused || qmp.is_late())) {
+            self.save(session, qmp, process, scratch, wants_final)?;
         }
-        course.pump.has_shutdown |= has_stopped && !course.is_ending;
+        session.reader.has_shutdown |= has_stopped && !session.is_ending;
         Ok(None)
     }
 
     fn save(
         &self,
-        course: &mut Course,
+        session: &mut Session,
         qmp: &mut Qmp,
         process: &mut Process,
         scratch: &Scratch,
         is_final: bool,
     ) -> Result<()> {
-        // Stopped first, so that requests on their way to the disks come back: with
-        // one in the queue, QEMU refuses to save.
+        // Pause the guest first and let its disk requests complete, because QEMU refuses to save while a
+        // request is queued.
         process.stop_guest(qmp)?;
         process.settle();
-        let name = format!("heddle-{}", course.saved);
-        let is_wanted = (self.last_snapshot || !is_final) && !course.is_unsaved;
-        let is_saved = is_wanted && qmp.try_save(&name).context("save the guest's state")?;
-        self.pump(&mut course.pump, process, true)?;
+        let name = format!("heddle-{}", session.saved);
+        let is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable;
+        let is_saved = is_wanted && qmp.try_save(&name).context("cannot save the guest's state")?;
+        self.read_events(&mut session.reader, process, true)?;
         let is_off = !matches!(qmp.status()?.as_str(), "running" | "paused");
         if !is_wanted || (!is_saved && is_off) {
-            // Nobody wants it, or it was switched off with async events queued, which nothing
-            // will ever take: it ends without a last state.
-            course.is_ending = true;
-            course.digest = None;
+            // End without a final snapshot. Either none is wanted, or the guest powered off with async events
+            // queued that will never be processed.
+            session.is_ending = true;
+            session.digest = None;
             let _ = qmp.command("quit", serde_json::json!({}));
             return Ok(());
         }
@@ -299,25 +308,26 @@ impl Driver {
         if !is_saved {
             return Ok(());
         }
-        if course.saved == 0 && !is_final && !self.has_fixed_shift && !process.ring.holds_timers()? {
+        if session.saved == 0 && !is_final && !self.has_fixed_shift && !process.ring.holds_timers()? {
             tracing::warn!(
-                "this QEMU is built without modules, so with shift=auto a snapshot can spoil the log: give a fixed \
-                 shift, as -icount shift=3, or make the snapshots afterwards with `heddle index`"
+                "this QEMU is built without module support, so with shift=auto a snapshot can make the log \
+                 unreplayable; use a fixed shift such as -icount shift=3, or add snapshots afterwards \
+                 with `heddle index`"
             );
         }
-        course.saved += 1;
-        course.next_snapshot = self.snapshot_after(course.pump.icount);
-        course.is_ending = is_final;
-        let mut tracker = course.tracker.take().context("one capture at a time")?;
+        session.saved += 1;
+        session.next_snapshot = self.snapshot_after(session.reader.icount);
+        session.is_ending = is_final;
+        let mut tracker = session.tracker.take().context("another snapshot is still being captured")?;
         let (vm_state, disks) = (scratch.vm_state(), scratch.overlays.clone());
         let thread = std::thread::spawn(move || {
             let captured = capture(&mut tracker, &name, &vm_state, &disks);
             if let Err(error) = discard(&name, &vm_state) {
-                tracing::warn!("a snapshot's disk space is not given back: {error:#}");
+                tracing::warn!("cannot free a snapshot's disk space: {error:#}");
             }
             (tracker, captured)
         });
-        course.capturing = Some(Capturing { thread });
+        session.capturing = Some(Capturing { thread });
         Ok(())
     }
 
@@ -328,16 +338,16 @@ impl Driver {
         }
     }
 
-    fn finish(&self, mut course: Course, process: &mut Process, status: ExitStatus) -> Result<Done> {
-        self.drain(&mut course, process)?;
-        if course.capturing.is_some() {
-            // QEMU may have been killed in the middle of saving it.
-            if let Err(error) = self.finish_capture(&mut course) {
-                tracing::warn!("the last snapshot is lost: {error:#}");
+    fn finish(&self, mut session: Session, process: &mut Process, status: ExitStatus) -> Result<Done> {
+        self.drain(&mut session, process)?;
+        if session.capturing.is_some() {
+            // QEMU may have been killed while it was saving the snapshot.
+            if let Err(error) = self.finish_capture(&mut session) {
+                tracing::warn!("cannot capture the last snapshot: {error:#}");
             }
         }
-        self.out.events(course.pump.finish());
-        let end = course.pump.position();
+        self.out.events(session.reader.finish());
+        let end = session.reader.position();
         self.watermarks.icount.store(end.icount, Ordering::Relaxed);
         let exit_code = match (status.code(), status.signal()) {
             (Some(code), _) => code as u16,
@@ -345,34 +355,34 @@ impl Driver {
         };
         Ok(Done {
             end,
-            digest: course.digest.filter(|_| course.is_ending),
-            exit_code: course.stop_code.unwrap_or(exit_code),
+            digest: session.digest.filter(|_| session.is_ending),
+            exit_code: session.stop_code.unwrap_or(exit_code),
             is_cut: process.ring.stage()? != Stage::Closed,
-            snapshots: course.snapshots,
-            cpu_seconds: course.cpu_seconds,
+            snapshots: session.snapshots,
+            cpu_seconds: session.cpu_seconds,
         })
     }
 
-    /// Takes what a QEMU that has ended still had for us.
-    fn drain(&self, course: &mut Course, process: &mut Process) -> Result<()> {
-        self.pump(&mut course.pump, process, course.capturing.is_some())?;
+    /// Reads the rest of the log after QEMU has exited.
+    fn drain(&self, session: &mut Session, process: &mut Process) -> Result<()> {
+        self.read_events(&mut session.reader, process, session.capturing.is_some())?;
         while process.has_tail()? {
-            self.pump(&mut course.pump, process, false)?;
-            std::thread::sleep(PUMP);
+            self.read_events(&mut session.reader, process, false)?;
+            std::thread::sleep(READ_INTERVAL);
         }
         Ok(())
     }
 
-    fn pump(&self, pump: &mut Pump, process: &mut Process, keeps_ends: bool) -> Result<()> {
+    fn read_events(&self, reader: &mut Pump, process: &mut Process, keep_positions: bool) -> Result<()> {
         process.tail()?;
-        let events = pump.take(&mut process.ring)?;
+        let events = reader.take(&mut process.ring)?;
         if !events.is_empty() {
             self.watermarks.recorded.fetch_add(events.len() as u64, Ordering::Relaxed);
-            self.watermarks.icount.store(pump.icount, Ordering::Relaxed);
-            self.taken.bytes.store(pump.char_bytes, Ordering::Relaxed);
+            self.watermarks.icount.store(reader.icount, Ordering::Relaxed);
+            self.taken.bytes.store(reader.char_bytes, Ordering::Relaxed);
             self.out.events(events);
         }
-        if !keeps_ends && let Some((offset, position)) = pump.written(self.out.written()) {
+        if !keep_positions && let Some((offset, position)) = reader.written(self.out.written()) {
             process.ring.give_back(offset, position)?;
         }
         Ok(())
@@ -393,17 +403,17 @@ impl Driver {
         Ok(())
     }
 
-    fn finish_capture(&self, course: &mut Course) -> Result<()> {
-        let capturing = course.capturing.take().context("there is one")?;
-        let (returned, captured) =
-            capturing.thread.join().map_err(|_| anyhow!("taking a snapshot panicked"))?;
-        course.tracker = Some(returned);
-        let captured = captured.context("take the snapshot apart")?;
-        course.digest = Some(captured.digest());
-        let event = course.pump.event_at(captured.root.log_offset);
+    fn finish_capture(&self, session: &mut Session) -> Result<()> {
+        let capturing = session.capturing.take().context("no snapshot is being captured")?;
+        let (tracker, captured) =
+            capturing.thread.join().map_err(|_| anyhow!("the snapshot thread panicked"))?;
+        session.tracker = Some(tracker);
+        let captured = captured.context("cannot split the snapshot into blocks")?;
+        session.digest = Some(captured.digest());
+        let event = session.reader.event_at(captured.root.log_offset);
         let at = Position { event, ..captured.root.position };
         self.out.snapshot(at, &|event| captured.clone().finish(event));
-        course.snapshots += 1;
+        session.snapshots += 1;
         Ok(())
     }
 }

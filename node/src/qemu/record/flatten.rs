@@ -1,4 +1,5 @@
-//! Disks that lie in several files, or in none, or in a snapshot: made one image of, before a recording begins.
+//! Converts each disk into one self-contained image before recording. This applies to disks with backing
+//! files, host directories (`fat:`), and disks that start from an internal snapshot.
 
 use crate::input_file;
 use crate::qemu::record::initial_state::has_snapshot;
@@ -10,18 +11,18 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A directory that is shown as a disk, as QEMU has it.
+/// The prefix with which QEMU presents a host directory as a FAT disk.
 const DIRECTORY: &str = "fat:";
 
-/// Whether its bytes are not all in its file.
-fn is_scattered(disk: &Disk) -> Result<bool> {
+/// Returns whether the disk's contents are not all in one file.
+fn needs_flattening(disk: &Disk) -> Result<bool> {
     if is_directory(&disk.path) {
         return Ok(true);
     }
     input_file::finite(&disk.path)?;
-    let file = File::open(&disk.path).with_context(|| format!("read {}", disk.path.display()))?;
+    let file = File::open(&disk.path).with_context(|| format!("cannot read {}", disk.path.display()))?;
     let is_raw = disk.format.as_deref() == Some("raw");
-    // One that does not open as qcow2 is refused where it is stored.
+    // A file that is not valid qcow2 is rejected later, when it is stored.
     Ok(!is_raw && Qcow2::open(&file).is_ok_and(|image| image.has_backing))
 }
 
@@ -29,7 +30,8 @@ fn is_directory(path: &Path) -> bool {
     path.to_str().is_some_and(|path| path.starts_with(DIRECTORY))
 }
 
-/// `qemu-img` reads no directory that may be written. What the guest writes stays in the recording.
+/// Removes `rw:` from a `fat:` path, because `qemu-img` cannot convert a writable directory. The guest's
+/// writes go to the recording's overlay instead.
 fn read_only(path: &Path) -> PathBuf {
     match is_directory(path) {
         true => path.to_string_lossy().replacen(":rw:", ":", 1).into(),
@@ -37,28 +39,32 @@ fn read_only(path: &Path) -> PathBuf {
     }
 }
 
-/// Makes one image of each such disk, in a directory that has to stay as long as they are read. Those that have the
-/// snapshot `at` are as they were then.
+/// Replaces each disk that needs flattening with a single qcow2 image. A disk that has a snapshot named `at`
+/// gets that snapshot's contents.
+///
+/// Returns the directory of the new images, which the caller must keep while they are in use.
 pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Temporary>> {
     let mut dir = None;
     for (number, disk) in disks.iter_mut().enumerate() {
         let at = at.filter(|name| has_snapshot(&disk.path, name));
-        if at.is_none() && !is_scattered(disk)? {
+        if at.is_none() && !needs_flattening(disk)? {
             continue;
         }
         let dir = match &dir {
             Some(dir) => dir,
-            None => dir.insert(Temporary::new("heddle-disks-").context("make a directory for disks")?),
+            None => {
+                dir.insert(Temporary::new("heddle-disks-").context("cannot create a directory for disks")?)
+            }
         };
-        let own_dir = dir.path().join(number.to_string());
-        std::fs::create_dir(&own_dir).context("make a directory for a disk")?;
-        // A recording has its disks by their names.
+        let disk_dir = dir.path().join(number.to_string());
+        std::fs::create_dir(&disk_dir).context("cannot create a directory for a disk")?;
+        // Keep the file name, because the recording identifies disks by name.
         let name = disk.path.file_name().unwrap_or_default().to_string_lossy();
         let (format, name) = match is_directory(&disk.path) {
             true => ("raw", format!("{}.qcow2", name.rsplit(':').next().unwrap_or_default())),
             false => ("qcow2", name.into_owned()),
         };
-        let flat = own_dir.join(name);
+        let flat = disk_dir.join(name);
         let mut convert = Command::new("qemu-img");
         convert
             .args(["convert", "-f", format, "-O", "qcow2"])
@@ -68,10 +74,10 @@ pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Tem
             .stdin(Stdio::null());
         let name = disk.path.display();
         let output = convert.output().with_context(|| {
-            format!("{name} lies in several files, and `qemu-img` makes one of them: install qemu-utils")
+            format!("cannot run `qemu-img` to convert {name} into a single image; install qemu-utils")
         })?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "make one image of {name}: {}", said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot convert {name} into a single image: {}", stderr.trim());
         *disk = Disk { path: flat, format: Some("qcow2".into()) };
     }
     Ok(dir)

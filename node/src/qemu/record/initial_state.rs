@@ -1,4 +1,4 @@
-//! The saved state in which a guest begins: taken from where the command line says.
+//! Loads the saved VM state that `-loadvm` or `-incoming` specifies as the guest's starting point.
 
 use crate::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
@@ -9,59 +9,59 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The state that `plan` begins in.
-pub(crate) fn saved(plan: &Plan, manner: Manner) -> Result<Option<Vec<u8>>, Refusals> {
+/// Returns the VM state from which `plan` starts, or `None` if it starts at power-on.
+pub(crate) fn saved(plan: &Plan, mode: Manner) -> Result<Option<Vec<u8>>, Refusals> {
     let Some(begin) = &plan.begin else { return Ok(None) };
     let (what, state) = match begin {
-        Begin::Snapshot(name) => (format!("-loadvm {name}"), of_disks(name, &plan.disks)),
+        Begin::Snapshot(name) => (format!("-loadvm {name}"), read_from_disks(name, &plan.disks)),
         Begin::File(path) => {
             let state = input_file::read(path).map_err(Into::into);
             (format!("-incoming file:{}", path.display()), state)
         }
-        Begin::Output(command) => (format!("-incoming exec:{command}"), output_of(command)),
+        Begin::Output(command) => (format!("-incoming exec:{command}"), run_command(command)),
     };
-    let state = state.and_then(|state| match manner {
-        // The log that there is of it counts on from the state's own instructions.
+    let state = state.and_then(|state| match mode {
+        // The existing log continues from the state's own icount, so the state must stay unchanged.
         Manner::Recorded => Ok(state),
         Manner::Adapted | Manner::Strict => Ok(of_saved(state, shift_of(&plan.icount))?),
     });
     state.map(Some).map_err(|error| Refused { what, why: format!("{error:#}") }.into())
 }
 
-/// Of `-icount`'s options, if it is a number.
+/// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
 pub(super) fn shift_of(icount: &str) -> Option<u32> {
     icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }
 
-/// `savevm` puts it into the first disk that can have it.
-fn of_disks(name: &str, disks: &[Disk]) -> Result<Vec<u8>> {
+/// Reads the VM state of snapshot `name`. `savevm` stores it in the first disk that supports snapshots.
+fn read_from_disks(name: &str, disks: &[Disk]) -> Result<Vec<u8>> {
     for disk in disks {
-        let file = File::open(&disk.path).with_context(|| format!("read {}", disk.path.display()))?;
+        let file = File::open(&disk.path).with_context(|| format!("cannot read {}", disk.path.display()))?;
         let Ok(image) = Qcow2::open(&file) else { continue };
         if let Ok(snapshot) = image.snapshot(name)
             && snapshot.vm_state_bytes > 0
         {
             return image
                 .vm_state(&snapshot)
-                .with_context(|| format!("read {name} in {}", disk.path.display()));
+                .with_context(|| format!("cannot read snapshot {name} in {}", disk.path.display()));
         }
     }
     bail!(
-        "no disk has a snapshot {name} of the whole machine; `qemu-img snapshot -l FILE` lists those of a disk"
+        "no disk has a snapshot {name} with a VM state; list a disk's snapshots with `qemu-img snapshot -l FILE`"
     )
 }
 
-/// Whether `disk` has a snapshot of this name, whose contents the guest then begins with.
+/// Returns whether `disk` is a qcow2 image with a snapshot called `name`.
 pub(crate) fn has_snapshot(disk: &Path, name: &str) -> bool {
     File::open(disk).is_ok_and(|file| Qcow2::open(&file).is_ok_and(|image| image.snapshot(name).is_ok()))
 }
 
-/// As QEMU runs it.
-fn output_of(command: &str) -> Result<Vec<u8>> {
+/// Runs `command` in a shell, as QEMU does for `-incoming exec:`, and returns its output.
+fn run_command(command: &str) -> Result<Vec<u8>> {
     let output = Command::new("/bin/sh").args(["-c", command]).stdin(Stdio::null()).output();
-    let output = output.with_context(|| format!("run {command}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let output = output.with_context(|| format!("cannot run {command}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let status = output.status;
-    ensure!(status.success(), "the command ends with {status}: {}", said.trim());
+    ensure!(status.success(), "the command failed ({status}): {}", stderr.trim());
     Ok(output.stdout)
 }

@@ -1,9 +1,8 @@
-//! Typing at a guest, no faster than it reads.
+//! Sends console input to a guest no faster than the guest reads it.
 //!
-//! QEMU takes what is typed as long as the UART has room, and gives it to the UART later,
-//! at a checkpoint: several keys may come there at once, and what its FIFO has no room for
-//! is lost. So after a few keys the typist waits until they are in the log and the guest
-//! has run.
+//! QEMU accepts input whenever the UART has free space, but delivers it only at a later checkpoint. Several
+//! bytes can then arrive together, and those that do not fit into the UART's FIFO are lost. The writer
+//! therefore sends a few bytes at a time, and waits until they appear in the log and the guest has run.
 
 use std::io::Write;
 use std::process::ChildStdin;
@@ -12,51 +11,51 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-/// Half the FIFO of a 16550.
-const KEYS: usize = 8;
-/// A guest that takes nothing for so long is typed at all the same.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// The number of bytes sent at a time, which is half the FIFO of a 16550 UART.
+const BATCH_BYTES: usize = 8;
+/// The maximum wait for the guest to accept input before more is sent anyway.
+const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
 
-/// How far the guest is, as the log tells.
+/// The guest's progress, according to the log.
 #[derive(Clone, Default)]
 pub(crate) struct Taken {
-    /// Bytes that its character devices were given.
+    /// The number of input bytes delivered to the guest's character devices.
     pub(crate) bytes: Arc<AtomicU64>,
-    /// Its icount.
+    /// The guest's current icount.
     pub(crate) icount: Arc<AtomicU64>,
 }
 
-/// Types what comes, until nobody types any more or the guest is gone.
-pub(crate) fn type_all(typed: &Receiver<Vec<u8>>, mut stdin: ChildStdin, taken: &Taken) {
+/// Forwards `input` to QEMU until the channel is closed or QEMU exits.
+pub(crate) fn type_all(input: &Receiver<Vec<u8>>, mut stdin: ChildStdin, progress: &Taken) {
     let mut written = 0;
-    // How far the guest was when it was given up: until it takes more, nobody waits for it.
-    let mut given_up = None;
-    while let Ok(data) = typed.recv() {
-        for keys in data.chunks(KEYS) {
+    // The delivered byte count at the last timeout. Waiting is skipped until the guest accepts more input.
+    let mut stalled_at = None;
+    while let Ok(data) = input.recv() {
+        for keys in data.chunks(BATCH_BYTES) {
             if stdin.write_all(keys).and_then(|()| stdin.flush()).is_err() {
                 return;
             }
             written += keys.len() as u64;
-            if given_up == Some(taken.bytes.load(Ordering::Relaxed)) {
+            if stalled_at == Some(progress.bytes.load(Ordering::Relaxed)) {
                 continue;
             }
-            given_up = None;
-            let began = Instant::now();
-            wait(began, || taken.bytes.load(Ordering::Relaxed) >= written);
-            let then = taken.icount.load(Ordering::Relaxed);
-            wait(began, || taken.icount.load(Ordering::Relaxed) != then);
-            if taken.bytes.load(Ordering::Relaxed) < written {
-                given_up = Some(taken.bytes.load(Ordering::Relaxed));
+            stalled_at = None;
+            let start_time = Instant::now();
+            wait(start_time, || progress.bytes.load(Ordering::Relaxed) >= written);
+            let icount = progress.icount.load(Ordering::Relaxed);
+            wait(start_time, || progress.icount.load(Ordering::Relaxed) != icount);
+            if progress.bytes.load(Ordering::Relaxed) < written {
+                stalled_at = Some(progress.bytes.load(Ordering::Relaxed));
             }
         }
     }
-    // Kept open: an end of input is an event that no user typed.
+    // Keep the pipe open, because closing it would record an end-of-input event that the user did not send.
     std::mem::forget(stdin);
 }
 
-fn wait(began: Instant, is_there: impl Fn() -> bool) {
-    while !is_there() && began.elapsed() < PATIENCE {
+fn wait(start_time: Instant, is_done: impl Fn() -> bool) {
+    while !is_done() && start_time.elapsed() < ACCEPT_TIMEOUT {
         std::thread::sleep(POLL);
     }
 }

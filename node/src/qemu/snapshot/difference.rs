@@ -1,4 +1,4 @@
-//! What two QEMU states differ in: fields of devices and vCPUs, pages, disks.
+//! Compares two QEMU snapshots: the fields of devices and vCPUs, RAM pages, and disks.
 
 use crate::qemu::snapshot::{Root, get_blob};
 use anyhow::{Result, anyhow};
@@ -7,33 +7,33 @@ use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
 use std::collections::BTreeMap;
 
-/// Longest field that is shown whole.
+/// The size of the largest field whose value is shown in full.
 const SHOWN_BYTES: usize = 8;
 
-/// Where two states differ.
+/// The differences between two snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// Fields: path, and both values.
+    /// The path and the two values of each field that differs.
     pub fields: Vec<(String, String, String)>,
-    /// Pages: RAM block and address.
+    /// The RAM block and address of each page that differs.
     pub pages: Vec<(String, u64)>,
-    /// Disks whose clusters differ.
+    /// The disks whose clusters differ.
     pub disks: Vec<String>,
 }
 
 impl Difference {
-    /// Whether there is none.
+    /// Returns whether the snapshots are equal.
     pub fn is_empty(&self) -> bool {
         self.fields.is_empty() && self.pages.is_empty() && self.disks.is_empty()
     }
 
-    /// One line for each difference, at most `most`.
-    pub fn lines(&self, most: usize) -> Vec<String> {
+    /// Formats the first `limit` differences, one per line, followed by a count of any others.
+    pub fn lines(&self, limit: usize) -> Vec<String> {
         let fields = self.fields.iter().map(|(path, a, b)| format!("{} {a} / {b}", path.replace('#', " ")));
         let pages = self.pages.iter().map(|(block, address)| format!("page {block} {address:#x}"));
         let all: Vec<String> = fields.chain(pages).chain(self.disks.iter().cloned()).collect();
-        let more = all.len().saturating_sub(most);
-        let mut lines: Vec<String> = all.into_iter().take(most).collect();
+        let more = all.len().saturating_sub(limit);
+        let mut lines: Vec<String> = all.into_iter().take(limit).collect();
         if more > 0 {
             lines.push(format!("and {more} more"));
         }
@@ -41,7 +41,7 @@ impl Difference {
     }
 }
 
-/// A state's devices, without its RAM.
+/// Returns a snapshot's VM state stream without the RAM pages.
 fn devices(root: &Root, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     let parts = WithoutRam {
         head: root.head.clone(),
@@ -54,19 +54,19 @@ fn devices(root: &Root, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     Ok(stream)
 }
 
-/// All fields of a state that its digest covers, by path.
+/// Returns all fields that the snapshot's digest covers, keyed by path.
 pub fn fields(root: &Root, source: &mut dyn BlockSource) -> Result<BTreeMap<String, Vec<u8>>> {
     let stream = devices(root, source)?;
     let state = VmState::parse(&stream)?;
     Ok(state.covered().map(|(path, bytes)| (path.to_string(), bytes.to_vec())).collect())
 }
 
-/// The hash of every page of a RAM block.
+/// Returns the hash of every page in a RAM block.
 pub fn page_hashes(bytes: u64, tree: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     PageTree::leaves(bytes.div_ceil(PAGE as u64) as usize, tree, source).map_err(|error| anyhow!(error))
 }
 
-/// Compares two states. Blocks of both come from `source`.
+/// Compares two snapshots. `source` must provide the blocks of both.
 pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Difference> {
     let mut found = Difference::default();
     let device_leaves_differ = a.leaves != b.leaves;
@@ -75,7 +75,7 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
         for path in x.keys().chain(y.keys().filter(|path| !x.contains_key(*path))) {
             let (x, y) = (x.get(path), y.get(path));
             if x != y {
-                found.fields.push((path.clone(), shown(x, y), shown(y, x)));
+                found.fields.push((path.clone(), format_value(x, y), format_value(y, x)));
             }
         }
         for (name, hash) in a.leaves.iter().filter(|(name, _)| name.starts_with("disk")) {
@@ -99,12 +99,12 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
     Ok(found)
 }
 
-/// A field's value; of a long one, where it differs.
-fn shown(value: Option<&Vec<u8>>, other: Option<&Vec<u8>>) -> String {
+/// Formats a field's value. For a long field, shows only the bytes starting at the first difference from
+/// `other`.
+fn format_value(value: Option<&Vec<u8>>, other: Option<&Vec<u8>>) -> String {
     let Some(value) = value else { return "none".into() };
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     if value.len() <= SHOWN_BYTES {
-        let number = hex(value);
+        let number = hex::encode(value);
         let digits = number.trim_start_matches('0');
         return format!("0x{}", if digits.is_empty() { "0" } else { digits });
     }
@@ -112,5 +112,5 @@ fn shown(value: Option<&Vec<u8>>, other: Option<&Vec<u8>>) -> String {
     let other = other.unwrap_or(&empty);
     let at = value.iter().zip(other).position(|(x, y)| x != y).unwrap_or(other.len().min(value.len()));
     let part = &value[at.min(value.len())..value.len().min(at + SHOWN_BYTES)];
-    format!("[{at}]={}", hex(part))
+    format!("[{at}]={}", hex::encode(part))
 }

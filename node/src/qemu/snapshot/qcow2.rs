@@ -1,13 +1,14 @@
-//! qcow2, as far as snapshots need it: QEMU's are read, and files that hold just one
-//! snapshot are written.
+//! A minimal qcow2 implementation. It reads the internal snapshots that QEMU saves, and writes images that
+//! contain at most one snapshot.
 //!
 //! ```text
 //! header 104 bytes, big-endian: "QFI\xfb" | version 3 | backing file | cluster bits | guest bytes |
 //!   L1 entries and offset | refcount table | snapshots: count and offset | features
-//! L1 -> L2 -> cluster; an L1 goes on behind the guest's bytes with the VM state
+//! L1 -> L2 -> cluster; the VM state is mapped after the end of the virtual disk
 //! snapshot: its own L1, name, VM state's length, icount
 //! ```
-//! Not here: compressed clusters, encryption, data files, refcounts other than 16 bits.
+//! Compressed clusters, encryption, external data files and refcount widths other than 16 bits are not
+//! supported.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::fs::File;
@@ -15,7 +16,7 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Bytes of a cluster in files that are written here, and QEMU's default.
+/// The cluster size of the images written by this module, which is also QEMU's default.
 pub const CLUSTER: usize = 64 << 10;
 const CLUSTER_BITS: u32 = 16;
 const L2_ENTRIES: u64 = CLUSTER as u64 / 8;
@@ -26,37 +27,37 @@ const COMPRESSED: u64 = 1 << 62;
 const ZERO: u64 = 1;
 const BACKING_FORMAT: u32 = 0xe279_2aca;
 const FEATURE_NAMES_END: u32 = 0;
-/// Bounds what a header may make this allocate.
+/// Limits that keep a corrupt header from causing huge allocations.
 const L1_BYTES_MAX: u64 = 32 << 20;
 const SNAPSHOTS_MAX: u32 = 65536;
 const VM_STATE_BYTES_MAX: u64 = 64 << 30;
 
-/// A qcow2 file that is read, possibly while QEMU writes to it: a snapshot's clusters
-/// do not change any more.
+/// A reader for a qcow2 image. It is safe to use while QEMU writes to the image, because a snapshot's
+/// clusters never change.
 pub struct Qcow2<'f> {
     file: &'f File,
     cluster: u64,
-    /// Bytes the guest sees.
+    /// The size of the virtual disk in bytes.
     pub guest_bytes: u64,
-    /// Whether it is an overlay over another file.
+    /// Whether the image has a backing file.
     pub has_backing: bool,
     snapshots: (u32, u64),
 }
 
-/// A snapshot in a file.
+/// An internal snapshot of a qcow2 image.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     l1: Vec<u64>,
-    /// Bytes of its VM state.
+    /// The size of the snapshot's VM state in bytes.
     pub vm_state_bytes: u64,
 }
 
-/// A cluster that a snapshot has of its own.
+/// A cluster that is allocated in the image itself, not in its backing file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cluster {
-    /// Reads as zeros, whatever lies below.
+    /// The cluster reads as zeros, regardless of the backing file.
     Zero,
-    /// Lies at this offset of the file.
+    /// The cluster's data is at this offset in the file.
     At(u64),
 }
 
@@ -69,18 +70,18 @@ fn be64(bytes: &[u8], at: usize) -> u64 {
 }
 
 impl<'f> Qcow2<'f> {
-    /// Reads the header.
+    /// Reads and validates the image's header.
     pub fn open(file: &'f File) -> Result<Qcow2<'f>> {
         let mut header = [0; 104];
-        file.read_exact_at(&mut header, 0).context("read the qcow2 header")?;
+        file.read_exact_at(&mut header, 0).context("cannot read the qcow2 header")?;
         ensure!(be32(&header, 0) == MAGIC, "not a qcow2 file");
         let (version, bits) = (be32(&header, 4), be32(&header, 20));
-        ensure!((2..=3).contains(&version), "qcow2 version {version} is not known; 2 and 3 are");
-        ensure!((9..=21).contains(&bits), "qcow2 clusters of 2^{bits} bytes");
+        ensure!((2..=3).contains(&version), "unsupported qcow2 version {version}; expected 2 or 3");
+        ensure!((9..=21).contains(&bits), "invalid qcow2 cluster size of 2^{bits} bytes");
         ensure!(be32(&header, 32) == 0, "the qcow2 file is encrypted");
         let incompatible = if version == 3 { be64(&header, 72) } else { 0 };
-        // Bit 0: not closed cleanly, which a running QEMU's file is not.
-        ensure!(incompatible & !1 == 0, "qcow2 features {incompatible:#x} are not known");
+        // Allow bit 0, the dirty bit, which can be set while QEMU has the image open.
+        ensure!(incompatible & !1 == 0, "unsupported qcow2 features {incompatible:#x}");
         Ok(Qcow2 {
             file,
             cluster: 1 << bits,
@@ -92,31 +93,37 @@ impl<'f> Qcow2<'f> {
 
     fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(len)?];
-        self.file.read_exact_at(&mut bytes, offset).with_context(|| format!("read qcow2 at {offset}"))?;
+        self.file
+            .read_exact_at(&mut bytes, offset)
+            .with_context(|| format!("cannot read the qcow2 file at offset {offset}"))?;
         Ok(bytes)
     }
 
-    /// The snapshot of this name.
+    /// Returns the snapshot called `name`.
     pub fn snapshot(&self, name: &str) -> Result<Snapshot> {
         let (count, mut at) = self.snapshots;
-        ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file claims {count} snapshots");
+        ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({count})");
         for _ in 0..count {
             let head = self.read(at, 40)?;
             let (l1_offset, l1_entries) = (be64(&head, 0), u64::from(be32(&head, 8)));
             let id_bytes = u64::from(u16::from_be_bytes([head[12], head[13]]));
             let name_bytes = u64::from(u16::from_be_bytes([head[14], head[15]]));
             let extra_bytes = u64::from(be32(&head, 36));
-            ensure!(extra_bytes <= 1024, "a qcow2 snapshot with {extra_bytes} bytes of extra data");
+            ensure!(extra_bytes <= 1024, "a qcow2 snapshot has too much extra data ({extra_bytes} bytes)");
             let rest = self.read(at + 40, extra_bytes + id_bytes + name_bytes)?;
             let found = &rest[(extra_bytes + id_bytes) as usize..];
             if found == name.as_bytes() {
                 let large = if extra_bytes >= 8 { be64(&rest, 0) } else { 0 };
                 let vm_state_bytes = if large > 0 { large } else { u64::from(be32(&head, 32)) };
-                ensure!(l1_entries * 8 <= L1_BYTES_MAX, "a qcow2 snapshot with {l1_entries} L1 entries");
-                let most = self.file.metadata().context("look at the qcow2 file")?.len();
                 ensure!(
-                    vm_state_bytes <= VM_STATE_BYTES_MAX.min(most) && l1_entries * 8 <= most,
-                    "a VM state of {vm_state_bytes} bytes and {l1_entries} L1 entries in a file of {most}"
+                    l1_entries * 8 <= L1_BYTES_MAX,
+                    "a qcow2 snapshot has too many L1 entries ({l1_entries})"
+                );
+                let file_bytes = self.file.metadata().context("cannot inspect the qcow2 file")?.len();
+                ensure!(
+                    vm_state_bytes <= VM_STATE_BYTES_MAX.min(file_bytes) && l1_entries * 8 <= file_bytes,
+                    "a qcow2 snapshot with a VM state of {vm_state_bytes} bytes and {l1_entries} L1 entries is \
+                     too large for a file of {file_bytes} bytes"
                 );
                 let l1 = self.read(l1_offset, l1_entries * 8)?;
                 let l1 = l1.chunks_exact(8).map(|entry| be64(entry, 0)).collect();
@@ -127,18 +134,19 @@ impl<'f> Qcow2<'f> {
         bail!("the qcow2 file has no snapshot named {name}")
     }
 
-    /// The clusters from `first` on that a snapshot has of its own, with their indexes.
+    /// Returns the snapshot's allocated clusters with indexes in `first..end`.
     fn clusters_from(&self, snapshot: &Snapshot, first: u64, end: u64) -> Result<Vec<(u64, Cluster)>> {
         let entries = self.cluster / 8;
         let mut found = vec![];
-        // Tables are each there once: what they take is bounded by the file's length.
-        let mut tables_left = self.file.metadata().context("look at the qcow2 file")?.len() / self.cluster;
+        // A valid image stores each L2 table once, so the file's size limits the number of tables.
+        let mut tables_left =
+            self.file.metadata().context("cannot inspect the qcow2 file")?.len() / self.cluster;
         for (table, l1) in snapshot.l1.iter().enumerate().skip((first / entries) as usize) {
             let base = table as u64 * entries;
             if l1 & OFFSET == 0 || base >= end {
                 continue;
             }
-            ensure!(tables_left > 0, "the qcow2 file names more tables than it has room for");
+            ensure!(tables_left > 0, "the qcow2 file refers to more L2 tables than it can hold");
             tables_left -= 1;
             let l2 = self.read(l1 & OFFSET, self.cluster)?;
             for (slot, entry) in l2.chunks_exact(8).enumerate() {
@@ -146,7 +154,7 @@ impl<'f> Qcow2<'f> {
                 if index < first || index >= end {
                     continue;
                 }
-                ensure!(entry & COMPRESSED == 0, "compressed qcow2 clusters are not known here");
+                ensure!(entry & COMPRESSED == 0, "compressed qcow2 clusters are not supported");
                 if entry & ZERO != 0 {
                     found.push((index, Cluster::Zero));
                 } else if entry & OFFSET != 0 {
@@ -157,19 +165,23 @@ impl<'f> Qcow2<'f> {
         Ok(found)
     }
 
-    /// The guest's clusters that a snapshot has of its own.
+    /// Returns the allocated clusters of the snapshot's virtual disk, with their indexes.
     pub fn clusters(&self, snapshot: &Snapshot) -> Result<Vec<(u64, Cluster)>> {
-        ensure!(self.cluster == CLUSTER as u64, "qcow2 clusters of {} bytes", self.cluster);
+        ensure!(self.cluster == CLUSTER as u64, "unsupported qcow2 cluster size of {} bytes", self.cluster);
         self.clusters_from(snapshot, 0, self.guest_bytes.div_ceil(self.cluster))
     }
 
-    /// A cluster's bytes.
+    /// Reads the cluster at file offset `offset`.
     pub fn cluster(&self, offset: u64) -> Result<Vec<u8>> {
-        // The last one may reach over the file's end.
+        // The last cluster may extend past the end of the file.
         let mut bytes = vec![0; CLUSTER];
         let mut at = 0;
         while at < CLUSTER {
-            match self.file.read_at(&mut bytes[at..], offset + at as u64).context("read a qcow2 cluster")? {
+            match self
+                .file
+                .read_at(&mut bytes[at..], offset + at as u64)
+                .context("cannot read a qcow2 cluster")?
+            {
                 0 => break,
                 read => at += read,
             }
@@ -177,18 +189,18 @@ impl<'f> Qcow2<'f> {
         Ok(bytes)
     }
 
-    /// A snapshot's VM state.
+    /// Reads a snapshot's VM state.
     pub fn vm_state(&self, snapshot: &Snapshot) -> Result<Vec<u8>> {
         let first = vm_state_table(self.guest_bytes, self.cluster) * (self.cluster / 8);
         let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
         let mut bytes = vec![0; usize::try_from(snapshot.vm_state_bytes)?];
         let clusters = self.clusters_from(snapshot, first, first + count)?;
-        // Neighbours in the file are read at once.
+        // Combine adjacent clusters into a single read.
         let mut run: Option<(usize, u64, u64)> = None;
         let mut flush = |run: Option<(usize, u64, u64)>| -> Result<()> {
             let Some((at, offset, len)) = run else { return Ok(()) };
             let end = bytes.len().min(at + len as usize);
-            self.file.read_exact_at(&mut bytes[at..end], offset).context("read the VM state")
+            self.file.read_exact_at(&mut bytes[at..end], offset).context("cannot read the VM state")
         };
         for (index, cluster) in clusters {
             let Cluster::At(offset) = cluster else { continue };
@@ -207,9 +219,11 @@ impl<'f> Qcow2<'f> {
         Ok(bytes)
     }
 
-    /// Gives the disk space of a snapshot's VM state back. The snapshot stays, with
-    /// holes: deleting it would wait for the guest's requests, which can be for ever
-    /// while they are recorded. QEMU shares a VM state's clusters with nothing.
+    /// Frees the disk space of a snapshot's VM state by punching holes in the file. This is safe because QEMU
+    /// never shares a VM state's clusters.
+    ///
+    /// The snapshot is not deleted, because QEMU would first wait for the guest's disk requests, which may
+    /// never complete during a recording.
     pub fn punch_vm_state(&self, snapshot: &Snapshot) -> Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
         let first = vm_state_table(self.guest_bytes, self.cluster) * (self.cluster / 8);
@@ -217,42 +231,43 @@ impl<'f> Qcow2<'f> {
         for (_, cluster) in self.clusters_from(snapshot, first, first + count)? {
             if let Cluster::At(offset) = cluster {
                 let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fallocate(self.file, flags, offset, self.cluster).context("give disk space back")?;
+                fallocate(self.file, flags, offset, self.cluster)
+                    .context("cannot punch a hole in the qcow2 file")?;
             }
         }
         Ok(())
     }
 }
 
-/// The first L1 entry of the VM state.
+/// Returns the index of the first L1 entry that maps the VM state.
 fn vm_state_table(guest_bytes: u64, cluster: u64) -> u64 {
     guest_bytes.div_ceil(cluster * (cluster / 8))
 }
 
-/// What a written file holds.
+/// The contents of a qcow2 image to write.
 #[derive(Default)]
 pub struct Contents<'a> {
-    /// Bytes the guest sees.
+    /// The size of the virtual disk in bytes.
     pub guest_bytes: u64,
-    /// The file below, and its format.
+    /// The path and format of the backing file.
     pub backing: Option<(&'a str, &'a str)>,
-    /// Its one snapshot.
+    /// The image's only snapshot.
     pub snapshot: Option<NewSnapshot<'a>>,
 }
 
-/// A snapshot to be written.
+/// A snapshot to write into a new image.
 pub struct NewSnapshot<'a> {
-    /// Its name.
+    /// The snapshot's name.
     pub name: &'a str,
-    /// icount at which it was taken.
+    /// The icount at which the snapshot was taken.
     pub icount: u64,
-    /// The guest's clusters, by index; `None`: zeros.
+    /// The index and data of each allocated disk cluster. `None` stands for a cluster of zeros.
     pub clusters: Vec<(u64, Option<&'a [u8]>)>,
-    /// The VM state; empty for a disk beside it.
+    /// The VM state, which is empty for an image that holds only a disk.
     pub vm_state: &'a [u8],
 }
 
-/// Hands out clusters of a file that is written front to back.
+/// Allocates the clusters of a new image sequentially.
 struct Layout {
     next: u64,
 }
@@ -265,9 +280,9 @@ impl Layout {
     }
 }
 
-/// Writes a qcow2 file: header, tables, snapshot, data.
+/// Creates a qcow2 image at `path`, which must not exist.
 pub fn write(path: &Path, contents: &Contents) -> Result<()> {
-    let file = File::create_new(path).with_context(|| format!("create {}", path.display()))?;
+    let file = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;
     let mut layout = Layout { next: 1 };
     let guest_tables = vm_state_table(contents.guest_bytes, CLUSTER as u64);
     let l1_bytes = guest_tables.max(1) * 8;
@@ -300,51 +315,55 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
         for (index, bytes) in all {
             let entry = match bytes {
                 Some(bytes) => {
-                    ensure!(bytes.len() <= CLUSTER, "a cluster of {} bytes", bytes.len());
+                    ensure!(
+                        bytes.len() <= CLUSTER,
+                        "a cluster of {} bytes exceeds the qcow2 cluster size",
+                        bytes.len()
+                    );
                     data.push(bytes);
                     layout.take(1) | COPIED
                 }
                 None => ZERO,
             };
-            let l2 = l2s.get_mut(&(index / L2_ENTRIES)).expect("made for every index");
+            let l2 = l2s.get_mut(&(index / L2_ENTRIES)).expect("every cluster index has an L2 table");
             l2[(index % L2_ENTRIES) as usize * 8..][..8].copy_from_slice(&entry.to_be_bytes());
         }
         tables.push((own_l1_at, l1));
         tables.push((snapshot_at, snapshot_entry(snapshot, own_l1_at, l1_entries, contents.guest_bytes)));
         tables.extend(l2s.into_iter().map(|(table, bytes)| (l2_at[&table], bytes)));
     }
-    // Refcount blocks count themselves and their table, too.
+    // The refcount blocks must also cover themselves and the refcount table.
     let per_block = CLUSTER as u64 / 2;
     let mut blocks = 1;
     while (layout.next + 1 + blocks).div_ceil(per_block) > blocks {
         blocks += 1;
     }
-    ensure!(blocks <= L2_ENTRIES, "the file would be too large");
+    ensure!(blocks <= L2_ENTRIES, "the qcow2 file would be too large");
     let data_end = layout.next;
     let refcount_table_at = layout.take(1);
     let refcount_blocks_at = layout.take(blocks);
     let header = header(contents, l1_at, guest_tables.max(1), refcount_table_at, snapshot_at);
-    let fail = || format!("write {}", path.display());
-    file.write_all_at(&header, 0).with_context(fail)?;
-    file.write_all_at(&vec![0; l1_bytes as usize], l1_at).with_context(fail)?;
+    let context = || format!("cannot write {}", path.display());
+    file.write_all_at(&header, 0).with_context(context)?;
+    file.write_all_at(&vec![0; l1_bytes as usize], l1_at).with_context(context)?;
     for (at, bytes) in &tables {
-        file.write_all_at(bytes, *at).with_context(fail)?;
+        file.write_all_at(bytes, *at).with_context(context)?;
     }
-    write_data(&file, &data, data_end).with_context(fail)?;
+    write_data(&file, &data, data_end).with_context(context)?;
     let mut table = vec![0; CLUSTER];
     for block in 0..blocks {
         let at = refcount_blocks_at + block * CLUSTER as u64;
         table[block as usize * 8..][..8].copy_from_slice(&at.to_be_bytes());
     }
-    file.write_all_at(&table, refcount_table_at).with_context(fail)?;
+    file.write_all_at(&table, refcount_table_at).with_context(context)?;
     let total = layout.next;
     let mut counts = vec![0u8; (blocks * CLUSTER as u64) as usize];
     counts[..total as usize * 2].chunks_exact_mut(2).for_each(|count| count[1] = 1);
-    file.write_all_at(&counts, refcount_blocks_at).with_context(fail)?;
+    file.write_all_at(&counts, refcount_blocks_at).with_context(context)?;
     Ok(())
 }
 
-/// The data clusters are the last taken, in order: one sequential write.
+/// Writes the data clusters in one sequential pass. They are contiguous and end at cluster `data_end`.
 fn write_data(file: &File, data: &[&[u8]], data_end: u64) -> std::io::Result<()> {
     use std::io::{Seek, SeekFrom};
     let first = data_end - data.len() as u64;
@@ -386,7 +405,7 @@ fn header(contents: &Contents, l1_at: u64, l1_entries: u64, refcounts_at: u64, s
     out.extend_from_slice(&u32::from(contents.snapshot.is_some()).to_be_bytes());
     out.extend_from_slice(&snapshot_at.to_be_bytes());
     out.extend_from_slice(&[0; 24]);
-    // Refcounts of 2^4 bits; a header of 104 bytes.
+    // The refcount order (2^4 = 16 bits) and the header length.
     out.extend_from_slice(&4u32.to_be_bytes());
     out.extend_from_slice(&104u32.to_be_bytes());
     out.extend(extensions);
@@ -400,7 +419,7 @@ fn snapshot_entry(snapshot: &NewSnapshot, l1_at: u64, l1_entries: u64, guest_byt
     out.extend_from_slice(&(l1_entries as u32).to_be_bytes());
     out.extend_from_slice(&1u16.to_be_bytes());
     out.extend_from_slice(&(snapshot.name.len() as u16).to_be_bytes());
-    // Date and clocks are for people.
+    // Leave the date and the VM clock zero, because QEMU only displays them.
     out.extend_from_slice(&[0; 16]);
     let vm_state = snapshot.vm_state.len() as u64;
     out.extend_from_slice(&u32::try_from(vm_state).unwrap_or(0).to_be_bytes());
@@ -418,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read() {
+    fn round_trips_a_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.qcow2");
         let vm_state: Vec<u8> = (0..300_000u32).map(|i| ((i * 7) >> 3) as u8).collect();
@@ -440,13 +459,13 @@ mod tests {
         let clusters = image.clusters(&snapshot).unwrap();
         assert_eq!(clusters.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [3, 9000, 9001]);
         assert_eq!(clusters[1].1, Cluster::Zero);
-        let Cluster::At(at) = clusters[2].1 else { panic!("data") };
+        let Cluster::At(at) = clusters[2].1 else { panic!("expected a data cluster") };
         assert_eq!(image.cluster(at).unwrap(), ones);
         assert!(image.snapshot("t").is_err());
     }
 
     #[test]
-    fn damaged_files_are_refused() {
+    fn rejects_damaged_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         for bytes in [vec![], vec![0; 200], [b"QFI\xfb\0\0\0\x09".to_vec(), vec![0; 200]].concat()] {
