@@ -146,8 +146,8 @@ pub(super) async fn qemu(
     rerun: &Rerun<'_>,
 ) -> Result<QemuRequest> {
     // The manifest is untrusted input, so check its QEMU arguments against the allowlist.
-    allowed::check(&spec.arguments)?;
-    allowed::check_icount(&spec.icount)?;
+    allowlist::check(&spec.arguments)?;
+    allowlist::check_icount(&spec.icount)?;
     let blocks = &blocks.reading(manifest.id);
     let write_file = async |slot: String, image: &Image| -> Result<PathBuf> {
         let dir = rerun.dir.join(&slot);

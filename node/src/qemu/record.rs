@@ -175,7 +175,7 @@ pub(super) async fn prepare(
         memory_bytes: plan.memory_bytes,
     };
     // Apply the same allowlist as a replay does, so that any node can replay the recording.
-    allowed::check(&spec.arguments)?;
+    allowlist::check(&spec.arguments)?;
     let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
     let find_firmware =
         move || firmware::taken(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);

@@ -80,8 +80,8 @@ impl QemuSpan {
         let manifest = Manifest::decode(&row.manifest)?;
         let bounds = from_beginning(&manifest, &row, bounds)?;
         let spec = manifest.qemu().context("the recording was not made with QEMU")?;
-        allowed::check(&spec.arguments)?;
-        allowed::check_icount(&spec.icount)?;
+        allowlist::check(&spec.arguments)?;
+        allowlist::check_icount(&spec.icount)?;
         let mut contents = Contents::default();
         for file in &spec.files {
             contents.files.push(blocks.image(file).await?);

@@ -343,7 +343,7 @@ impl StoreClient {
             let after = last.map(|row| row.recording.clone()).unwrap_or_default();
             let filter = filter.clone();
             let list = move |mut client: Client| {
-                let request = v1::ListRequest { after: after.clone(), ..wanted.clone() };
+                let request = v1::ListRequest { after: after.clone(), ..filter.clone() };
                 async move { client.list(request).await }
             };
             async move { self.call(Route::Shard(0), list).await.map(|reply| (reply.recordings, reply.more)) }

@@ -235,7 +235,7 @@ async fn an_invalid_file_does_not_block_reloading_the_others() {
         write(&dir, TOKENS, &token("ann"));
         write(&dir, broken, &format!("invalid\n{}", token("ann")));
         drop(server.as_of(Duration::ZERO));
-        assert!(server.identify_token("ann").is_ok() && server.whose("bob").is_err(), "{broken}");
+        assert!(server.identify_token("ann").is_ok() && server.identify_token("bob").is_err(), "{broken}");
         let is_revoked = async |client| handshake(&load(client), &server).await[0].contains("revoked");
         assert!(is_revoked(&revoked_first).await, "{broken}");
         assert_eq!(is_revoked(&revoked_later).await, broken != REVOKED, "{broken}");

@@ -94,7 +94,7 @@ impl StoreClient {
             let tried = self.read_replica.load(Ordering::Relaxed);
             let mut client = self.replica(tried)?;
             match self.await_response(tried, client.find_blocks(request.clone())).await {
-                Ok(found) if found.get_ref().indices.len() == requested => {
+                Ok(found) if found.get_ref().places.len() == requested => {
                     return Ok(Some(found.into_inner()));
                 }
                 Ok(_) => {
