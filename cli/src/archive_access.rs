@@ -19,14 +19,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts a gRPC status from the coordinator, which the archive library passes on unchanged, into a
 /// readable error with an exit code. Other errors are returned as they are.
-pub fn readable(error: anyhow::Error) -> anyhow::Error {
+pub fn readable_error(error: anyhow::Error) -> anyhow::Error {
     error.downcast().map_or_else(|other| other, coordinator_error)
 }
 
 /// Opens the bucket or directory at `url`, and creates a directory that does not exist. An invalid URL is a
 /// usage error.
 pub fn open(url: &str) -> Result<Bucket> {
-    Bucket::make(url).map_err(|error| coded(USAGE, format!("{error:#}")))
+    Bucket::open_or_create(url).map_err(|error| coded(USAGE, format!("{error:#}")))
 }
 
 /// Opens the cluster's archive. Returns a usage error if the cluster has no archive.

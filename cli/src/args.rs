@@ -19,16 +19,18 @@ mod run;
 mod tests;
 mod values;
 
-pub use archive::{Apply, Archive, Archived, Audit, Backup, Restore, Set};
-pub use batch::{Accept, Cancel, Many, Rerun, Retry, Share, WaitFor};
+pub use archive::{Apply, Archive, ArchiveTargets, Audit, Backup, Restore, Set};
+pub use batch::{Accept, BatchSelection, Cancel, Rerun, Retry, Scheduling, WaitFor};
 pub use bench::{Bench, BenchArchive, BenchFleet, BenchMachine, BenchQemu, BenchStore};
-pub use cluster::{Certificate, Demo, Doctor, Door, ReplicaCommand, Scrub, Serve, Token, Up, Wait};
+pub use cluster::{
+    AccessArgs, Certificate, Demo, Doctor, MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Up,
+};
 pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
 pub use recordings::{Delete, Export, Import, Label};
 pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
-pub use values::{MemoryRange, Place, Sample, ValueError};
+pub use values::{MemoryRange, PositionArg, Sample, ValueError};
 
 use clap::{Args as ClapArgs, CommandFactory, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;

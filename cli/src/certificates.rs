@@ -6,7 +6,7 @@
 use crate::args::{Certificate, Token};
 use crate::exit::{USAGE, coded};
 use crate::output::counted;
-use crate::process::open_to_readers;
+use crate::process::apply_user_umask;
 use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::{Context, Result};
 use heddle_link::access::{ONLY, Role};
@@ -33,8 +33,10 @@ const CLOCK_SKEW: Duration = Duration::HOUR;
 
 /// Issues a certificate for a component or a user. Creates the CA first if it does not exist.
 pub fn run(command: &Certificate) -> Result<()> {
-    let only: Vec<String> =
-        parse_label_scope(&command.only)?.iter().map(|(key, value)| format!("{ONLY}{key}={value}")).collect();
+    let only: Vec<String> = parse_label_scope(&command.scope)?
+        .iter()
+        .map(|(key, value)| format!("{ONLY}{key}={value}"))
+        .collect();
     let authority = &command.authority;
     let name = command.name.clone().unwrap_or_else(|| default_name(&command.out));
     refuse_foreign_files(authority, &command.out)?;
@@ -151,7 +153,7 @@ fn is_certificate(text: &str, check: impl Fn(&X509Certificate) -> bool) -> bool 
 
 /// Generates a token, prints it, and appends its hash to the token file that the servers read.
 pub fn run_token(command: &Token) -> Result<()> {
-    let only = parse_label_scope(&command.only)?;
+    let only = parse_label_scope(&command.scope)?;
     if command.name.is_empty() || command.name.contains(char::is_whitespace) || command.name.starts_with('#')
     {
         return Err(coded(
@@ -257,7 +259,7 @@ fn make_dir(dir: &Path) -> Result<()> {
         return Ok(());
     }
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    open_to_readers(dir, 0o777)
+    apply_user_umask(dir, 0o777)
 }
 
 /// Writes a file atomically. A secret file is readable only by its owner.
@@ -267,7 +269,7 @@ fn write(path: &Path, text: &str, is_secret: bool) -> Result<()> {
     let replacement = Replacement::by_rename(path).with_context(context)?;
     replacement.file().write_all(text.as_bytes()).with_context(context)?;
     if !is_secret {
-        open_to_readers(replacement.path(), 0o666)?;
+        apply_user_umask(replacement.path(), 0o666)?;
     }
     replacement.commit().with_context(context)
 }

@@ -12,7 +12,7 @@ pub use jobs::user_work;
 use crate::cold;
 use crate::exit::{NO_QUORUM, USAGE, coded};
 use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
-use crate::serve::offered;
+use crate::serve::find_qemu_builds;
 use anyhow::{Context, Result};
 use heddle_archive::Catalog;
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
@@ -240,7 +240,7 @@ impl Cluster {
             coordinator: address.clone(),
             address,
             offers_planted: true,
-            qemu: offered(&[]).await,
+            qemu: find_qemu_builds(&[]).await,
             emulators: None,
             memory_mib: None,
         })?;

@@ -58,7 +58,7 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         nodes: NODES,
         slots: 1,
         lease_ms: LEASE_MS,
-        offers_planted: true,
+        allows_fault_injection: true,
         emulators: None,
         qemu: vec![],
         shards: DEFAULT_SHARDS,
@@ -66,7 +66,7 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         environment: BTreeMap::new(),
     };
     // One signal listener covers the whole demo, because a Ctrl-C that arrives while nothing listens is lost.
-    let stop = crate::serve::asked_to_stop();
+    let stop = crate::serve::shutdown_signal();
     tokio::pin!(stop);
     let mut demo = tokio::select! {
         started = LocalCluster::start(config) => Demonstration { cluster: started?, killed: vec![] },
@@ -82,7 +82,7 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         }
     };
     if let Err(error) = &done {
-        let failure = demo.cluster.ended().map(|(_, failure)| failure).unwrap_or_default();
+        let failure = demo.cluster.failed_component().map(|(_, failure)| failure).unwrap_or_default();
         eprintln!("heddle: the demo failed: {error:#} {failure}");
     }
     demo.cluster.stop().await;
@@ -154,7 +154,7 @@ impl Demonstration {
         ensure!(done.status.success(), "the recorder failed: {}", done.status);
         let recorded: RecorderOutput =
             serde_json::from_slice(&done.stdout).context("cannot parse the recorder's output")?;
-        self.cluster.start_part(&leader)?;
+        self.cluster.start_component(&leader)?;
         let recording = recordings::find(&client.store, NAME).await?;
         let row = &recording.row;
         ensure!(
@@ -287,7 +287,7 @@ impl Demonstration {
         let retried = job.tasks.iter().position(|task| task.attempt > 1);
         ensure!(job.outcome == JobOutcome::Match, "the replay did not match after a node was killed");
         let Some(retried) = retried else {
-            self.cluster.start_part(&node)?;
+            self.cluster.start_component(&node)?;
             crate::cluster::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
             return Ok(false);
         };
@@ -297,7 +297,7 @@ impl Demonstration {
         ));
         let done_by = job.tasks[retried].node.clone();
         self.killed.push(Kill::Span { process: node.clone(), span: retried, done_by });
-        self.cluster.start_part(&node)?;
+        self.cluster.start_component(&node)?;
         crate::cluster::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
         Ok(true)
     }
@@ -339,7 +339,7 @@ impl Demonstration {
         let started = Instant::now();
         let job = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name).await?;
         let card = Card::new(&job, started.elapsed().as_secs_f64())?;
-        story.report(&crate::commands::hunt::text(&card, NAME, ""));
+        story.report(&crate::commands::hunt::report_text(&card, NAME, ""));
         let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;
         ensure!(
             finding.icount == fault.icount,

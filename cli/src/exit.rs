@@ -101,7 +101,7 @@ pub fn qemu_plan_error(error: &anyhow::Error) -> anyhow::Error {
 
 /// Converts the status of a failed gRPC call into an error with the matching exit code. `server` names the
 /// server in the message if it was unreachable.
-pub fn refused(server: &str, status: &tonic::Status) -> anyhow::Error {
+pub fn server_error(server: &str, status: &tonic::Status) -> anyhow::Error {
     if channel::is_denied(status) {
         return Denied(status.message().into()).into();
     }
@@ -126,7 +126,7 @@ pub fn is_denied(error: &anyhow::Error) -> bool {
 }
 
 /// Returns the exit code for an error. The outermost cause with a known type decides.
-pub fn code_of(error: &anyhow::Error) -> u8 {
+pub fn exit_code(error: &anyhow::Error) -> u8 {
     for cause in error.chain() {
         if let Some(coded) = cause.downcast_ref::<Coded>() {
             return coded.code;
@@ -153,7 +153,7 @@ pub fn code_of(error: &anyhow::Error) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use heddle_node::qemu::doctor::Unable;
+    use heddle_node::qemu::doctor::Unsupported;
     use heddle_replay_engine::machine::loader::LoadError;
 
     #[test]
@@ -167,10 +167,10 @@ mod tests {
     fn invalid_guest_is_a_usage_error_but_invalid_stored_manifest_is_not() {
         let bound = || ManifestError::Bound { what: "shift", value: 11, rule: "at most 10" };
         let requested = anyhow::Error::new(BadRequest::from(bound()));
-        assert_eq!(code_of(&requested.context("record")), USAGE);
-        assert_eq!(code_of(&anyhow::Error::new(BadRequest::from(LoadError::Nothing))), USAGE);
-        assert_eq!(code_of(&anyhow::Error::new(bound())), UNEXPECTED);
-        assert_eq!(code_of(&anyhow::Error::new(Unable("restore is off".into()))), INCOMPATIBLE);
+        assert_eq!(exit_code(&requested.context("record")), USAGE);
+        assert_eq!(exit_code(&anyhow::Error::new(BadRequest::from(LoadError::NoImage))), USAGE);
+        assert_eq!(exit_code(&anyhow::Error::new(bound())), UNEXPECTED);
+        assert_eq!(exit_code(&anyhow::Error::new(Unsupported("restore is off".into()))), INCOMPATIBLE);
     }
 
     #[test]
@@ -193,12 +193,12 @@ mod tests {
             (ClientError::Store(StoreError::Corrupt(String::new())), CORRUPT),
         ] {
             let error = anyhow::Error::new(error).context("context");
-            assert_eq!((code_of(&error), is_denied(&error)), (code, false), "{error:#}");
+            assert_eq!((exit_code(&error), is_denied(&error)), (code, false), "{error:#}");
         }
         let denied = [
             coordinator_error(tonic::Status::permission_denied("")),
             ClientError::Store(StoreError::Denied(String::new())).into(),
         ];
-        assert!(denied.iter().all(|error| is_denied(error) && code_of(error) == UNEXPECTED));
+        assert!(denied.iter().all(|error| is_denied(error) && exit_code(error) == UNEXPECTED));
     }
 }

@@ -33,7 +33,7 @@ pub fn main() -> ExitCode {
         // This must run before any other thread starts, because namespaces and capabilities belong to a
         // single thread.
         let Err(error) = namespace::enter(&arguments.collect::<Vec<_>>());
-        output::say(format_args!("heddle: cannot enter the emulator's sandbox: {error:#}"));
+        output::eprint_line(format_args!("heddle: cannot enter the emulator's sandbox: {error:#}"));
         return ExitCode::from(exit::UNEXPECTED);
     }
     start(commands::run)
@@ -47,7 +47,7 @@ pub fn start<F: Future<Output = anyhow::Result<u8>>>(run: impl FnOnce(args::Args
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            output::say(format_args!("heddle: cannot start the async runtime: {error}"));
+            output::eprint_line(format_args!("heddle: cannot start the async runtime: {error}"));
             return ExitCode::from(exit::UNEXPECTED);
         }
     };
@@ -56,9 +56,9 @@ pub fn start<F: Future<Output = anyhow::Result<u8>>>(run: impl FnOnce(args::Args
         let code = match run(args).await {
             Ok(code) => code,
             Err(error) => {
-                let code = exit::code_of(&error);
+                let code = exit::exit_code(&error);
                 if code != exit::OK {
-                    output::say(format_args!("heddle: {error:#}"));
+                    output::eprint_line(format_args!("heddle: {error:#}"));
                 }
                 code
             }

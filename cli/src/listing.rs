@@ -1,11 +1,11 @@
 //! Fetches views of a cluster's objects, and sorts and filters them. `heddle get`, `heddle describe` and other commands
 //! share these functions.
 
-use crate::archive_access::{self, BYTES_NOTE, readable};
+use crate::archive_access::{self, BYTES_NOTE, readable_error};
 use crate::cluster::Cluster;
 use crate::commands::get::away as coordinator_error; // TEMPORARY: moves to `crate::exit`.
 use crate::commands::recordings::{self, Recording};
-use crate::exit::{NOTHING, USAGE, coded, is_denied, refused};
+use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
 use crate::output;
 use anyhow::Result;
 use heddle_archive::format::is_current;
@@ -122,7 +122,7 @@ pub async fn recordings(
         match add_replay_results(cluster, &mut views).await {
             Err(error) if needs_results => return Err(error),
             Err(error) if is_denied(&error) => {
-                output::say(format_args!("heddle: replay results are omitted: {error:#}"));
+                output::eprint_line(format_args!("heddle: replay results are omitted: {error:#}"));
             }
             // Listing recordings must work while the coordinator is down.
             _ => {}
@@ -158,7 +158,7 @@ async fn replay_notes(
     };
     let mut notes = vec![];
     for prefix in prefixes {
-        notes.extend(cluster.catalog().notes(&prefix).await.map_err(readable)?);
+        notes.extend(cluster.catalog().notes(&prefix).await.map_err(readable_error)?);
     }
     let replays = notes.iter().filter_map(|note| serde_json::from_slice::<Judged>(&note.value).ok());
     Ok(replays.map(|replay| (replay.recording, replay)).collect())
@@ -262,7 +262,7 @@ pub async fn replica_rows(
     let (rows, refusals) = store.replicas_and_refusals().await;
     match refusals.first() {
         Some((address, status)) if rows.iter().all(|row| row.role == ReplicaRole::Unreachable) => {
-            Err(refused(address, status))
+            Err(server_error(address, status))
         }
         _ => Ok((rows, refusals)),
     }
@@ -273,7 +273,10 @@ pub async fn replica_rows(
 async fn replica_rows_with_warnings(store: &StoreClient) -> Result<Vec<v1::ReplicaRow>> {
     let (rows, refusals) = replica_rows(store).await?;
     for (address, status) in refusals {
-        output::say(format_args!("heddle: cannot query the replica at {address}: {}", status.message()));
+        output::eprint_line(format_args!(
+            "heddle: cannot query the replica at {address}: {}",
+            status.message()
+        ));
     }
     Ok(rows)
 }
@@ -281,7 +284,7 @@ async fn replica_rows_with_warnings(store: &StoreClient) -> Result<Vec<v1::Repli
 /// Returns the cluster's archive, or an empty list if the cluster has no archive.
 pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
     let catalog = cluster.catalog();
-    let Some(settings) = catalog.settings().await.map_err(readable)? else { return Ok(vec![]) };
+    let Some(settings) = catalog.settings().await.map_err(readable_error)? else { return Ok(vec![]) };
     let probe = archive_access::probe(cluster, v1::ProbeArchiveRequest::default()).await?;
     let rows = cluster.store.list().await?;
     let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
@@ -292,7 +295,7 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
         recordings: archived().count(),
         out_of_date: archived().filter(|(row, _)| !is_current(row)).count(),
         evicted: archived().filter(|(_, archived)| archived.shelved).count(),
-        bytes: catalog.note(BYTES_NOTE).await.map_err(readable)?,
+        bytes: catalog.note(BYTES_NOTE).await.map_err(readable_error)?,
         not_archived: rows.len() - archived().count(),
         owner: settings.owner,
         epoch: settings.epoch,
@@ -304,7 +307,7 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::code_of;
+    use crate::exit::exit_code;
 
     /// Applies `query` to four nodes, and returns the slots of those that remain, or the exit code.
     fn slots(query: Query) -> Result<Vec<u32>, u8> {
@@ -315,7 +318,7 @@ mod tests {
         query
             .apply(nodes)
             .map(|nodes| nodes.iter().map(|node| node.slots).collect())
-            .map_err(|error| code_of(&error))
+            .map_err(|error| exit_code(&error))
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub struct LocalConfig {
     /// The duration of a task's lease in milliseconds.
     pub lease_ms: u64,
     /// Whether the nodes offer emulator builds with an injected fault.
-    pub offers_planted: bool,
+    pub allows_fault_injection: bool,
     /// The label selector of the uploaded emulators that the nodes may run. With `None`, they run no uploaded
     /// emulators.
     pub emulators: Option<String>,
@@ -107,11 +107,11 @@ impl LocalCluster {
             config,
         };
         for id in 1..=cluster.config.replicas {
-            cluster.start_part(&format!("replica-{id}"))?;
+            cluster.start_component(&format!("replica-{id}"))?;
         }
-        cluster.start_part("coordinator")?;
+        cluster.start_component("coordinator")?;
         for id in 1..=cluster.config.nodes {
-            cluster.start_part(&format!("node-{id}"))?;
+            cluster.start_component(&format!("node-{id}"))?;
         }
         let (file, nodes) = (cluster.file(), cluster.config.nodes as usize);
         tokio::select! {
@@ -143,7 +143,7 @@ impl LocalCluster {
     }
 
     /// Starts the component called `name`, which is `replica-N`, `coordinator` or `node-N`.
-    pub fn start_part(&mut self, name: &str) -> Result<()> {
+    pub fn start_component(&mut self, name: &str) -> Result<()> {
         let number = name.rsplit('-').next().and_then(|n| n.parse::<usize>().ok()).unwrap_or(1);
         let path = self.config.dir.join(format!("{name}.log"));
         // Create a new log file that only its owner can read. An existing file may be readable by others.
@@ -180,7 +180,7 @@ impl LocalCluster {
             command.arg("node").args(["--name", name, "--slots", &self.config.slots.to_string()]);
             command.arg("--listen").arg(self.nodes[number - 1].address.to_string());
             command.arg("--coordinator").arg(self.url(&self.coordinator));
-            if self.config.offers_planted {
+            if self.config.allows_fault_injection {
                 command.arg("--offer-planted");
             }
             if let Some(selector) = &self.config.emulators {
@@ -212,7 +212,7 @@ impl LocalCluster {
         self.replicas.push(ReservedPort::new()?);
         self.joined_through = through - 1;
         let id = self.replicas.len();
-        self.start_part(&format!("replica-{id}"))?;
+        self.start_component(&format!("replica-{id}"))?;
         Ok((id as u64, self.url(&self.replicas[id - 1])))
     }
 
@@ -227,7 +227,7 @@ impl LocalCluster {
 
     /// Returns the name of a component that has failed, and a message that includes its log. Components that
     /// exited successfully, such as a removed replica, are ignored.
-    pub fn ended(&mut self) -> Option<(String, String)> {
+    pub fn failed_component(&mut self) -> Option<(String, String)> {
         for (name, child) in &mut self.children {
             if let Ok(Some(status)) = child.try_wait()
                 && !status.success()
@@ -243,7 +243,7 @@ impl LocalCluster {
     /// Waits until a component fails, and returns the failure message.
     async fn wait_for_failure(&mut self) -> String {
         loop {
-            if let Some((_, failure)) = self.ended() {
+            if let Some((_, failure)) = self.failed_component() {
                 return failure;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

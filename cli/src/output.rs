@@ -55,11 +55,11 @@ pub fn value(format: Format, view: &impl Serialize) -> Result<()> {
 /// Prints a line to standard output. If the reader has closed the pipe, the command ends with exit code 0.
 pub fn line(text: String) -> Result<()> {
     let mut out = std::io::stdout().lock();
-    piped(writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Into::into))
+    exit_on_broken_pipe(writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Into::into))
 }
 
 /// Converts a broken pipe in `printed` into an error that ends the command silently with exit code 0.
-pub fn piped(printed: Result<()>) -> Result<()> {
+pub fn exit_on_broken_pipe(printed: Result<()>) -> Result<()> {
     let is_closed = |error: &anyhow::Error| {
         error.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
     };
@@ -71,7 +71,7 @@ pub fn piped(printed: Result<()>) -> Result<()> {
 
 /// Prints a line to standard error and ignores failures. Standard error may be a file on a full disk, which
 /// must not stop the command.
-pub fn say(text: impl std::fmt::Display) {
+pub fn eprint_line(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
@@ -131,7 +131,7 @@ pub fn bytes(number: u64) -> String {
 }
 
 /// Returns whether `format` is meant for programs. In that case, only the result may go to standard output.
-pub fn is_for_programs(format: Format) -> bool {
+pub fn is_machine_readable(format: Format) -> bool {
     matches!(format, Format::Json | Format::Yaml | Format::Name)
 }
 

@@ -30,14 +30,14 @@ pub fn prepare() {
 }
 
 /// Replaces this process with a new instance that has the same arguments. Returns only if that fails.
-pub fn start_again() -> std::io::Error {
+pub fn restart() -> std::io::Error {
     // `/proc/self/exe` is still the running binary even if an upgrade has replaced the file on disk.
     Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec()
 }
 
 /// Writes an output file that the user named. A new file gets its permissions from the user's umask. If the
 /// write fails, an existing regular file keeps its contents.
-pub fn write_for_user(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+pub fn write_output_file(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
     let is_new = !path.exists();
     let write = || {
         let replacement = Replacement::begin(path)?;
@@ -45,11 +45,11 @@ pub fn write_for_user(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
         replacement.commit()
     };
     write().with_context(|| format!("cannot write {}", path.display()))?;
-    if is_new { open_to_readers(path, 0o666) } else { Ok(()) }
+    if is_new { apply_user_umask(path, 0o666) } else { Ok(()) }
 }
 
 /// Sets the permissions of a new file or directory to `mode`, minus the bits of the user's original umask.
-pub fn open_to_readers(path: &Path, mode: u32) -> Result<()> {
+pub fn apply_user_umask(path: &Path, mode: u32) -> Result<()> {
     let Some(mask) = USER_UMASK.get() else { return Ok(()) };
     let mode = Permissions::from_mode(mode & !mask);
     fs::set_permissions(path, mode)

@@ -34,21 +34,21 @@ impl Progress {
     }
 
     /// Reports that `bytes` bytes of the total are done, and shows the transfer rate.
-    pub fn at_byte(&mut self, bytes: u64) {
+    pub fn update_bytes(&mut self, bytes: u64) {
         let (done, total) = (bytes as f64 / 1e6, self.total as f64 / 1e6);
         let rate = done / self.started.elapsed().as_secs_f64().max(0.001);
-        self.at(bytes, &format!("{done:.1} of {total:.1} MB, {rate:.1} MB/s{}", self.left(bytes)));
+        self.update(bytes, &format!("{done:.1} of {total:.1} MB, {rate:.1} MB/s{}", self.time_left(bytes)));
     }
 
     /// Returns an estimate of the remaining time, such as ", about 5 s left", to append to a progress
     /// message.
-    pub fn left(&self, position: u64) -> String {
+    pub fn time_left(&self, position: u64) -> String {
         let seconds = self.started.elapsed().as_secs_f64() * self.total.saturating_sub(position) as f64;
         if position == 0 { String::new() } else { format!(", about {:.0} s left", seconds / position as f64) }
     }
 
     /// Moves the display to `position` and shows the message `detail`.
-    pub fn at(&mut self, position: u64, detail: &str) {
+    pub fn update(&mut self, position: u64, detail: &str) {
         match &self.bar {
             Some(bar) => {
                 bar.set_position(position);

@@ -33,10 +33,10 @@ pub async fn run(command: args::Serve) -> Result<()> {
             join,
             replace,
             trust_copy,
-            door,
+            access: door,
             with_parent,
         } => {
-            follow_parent(with_parent)?;
+            exit_with_parent(with_parent)?;
             door.apply()?;
             let options = storage::Options {
                 id,
@@ -61,10 +61,10 @@ pub async fn run(command: args::Serve) -> Result<()> {
             address,
             keep_days,
             keep_results,
-            door,
+            access: door,
             with_parent,
         } => {
-            follow_parent(with_parent)?;
+            exit_with_parent(with_parent)?;
             door.apply()?;
             let keeps = Keeps { days: keep_days, results: keep_results };
             let name = format!("coordinator at {listen}");
@@ -78,14 +78,14 @@ pub async fn run(command: args::Serve) -> Result<()> {
             replicas,
             coordinator,
             slots,
-            offer_planted,
+            allow_fault_injection: offer_planted,
             qemu,
             emulators,
             memory,
-            door,
+            access: door,
             with_parent,
         } => {
-            follow_parent(with_parent)?;
+            exit_with_parent(with_parent)?;
             door.apply()?;
             let options = node::Options {
                 name,
@@ -104,7 +104,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
     }
 }
 
-impl args::Door {
+impl args::AccessArgs {
     /// Applies the access control and audit options to this process.
     fn apply(self) -> Result<()> {
         if tls::Credentials::ours().is_some_and(|ours| !ours.can_serve()) {
@@ -157,7 +157,7 @@ fn bind(address: SocketAddr, with_parent: bool) -> Result<Listener> {
 }
 
 /// If `with_parent` is true, asks the kernel to kill this process when its parent exits for any reason.
-pub fn follow_parent(with_parent: bool) -> Result<()> {
+pub fn exit_with_parent(with_parent: bool) -> Result<()> {
     if with_parent {
         let signal = rustix::process::Signal::KILL;
         rustix::process::set_parent_process_death_signal(Some(signal))
@@ -170,7 +170,7 @@ pub fn follow_parent(with_parent: bool) -> Result<()> {
 ///
 /// After the first call these signals no longer kill the process, and one that arrives while no such future exists
 /// is lost. A loop must therefore create the future once, before it starts.
-pub async fn asked_to_stop() {
+pub async fn shutdown_signal() {
     use tokio::signal::unix::{SignalKind, signal};
     match signal(SignalKind::terminate()) {
         Ok(mut terminate) => {
@@ -187,7 +187,7 @@ pub async fn asked_to_stop() {
 
 /// Returns the QEMU builds at the paths in `named`, or those on the `PATH` if `named` is empty. Logs a
 /// warning for each unusable binary.
-pub async fn offered(named: &[std::path::PathBuf]) -> Vec<QemuBuild> {
+pub async fn find_qemu_builds(named: &[std::path::PathBuf]) -> Vec<QemuBuild> {
     let named = named.to_vec();
     let (found, warnings) =
         tokio::task::spawn_blocking(move || builds::offered(&named)).await.unwrap_or_default();

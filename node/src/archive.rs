@@ -30,7 +30,7 @@ pub async fn run(context: &TaskContext, id: RecordingId, step: ArchiveStep) -> R
             let manifest = Manifest::decode(&row.manifest)?;
             let lacks_emulator =
                 !push_emulator(catalog, &context.installed_qemu().await, &archive, &manifest).await?;
-            pack(store, &context.blocks, &row, manifest).await?;
+            pack_loose_blocks(store, &context.blocks, &row, manifest).await?;
             Ok(Archived { lacks_emulator, ..push(catalog, &archive, id, keeps_here).await? })
         }
         ArchiveStep::Pull => {
@@ -56,7 +56,7 @@ async fn push_emulator(
     // concurrently.
     static UPLOAD_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _guard = UPLOAD_LOCK.lock().await;
-    let ids = match keep_emulator(&catalog.store, builds, manifest).await {
+    let ids = match store_emulator(&catalog.store, builds, manifest).await {
         Ok(Some(ids)) => ids,
         Ok(None) => return Ok(true),
         Err(error) => {
@@ -76,7 +76,7 @@ async fn push_emulator(
 /// Moves a recording's loose blocks into packs. Release 0.4.0 stored blocks individually, but the archive
 /// accepts only packs.
 #[boxed]
-pub async fn pack(
+pub async fn pack_loose_blocks(
     store: &StoreClient,
     blocks: &BlockCache,
     row: &v1::RecordingRow,
@@ -102,7 +102,7 @@ pub async fn pack(
 ///
 /// Returns the ids of the recordings that hold the emulator, or `None` if the recording does not need QEMU.
 #[boxed]
-pub async fn keep_emulator(
+pub async fn store_emulator(
     store: &StoreClient,
     builds: &[QemuBuild],
     manifest: &Manifest,
@@ -111,5 +111,5 @@ pub async fn keep_emulator(
     if manifest.qemu().is_none() || is_emulator {
         return Ok(None);
     }
-    uploaded::keep(store, builds, &manifest.build).await.map(Some)
+    uploaded::ensure_stored(store, builds, &manifest.build).await.map(Some)
 }

@@ -133,7 +133,7 @@ impl BlockCache {
     }
 
     /// Creates a cache that already contains `blocks`.
-    pub fn with(store: StoreClient, blocks: Vec<(Hash, Bytes)>) -> BlockCache {
+    pub fn with_blocks(store: StoreClient, blocks: Vec<(Hash, Bytes)>) -> BlockCache {
         let cache = BlockCache::new(store);
         cache.cache.lock().blocks.extend(blocks);
         cache

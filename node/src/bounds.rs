@@ -5,7 +5,7 @@ use heddle_proto::{Manifest, v1};
 
 /// Returns the snapshots that a replay can start from. A snapshot can be stored before the events leading up
 /// to it, so only snapshots within the committed log qualify.
-pub(crate) fn usable(row: &v1::RecordingRow) -> impl Iterator<Item = &v1::SnapshotRow> {
+pub(crate) fn usable_snapshots(row: &v1::RecordingRow) -> impl Iterator<Item = &v1::SnapshotRow> {
     let (events, end) = (row.committed_events, row.committed_icount);
     row.snapshots
         .iter()
@@ -14,7 +14,7 @@ pub(crate) fn usable(row: &v1::RecordingRow) -> impl Iterator<Item = &v1::Snapsh
 
 /// Returns bounds that start at the last usable snapshot at or before icount `from`.
 pub fn bounds_before(row: &v1::RecordingRow, from: u64) -> v1::SpanBounds {
-    let before = usable(row).filter(|snapshot| snapshot.icount <= from);
+    let before = usable_snapshots(row).filter(|snapshot| snapshot.icount <= from);
     bounds_from(before.max_by_key(|snapshot| snapshot.icount))
 }
 
@@ -31,7 +31,7 @@ pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {
 
 /// Adds the start snapshot to `bounds` if they name no snapshot and the recording has no power-on state.
 /// Recordings made with `--keep-last` may start at a snapshot.
-pub(crate) fn from_beginning(
+pub(crate) fn with_start_snapshot(
     manifest: &Manifest,
     row: &v1::RecordingRow,
     bounds: v1::SpanBounds,

@@ -291,7 +291,7 @@ pub fn blocks_of(
 ) -> Result<Vec<Hash>> {
     let list_blocks: ListBlocks = match manifest.emulator {
         EmulatorSpec::Builtin { .. } => builtin_snapshot_blocks,
-        EmulatorSpec::Qemu(_) => crate::qemu::snapshot::blocks_of,
+        EmulatorSpec::Qemu(_) => crate::qemu::snapshot::list_blocks,
     };
     referenced_blocks(manifest, snapshots, list_blocks, source)
 }

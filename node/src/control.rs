@@ -19,14 +19,14 @@ pub struct Control {
     pub progress: Arc<AtomicU64>,
     /// Set when this node shuts down. The replay then stops early and returns a snapshot from which another
     /// node can resume.
-    pub hand_back: Arc<AtomicBool>,
+    pub handoff: Arc<AtomicBool>,
     /// The replay counts as stalled after this long without progress. `None` selects the emulator's default.
-    pub stall_after: Option<Duration>,
+    pub stall_timeout: Option<Duration>,
     /// Whether to collect the names of the executed functions. Requires symbols.
-    pub notes_code: bool,
+    pub collect_functions: bool,
     /// Whether to collect the icount at which each console byte was printed. Only the built-in machine
     /// supports this.
-    pub notes_console: bool,
+    pub collect_console_icounts: bool,
     /// The task's ticket for one of the node's slots. `None` outside a node, where nothing limits concurrency.
     pub slot: Option<SlotTicket>,
 }
@@ -41,12 +41,12 @@ impl Control {
     pub(crate) fn options(self) -> ReplayOptions {
         let defaults = ReplayOptions::default();
         ReplayOptions {
-            stall_after: self.stall_after.unwrap_or(defaults.stall_after),
+            stall_timeout: self.stall_timeout.unwrap_or(defaults.stall_timeout),
             cancel: self.cancel,
             progress: self.progress,
-            hand_back: self.hand_back,
-            notes_code: self.notes_code,
-            notes_console: self.notes_console,
+            handoff: self.handoff,
+            collect_executed: self.collect_functions,
+            collect_console_icounts: self.collect_console_icounts,
         }
     }
 }
@@ -58,9 +58,9 @@ pub struct Replayed {
     /// The bytes that the guest printed.
     pub console: Vec<u8>,
     /// The icount at which each byte of `console` was printed. Empty unless requested.
-    pub console_at: Vec<u64>,
+    pub console_icounts: Vec<u64>,
     /// The names of the executed functions. Empty unless requested and the guest has symbols.
     pub functions: BTreeSet<String>,
     /// The snapshot to resume from, if the replay stopped early to be handed off to another node.
-    pub rest: Option<Snapshot>,
+    pub handoff_snapshot: Option<Snapshot>,
 }

@@ -12,7 +12,7 @@ use heddle_proto::run::{GuestPlan, Recorded, Typed};
 use heddle_proto::{AsyncEvent, Body, Manifest, QemuEvent, RecordingId, v1};
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
-pub use screen::{Screen, Screens};
+pub use screen::{GuestConsole, GuestConsoles};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ const CONSOLE_TAIL_BYTES: usize = 4 << 10;
 #[boxed]
 pub async fn run(
     template: &Recording,
-    screens: &Screens,
+    screens: &GuestConsoles,
     task: &v1::Task,
     control: Control,
 ) -> Result<Recorded> {
@@ -45,8 +45,8 @@ pub async fn run(
     let dir = Temporary::new("heddle-guest-").context("cannot create a temporary directory for the guest")?;
     let (typed, input) = mpsc::channel(16);
     let (stop, stop_requests) = mpsc::unbounded_channel();
-    let screen = Arc::new(Screen::new(typed.clone(), stop.clone()));
-    let _registration = screens.show(&task.job, screen.clone());
+    let screen = Arc::new(GuestConsole::new(typed.clone(), stop.clone()));
+    let _registration = screens.register(&task.job, screen.clone());
     let watermarks = Watermarks::default();
     let typing = tokio::spawn(send_input(
         store.clone(),
@@ -105,7 +105,7 @@ pub async fn run(
         instructions: ended.end.icount,
         events: ended.end.event,
         digest: ended.digest,
-        console: screen.end(CONSOLE_TAIL_BYTES),
+        console: screen.tail(CONSOLE_TAIL_BYTES),
         seconds: started.elapsed().as_secs_f64(),
     })
 }
@@ -113,7 +113,7 @@ pub async fn run(
 /// Stops the guest when it fails, stalls or times out, or when the task is cancelled. Never returns.
 async fn watch(
     plan: &GuestPlan,
-    screen: &Screen,
+    screen: &GuestConsole,
     failure: &Mutex<Option<String>>,
     control: &Control,
     stop: &mpsc::UnboundedSender<u16>,

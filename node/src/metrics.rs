@@ -51,7 +51,7 @@ impl Metrics {
     }
 
     /// Records the duration and result of a finished task.
-    pub(crate) fn ended(&self, started: Instant, result: &anyhow::Result<TaskResult>) {
+    pub(crate) fn record_task(&self, started: Instant, result: &anyhow::Result<TaskResult>) {
         let outcome = if result.is_ok() { "done" } else { "failed" };
         self.tasks.record(started.elapsed().as_secs_f64(), &[KeyValue::new("outcome", outcome)]);
         if let Ok(TaskResult::Replay(verdict)) = result {
@@ -68,13 +68,13 @@ impl Metrics {
     }
 
     /// Records whether this recorder's guest is paused, waiting for the store.
-    pub(crate) fn pauses(&self, is_paused: bool) {
+    pub(crate) fn set_paused(&self, is_paused: bool) {
         self.paused.record(u64::from(is_paused), &[]);
     }
 
     /// Records that the store has acknowledged `events` more events, and that `waiting_bytes` remain in the
     /// outbox.
-    pub(crate) fn delivered(&self, events: u64, waiting_bytes: u64) {
+    pub(crate) fn record_delivery(&self, events: u64, waiting_bytes: u64) {
         self.recorded.add(events, &[]);
         self.outbox.record(waiting_bytes, &[]);
     }

@@ -2,8 +2,8 @@
 //! disk.
 
 use crate::delivery::chunker::CHUNK_BYTES_MAX;
-use crate::delivery::heartbeat::SignsOfLife;
-use crate::delivery::outbox::{LeftBehind, left_behind, read_left_behind, writer_of};
+use crate::delivery::heartbeat::Heartbeat;
+use crate::delivery::outbox::{AbandonedOutbox, lock_abandoned, read_abandoned, read_header};
 use crate::delivery::rewrite::{append, compact};
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
@@ -24,7 +24,7 @@ struct Outbox {
     file: File,
     /// The reopened recording, with a heartbeat that runs until this outbox has been processed, or the error
     /// from reopening it.
-    opened: Result<(v1::OpenReply, SignsOfLife), StoreError>,
+    opened: Result<(v1::OpenReply, Heartbeat), StoreError>,
 }
 
 /// Uploads the outboxes that crashed recorders left in `dir`, and seals their recordings as truncated.
@@ -36,7 +36,7 @@ pub async fn recover(
     coordinator: &CoordinatorClient<Channel>,
     dir: &Path,
 ) -> Vec<String> {
-    Recovery::begin(store, coordinator, dir).await.finish(store).await
+    Recovery::start(store, coordinator, dir).await.finish(store).await
 }
 
 impl Recovery {
@@ -45,16 +45,16 @@ impl Recovery {
     /// All heartbeats start now, because uploading one outbox may take so long that the coordinator would
     /// truncate the other recordings.
     #[boxed]
-    pub async fn begin(
+    pub async fn start(
         store: &StoreClient,
         coordinator: &CoordinatorClient<Channel>,
         dir: &Path,
     ) -> Recovery {
         let mut outboxes = vec![];
-        for (path, file) in left_behind(dir) {
-            let opened = match writer_of(&path, &file) {
+        for (path, file) in lock_abandoned(dir) {
+            let opened = match read_header(&path, &file) {
                 Ok((id, token)) => store.open(id, &token, &[], true).await.map(|opened| {
-                    let heartbeat = SignsOfLife::show(coordinator, id, opened.epoch, || {});
+                    let heartbeat = Heartbeat::spawn(coordinator, id, opened.epoch, || {});
                     (opened, heartbeat)
                 }),
                 Err(error) => Err(StoreError::Corrupt(error.to_string())),
@@ -69,7 +69,7 @@ impl Recovery {
     pub async fn finish(self, store: &StoreClient) -> Vec<String> {
         let mut messages = vec![];
         for Outbox { path, file, opened } in self.outboxes {
-            let contents = match read_left_behind(&path, &file) {
+            let contents = match read_abandoned(&path, &file) {
                 Ok(contents) => contents,
                 Err(error) => {
                     messages.push(set_aside(&path, &format!("{error:#}")));
@@ -124,8 +124,8 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
         return vec![];
     }
     let last = Hash::from_slice(&row.last_chunk).unwrap_or(Hash::ZERO);
-    let events = crate::qemu::process::event_reader::left_in_ring(ring, row.committed_events).unwrap_or_else(
-        |error| {
+    let events = crate::qemu::process::event_reader::recover_events(ring, row.committed_events)
+        .unwrap_or_else(|error| {
             let renamed = ring.with_extension("ring.refused");
             let _ = std::fs::rename(ring, &renamed);
             tracing::warn!(
@@ -133,8 +133,7 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
                 renamed.display()
             );
             vec![]
-        },
-    );
+        });
     let mut builder = ChunkBuilder::resume(id, row.committed_events, last);
     let mut chunks = vec![];
     for event in events {
@@ -153,7 +152,7 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
 async fn deliver(
     store: &StoreClient,
     opened: &v1::OpenReply,
-    contents: LeftBehind,
+    contents: AbandonedOutbox,
     ring: &Path,
 ) -> Result<u64, StoreError> {
     let id = contents.recording;

@@ -2,8 +2,8 @@
 
 use crate::blocks::BlockCache;
 use crate::container::{Container, Summary, Writer, blocks_of};
-use crate::delivery::import::Again;
-use crate::delivery::rewrite::window_of;
+use crate::delivery::import::ImportWriter;
+use crate::delivery::rewrite::events_per_read;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -20,17 +20,17 @@ const BLOCKS_PER_REQUEST: usize = 64;
 
 /// The summary of an export or import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Moved {
+pub struct TransferSummary {
     /// The number of events in the recording.
     pub events: u64,
     /// The number of blocks in the recording's files and snapshots.
     pub blocks: u64,
     /// Whether the import was skipped because the store already had the recording.
-    pub was_there: bool,
+    pub already_stored: bool,
 }
 
 /// Writes a recording to `out`, including all files and snapshots that a replay needs.
-pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Result<Moved> {
+pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Result<TransferSummary> {
     let row = store.get(id).await?;
     ensure!(
         row.state != RecordingState::Recording,
@@ -55,7 +55,7 @@ pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Re
             writer.block(*hash, &block)?;
         }
     }
-    let (mut from, end, window) = (0, row.committed_events, window_of(&row));
+    let (mut from, end, window) = (0, row.committed_events, events_per_read(&row));
     while from < end {
         let chunks = store.read(id, from, (from + window).min(end)).await?;
         for chunk in &chunks {
@@ -73,7 +73,7 @@ pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Re
         "the recording was compacted during the export; export it again"
     );
     writer.finish()?;
-    Ok(Moved { events: end, blocks: hashes.len() as u64, was_there: false })
+    Ok(TransferSummary { events: end, blocks: hashes.len() as u64, already_stored: false })
 }
 
 /// Imports a verified export file. The recording keeps its id.
@@ -85,10 +85,11 @@ pub async fn import(
     store: &StoreClient,
     coordinator: &CoordinatorClient<Channel>,
     mut container: Container,
-) -> Result<Moved> {
+) -> Result<TransferSummary> {
     let (id, summary) = (container.id, container.summary.clone());
     let hashes = container.block_hashes();
-    let moved = Moved { events: summary.events, blocks: hashes.len() as u64, was_there: false };
+    let moved =
+        TransferSummary { events: summary.events, blocks: hashes.len() as u64, already_stored: false };
     match store.get(id).await {
         Ok(row) if row.state != RecordingState::Recording => {
             let is_same = row.manifest == container.manifest;
@@ -98,7 +99,7 @@ pub async fn import(
                 && (row.state != RecordingState::Cut
                     || summary.is_cut && row.snapshots.len() >= summary.snapshots.len());
             if is_same && is_complete {
-                return Ok(Moved { was_there: true, ..moved });
+                return Ok(TransferSummary { already_stored: true, ..moved });
             }
             let is_partial =
                 is_same && row.state == RecordingState::Cut && is_partial_import(&row, &container)?;
@@ -109,7 +110,7 @@ pub async fn import(
         Err(error) => return Err(error.into()),
     }
     let token = container.hash.0[..16].to_vec();
-    let mut writer = Again::open(store, coordinator, id, &token, &container.manifest).await?;
+    let mut writer = ImportWriter::open(store, coordinator, id, &token, &container.manifest).await?;
     for part in hashes.chunks(BLOCKS_PER_REQUEST) {
         let blocks = container.blocks(part).map_err(|error| anyhow::anyhow!(error))?;
         let blocks: Vec<(Hash, Bytes)> =

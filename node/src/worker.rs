@@ -7,10 +7,10 @@ mod memory;
 
 use crate::backend::{Emulators, TaskContext};
 use crate::control::Control;
-use crate::guest::Screens;
-use crate::qemu::doctor::Unable;
+use crate::guest::GuestConsoles;
+use crate::qemu::doctor::Unsupported;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::uploaded::Brought;
+use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::slots::Slots;
 use anyhow::{Context, Result};
 use heddle_link::boxed;
@@ -25,7 +25,7 @@ use heddle_proto::v1::node_server::{Node, NodeServer};
 use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::machine::MachineVersion;
 use heddle_store::StoreClient;
-use memory::Memory;
+use memory::MemoryBudget;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ const INJECTED_FAULT_SUFFIX: &str = "+flip";
 
 /// Returns whether the error means that a different emulator build is needed.
 pub fn needs_another_build(cause: &(dyn std::error::Error + 'static)) -> bool {
-    cause.is::<UnknownBuild>() || cause.is::<Unable>()
+    cause.is::<UnknownBuild>() || cause.is::<Unsupported>()
 }
 
 /// The configuration of a node.
@@ -104,8 +104,8 @@ pub struct Worker {
     /// The leased tasks whose results the coordinator has not yet received, by lease key.
     running: Arc<Mutex<HashMap<String, Control>>>,
     instructions_replayed: Arc<AtomicU64>,
-    memory: Memory,
-    screens: Screens,
+    memory: MemoryBudget,
+    screens: GuestConsoles,
     slots: Slots,
     /// Whether the node is shutting down and leases no more tasks.
     is_leaving: Arc<AtomicBool>,
@@ -124,15 +124,15 @@ impl Worker {
             CoordinatorClient::new(channel).max_decoding_message_size(channel::MESSAGE_BYTES_MAX);
         let emulators = Emulators::Node {
             qemu: config.qemu.clone(),
-            uploaded: Brought::new(config.emulators.clone()),
+            uploaded: UploadedEmulators::new(config.emulators.clone()),
             allows_injected_faults: config.offers_planted,
         };
         Ok(Worker {
             context: TaskContext::new(store, coordinator, config.coordinator.clone(), emulators),
             running: Arc::default(),
             instructions_replayed: Arc::default(),
-            memory: Memory::new(config.memory_mib),
-            screens: Screens::default(),
+            memory: MemoryBudget::new(config.memory_mib),
+            screens: GuestConsoles::default(),
             slots: Slots::new(config.slots.max(1)),
             is_leaving: Arc::default(),
             handed_off: Arc::default(),

@@ -48,7 +48,7 @@ impl Checks {
 
     /// Mixes the pc and registers of `hart` into the running checksum.
     pub fn fold(&mut self, hart: &Hart) {
-        self.running = (self.running.rotate_left(9) ^ hart.fold()).wrapping_mul(0x2545_f491_4f6c_dd1d);
+        self.running = (self.running.rotate_left(9) ^ hart.checksum()).wrapping_mul(0x2545_f491_4f6c_dd1d);
     }
 
     /// Extends the history digest with the state digest `root` and the events since the previous call, and

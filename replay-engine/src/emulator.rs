@@ -8,12 +8,12 @@
 use crate::builds::{Build, Fault};
 use crate::checks::Checks;
 use crate::machine::hart::Hart;
-use crate::machine::{Machine, Outside};
+use crate::machine::{HostInterface, Machine};
 use crate::page_tree::BlockSource;
 use crate::queue::AsyncQueue;
 use crate::recorder::Recorder;
 use crate::replayer::{ReplayEnd, Replayer};
-use crate::state::{COVERAGE, Rest, Snapshot, StateTree, leaf_values};
+use crate::state::{COVERAGE, ControlState, Snapshot, StateTree, leaf_values};
 use crate::timer::{TimerClock, TimerId};
 use crate::warp::Warp;
 use heddle_proto::manifest::{Positions, Sleep};
@@ -58,7 +58,7 @@ pub enum Log {
 pub struct Emulator {
     pub(crate) machine: Machine,
     pub(crate) log: Log,
-    pub(crate) control: Rest,
+    pub(crate) control: ControlState,
     pub(crate) checks: Checks,
     pub(crate) positions: Positions,
     tree: StateTree,
@@ -80,7 +80,7 @@ impl Emulator {
     /// Creates an emulator that records `machine` from power-on.
     pub fn record(mut machine: Machine, positions: Positions, sleep: Sleep, queue: AsyncQueue) -> Emulator {
         if positions.snapshot_every == 0 && positions.snapshots_at.is_empty() {
-            machine.ram.forget_files();
+            machine.ram.drop_loaded_images();
         }
         let log = Log::Recorder(Recorder::new(queue));
         Emulator::new(machine, log, positions, sleep, Build::default())
@@ -102,7 +102,7 @@ impl Emulator {
         Emulator {
             machine,
             log,
-            control: Rest { warp: Warp::default(), is_started: false },
+            control: ControlState { warp: Warp::default(), is_started: false },
             checks: Checks::default(),
             positions,
             tree,
@@ -122,7 +122,7 @@ impl Emulator {
     /// step.
     pub fn restore(&mut self, root: Hash, source: &mut dyn BlockSource) -> Result<Position, String> {
         let restored = self.tree.restore(&mut self.machine, root, source)?;
-        self.control = restored.rest;
+        self.control = restored.control;
         self.checks = restored.checks;
         self.from = restored.position;
         // A fault at or before the snapshot's icount is never injected, because the snapshot holds the
@@ -156,7 +156,7 @@ impl Emulator {
     }
 
     /// Returns the state tree and the emulator state that is not part of the machine.
-    pub fn state_tree(&self) -> (&StateTree, &Rest) {
+    pub fn state_tree(&self) -> (&StateTree, &ControlState) {
         (&self.tree, &self.control)
     }
 
@@ -248,7 +248,7 @@ impl Emulator {
 
     /// Ends the replay at its current position with a match. Used when the replay has reached the position
     /// that was requested.
-    pub fn conclude(&mut self) {
+    pub fn end_with_match(&mut self) {
         if let Log::Replayer(replayer) = &mut self.log {
             replayer.finish(ReplayEnd::Match);
         }
@@ -266,7 +266,7 @@ impl Emulator {
             Some(ReplayEnd::Match) => Outcome::Match,
             Some(ReplayEnd::Diverged(divergence)) => {
                 // The replay stopped at the divergence, so the current hart is the one that diverged.
-                let hart = self.machine.named_hart();
+                let hart = self.machine.hart_for_report();
                 Outcome::Diverged(Box::new(Divergence { hart, ..(**divergence).clone() }))
             }
             Some(ReplayEnd::Failed(error)) => return Err(error.clone()),
@@ -362,9 +362,9 @@ impl Emulator {
                 let body = match half {
                     Some(half) => Body::Async(AsyncEvent::BottomHalf { id: half.id }),
                     None => loop {
-                        let body = recorder.queue.pop(self.machine.room())?;
+                        let body = recorder.queue.pop(self.machine.input_capacity())?;
                         let Body::Async(event) = &body else { break body };
-                        if self.machine.expects(event) {
+                        if self.machine.can_run_async(event) {
                             break body;
                         }
                     },
@@ -407,7 +407,7 @@ impl Emulator {
                     self.machine.timers.arm(TimerClock::VirtualRt, TimerId::Warp, due);
                 }
             }
-            Sleep::Off if self.machine.has_outstanding() => {}
+            Sleep::Off if self.machine.has_outstanding_io() => {}
             Sleep::Off => {
                 self.control.warp.start = Some(self.machine.virtual_now());
                 self.control.warp.jump = deadline;
@@ -471,7 +471,7 @@ impl Emulator {
 
     /// Returns whether a clock warp may start now.
     pub(crate) fn may_warp(&self) -> bool {
-        self.sleep == Sleep::On || !self.machine.has_outstanding()
+        self.sleep == Sleep::On || !self.machine.has_outstanding_io()
     }
 
     /// Returns whether the vCPU must run the `ClockWarpAccount` checkpoint before it executes more guest
@@ -505,7 +505,7 @@ impl Emulator {
             until = until.min(self.machine.clock.icount_at(deadline));
         }
         let mut clocks = LoggedClocks { log: &mut self.log, checks: &mut self.checks, world };
-        self.machine.run_about(soft_limit, until, &mut clocks);
+        self.machine.run_approximately(soft_limit, until, &mut clocks);
         if self.machine.icount > before {
             if let Log::Replayer(replayer) = &mut self.log {
                 replayer.progress();
@@ -527,7 +527,10 @@ impl Emulator {
         let is_fixed = icount % self.positions.check_every == 0 || self.positions.is_digest(icount);
         if is_fixed {
             self.checks.fold(&self.machine.hart);
-            self.record_or_verify(Body::Check { value: self.checks.running, output: self.machine.output() });
+            self.record_or_verify(Body::Check {
+                value: self.checks.running,
+                output: self.machine.output_checksum(),
+            });
             if self.positions.is_digest(icount) {
                 self.record_or_verify_digest();
             }
@@ -539,7 +542,7 @@ impl Emulator {
             self.snapshots.push(snapshot);
             let has_outcome = matches!(&self.log, Log::Replayer(replayer) if replayer.outcome().is_some());
             if self.ends_at_snapshot && !has_outcome {
-                self.conclude();
+                self.end_with_match();
             }
         }
     }
@@ -586,7 +589,7 @@ struct LoggedClocks<'a> {
     world: &'a mut dyn World,
 }
 
-impl Outside for LoggedClocks<'_> {
+impl HostInterface for LoggedClocks<'_> {
     fn read_clock(&mut self, clock: ClockKind, _: i64, icount: u64, hart: &Hart) -> i64 {
         let (event, value) = match self.log {
             Log::Recorder(recorder) => {

@@ -25,8 +25,8 @@ const DISK_BYTES: usize = 1 << 20;
 
 /// Returns the default guest's disk image, which is pseudo-random with a fixed seed.
 pub fn disk() -> Vec<u8> {
-    let mut rng = crate::schedule::Seeded::new(7);
-    (0..DISK_BYTES / 8).flat_map(|_| rng.draw().to_le_bytes()).collect()
+    let mut rng = crate::schedule::SeededRng::new(7);
+    (0..DISK_BYTES / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
 }
 
 /// Returns the default guest's kernel and disk images.

@@ -193,7 +193,7 @@ fn describe(pair: &mut Pair, pc: u64, instruction: String) -> Finding {
         icount: position.icount.min(pair.icount()),
         event: pair.a.position().event,
         pc,
-        hart: pair.a.machine().named_hart(),
+        hart: pair.a.machine().hart_for_report(),
         instruction,
         differs: pair.differences(),
         kind: diverged.unwrap_or_else(|| "state".into()),

@@ -150,12 +150,12 @@ fn repeated_word(bytes: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::Seeded;
+    use crate::schedule::SeededRng;
 
     /// Batched hashes equal plain BLAKE3 for any number of pages, including zero-filled and short pages.
     #[test]
     fn batched_hashes_match_blake3() {
-        let mut random = Seeded::new(1);
+        let mut random = SeededRng::new(1);
         for count in 0..3 * LANES + 2 {
             let pages: Vec<Vec<u8>> = (0..count)
                 .map(|_| match random.below(7) {
@@ -167,8 +167,8 @@ mod tests {
                         page[random.below(PAGE as u64) as usize] = 1;
                         page
                     }
-                    1 => (0..random.below(PAGE as u64)).map(|_| random.draw() as u8).collect(),
-                    _ => (0..PAGE).map(|_| random.draw() as u8).collect(),
+                    1 => (0..random.below(PAGE as u64)).map(|_| random.next_u64() as u8).collect(),
+                    _ => (0..PAGE).map(|_| random.next_u64() as u8).collect(),
                 })
                 .collect();
             let mut hashes = page_hashes(pages.iter().map(Vec::as_slice).enumerate());
@@ -185,9 +185,9 @@ mod tests {
     /// Every range includes the last page, which has no memory after it.
     #[test]
     fn hashes_by_page_number_match_single_page_hashes() {
-        let mut random = Seeded::new(3);
+        let mut random = SeededRng::new(3);
         let memory: Vec<[u8; PAGE]> = (0..3 * LANES)
-            .map(|page| std::array::from_fn(|_| if page % 5 == 0 { 0 } else { random.draw() as u8 }))
+            .map(|page| std::array::from_fn(|_| if page % 5 == 0 { 0 } else { random.next_u64() as u8 }))
             .collect();
         for from in 0..memory.len() as u32 {
             let mut hashes = hashes_in(&memory, from..memory.len() as u32);
@@ -215,9 +215,9 @@ mod tests {
     /// Covers each SIMD implementation with both fewer and more pages than it has lanes.
     #[test]
     fn every_platform_gives_the_same_hashes() {
-        let mut random = Seeded::new(2);
+        let mut random = SeededRng::new(2);
         let pages: Vec<[u8; PAGE]> =
-            (0..LANES).map(|_| std::array::from_fn(|_| random.draw() as u8)).collect();
+            (0..LANES).map(|_| std::array::from_fn(|_| random.next_u64() as u8)).collect();
         let expected: Vec<Hash> = pages.iter().map(|page| Hash::of(page)).collect();
         for platform in platforms() {
             for count in 1..=LANES {

@@ -147,7 +147,7 @@ mod tests {
         let file: Vec<u8> =
             (0..GROUP as usize * WORDS).flat_map(|word| (word as u64).to_le_bytes()).collect();
         ram.write(0, &file).expect("the file fits in RAM");
-        ram.remember(0, Bytes::from(file));
+        ram.keep_loaded_image(0, Bytes::from(file));
         ram
     }
 

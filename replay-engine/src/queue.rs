@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// The maximum number of console input bytes in one event. The guest receives more once it has read most of
 /// them.
-pub const TYPED_BYTES_MAX: usize = 1024;
+pub const CONSOLE_INPUT_BYTES_MAX: usize = 1024;
 /// The maximum number of frames that wait for receive buffers, equal to the size of the guest's virtqueue.
 /// Further frames are dropped, as on a real network card.
 const FRAMES_MAX: usize = 256;
@@ -27,9 +27,9 @@ pub(crate) enum Port {
 
 /// The kinds of input that the guest can accept now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct InputCapacity {
     /// The device that can accept console input, if any.
-    pub(crate) typed: Option<Port>,
+    pub(crate) console: Option<Port>,
     /// Whether the guest can accept a network frame.
     pub(crate) frames: bool,
 }
@@ -44,7 +44,7 @@ pub struct AsyncQueue {
 struct Shared {
     events: VecDeque<AsyncEvent>,
     /// Console input that has not been delivered to the guest yet.
-    typed: VecDeque<u8>,
+    console: VecDeque<u8>,
     /// Received network frames, oldest first.
     frames: VecDeque<Vec<u8>>,
     shutdown: Option<u16>,
@@ -61,7 +61,7 @@ impl AsyncQueue {
     pub fn push(&self, event: AsyncEvent) {
         let mut shared = self.lock();
         match event {
-            AsyncEvent::Char { data } => shared.typed.extend(data),
+            AsyncEvent::Char { data } => shared.console.extend(data),
             other => shared.events.push_back(other),
         }
     }
@@ -80,19 +80,19 @@ impl AsyncQueue {
     }
 
     /// Returns whether the queue has no event that the guest can accept now.
-    pub(crate) fn is_empty(&self, capacity: Room) -> bool {
+    pub(crate) fn is_empty(&self, capacity: InputCapacity) -> bool {
         let shared = self.lock();
         shared.events.is_empty()
-            && (capacity.typed.is_none() || shared.typed.is_empty())
+            && (capacity.console.is_none() || shared.console.is_empty())
             && (!capacity.frames || shared.frames.is_empty())
     }
 
     /// Returns the number of console input bytes that have not been delivered to the guest yet.
-    pub fn typed_bytes(&self) -> usize {
-        self.lock().typed.len()
+    pub fn pending_console_bytes(&self) -> usize {
+        self.lock().console.len()
     }
 
-    pub(crate) fn pop(&self, capacity: Room) -> Option<Body> {
+    pub(crate) fn pop(&self, capacity: InputCapacity) -> Option<Body> {
         let mut shared = self.lock();
         if let Some(event) = shared.events.pop_front() {
             return Some(Body::Async(event));
@@ -102,9 +102,9 @@ impl AsyncQueue {
         {
             return Some(Body::Qemu(QemuEvent::Net { filter: 0, flags: 0, data }));
         }
-        let port = capacity.typed.filter(|_| !shared.typed.is_empty())?;
-        let count = shared.typed.len().min(TYPED_BYTES_MAX);
-        let data = shared.typed.drain(..count).collect();
+        let port = capacity.console.filter(|_| !shared.console.is_empty())?;
+        let count = shared.console.len().min(CONSOLE_INPUT_BYTES_MAX);
+        let data = shared.console.drain(..count).collect();
         Some(match port {
             Port::Uart => Body::Async(AsyncEvent::Char { data }),
             Port::Virtio => Body::Qemu(QemuEvent::CharRead { device: CONSOLE_NUMBER, data }),

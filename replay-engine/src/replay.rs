@@ -177,7 +177,7 @@ impl Emulator {
             }
             // The debugger has stopped the vCPU before the instruction, which executes when the debugger
             // resumes.
-            if self.machine.is_held() {
+            if self.machine.is_stopped_by_debugger() {
                 return Step::Continue;
             }
         }

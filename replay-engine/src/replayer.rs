@@ -30,7 +30,7 @@ pub enum LogEnd {
     /// The log ends with an `End` event.
     Complete,
     /// The log is truncated at its last committed event, because the recording node was lost.
-    Cut,
+    Truncated,
     /// The replay covers one span, which ends before the event with this index.
     Before(u64),
 }
@@ -149,7 +149,7 @@ impl Replayer {
     }
 
     fn log_ended(&mut self) {
-        if self.end == LogEnd::Cut {
+        if self.end == LogEnd::Truncated {
             return self.finish(ReplayEnd::Match);
         }
         let at = self.last_good.icount;

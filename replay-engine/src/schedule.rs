@@ -9,16 +9,16 @@ use heddle_proto::{AsyncEvent, ClockKind, Event, Role};
 
 /// A small deterministic random number generator (SplitMix64), which avoids a dependency.
 #[derive(Clone, Debug)]
-pub struct Seeded(u64);
+pub struct SeededRng(u64);
 
-impl Seeded {
+impl SeededRng {
     /// Creates a generator whose output depends only on `seed`.
-    pub fn new(seed: u64) -> Seeded {
-        Seeded(seed)
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng(seed)
     }
 
     /// Returns the next random number.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -28,7 +28,7 @@ impl Seeded {
 
     /// Returns a random number less than `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.draw() % bound.max(1)
+        self.next_u64() % bound.max(1)
     }
 }
 
@@ -36,7 +36,7 @@ impl Seeded {
 pub struct ScheduledWorld {
     host: i64,
     virtual_rt: i64,
-    rng: Seeded,
+    rng: SeededRng,
 }
 
 impl World for ScheduledWorld {
@@ -49,7 +49,7 @@ impl World for ScheduledWorld {
         }
     }
     fn entropy(&mut self, out: &mut [u8]) {
-        out.iter_mut().for_each(|byte| *byte = self.rng.draw() as u8);
+        out.iter_mut().for_each(|byte| *byte = self.rng.next_u64() as u8);
     }
     fn must_exit(&mut self) -> bool {
         self.rng.below(3) == 0
@@ -73,9 +73,9 @@ pub fn record(
     mut input: Vec<Vec<u8>>,
     max_steps: u64,
 ) -> Vec<Event> {
-    let mut rng = Seeded::new(seed);
+    let mut rng = SeededRng::new(seed);
     let mut world =
-        ScheduledWorld { host: 1_700_000_000_000_000_000, virtual_rt: 0, rng: Seeded::new(!seed) };
+        ScheduledWorld { host: 1_700_000_000_000_000_000, virtual_rt: 0, rng: SeededRng::new(!seed) };
     let mut submitted: Vec<u64> = vec![];
     let mut events = vec![];
     input.reverse();
@@ -115,7 +115,7 @@ pub fn record(
 
 /// Replays `emulator` to its end, in the interleaving chosen by `seed`.
 pub fn replay(emulator: &mut Emulator, seed: u64) {
-    let mut rng = Seeded::new(seed);
+    let mut rng = SeededRng::new(seed);
     let mut waits = 0;
     while !emulator.has_ended() {
         let step = if rng.below(2) == 0 {

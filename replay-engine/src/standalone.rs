@@ -4,34 +4,34 @@
 //! run of a program is identical. Disks and optional devices are not supported.
 
 use crate::machine::hart::Hart;
-use crate::machine::{Machine, Outside};
-use crate::queue::TYPED_BYTES_MAX;
+use crate::machine::{HostInterface, Machine};
+use crate::queue::CONSOLE_INPUT_BYTES_MAX;
 use crate::timer::TimerClock;
 use heddle_proto::{AsyncEvent, ClockKind};
 
 /// The reason why a guest stopped running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pause {
+pub enum StopReason {
     /// The guest has reached the requested icount.
-    Budget,
+    IcountReached,
     /// The guest is waiting in WFI, and no timer is armed to wake it.
     Stuck,
     /// The guest has powered off.
-    Off,
+    PoweredOff,
 }
 
 /// A guest that runs without a recorder or replayer.
-pub struct Bare {
+pub struct Standalone {
     machine: Machine,
     /// The wall-clock time at which the virtual clock reads zero, in nanoseconds.
     epoch_ns: i64,
 }
 
-impl Bare {
+impl Standalone {
     /// Creates a guest whose wall clock starts at `epoch_ns`.
-    pub fn new(mut machine: Machine, epoch_ns: i64) -> Bare {
-        machine.ram.forget_files();
-        Bare { machine, epoch_ns }
+    pub fn new(mut machine: Machine, epoch_ns: i64) -> Standalone {
+        machine.ram.drop_loaded_images();
+        Standalone { machine, epoch_ns }
     }
 
     /// Returns the machine.
@@ -45,7 +45,7 @@ impl Bare {
     }
 
     /// Runs the guest until icount reaches `until`, or until the guest gets stuck or powers off.
-    pub fn run(&mut self, until: u64) -> Pause {
+    pub fn run(&mut self, until: u64) -> StopReason {
         loop {
             if let Some(pause) = self.advance(until) {
                 return pause;
@@ -55,17 +55,17 @@ impl Bare {
 
     /// Runs the guest up to its next timer deadline, or skips one idle period. Returns `None` if the guest
     /// can continue towards icount `until`.
-    pub fn advance(&mut self, until: u64) -> Option<Pause> {
+    pub fn advance(&mut self, until: u64) -> Option<StopReason> {
         self.run_timers();
         if self.machine.shutdown().is_some() {
-            return Some(Pause::Off);
+            return Some(StopReason::PoweredOff);
         }
         if self.machine.icount() >= until {
-            return Some(Pause::Budget);
+            return Some(StopReason::IcountReached);
         }
         let deadline = self.deadline();
         if self.machine.is_idle() {
-            let Some(deadline) = deadline else { return Some(Pause::Stuck) };
+            let Some(deadline) = deadline else { return Some(StopReason::Stuck) };
             let idle = deadline.saturating_sub(self.machine.virtual_now()).max(0);
             let clock = &mut self.machine.clock;
             clock.bias = clock.bias.saturating_add(idle);
@@ -77,12 +77,12 @@ impl Bare {
     }
 
     /// Returns whether the UART can buffer more console input.
-    pub fn takes_input(&self) -> bool {
-        self.machine.uart.backlog() < TYPED_BYTES_MAX
+    pub fn accepts_input(&self) -> bool {
+        self.machine.uart.backlog() < CONSOLE_INPUT_BYTES_MAX
     }
 
     /// Sends `data` to the guest as console input.
-    pub fn type_in(&mut self, data: Vec<u8>) {
+    pub fn send_input(&mut self, data: Vec<u8>) {
         self.machine.run_async(&AsyncEvent::Char { data });
     }
 
@@ -107,7 +107,7 @@ struct VirtualClocks {
     epoch_ns: i64,
 }
 
-impl Outside for VirtualClocks {
+impl HostInterface for VirtualClocks {
     fn read_clock(&mut self, clock: ClockKind, now: i64, _: u64, _: &Hart) -> i64 {
         match clock {
             ClockKind::Host => now.saturating_add(self.epoch_ns),

@@ -158,14 +158,14 @@ pub fn snapshot_blocks(root: Hash, source: &mut dyn BlockSource) -> Result<Vec<H
 
 /// The part of the emulator's state that does not belong to the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Rest {
+pub struct ControlState {
     /// The state of the current clock warp.
     pub warp: Warp,
     /// Whether the `Init` checkpoint has run.
     pub is_started: bool,
 }
 
-stored!(Rest { warp, is_started });
+stored!(ControlState { warp, is_started });
 
 impl StateTree {
     /// Builds the trees for a freshly loaded `machine`. Snapshots store only the differences from this state.
@@ -173,7 +173,7 @@ impl StateTree {
     pub fn new(machine: &mut Machine) -> StateTree {
         let pages = machine.ram.len() / PAGE;
         let mut ram = PageTree::new(pages);
-        ram.update(hashes_in(machine.ram.pages(), machine.ram.used()));
+        ram.update(hashes_in(machine.ram.pages(), machine.ram.used_pages()));
         machine.take_dirty();
         ram.clear_changed();
         let disks = machine.drives.iter().map(|d| PageTree::new(d.disk.blocks())).collect();
@@ -191,7 +191,7 @@ impl StateTree {
     }
 
     /// Returns the digest of the current state. Rehashes only the pages written since the last update.
-    pub fn digest(&mut self, machine: &mut Machine, control: &Rest) -> Hash {
+    pub fn digest(&mut self, machine: &mut Machine, control: &ControlState) -> Hash {
         self.update(machine);
         self.root(&leaves::encoded(machine, control))
     }
@@ -222,7 +222,7 @@ impl StateTree {
 
     /// Returns the name and hash of each component of the digest: RAM, the disk overlays and the leaves. The
     /// RAM and disk hashes are those of the last digest or snapshot.
-    pub fn leaf_hashes(&self, machine: &Machine, control: &Rest) -> Vec<(String, Hash)> {
+    pub fn leaf_hashes(&self, machine: &Machine, control: &ControlState) -> Vec<(String, Hash)> {
         let disks = self.disks.iter().enumerate().map(|(i, disk)| (format!("disk-{i}"), disk.root()));
         let named =
             leaves::encoded(machine, control).into_iter().map(|(name, bytes)| (name, Hash::of(&bytes)));
@@ -233,7 +233,7 @@ impl StateTree {
     pub fn snapshot(
         &mut self,
         machine: &mut Machine,
-        control: &Rest,
+        control: &ControlState,
         checks: Checks,
         event: u64,
     ) -> Snapshot {
@@ -404,20 +404,20 @@ impl StateTree {
         let parked_kicks = machine.all_harts().filter(|hart| hart.kick_pending).count();
         let fits = machine.clock.shift == shift
             && machine.icount == snapshot.position.icount
-            && machine.clint.is_whole(count)
-            && machine.plic.is_whole(count)
+            && machine.clint.is_valid(count)
+            && machine.plic.is_valid(count)
             && parked_kicks == usize::from(machine.hart.kick_pending)
             && halves_agree;
         if !fits {
             return Err("the snapshot's device state does not fit the manifest's machine".into());
         }
-        machine.refresh();
+        machine.rebuild_derived_state();
         self.disks = disks;
         if self.root(&leaves::encoded(machine, &control)) != snapshot.digest {
             return Err("the restored state does not match the snapshot's digest".into());
         }
         Ok(Restored {
-            rest: control,
+            control: control,
             checks: snapshot.checks,
             position: snapshot.position,
             digest: snapshot.digest,
@@ -429,7 +429,7 @@ impl StateTree {
         &self,
         other: &StateTree,
         machines: [&Machine; 2],
-        controls: [&Rest; 2],
+        controls: [&ControlState; 2],
     ) -> Vec<String> {
         let mut out = vec![];
         let pages = |a: &PageTree, b: &PageTree, count: usize| -> Vec<u32> {
@@ -470,7 +470,7 @@ impl StateTree {
 /// The state that [`StateTree::restore`] returns in addition to updating the machine.
 pub struct Restored {
     /// The emulator state that does not belong to the machine.
-    pub rest: Rest,
+    pub control: ControlState,
     /// The checksums of the execution up to the snapshot.
     pub checks: Checks,
     /// The snapshot's position in the log.

@@ -25,4 +25,4 @@ pub mod service;
 pub mod state;
 
 pub use repair::reader::{Archive, Probing, Reading};
-pub use server::{End, Replica, ReplicaConfig};
+pub use server::{Replica, ReplicaConfig, StopReason};

@@ -178,7 +178,7 @@ pub fn three_replicas(dir: &Path) -> LocalConfig {
         nodes: 0,
         slots: 1,
         lease_ms: 3_600_000,
-        offers_planted: true,
+        allows_fault_injection: true,
         emulators: None,
         qemu: vec![],
         shards: DEFAULT_SHARDS,

@@ -61,7 +61,7 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     let (_, compacted) = run_heddle(&home, &["archive", "compact"])?;
     // Restart the node to empty its block cache. The verify task then waits until the node is ready.
     cluster.kill("node-1").await?;
-    cluster.start_part("node-1")?;
+    cluster.start_component("node-1")?;
     run_heddle(&home, &["archive", "verify", "boot-0"])?;
     let cold = replay()?;
     let warm = median((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);

@@ -146,7 +146,7 @@ async fn bytes(rows: &mut Rows, dir: &Path, gib: u64) -> Result<()> {
 pub(crate) async fn reopen(cluster: &mut LocalCluster, store: &StoreClient) -> Result<(f64, f64)> {
     cluster.kill("replica-2").await?;
     let started_at = Instant::now();
-    cluster.start_part("replica-2")?;
+    cluster.start_component("replica-2")?;
     let alone = StoreClient::new(vec![store.addresses()[1].clone()]).with_patience(Duration::from_secs(120));
     while let Err(error) = alone.list().await {
         ensure!(matches!(error, StoreError::Unavailable(_)), error);

@@ -141,7 +141,7 @@ fn cluster_config(dir: &Path, nodes: u64) -> LocalConfig {
         nodes,
         slots: 1,
         lease_ms: 20_000,
-        offers_planted: false,
+        allows_fault_injection: false,
         emulators: None,
         qemu: vec![],
         shards: DEFAULT_SHARDS,

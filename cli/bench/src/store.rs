@@ -434,7 +434,7 @@ async fn open(rows: &mut Rows, dir: &Path, chunks: u64) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill("replica-2").await?;
     let started_at = Instant::now();
-    cluster.start_part("replica-2")?;
+    cluster.start_component("replica-2")?;
     let address = store.addresses()[1].clone();
     let alone = StoreClient::new(vec![address]).with_patience(Duration::from_secs(60));
     let row = loop {

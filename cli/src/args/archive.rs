@@ -1,6 +1,6 @@
 //! The arguments of `archive`, `backup`, `restore` and `audit`.
 
-use super::{Many, Sample, Share, values};
+use super::{BatchSelection, Sample, Scheduling, values};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_proto::selector::Selector;
 use heddle_proto::units::{parse_duration, parse_size};
@@ -20,10 +20,10 @@ pub enum Archive {
     Push {
         /// The recordings to archive.
         #[command(flatten)]
-        of: Archived,
+        targets: ArchiveTargets,
         /// Keep the recordings on the replicas' disks as well.
         #[arg(long = "keep-local", alias = "keep-here")]
-        keep_here: bool,
+        keep_local: bool,
     },
     /// Copy archived recordings back to the replicas' disks.
     ///
@@ -31,7 +31,7 @@ pub enum Archive {
     Pull {
         /// The recordings to copy back.
         #[command(flatten)]
-        of: Archived,
+        targets: ArchiveTargets,
     },
     /// Verify archived recordings and repair damage.
     ///
@@ -40,7 +40,7 @@ pub enum Archive {
     Verify {
         /// The recordings to verify.
         #[command(flatten)]
-        of: Archived,
+        targets: ArchiveTargets,
     },
     /// Apply a retention policy: archive or delete old recordings.
     ///
@@ -52,7 +52,7 @@ pub enum Archive {
     /// before it deletes the original. You can interrupt the command at any time.
     Compact {
         /// zstd compression level, from 1 to 22.
-        #[arg(long, default_value_t = heddle_archive::compact::LEVEL, value_parser = clap::value_parser!(i32).range(1..=22))]
+        #[arg(long, default_value_t = heddle_archive::compact::DEFAULT_LEVEL, value_parser = clap::value_parser!(i32).range(1..=22))]
         level: i32,
         /// Maximum bytes to transfer per second, such as 20M. Defaults to the limit given to `archive set`.
         #[arg(long = "rate-limit", alias = "limit", value_name = "SIZE", value_parser = parse_size)]
@@ -121,7 +121,7 @@ pub struct Apply {
     pub after: Option<Duration>,
     /// Archive the oldest recordings until the rest use at most this much disk space per replica, such as 500G.
     #[arg(id = "max_local_size", long = "max-local-size", alias = "room", value_name = "SIZE", value_parser = parse_size)]
-    pub room: Option<u64>,
+    pub max_local_size: Option<u64>,
     /// Delete recordings older than this from the cluster and the archive, such as 180d or 2y.
     ///
     /// Recordings under legal hold are kept. The unit m means minutes, not months.
@@ -139,18 +139,18 @@ pub struct Apply {
     pub dry_run: bool,
     /// The scheduling options.
     #[command(flatten)]
-    pub share: Share,
+    pub scheduling: Scheduling,
 }
 
 /// The recordings that `archive push`, `pull` or `verify` works on.
 #[derive(ClapArgs, Debug, Clone)]
-pub struct Archived {
+pub struct ArchiveTargets {
     /// Name or id of the recording.
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
     pub recording: String,
     /// The options that select several recordings.
     #[command(flatten)]
-    pub many: Many,
+    pub batch: BatchSelection,
 }
 
 /// The arguments of `heddle backup`.
@@ -202,5 +202,5 @@ pub struct Audit {
     pub dry_run: bool,
     /// The scheduling options.
     #[command(flatten)]
-    pub share: Share,
+    pub scheduling: Scheduling,
 }

@@ -5,12 +5,12 @@ use clap::Args as ClapArgs;
 use heddle_proto::selector::Selector;
 use std::path::PathBuf;
 
-/// The help heading of [`Share`].
+/// The help heading of [`Scheduling`].
 const SCHEDULING: &str = "Scheduling options";
 
 /// The options that make a command work on a batch of recordings instead of one.
 #[derive(ClapArgs, Debug, Clone)]
-pub struct Many {
+pub struct BatchSelection {
     /// Process all recordings that match this selector as one batch, such as 'suite=nightly,age<7d'.
     #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "recording")]
     pub selector: Option<Selector>,
@@ -19,13 +19,13 @@ pub struct Many {
     pub dry_run: bool,
     /// The scheduling options.
     #[command(flatten)]
-    pub share: Share,
+    pub scheduling: Scheduling,
 }
 
 /// The options that control how work shares the nodes. By default, users get equal shares, and so do the batches of
 /// one user.
 #[derive(ClapArgs, Debug, Clone, Default)]
-pub struct Share {
+pub struct Scheduling {
     /// Scheduling priority. Jobs and batches with a higher priority run first.
     #[arg(long, default_value_t = 0, allow_hyphen_values = true, value_name = "N", help_heading = SCHEDULING)]
     pub priority: i32,
@@ -60,7 +60,7 @@ pub struct Retry {
     pub failed: bool,
     /// The scheduling options of the new batch.
     #[command(flatten)]
-    pub share: Share,
+    pub scheduling: Scheduling,
 }
 
 /// The arguments of `heddle cancel`.
@@ -91,7 +91,7 @@ pub struct Rerun {
     pub recording: String,
     /// The options that select several recordings.
     #[command(flatten)]
-    pub many: Many,
+    pub batch: BatchSelection,
     /// Replace one of the guest's files (repeatable). NAME is kernel, initrd, bios, drive0 or the recorded file name.
     #[arg(long, value_name = "NAME=FILE")]
     pub with: Vec<String>,

@@ -9,7 +9,7 @@ use heddle_proto::selector::Selector;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// The help heading of [`Door`].
+/// The help heading of [`AccessArgs`].
 const ACCESS: &str = "Access control options";
 
 /// The arguments of `heddle demo`.
@@ -57,7 +57,7 @@ pub struct Up {
     pub mtls: bool,
     /// Let the nodes run replays with an injected fault (`--against +flip:...`). Use this only for tests and demos.
     #[arg(long = "allow-fault-injection", alias = "offer-planted")]
-    pub offer_planted: bool,
+    pub allow_fault_injection: bool,
     /// Let the nodes run QEMU programs that users upload with --against, if their labels match this selector. The
     /// selector `emulator` matches all uploads.
     #[arg(long = "allow-emulators", alias = "emulators", value_name = "SELECTOR")]
@@ -116,7 +116,7 @@ pub enum Serve {
         trust_copy: bool,
         /// The access control options.
         #[command(flatten)]
-        door: Door,
+        access: AccessArgs,
         /// Exit when the parent process exits.
         #[arg(long, hide = true)]
         with_parent: bool,
@@ -149,7 +149,7 @@ pub enum Serve {
         keep_results: u64,
         /// The access control options.
         #[command(flatten)]
-        door: Door,
+        access: AccessArgs,
         /// Exit when the parent process exits.
         #[arg(long, hide = true)]
         with_parent: bool,
@@ -173,7 +173,7 @@ pub enum Serve {
         slots: u32,
         /// Run replays with an injected fault (`--against +flip:...`). Use this only for tests and demos.
         #[arg(long = "allow-fault-injection", alias = "offer-planted")]
-        offer_planted: bool,
+        allow_fault_injection: bool,
         /// QEMU program to use (repeatable). Defaults to every QEMU on the PATH.
         #[arg(long, value_name = "FILE")]
         qemu: Vec<PathBuf>,
@@ -190,7 +190,7 @@ pub enum Serve {
         memory: Option<u32>,
         /// The access control options.
         #[command(flatten)]
-        door: Door,
+        access: AccessArgs,
         /// Exit when the parent process exits.
         #[arg(long, hide = true)]
         with_parent: bool,
@@ -199,7 +199,7 @@ pub enum Serve {
 
 /// The access control options of a server that runs with `--tls`.
 #[derive(ClapArgs, Debug, Clone)]
-pub struct Door {
+pub struct AccessArgs {
     /// Reject certificates that have no role. By default, such a certificate has full access.
     #[arg(long, env = "HEDDLE_REQUIRE_ROLES", help_heading = ACCESS)]
     pub require_roles: bool,
@@ -224,7 +224,7 @@ pub enum ReplicaCommand {
         replica: String,
         /// The timeout option.
         #[command(flatten)]
-        wait: Wait,
+        wait: MembershipTimeout,
     },
     /// Remove a storage replica permanently.
     ///
@@ -234,7 +234,7 @@ pub enum ReplicaCommand {
         id: u64,
         /// The timeout option.
         #[command(flatten)]
-        wait: Wait,
+        wait: MembershipTimeout,
     },
     /// Move shard leadership away from a replica before maintenance.
     Drain {
@@ -242,7 +242,7 @@ pub enum ReplicaCommand {
         id: u64,
         /// The timeout option.
         #[command(flatten)]
-        wait: Wait,
+        wait: MembershipTimeout,
     },
     /// Allow a drained replica to lead shards again.
     Undrain {
@@ -253,7 +253,7 @@ pub enum ReplicaCommand {
 
 /// The timeout for a membership change.
 #[derive(ClapArgs, Debug, Clone, Copy)]
-pub struct Wait {
+pub struct MembershipTimeout {
     /// Stop waiting after this time, such as 90s or 10m. The cluster continues with the change.
     #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = values::seconds)]
     pub timeout: u64,
@@ -291,7 +291,7 @@ pub struct Certificate {
     pub roles: Vec<Role>,
     /// Restrict access to recordings that have this label (repeatable). Requires --role.
     #[arg(long = "scope", alias = "only", value_name = "KEY=VALUE", requires = "roles")]
-    pub only: Vec<String>,
+    pub scope: Vec<String>,
     /// Number of days until the certificate expires.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(i64).range(1..=36500))]
     pub days: i64,
@@ -310,5 +310,5 @@ pub struct Token {
     pub roles: Vec<Role>,
     /// Restrict access to recordings that have this label (repeatable).
     #[arg(long = "scope", alias = "only", value_name = "KEY=VALUE")]
-    pub only: Vec<String>,
+    pub scope: Vec<String>,
 }

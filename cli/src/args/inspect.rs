@@ -1,7 +1,7 @@
 //! The arguments of the read-only commands: `get`, `describe`, `debug`, `state`, `events`, `diff` and `plot`.
 
 use super::values::{self, position_help};
-use super::{MemoryRange, Place};
+use super::{MemoryRange, PositionArg};
 use clap::{Args as ClapArgs, ValueEnum};
 use heddle_proto::selector::Selector;
 use std::path::PathBuf;
@@ -76,7 +76,7 @@ pub struct Debug {
     pub recording: String,
     /// Position to stop at, such as 400M, end-1M, 7.5s or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", long_help = position_help!("Position to stop at"))]
-    pub at: Place,
+    pub at: PositionArg,
     /// Wait for gdb on this TCP address instead of a private Unix socket (built-in machine only). Anyone who can reach
     /// the address can connect.
     #[arg(long, value_name = "HOST:PORT")]
@@ -93,7 +93,7 @@ pub struct State {
     pub recording: String,
     /// Position to inspect, such as 400M, end-1M, 7.5s or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", long_help = position_help!("Position to inspect"))]
-    pub at: Place,
+    pub at: PositionArg,
     /// Hart (CPU) to show, counting from 0. Defaults to the hart that is running at that position.
     #[arg(long, value_name = "N")]
     pub hart: Option<usize>,
@@ -105,7 +105,7 @@ pub struct State {
     pub r#virtual: bool,
     /// Print the state of devices and timers, not only its hashes. JSON and YAML output always includes this state.
     #[arg(long = "devices", alias = "leaves")]
-    pub leaves: bool,
+    pub show_devices: bool,
 }
 
 /// The arguments of `heddle events`.
@@ -121,10 +121,10 @@ pub struct Events {
     pub role: Option<String>,
     /// Start at this position, such as 400M, end-1M, 7.5s or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", default_value = "0", long_help = position_help!("Start at this position"))]
-    pub from: Place,
+    pub from: PositionArg,
     /// Stop at this position.
     #[arg(long, value_name = "POSITION")]
-    pub to: Option<Place>,
+    pub to: Option<PositionArg>,
     /// Keep printing new events until the recording ends.
     #[arg(short, long)]
     pub follow: bool,

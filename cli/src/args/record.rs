@@ -7,7 +7,7 @@ use super::{HARTS_MAX, values};
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_node::builtin::network::Netdev;
-use heddle_node::delivery::writer::Length;
+use heddle_node::delivery::writer::KeepLength;
 use heddle_proto::units::{parse_count, parse_size};
 use heddle_replay_engine::machine::MachineVersion;
 use std::path::PathBuf;
@@ -56,7 +56,7 @@ pub struct RecordCommon {
     ///
     /// Heddle keeps at least this much and at most twice as much, and deletes older data while the guest runs.
     #[arg(long, value_name = "LENGTH", value_parser = values::keep_last, conflicts_with_all = ["on_cluster", "repeat"])]
-    pub keep_last: Option<Length>,
+    pub keep_last: Option<KeepLength>,
     /// Directory for the outbox, a file that buffers events until the cluster has stored them.
     #[arg(long, value_name = "DIR")]
     pub outbox: Option<PathBuf>,

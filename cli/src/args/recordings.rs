@@ -11,7 +11,7 @@ pub struct Label {
     /// Name or id of the recording (omit it with -l), followed by the changes. KEY=VALUE sets a label, and KEY- removes
     /// it.
     #[arg(id = "given", required = true, value_name = "RECORDING|CHANGE")]
-    pub given: Vec<String>,
+    pub arguments: Vec<String>,
     /// Change all recordings that match this selector, such as suite=nightly.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,

@@ -1,7 +1,7 @@
 //! The arguments of `replay`, `hunt` and `index`.
 
 use super::values::{self, position_help};
-use super::{Many, Place, Share};
+use super::{BatchSelection, PositionArg, Scheduling};
 use clap::Args as ClapArgs;
 use heddle_proto::selector::Selector;
 use std::path::PathBuf;
@@ -61,13 +61,13 @@ pub struct Replay {
     pub junit: Option<PathBuf>,
     /// The scheduling options.
     #[command(flatten)]
-    pub share: Share,
+    pub scheduling: Scheduling,
     /// Replay the whole recording and print the guest's console output.
     #[arg(long, conflicts_with = "spans", help_heading = LOCAL)]
     pub console: bool,
     /// With --console, prefix each line with the instruction count at which the guest started to print it.
     #[arg(long = "show-icount", alias = "marks", requires = "console", help_heading = LOCAL)]
-    pub marks: bool,
+    pub show_icount: bool,
     /// With --console, the QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
     #[arg(long, value_name = "FILE", requires = "console", conflicts_with = "spans", help_heading = LOCAL)]
     pub qemu: Vec<PathBuf>,
@@ -76,10 +76,10 @@ pub struct Replay {
     #[arg(long_help = position_help!(
         "Verify only from this position (built-in machine only). The replay starts at the preceding snapshot"
     ))]
-    pub from: Option<Place>,
+    pub from: Option<PositionArg>,
     /// Verify only up to this position (built-in machine only).
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
-    pub to: Option<Place>,
+    pub to: Option<PositionArg>,
 }
 
 impl Replay {
@@ -93,13 +93,13 @@ impl Replay {
             hunts: 0,
             junit: None,
             spans: None,
-            share: Share::default(),
+            scheduling: Scheduling::default(),
             from: None,
             to: None,
             against: None,
             labels: vec![],
             console: true,
-            marks: false,
+            show_icount: false,
             qemu: vec![],
             timeout: None,
             bisect: false,
@@ -115,7 +115,7 @@ pub struct Hunt {
     pub recording: String,
     /// The options that select several recordings.
     #[command(flatten)]
-    pub many: Many,
+    pub batch: BatchSelection,
     /// Compare this emulator with the one that made the recording.
     ///
     /// EMULATOR is a version listed by `heddle get nodes -o wide`, or the path of a QEMU program, such as
@@ -151,7 +151,7 @@ pub struct Index {
     pub recording: String,
     /// The options that select several recordings.
     #[command(flatten)]
-    pub many: Many,
+    pub batch: BatchSelection,
     /// Number of snapshots to create, from 1 to 512.
     ///
     /// Heddle spaces the snapshots so that each span takes about the same time to replay. On the built-in machine they

@@ -1,6 +1,6 @@
 //! Parsers for option values that add rules to the sizes, counts and durations of [`heddle_proto::units`].
 
-use heddle_node::delivery::writer::Length;
+use heddle_node::delivery::writer::KeepLength;
 use heddle_proto::units::{self, UnitError};
 use heddle_replay_engine::machine::MachineVersion;
 use std::fmt;
@@ -73,18 +73,18 @@ pub fn retention(text: &str) -> Result<Duration, ValueError> {
 
 /// Parses the value of `--keep-last`. The unit selects the quantity: `10m` is a duration, `10MB` is a size, and
 /// `10M` is a number of instructions.
-pub fn keep_last(text: &str) -> Result<Length, ValueError> {
+pub fn keep_last(text: &str) -> Result<KeepLength, ValueError> {
     let length = match text.chars().next_back() {
-        Some('s' | 'm' | 'h' | 'd' | 'w' | 'y') => units::parse_duration(text).ok().map(Length::Time),
-        Some('B' | 'b') => units::parse_size(text).ok().map(Length::Bytes),
-        Some('A'..='Z') => units::parse_count(text).ok().map(Length::Instructions),
+        Some('s' | 'm' | 'h' | 'd' | 'w' | 'y') => units::parse_duration(text).ok().map(KeepLength::Time),
+        Some('B' | 'b') => units::parse_size(text).ok().map(KeepLength::Bytes),
+        Some('A'..='Z') => units::parse_count(text).ok().map(KeepLength::Instructions),
         _ => None,
     };
     match length {
         None => {
             Err(ValueError::Expected("a duration like 10m, a size like 2GB or an instruction count like 20G"))
         }
-        Some(Length::Time(Duration::ZERO) | Length::Instructions(0) | Length::Bytes(0)) => {
+        Some(KeepLength::Time(Duration::ZERO) | KeepLength::Instructions(0) | KeepLength::Bytes(0)) => {
             Err(ValueError::Expected("a length greater than zero"))
         }
         Some(length) => Ok(length),
@@ -115,7 +115,7 @@ pub fn sort_field(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(if text == "last-verified" { "last-proved" } else { text }.into())
 }
 
-/// The long help of the options that take a [`Place`].
+/// The long help of the options that take a [`PositionArg`].
 macro_rules! position_help {
     ($summary:literal) => {
         concat!(
@@ -129,7 +129,7 @@ pub(super) use position_help;
 
 /// A position in a recording, as the user wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum PositionArg {
     /// The number of instructions since power-on.
     Icount(u64),
     /// The number of instructions before the end of the recording.
@@ -140,19 +140,19 @@ pub enum Place {
     Text(String),
 }
 
-impl FromStr for Place {
+impl FromStr for PositionArg {
     type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Place, ValueError> {
+    fn from_str(text: &str) -> Result<PositionArg, ValueError> {
         match text.strip_prefix("text:") {
             Some("") => return Err(ValueError::Expected("the text to search for after \"text:\"")),
-            Some(wanted) => return Ok(Place::Text(wanted.into())),
+            Some(wanted) => return Ok(PositionArg::Text(wanted.into())),
             None => {}
         }
         if let Some(offset) = text.strip_prefix("end") {
             return match offset.strip_prefix('-') {
-                Some(count) => Ok(Place::End(units::parse_count(count)?)),
-                None if offset.is_empty() => Ok(Place::End(0)),
+                Some(count) => Ok(PositionArg::End(units::parse_count(count)?)),
+                None if offset.is_empty() => Ok(PositionArg::End(0)),
                 None => Err(ValueError::Expected("end, or a distance from the end like end-1M")),
             };
         }
@@ -160,24 +160,24 @@ impl FromStr for Place {
         for (unit, nanos) in [("ms", 1_000_000), ("us", 1_000), ("s", 1_000_000_000)] {
             if let Some(Ok(number)) = text.strip_suffix(unit).map(|number| number.trim_end().parse::<f64>()) {
                 return Duration::try_from_secs_f64(number * f64::from(nanos) / 1e9)
-                    .map(Place::Clock)
+                    .map(PositionArg::Clock)
                     .map_err(|_| ValueError::Expected("a time on the guest's clock like 7.5s or 20ms"));
             }
         }
         units::parse_count(text)
-            .map(Place::Icount)
+            .map(PositionArg::Icount)
             .map_err(|_| ValueError::Expected("a position like 400M, end-1M, 7.5s or 'text:Run /init'"))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for PositionArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Icount(icount) => write!(f, "{icount}"),
-            Place::End(0) => write!(f, "end"),
-            Place::End(offset) => write!(f, "end-{offset}"),
-            Place::Clock(clock) => write!(f, "{}s", clock.as_secs_f64()),
-            Place::Text(text) => write!(f, "text:{text}"),
+            PositionArg::Icount(icount) => write!(f, "{icount}"),
+            PositionArg::End(0) => write!(f, "end"),
+            PositionArg::End(offset) => write!(f, "end-{offset}"),
+            PositionArg::Clock(clock) => write!(f, "{}s", clock.as_secs_f64()),
+            PositionArg::Text(text) => write!(f, "text:{text}"),
         }
     }
 }
@@ -216,7 +216,7 @@ pub enum Sample {
     /// A number of recordings.
     Count(usize),
     /// A fraction of the selected recordings, where 1.0 means all of them.
-    Share(f64),
+    Fraction(f64),
 }
 
 impl FromStr for Sample {
@@ -225,7 +225,7 @@ impl FromStr for Sample {
     fn from_str(text: &str) -> Result<Sample, ValueError> {
         let number = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
         match number.filter(|number| *number > 0.0 && number.is_finite()) {
-            Some(percent) if text.ends_with('%') => Ok(Sample::Share(percent / 100.0)),
+            Some(percent) if text.ends_with('%') => Ok(Sample::Fraction(percent / 100.0)),
             Some(count) if count.fract() == 0.0 => Ok(Sample::Count(count as usize)),
             _ => Err(ValueError::Expected("a number like 20 or a percentage like 1%, greater than zero")),
         }
@@ -239,12 +239,12 @@ mod tests {
     #[test]
     fn keep_last_distinguishes_durations_sizes_and_counts() {
         for (text, expected) in [
-            ("10m", Length::Time(Duration::from_secs(600))),
-            ("2y", Length::Time(Duration::from_secs(63_072_000))),
-            ("10MB", Length::Bytes(10 << 20)),
-            ("2GB", Length::Bytes(2 << 30)),
-            ("10M", Length::Instructions(10_000_000)),
-            ("2G", Length::Instructions(2_000_000_000)),
+            ("10m", KeepLength::Time(Duration::from_secs(600))),
+            ("2y", KeepLength::Time(Duration::from_secs(63_072_000))),
+            ("10MB", KeepLength::Bytes(10 << 20)),
+            ("2GB", KeepLength::Bytes(2 << 30)),
+            ("10M", KeepLength::Instructions(10_000_000)),
+            ("2G", KeepLength::Instructions(2_000_000_000)),
         ] {
             assert_eq!(keep_last(text), Ok(expected), "{text}");
         }
@@ -271,19 +271,19 @@ mod tests {
     #[test]
     fn parses_every_form_of_position() {
         let positions = [
-            ("123", Place::Icount(123)),
-            ("1.5M", Place::Icount(1_500_000)),
-            ("end", Place::End(0)),
-            ("end-1M", Place::End(1_000_000)),
-            ("7.5s", Place::Clock(Duration::from_millis(7500))),
-            ("20ms", Place::Clock(Duration::from_millis(20))),
-            ("text:Run /init", Place::Text("Run /init".into())),
+            ("123", PositionArg::Icount(123)),
+            ("1.5M", PositionArg::Icount(1_500_000)),
+            ("end", PositionArg::End(0)),
+            ("end-1M", PositionArg::End(1_000_000)),
+            ("7.5s", PositionArg::Clock(Duration::from_millis(7500))),
+            ("20ms", PositionArg::Clock(Duration::from_millis(20))),
+            ("text:Run /init", PositionArg::Text("Run /init".into())),
         ];
         for (text, expected) in positions {
             assert_eq!(text.parse(), Ok(expected), "{text}");
         }
         for text in ["", "ending", "end+1", "text:", "-1s", "soon", "1e40s"] {
-            assert!(text.parse::<Place>().is_err(), "{text}");
+            assert!(text.parse::<PositionArg>().is_err(), "{text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a single job on the cluster for a command, with a timeout and a progress display.
 
 use super::Cluster;
-use crate::args::{Format, Share};
+use crate::args::{Format, Scheduling};
 use crate::exit::{TIMEOUT, coded};
 use crate::output::{self, counted};
 use crate::progress::Progress;
@@ -12,7 +12,7 @@ use heddle_proto::wire::TaskState;
 use std::time::Duration;
 
 /// Describes work for the current user, with the `--priority` and `--slots` from the command line.
-pub fn user_work(spec: JobSpec, share: &Share) -> Work {
+pub fn user_work(spec: JobSpec, share: &Scheduling) -> Work {
     let user = std::env::var("USER").unwrap_or_default();
     Work { user, priority: share.priority, slots: share.slots, ..Work::new(spec) }
 }
@@ -27,12 +27,14 @@ impl Cluster {
         format: Format,
     ) -> Result<v1::JobRow> {
         let id = request.id().to_string();
-        let mut progress = (!output::is_for_programs(format)).then(|| Progress::new(request.kind(), 0));
+        let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new(request.kind(), 0));
         let show_progress = |job: &v1::JobRow| {
             let Some(progress) = &mut progress else { return };
             let done = job.tasks.iter().filter(|task| task.state == TaskState::Done).count();
-            progress
-                .at(done as u64, &format!("{}: {done} of {}", job.phase, counted(job.tasks.len(), "span")));
+            progress.update(
+                done as u64,
+                &format!("{}: {done} of {}", job.phase, counted(job.tasks.len(), "span")),
+            );
         };
         let job = async { submit(&self.coordinator, request).await?.finish(show_progress).await };
         let Some(seconds) = timeout_seconds else { return Ok(job.await?) };

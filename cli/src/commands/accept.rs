@@ -17,7 +17,7 @@ pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u
     if count == 0 {
         return Err(coded(NOTHING, format!("{name} has no findings")));
     }
-    if !output::is_for_programs(format) {
+    if !output::is_machine_readable(format) {
         let action = if command.undo { "withdrew the acceptance of" } else { "accepted" };
         eprintln!("{action} {} of {name}", output::counted(count, "finding"));
     }

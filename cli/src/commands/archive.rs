@@ -10,7 +10,7 @@ pub mod steps;
 pub mod sweep;
 
 // TEMPORARY: `label` and `findings` import this from here.
-pub(super) use crate::archive_access::readable;
+pub(super) use crate::archive_access::readable_error;
 
 use crate::archive_access::{measure, open_cluster};
 use crate::args::{Archive as Command, Format};
@@ -27,12 +27,12 @@ use heddle_proto::view::CompactionView;
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     match command {
         Command::Set(command) => set::run(cluster, command, format).await,
-        Command::Push { of, keep_here } => {
+        Command::Push { targets: of, keep_local: keep_here } => {
             steps::run(cluster, of, ArchiveStep::Push { keeps_here: keep_here }, format).await
         }
         Command::Apply(command) => rules::run(cluster, command, format).await,
-        Command::Pull { of } => steps::run(cluster, of, ArchiveStep::Pull, format).await,
-        Command::Verify { of } => steps::run(cluster, of, ArchiveStep::Verify, format).await,
+        Command::Pull { targets: of } => steps::run(cluster, of, ArchiveStep::Pull, format).await,
+        Command::Verify { targets: of } => steps::run(cluster, of, ArchiveStep::Verify, format).await,
         Command::Compact { level, limit } => compact(cluster, level, limit, format).await,
         Command::Sweep { dry_run, older_than, remove_unreferenced } => {
             let options = Options {
@@ -56,18 +56,18 @@ async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Form
     let mut progress = None;
     let done = heddle_archive::compact::compact(&archive, level, |done| {
         progress
-            .get_or_insert_with(|| Progress::new("compacting", done.bytes_wanted))
-            .at_byte(done.bytes_before);
+            .get_or_insert_with(|| Progress::new("compacting", done.total_bytes))
+            .update_bytes(done.bytes_before);
     })
     .await?;
     drop(progress);
     for object in &done.damaged {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: object {object} is corrupt and was not compacted; `heddle archive verify` repairs its recordings"
         ));
     }
     if let Some(first) = done.offline.first() {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: skipped {}: {first}",
             counted(done.offline.len(), "offline object")
         ));

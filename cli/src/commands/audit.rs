@@ -4,8 +4,8 @@ use super::archive::steps;
 use super::batch::client::Entry;
 use super::batch::{self, Wanted, with_events};
 use super::recordings::{self, Recording};
-use super::rounds::rounds;
-use crate::archive_access::readable;
+use super::rounds::run_periodically;
+use crate::archive_access::readable_error;
 use crate::args::{Audit, Format, Sample};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK};
@@ -24,7 +24,7 @@ impl Sample {
     fn size(self, total: usize) -> usize {
         let count = match self {
             Sample::Count(count) => count,
-            Sample::Share(share) => (total as f64 * share).ceil() as usize,
+            Sample::Fraction(share) => (total as f64 * share).ceil() as usize,
         };
         count.clamp(1, total.max(1))
     }
@@ -32,7 +32,7 @@ impl Sample {
 
 /// Audits once, or periodically until Ctrl-C. Exits with code 3 if a recording no longer replays to a match.
 pub async fn run(cluster: &Cluster, command: Audit, format: Format) -> Result<u8> {
-    rounds(command.every, async || audit_once(cluster, &command, format).await).await
+    run_periodically(command.every, async || audit_once(cluster, &command, format).await).await
 }
 
 async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> {
@@ -51,26 +51,26 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     by_age.truncate(command.sample.size(by_age.len()));
     let sample: Vec<Recording> = by_age.into_iter().map(|(_, recording)| recording).collect();
     if command.dry_run {
-        return recordings::would(&sample, "replayed", format);
+        return recordings::print_dry_run(&sample, "replayed", format);
     }
     // A coordinator of release 0.5.0 or a full store refuses to record the attempts. The audit is still worth
     // running.
     if let Err(error) = record_attempts(cluster, &sample).await {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: the next audit may choose the same recordings: {:#}",
-            readable(error)
+            readable_error(error)
         ));
     }
     // A replay does not prove that the archived copy is intact, because it may read from the replicas' disks
     // or caches and skips intermediate snapshots. So the archived copies are verified separately.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
     let (description, verify) =
-        (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.share));
+        (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.scheduling));
     let verified = steps::apply_step(cluster, archived, description.clone(), verify, format).await?;
     if verified == INTERRUPTED {
         return Ok(verified);
     }
-    let plan = batch::plan(JobKind::Replay, description, &command.share);
+    let plan = batch::plan(JobKind::Replay, description, &command.scheduling);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
     let replayed =
         batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format)

@@ -9,13 +9,13 @@ use crate::exit::{OK, UNEXPECTED, USAGE, coded};
 use crate::output::{self, counted, grouped, plain};
 use crate::progress::Progress;
 use anyhow::{Context, Result};
-use heddle_archive::backup::{Added, Backup};
+use heddle_archive::backup::{Backup, BackupResult};
 use heddle_archive::names::new_owner;
 use heddle_archive::owner::{self, Ownership};
 use heddle_archive::settings::BACKUP_NOTES;
 use heddle_archive::sweep::Options;
 use heddle_archive::{Archive, Catalog, Settings, location};
-use heddle_node::archive::{keep_emulator, pack};
+use heddle_node::archive::{pack_loose_blocks, store_emulator};
 use heddle_node::blocks::BlockCache;
 use heddle_node::qemu::install::builds::offered;
 use heddle_proto::view::BackupView;
@@ -106,7 +106,7 @@ async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool)
     let (url, code) = (&archive.settings.url, if was_ours { UNEXPECTED } else { USAGE });
     if archive.ownership().await? == Ownership::Empty {
         if was_ours {
-            output::say(format_args!(
+            output::eprint_line(format_args!(
                 "heddle: the previous backup is not at {url}, so a new one is started; is the right disk mounted?"
             ));
         }
@@ -129,7 +129,7 @@ async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool)
         );
         return Err(coded(code, text));
     }
-    output::say(format_args!(
+    output::eprint_line(format_args!(
         "heddle: taking over {kind} at {url}; its previous owner can no longer write there"
     ));
     Ok(())
@@ -145,8 +145,11 @@ async fn ended_recordings(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
         let is_emulator = manifest.labels.contains_key(heddle_node::qemu::install::uploaded::EMULATOR);
         if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
             let builds = builds.get_or_insert_with(|| offered(&[]).0);
-            if let Err(error) = keep_emulator(&cluster.store, builds, &manifest).await {
-                output::say(format_args!("heddle: {} is not in the backup: {error:#}", manifest.build));
+            if let Err(error) = store_emulator(&cluster.store, builds, &manifest).await {
+                output::eprint_line(format_args!(
+                    "heddle: {} is not in the backup: {error:#}",
+                    manifest.build
+                ));
             }
         }
     }
@@ -180,7 +183,7 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     for kept in &swept.unreferenced_recordings {
         if let Some(damage) = backup.damage(kept.id) {
             totals.failed += 1;
-            output::say(format_args!(
+            output::eprint_line(format_args!(
                 "heddle: {} is damaged in the backup, which has its only copy: {damage}",
                 kept.id.short()
             ));
@@ -220,12 +223,12 @@ async fn add_all(cluster: &Cluster, backup: &mut Backup<'_>) -> Result<Totals> {
         let id = RecordingId::from_slice(&row.recording)?;
         let add = async {
             if !backup.has(row) {
-                pack(&cluster.store, &blocks, row, Manifest::decode(&row.manifest)?).await?;
+                pack_loose_blocks(&cluster.store, &blocks, row, Manifest::decode(&row.manifest)?).await?;
             }
             backup.add(row).await
         };
         match add.await {
-            Ok(Added { bytes, is_repaired }) => {
+            Ok(BackupResult { bytes, is_repaired }) => {
                 totals.recordings += 1;
                 totals.bytes += bytes;
                 totals.new += u64::from(bytes > 0);
@@ -241,15 +244,20 @@ async fn add_all(cluster: &Cluster, backup: &mut Backup<'_>) -> Result<Totals> {
                     let name = Manifest::decode(&row.manifest)
                         .map(|manifest| plain(&manifest.name))
                         .unwrap_or_default();
-                    output::say(format_args!("heddle: {name} ({}) is not backed up: {error:#}", id.short()));
+                    output::eprint_line(format_args!(
+                        "heddle: {name} ({}) is not backed up: {error:#}",
+                        id.short()
+                    ));
                 }
             },
         }
         position += row.bytes_stored.max(1);
         let megabytes = totals.bytes as f64 / 1e6;
         let rate = megabytes / started.elapsed().as_secs_f64().max(0.001);
-        progress
-            .at(position, &format!("{megabytes:.1} MB written, {rate:.1} MB/s{}", progress.left(position)));
+        progress.update(
+            position,
+            &format!("{megabytes:.1} MB written, {rate:.1} MB/s{}", progress.time_left(position)),
+        );
     }
     Ok(totals)
 }

@@ -7,14 +7,14 @@ use super::findings;
 use super::get::away;
 use super::recordings::{self, Recording};
 use super::replay::new_job_id;
-use crate::args::{Format, Replay, Retry, Share, WaitFor};
+use crate::args::{Format, Replay, Retry, Scheduling, WaitFor};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded, is_denied};
 use crate::junit::{self, Case, Outcome};
 use crate::output;
-use crate::process::write_for_user;
+use crate::process::write_output_file;
 use crate::progress::Progress;
-use crate::serve::asked_to_stop;
+use crate::serve::shutdown_signal;
 use anyhow::Result;
 use client::{Entry, Following};
 use heddle_proto::finding::{Finding, ReplayOptions};
@@ -59,7 +59,7 @@ pub struct Wanted {
 }
 
 /// The plan of a batch of this kind.
-pub fn plan(kind: JobKind, selected_by: String, share: &Share) -> v1::BatchPlan {
+pub fn plan(kind: JobKind, selected_by: String, share: &Scheduling) -> v1::BatchPlan {
     v1::BatchPlan {
         id: new_job_id("batch"),
         kind: kind.into(),
@@ -75,7 +75,7 @@ pub fn plan(kind: JobKind, selected_by: String, share: &Share) -> v1::BatchPlan 
 pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, format: Format) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
     if command.dry_run {
-        return recordings::would(&selected, "replayed", format);
+        return recordings::print_dry_run(&selected, "replayed", format);
     }
     let against = command.against.as_deref();
     // Where findings are known already, there may be others behind them: each span is judged from its own snapshot.
@@ -88,7 +88,7 @@ pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, fo
     let plan = v1::BatchPlan {
         failures: command.fail_fast.into(),
         spans: if is_known { u32::MAX } else { command.spans.filter(|spans| *spans > 0).unwrap_or(0) },
-        ..plan(JobKind::Replay, selector.to_string(), &command.share)
+        ..plan(JobKind::Replay, selector.to_string(), &command.scheduling)
     };
     let wanted = Wanted {
         junit: command.junit.clone(),
@@ -108,7 +108,7 @@ pub fn with_events(mut selected: Vec<Recording>, selector: &Selector) -> Result<
         selected.iter().filter(|recording| is_empty(recording) && recording.row.state == RecordingState::Cut)
     {
         let name = output::plain(&recording.manifest.name);
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: skipping {name} ({}), which was interrupted before its first event",
             recording.id().short()
         ));
@@ -132,7 +132,7 @@ pub async fn of_selected(
     let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
     if is_dry {
         let done = if plan.kind == JobKind::Index { "indexed" } else { "hunted" };
-        return recordings::would(&selected, done, format);
+        return recordings::print_dry_run(&selected, done, format);
     }
     let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
     run(cluster, plan, entries, selected, &Wanted { timeout, is_ours: true, ..Wanted::default() }, format)
@@ -205,7 +205,7 @@ pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<
         snapshots: old.snapshots,
         spans: old.spans,
         guest: old.guest,
-        ..plan(old.kind.parse()?, format!("batch={name}"), &command.share)
+        ..plan(old.kind.parse()?, format!("batch={name}"), &command.scheduling)
     };
     let wanted = Wanted { hunts, is_ours: true, ..Wanted::default() };
     run(cluster, plan, entries, known, &wanted, format).await
@@ -222,7 +222,7 @@ async fn attend(
 ) -> Result<u8> {
     tokio::select! {
         code = see_to_its_end(cluster, id, known, wanted, format) => code,
-        () = asked_to_stop() => {
+        () = shutdown_signal() => {
             eprintln!("heddle: {id} goes on: heddle wait {id}, or heddle cancel {id}");
             Ok(INTERRUPTED)
         }
@@ -274,7 +274,7 @@ async fn see_to_its_end(
         } else {
             how_far(&batch, began.elapsed())
         };
-        progress.at(done.len() as u64, &text);
+        progress.update(done.len() as u64, &text);
     };
     drop(progress);
     // Once every replay has a verdict, a timeout only means that the findings have less detail.
@@ -297,7 +297,7 @@ async fn see_to_its_end(
     if let Some(path) = &wanted.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
         let cases = cases(&order, &known, &done);
-        write_for_user(path, junit::report(&selected_by, began.elapsed().as_secs_f64(), &cases))?;
+        write_output_file(path, junit::report(&selected_by, began.elapsed().as_secs_f64(), &cases))?;
     }
     conclude(id, &batch, &done, &findings, began.elapsed().as_secs_f64(), format)?;
     let code = code(&done);
@@ -338,18 +338,18 @@ async fn read_findings(
         return findings::legacy::findings(&cluster.coordinator, id, done, hunts, deadline).await;
     };
     if findings.ignores_accepted {
-        output::say(
+        output::eprint_line(
             "heddle: accepted findings are not applied, because your access is limited to some labels",
         );
     }
     if !findings.is_final {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: these findings are preliminary; `heddle wait {id}` shows the final ones"
         ));
     }
     let limit = hunt_limit(batch);
     if ![0, limit, ReplayOptions::default().hunts].contains(&hunts) {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: ignoring --hunts {hunts}: {id} was submitted with --hunts {limit}"
         ));
     }

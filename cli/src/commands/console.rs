@@ -36,7 +36,7 @@ impl Terminal {
             recent: vec![],
             stop: stop_sender.clone(),
             prompts: prompt_sender,
-            is_quiet: output::is_for_programs(format),
+            is_quiet: output::is_machine_readable(format),
             is_mid_line: Arc::default(),
         };
         let raw = Arc::new(std::io::stdin().is_terminal().then(RawTerminal::enter).flatten());
@@ -95,7 +95,7 @@ async fn stop_on_interrupt(
 ) {
     for is_second in [false, true] {
         tokio::select! {
-            () = crate::serve::asked_to_stop() => {}
+            () = crate::serve::shutdown_signal() => {}
             Some(()) = keys.recv() => {}
         }
         if !is_second {

@@ -30,18 +30,18 @@ struct SessionView<'a> {
 pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8> {
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if recording.manifest.builtin().is_some() {
-        recordings::refuse_qemu(&command.qemu, &command.recording)?;
+        recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
     let recording = place::open_locally(cluster, &recording, &command.qemu);
     let icount = resolve_within(&recording, &(&command.at).into()).await.map_err(place::with_exit_code)?;
     let options = DebugOptions {
         listen: command.listen,
-        notify: Box::new(|notice| output::say(format_args!("heddle: {notice}"))),
+        notify: Box::new(|notice| output::eprint_line(format_args!("heddle: {notice}"))),
     };
     let server =
         recording.backend().debug(&recording, icount, options).await.map_err(place::with_exit_code)?;
     print(&command.recording, &server.target, format)?;
-    server.serve_until(crate::serve::asked_to_stop()).await?;
+    server.serve_until(crate::serve::shutdown_signal()).await?;
     Ok(OK)
 }
 

@@ -49,7 +49,7 @@ async fn recording(cluster: &Cluster, name: &str) -> Result<RecordingDetails> {
             details.bytes_archive_only = Some(cost.archive_only);
         }
         Err(error) if is_denied(&error) => {
-            output::say(format_args!("heddle: disk usage is omitted: {error:#}"));
+            output::eprint_line(format_args!("heddle: disk usage is omitted: {error:#}"));
         }
         // A store of release 0.4.0 cannot report disk usage.
         Err(_) => {}

@@ -36,7 +36,7 @@ impl Comparison {
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
     let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
     let Comparison { new, gone, same } = &comparison;
-    if output::is_for_programs(format) {
+    if output::is_machine_readable(format) {
         output::value(format, &serde_json::to_value(&comparison)?)?;
     } else {
         for (heading, list) in [("new", new), ("gone", gone)] {

@@ -3,9 +3,9 @@
 use crate::args::{Doctor, Format};
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
 use crate::output;
-use crate::serve::offered;
+use crate::serve::find_qemu_builds;
 use anyhow::Result;
-use heddle_node::qemu::doctor::{examine, has_guest, remember};
+use heddle_node::qemu::doctor::{has_guest, run_checks, save_results};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::process::sandbox;
 use serde::Serialize;
@@ -32,20 +32,20 @@ enum State {
 
 /// Tests every QEMU build. Exits with code 6 if any check fails.
 pub async fn run(command: Doctor, format: Format) -> Result<u8> {
-    let builds = offered(&command.qemu).await;
+    let builds = find_qemu_builds(&command.qemu).await;
     if builds.is_empty() {
         return Err(coded(NOTHING, "no QEMU was found; on Debian: apt install qemu-system"));
     }
-    let sandbox_gaps = sandbox::missing().join("; ");
+    let sandbox_gaps = sandbox::missing_features().join("; ");
     let mut all = vec![];
     for build in builds {
         let checks = check(&build).await?;
-        if !output::is_for_programs(format) {
+        if !output::is_machine_readable(format) {
             print_build(&build, &checks, &sandbox_gaps)?;
         }
         all.extend(checks);
     }
-    if output::is_for_programs(format) {
+    if output::is_machine_readable(format) {
         output::value(format, &all)?;
     }
     Ok(if all.iter().any(|check| check.state == State::Off) { INCOMPATIBLE } else { OK })
@@ -55,13 +55,13 @@ pub async fn run(command: Doctor, format: Format) -> Result<u8> {
 async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
     let view = |check, state, text| CheckView { build: build.name.clone(), check, state, text };
     if !has_guest(&build.arch) {
-        remember(&build.name, &[])?;
+        save_results(&build.name, &[])?;
         let text = format!("there is no self-test guest for {}", build.arch);
         return Ok(vec![view("all".into(), State::Untested, text)]);
     }
     let tested = build.clone();
-    let checks = tokio::task::spawn_blocking(move || examine(&tested)).await?;
-    remember(&build.name, &checks)?;
+    let checks = tokio::task::spawn_blocking(move || run_checks(&tested)).await?;
+    save_results(&build.name, &checks)?;
     let views = checks.iter().map(|check| match &check.result {
         Ok(time) => view(check.name.to_string(), State::Ok, format!("{:.2} s", time.as_secs_f64())),
         Err(reason) => view(check.name.to_string(), State::Off, reason.to_string()),

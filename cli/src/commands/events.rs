@@ -54,8 +54,8 @@ pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u
     }
     let mut log = Log::open(&cluster.store, recording.id()).await?;
     let mut out = std::io::BufWriter::new(std::io::stdout());
-    output::piped(print(&mut log, is_selected, format, &mut out).await)?;
-    output::piped(out.flush().map_err(Into::into))?;
+    output::exit_on_broken_pipe(print(&mut log, is_selected, format, &mut out).await)?;
+    output::exit_on_broken_pipe(out.flush().map_err(Into::into))?;
     Ok(OK)
 }
 
@@ -125,6 +125,6 @@ async fn follow(
         failed.is_none()
     };
     cluster.store.follow(id, 0, take).await?;
-    output::piped(failed.map_or(Ok(()), Err))?;
+    output::exit_on_broken_pipe(failed.map_or(Ok(()), Err))?;
     Ok(OK)
 }

@@ -78,7 +78,7 @@ fn is_unknown_method(status: &Status) -> bool {
 
 /// Returns all notes whose keys start with `prefix`.
 pub async fn notes(coordinator: &CoordinatorClient<Channel>, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-    heddle_archive::catalog::read_notes(coordinator, prefix).await.map_err(super::archive::readable)
+    heddle_archive::catalog::read_notes(coordinator, prefix).await.map_err(super::archive::readable_error)
 }
 
 /// Returns the stored findings of a batch, if it has any. Fails for a label-scoped user.

@@ -84,7 +84,7 @@ use heddle_proto::view::RecordingView;
 
 /// Converts an error status of the coordinator into an error with an exit code.
 pub fn away(status: tonic::Status) -> anyhow::Error {
-    crate::exit::refused("the coordinator", &status)
+    crate::exit::server_error("the coordinator", &status)
 }
 
 /// See [`RecordingView::RESULT`].

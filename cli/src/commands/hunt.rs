@@ -22,11 +22,11 @@ const LISTED_EVENTS_MAX: usize = 20;
 
 /// Runs `heddle hunt`. Returns exit code 0 if nothing diverges and 3 otherwise.
 pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8> {
-    let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.many.share);
+    let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling);
     let against = command.against.as_deref();
-    if let Some(selector) = &command.many.selector {
+    if let Some(selector) = &command.batch.selector {
         let plan = work(SideB::default()).batch_plan(selector.to_string());
-        let selected = (selector, command.many.dry_run);
+        let selected = (selector, command.batch.dry_run);
         return batch::of_selected(cluster, plan, selected, against, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
@@ -50,7 +50,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     }
     match format {
         Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&card)?)?,
-        _ => output::line(text(&card, &command.recording, &override_options(&command)))?,
+        _ => output::line(report_text(&card, &command.recording, &override_options(&command)))?,
     }
     Ok(if card.outcome == JobOutcome::Match { OK } else { DIVERGED })
 }
@@ -101,7 +101,7 @@ fn override_options(command: &Hunt) -> String {
 
 /// Formats a divergence report as text. `options` is appended to the suggested command line that repeats the
 /// hunt.
-pub fn text(card: &Card, name: &str, options: &str) -> String {
+pub fn report_text(card: &Card, name: &str, options: &str) -> String {
     let span_verdicts: Vec<&str> = card
         .spans
         .iter()

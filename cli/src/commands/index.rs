@@ -23,9 +23,9 @@ struct IndexSummary {
 
 /// Indexes one recording, or all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Index, format: Format) -> Result<u8> {
-    let work = user_work(JobSpec::Index { snapshots: command.snapshots }, &command.many.share);
-    if let Some(selector) = &command.many.selector {
-        let (plan, selected) = (work.batch_plan(selector.to_string()), (selector, command.many.dry_run));
+    let work = user_work(JobSpec::Index { snapshots: command.snapshots }, &command.batch.scheduling);
+    if let Some(selector) = &command.batch.selector {
+        let (plan, selected) = (work.batch_plan(selector.to_string()), (selector, command.batch.dry_run));
         return batch::of_selected(cluster, plan, selected, None, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;

@@ -12,15 +12,16 @@ use heddle_proto::v1;
 /// Sets and removes labels on one recording or on all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8> {
     let (selected, changes) = match &command.selector {
-        Some(selector) => (recordings::selected(cluster, selector).await?, &command.given[..]),
+        Some(selector) => (recordings::selected(cluster, selector).await?, &command.arguments[..]),
         None => {
-            let (name, changes) = command.given.split_first().expect("clap requires at least one argument");
+            let (name, changes) =
+                command.arguments.split_first().expect("clap requires at least one argument");
             (vec![recordings::find(&cluster.store, name).await?], changes)
         }
     };
     let change = parse_changes(changes)?;
     if command.dry_run {
-        return recordings::would(&selected, "labelled", format);
+        return recordings::print_dry_run(&selected, "labelled", format);
     }
     let (mut labelled, mut result) = (vec![], Ok(()));
     for recording in &selected {
@@ -38,12 +39,12 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
         let text = format!(
             "the legal hold was changed in the cluster, but not in the archive: {:#}. Run this command again when that \
              is fixed, or have an operator run `heddle archive push` for these recordings",
-            archive::readable(error)
+            archive::readable_error(error)
         );
         return Err(coded(UNEXPECTED, text));
     }
     result?;
-    if !output::is_for_programs(format) {
+    if !output::is_machine_readable(format) {
         eprintln!("labelled {}", output::counted(selected.len(), "recording"));
     }
     Ok(OK)

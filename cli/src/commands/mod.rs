@@ -41,7 +41,7 @@ pub mod transfer;
 mod typed;
 mod up;
 
-use crate::archive_access::readable;
+use crate::archive_access::readable_error;
 use crate::args::{Args, Command, Format, Record};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
@@ -124,10 +124,10 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Wait(command) => batch::wait(cluster, command, format).await,
         Command::Retry(command) => batch::retry(cluster, command, format).await,
         Command::Accept(command) => accept::run(cluster, command, format).await,
-        Command::Archive(command) => archive::run(cluster, command, format).await.map_err(readable),
-        Command::Backup(command) => backup::run(cluster, command, format).await.map_err(readable),
-        Command::Restore(command) => backup::restore(cluster, command, format).await.map_err(readable),
-        Command::Audit(command) => audit::run(cluster, command, format).await.map_err(readable),
+        Command::Archive(command) => archive::run(cluster, command, format).await.map_err(readable_error),
+        Command::Backup(command) => backup::run(cluster, command, format).await.map_err(readable_error),
+        Command::Restore(command) => backup::restore(cluster, command, format).await.map_err(readable_error),
+        Command::Audit(command) => audit::run(cluster, command, format).await.map_err(readable_error),
         Command::Label(command) => label::run(cluster, command, format).await,
         Command::Rerun(command) => rerun::run(cluster, command, format).await,
         Command::Events(command) => events::run(cluster, command, format).await,

@@ -1,7 +1,7 @@
 //! Connects the commands that inspect a recording to the queries in `heddle_node`.
 
 use super::recordings::Recording;
-use crate::args::Place;
+use crate::args::PositionArg;
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, DIVERGED, NOTHING, USAGE, coded};
 use anyhow::Result;
@@ -25,19 +25,19 @@ pub fn open_locally(cluster: &Cluster, recording: &Recording, qemu: &[PathBuf]) 
     backend::Recording { context, row: recording.row.clone(), manifest: recording.manifest.clone() }
 }
 
-impl From<&Place> for Location {
-    fn from(place: &Place) -> Location {
+impl From<&PositionArg> for Location {
+    fn from(place: &PositionArg) -> Location {
         match place {
-            Place::Icount(icount) => Location::Icount(*icount),
-            Place::End(back) => Location::End(*back),
-            Place::Clock(time) => Location::Clock(*time),
-            Place::Text(text) => Location::Text(text.clone()),
+            PositionArg::Icount(icount) => Location::Icount(*icount),
+            PositionArg::End(back) => Location::End(*back),
+            PositionArg::Clock(time) => Location::Clock(*time),
+            PositionArg::Text(text) => Location::Text(text.clone()),
         }
     }
 }
 
 /// Returns the icount of a location that was given on the command line.
-pub async fn icount(cluster: &Cluster, recording: &Recording, place: &Place) -> Result<u64> {
+pub async fn icount(cluster: &Cluster, recording: &Recording, place: &PositionArg) -> Result<u64> {
     location::resolve(&open_locally(cluster, recording, &[]), &place.into()).await.map_err(with_exit_code)
 }
 

@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output::counted;
 use crate::picture::{Anchor, Picture, Point};
-use crate::process::write_for_user;
+use crate::process::write_output_file;
 use anyhow::Result;
 use heddle_coordinator_client::log;
 use heddle_proto::event::KIND_NAMES;
@@ -44,7 +44,7 @@ pub async fn run(cluster: &Cluster, command: Plot) -> Result<u8> {
     let snapshots: Vec<u64> = recording.row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
     let picture = draw(&recording.manifest.name, &events, &snapshots);
     let bytes = if extension == "png" { picture.png()? } else { picture.svg().into_bytes() };
-    write_for_user(&command.out, bytes)?;
+    write_output_file(&command.out, bytes)?;
     eprintln!("plotted {} in {}", counted(events.len(), "event"), command.out.display());
     Ok(OK)
 }

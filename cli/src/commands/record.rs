@@ -7,7 +7,7 @@ use crate::args::{Format, RecordBuiltin, RecordCommon};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded, from_guest_code};
 use crate::output::{self, counted};
-use crate::process::write_for_user;
+use crate::process::write_output_file;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_link::private::private_dir;
@@ -228,7 +228,7 @@ fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
         }
         _ => {}
     }
-    command.bios.iter().chain(&command.kernel).try_for_each(|path| input_file::judge_program(path))?;
+    command.bios.iter().chain(&command.kernel).try_for_each(|path| input_file::validate_program(path))?;
     Ok(command)
 }
 
@@ -298,7 +298,7 @@ pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
     };
     let blob =
         loader::device_tree(command.machine.unwrap_or_default(), &spec, &images).map_err(BadRequest::from)?;
-    write_for_user(to, blob)?;
+    write_output_file(to, blob)?;
     Ok(OK)
 }
 
@@ -332,7 +332,7 @@ fn read_file(path: &Path) -> Result<NamedFile> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::code_of;
+    use crate::exit::exit_code;
     use heddle_node::blocks::IMAGE_BYTES_MAX;
 
     #[test]
@@ -347,7 +347,7 @@ mod tests {
         std::fs::write(&path, [7; 1024])?;
         assert_eq!(read_drive(&path)?.1, [7; 1024][..]);
         std::fs::write(&path, b"QFI\xfb\0\0\0\x03")?;
-        let error = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
+        let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
         let text = format!(
             "{} is a qcow2 image, but --drive needs a raw image; convert it with `qemu-img convert -O raw`",
             path.display()
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(error, Err((USAGE, text)));
         // The file is sparse, so it uses no disk space.
         std::fs::File::create(&path)?.set_len(IMAGE_BYTES_MAX + 1)?;
-        let error = read_drive(&path).map_err(|error| (code_of(&error), error.to_string()));
+        let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
         let text = format!("read {}: a guest's file may have at most 4 GiB", path.display());
         assert_eq!(error, Err((USAGE, text)));
         Ok(())

@@ -3,7 +3,7 @@
 use super::batch::{self, Wanted};
 use super::console::{Terminal, read_piped_input};
 use super::record::Summary;
-use crate::args::{Format, RecordCommon, Share};
+use crate::args::{Format, RecordCommon, Scheduling};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, USAGE, coded, from_guest_code};
 use crate::output;
@@ -55,7 +55,7 @@ pub async fn run(
         keep,
         ..GuestPlan::default()
     };
-    let share = Share { slots: repeat.jobs.unwrap_or(0), ..Share::default() };
+    let share = Scheduling { slots: repeat.jobs.unwrap_or(0), ..Scheduling::default() };
     let work = |input| {
         let spec = JobSpec::Record(Box::new(GuestPlan { typed: Typed::Text(input), ..plan }));
         Work { max_failures: repeat.until_fail.into(), ..user_work(spec, &share) }

@@ -11,7 +11,7 @@ use crate::output::{self, counted};
 use anyhow::Result;
 use heddle_node::console::Watermarks;
 use heddle_node::qemu::record::{QemuRequest, record, store_guest};
-use heddle_qemu::command::Manner;
+use heddle_qemu::command::PlanMode;
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -36,11 +36,11 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         return repeat::run(cluster, &command.common.repeat, name, format).await;
     }
     let outbox_dir = prepare_outbox(cluster, &command.common).await?;
-    let is_quiet = output::is_for_programs(format);
+    let is_quiet = output::is_machine_readable(format);
     // Validate the QEMU command line before switching the terminal to raw mode or storing anything.
     let arguments = command.command.clone();
     let by_rule = command.roles == "by-rule";
-    let manner = if command.strict { Manner::Strict } else { Manner::Adapted };
+    let manner = if command.strict { PlanMode::Strict } else { PlanMode::Adaptive };
     let plan = move || heddle_node::qemu::record::plan(&arguments, by_rule, manner);
     let planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
     let has_e1000 = planned.plan.arguments.iter().any(|argument| argument.contains("e1000"));
@@ -88,7 +88,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     let recorded = record(&cluster.store, coordinator, request, console, watermarks.clone()).await;
     terminal.close();
     let recorded = recorded?;
-    let is_kept = command.keep_if == "always" || recorded.exit_code != 0 || recorded.is_cut;
+    let is_kept = command.keep_if == "always" || recorded.exit_code != 0 || recorded.is_truncated;
     if !is_kept {
         cluster.store.delete_as(recorded.id, &recorded.token).await?;
     }
@@ -104,13 +104,13 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         extra: QemuKeys {
             begins_at: recorded.from.icount,
             snapshots: recorded.snapshots,
-            cut: recorded.is_cut,
+            cut: recorded.is_truncated,
             qemu_cpu_seconds: recorded.qemu_cpu_seconds,
             kept: is_kept,
         },
     };
-    if !recorded.said.is_empty() {
-        eprintln!("{}", recorded.said);
+    if !recorded.stderr.is_empty() {
+        eprintln!("{}", recorded.stderr);
     }
     match format {
         Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
@@ -124,7 +124,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
             summary.seconds,
             if !is_kept {
                 "; deleted, because the guest passed (--keep-if fail)"
-            } else if recorded.is_cut {
+            } else if recorded.is_truncated {
                 "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)"
             } else {
                 ""

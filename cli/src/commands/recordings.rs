@@ -72,7 +72,7 @@ pub fn parse_labels(arguments: &[String]) -> Result<BTreeMap<String, String>> {
 }
 
 /// Fails if `--qemu` was given. Call this for a recording of the built-in machine, which QEMU cannot replay.
-pub fn refuse_qemu(qemu_paths: &[PathBuf], name: &str) -> Result<()> {
+pub fn reject_qemu_option(qemu_paths: &[PathBuf], name: &str) -> Result<()> {
     if qemu_paths.is_empty() {
         return Ok(());
     }
@@ -82,8 +82,8 @@ pub fn refuse_qemu(qemu_paths: &[PathBuf], name: &str) -> Result<()> {
 }
 
 /// Prints the recordings that a `--dry-run` selected. `action` is a past participle such as "deleted".
-pub fn would(selected: &[Recording], action: &str, format: Format) -> Result<u8> {
-    if output::is_for_programs(format) {
+pub fn print_dry_run(selected: &[Recording], action: &str, format: Format) -> Result<u8> {
+    if output::is_machine_readable(format) {
         output::rows(
             format,
             &[Column("NAME", "name", false)],
@@ -110,7 +110,7 @@ pub async fn delete(cluster: &Cluster, command: Delete, format: Format) -> Resul
     };
     let selected = selected(cluster, selector).await?;
     if command.dry_run {
-        return would(&selected, "deleted", format);
+        return print_dry_run(&selected, "deleted", format);
     }
     for recording in &selected {
         cluster.store.delete(recording.id()).await?;

@@ -120,7 +120,7 @@ pub async fn run(cluster: &Cluster, repeat: &Repeat, name: &str, format: Format)
             }
             (failure, recording) => {
                 let reason = failure.unwrap_or_else(|| "the run made no recording".into());
-                if !output::is_for_programs(format) {
+                if !output::is_machine_readable(format) {
                     eprintln!("{name}: {reason}");
                 }
                 summary.failed += 1;
@@ -134,7 +134,8 @@ pub async fn run(cluster: &Cluster, repeat: &Repeat, name: &str, format: Format)
                 });
             }
         }
-        progress.at(summary.runs.into(), &format!("{} of {count}, {} failed", summary.runs, summary.failed));
+        progress
+            .update(summary.runs.into(), &format!("{} of {count}, {} failed", summary.runs, summary.failed));
     }
     drop(progress);
     summary.seconds = started.elapsed().as_secs_f64();
@@ -143,7 +144,7 @@ pub async fn run(cluster: &Cluster, repeat: &Repeat, name: &str, format: Format)
 }
 
 fn print(summary: &Summary, format: Format) -> Result<()> {
-    if output::is_for_programs(format) {
+    if output::is_machine_readable(format) {
         return output::value(format, &serde_json::to_value(summary)?);
     }
     let Summary { runs, failed, failures, kept, seconds } = summary;

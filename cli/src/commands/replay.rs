@@ -43,7 +43,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     if command.console {
         return replay_with_console(cluster, &recording, &command, format).await;
     }
-    let work = user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.share);
+    let work = user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.scheduling);
     let request = work.for_recording(&recording, command.against.as_deref());
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;
@@ -126,7 +126,7 @@ async fn replay_within(
     recording: &Recording,
     command: &Replay,
 ) -> Result<Replayed> {
-    let control = Control { notes_console: command.marks, ..Control::default() };
+    let control = Control { collect_console_icounts: command.show_icount, ..Control::default() };
     let cancel = control.cancel.clone();
     let limit = Duration::from_secs(seconds.unwrap_or(u64::from(u32::MAX)));
     let mut replay = Box::pin(replay_here(cluster, recording, command, control));
@@ -151,8 +151,8 @@ pub(super) async fn replay_here(
     let blocks = BlockCache::new(cluster.store.clone());
     let bounds = v1::SpanBounds::default();
     if recording.manifest.qemu().is_some() {
-        let offered = crate::serve::offered(&command.qemu).await;
-        let build = offered.into_iter().find(|build| build.is_called(name));
+        let offered = crate::serve::find_qemu_builds(&command.qemu).await;
+        let build = offered.into_iter().find(|build| build.has_name(name));
         let build = build.ok_or_else(|| {
             coded(INCOMPATIBLE, format!("{name} is not on this machine; --qemu names another QEMU"))
         })?;
@@ -188,11 +188,11 @@ async fn replay_with_console(
     format: Format,
 ) -> Result<u8> {
     if recording.manifest.builtin().is_some() {
-        recordings::refuse_qemu(&command.qemu, &command.recording)?;
+        recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
     let started = Instant::now();
     let mut replayed = replay_within(command.timeout, cluster, recording, command).await?;
-    if command.marks {
+    if command.show_icount {
         let printed_at = place::printed_at(cluster, recording, &replayed).await?;
         replayed.console = with_icounts(&replayed.console, &printed_at);
     }

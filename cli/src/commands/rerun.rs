@@ -17,12 +17,12 @@ use heddle_store::StoreClient;
 
 /// Runs `heddle rerun`. Returns exit code 3 if any guest fails.
 pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8> {
-    let selected = match &command.many.selector {
+    let selected = match &command.batch.selector {
         Some(selector) => batch::with_events(recordings::selected(cluster, selector).await?, selector)?,
         None => vec![recordings::find(&cluster.store, &command.recording).await?],
     };
-    if command.many.dry_run {
-        return recordings::would(&selected, "run again", format);
+    if command.batch.dry_run {
+        return recordings::print_dry_run(&selected, "run again", format);
     }
     let guest = GuestPlan {
         labels: parse_labels(&command.labels)?,
@@ -34,8 +34,8 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
         keep: Keep::All,
         ..GuestPlan::default()
     };
-    let selected_by = command.many.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
-    let plan = user_work(JobSpec::Record(Box::new(guest)), &command.many.share).batch_plan(selected_by);
+    let selected_by = command.batch.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
+    let plan = user_work(JobSpec::Record(Box::new(guest)), &command.batch.scheduling).batch_plan(selected_by);
     let entries = selected.iter().map(|recording| Entry::new(recording, None)).collect();
     let wanted = Wanted { junit: command.junit.clone(), is_ours: true, ..Wanted::default() };
     batch::run(cluster, plan, entries, selected, &wanted, format).await

@@ -1,8 +1,8 @@
 //! Runs a command once, or periodically until it is interrupted.
 
-use crate::exit::{INTERRUPTED, OK, code_of};
+use crate::exit::{INTERRUPTED, OK, exit_code};
 use crate::output;
-use crate::serve::asked_to_stop;
+use crate::serve::shutdown_signal;
 use anyhow::Result;
 use std::pin::pin;
 use std::time::Duration;
@@ -11,9 +11,12 @@ use std::time::Duration;
 /// first iteration that failed.
 ///
 /// SIGINT and SIGTERM also stop an iteration that is running.
-pub async fn rounds(every: Option<Duration>, mut once: impl AsyncFnMut() -> Result<u8>) -> Result<u8> {
+pub async fn run_periodically(
+    every: Option<Duration>,
+    mut once: impl AsyncFnMut() -> Result<u8>,
+) -> Result<u8> {
     // Use one listener for all iterations, because a signal is lost if it arrives while no listener exists.
-    let mut stop = pin!(asked_to_stop());
+    let mut stop = pin!(shutdown_signal());
     let mut first_failure = OK;
     loop {
         let result = tokio::select! {
@@ -27,8 +30,8 @@ pub async fn rounds(every: Option<Duration>, mut once: impl AsyncFnMut() -> Resu
         // Continue after an error, because the cluster or the archive may be available again in the next
         // iteration.
         let code = result.unwrap_or_else(|error| {
-            output::say(format_args!("heddle: {error:#}"));
-            code_of(&error)
+            output::eprint_line(format_args!("heddle: {error:#}"));
+            exit_code(&error)
         });
         first_failure = if first_failure == OK { code } else { first_failure };
         if code == INTERRUPTED {
@@ -51,7 +54,7 @@ mod tests {
     async fn signal_stops_a_running_iteration() {
         for signal in [Signal::TERM, Signal::INT] {
             let mut count = 0;
-            let running = rounds(Some(Duration::from_millis(1)), async || {
+            let running = run_periodically(Some(Duration::from_millis(1)), async || {
                 count += 1;
                 if count == 2 {
                     kill_process(getpid(), signal).unwrap();

@@ -4,7 +4,7 @@ mod signature;
 
 use crate::args::Run;
 use crate::exit::{OK, TIMEOUT, UNEXPECTED, USAGE, coded, from_guest_code};
-use crate::process::write_for_user;
+use crate::process::write_output_file;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_node::builtin::record::BadRequest;
@@ -13,7 +13,7 @@ use heddle_proto::manifest::{MachineSpec, Sleep};
 use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::machine::loader::{self, Images, LoadError};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
-use heddle_replay_engine::standalone::{Bare, Pause};
+use heddle_replay_engine::standalone::{Standalone, StopReason};
 use std::io::{ErrorKind, Read, Write};
 use std::ops::Range;
 use std::path::Path;
@@ -42,24 +42,24 @@ fn run_blocking(command: &Run) -> Result<u8> {
     };
     let machine = load(command, elf)?;
     let epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut guest = Bare::new(machine, epoch.as_nanos() as i64);
+    let mut guest = Standalone::new(machine, epoch.as_nanos() as i64);
     let mut input = if command.console { Some(spawn_stdin_reader()?) } else { None };
     let limit = command.max_instructions.unwrap_or(u64::MAX);
     loop {
         let pause = guest.run(guest.machine().icount().saturating_add(SLICE).min(limit));
         print(&guest.machine_mut().take_console())?;
         match pause {
-            Pause::Off => {
+            StopReason::PoweredOff => {
                 if let Some((file, range)) = &results {
                     let lines = signature::lines(guest.machine(), range, command.signature_granularity);
                     let lines = lines.context("the signature is not entirely in RAM")?;
-                    write_for_user(file, lines)?;
+                    write_output_file(file, lines)?;
                 }
                 return guest_exit_code(guest.machine_mut());
             }
-            Pause::Budget => {
+            StopReason::IcountReached => {
                 if let Some(error) = stop_reason(guest.machine(), limit) {
-                    guest.machine_mut().take_rest();
+                    guest.machine_mut().flush_htif_request();
                     print(&guest.machine_mut().take_console())?;
                     if guest.machine().shutdown().is_none() {
                         return Err(error);
@@ -68,8 +68,8 @@ fn run_blocking(command: &Run) -> Result<u8> {
                 forward_input(&mut guest, &mut input);
             }
             // All harts are waiting and no timer is set, so only console input can wake the guest.
-            Pause::Stuck => match input.as_ref().and_then(|input| input.recv().ok()) {
-                Some(data) => guest.type_in(data),
+            StopReason::Stuck => match input.as_ref().and_then(|input| input.recv().ok()) {
+                Some(data) => guest.send_input(data),
                 None => {
                     let text = format!(
                         "the guest is waiting forever at {}: no timer is set and nothing else can wake it",
@@ -84,7 +84,7 @@ fn run_blocking(command: &Run) -> Result<u8> {
 
 /// Returns an error if the guest is stuck in a trap loop or has reached the instruction limit.
 fn stop_reason(machine: &Machine, limit: u64) -> Option<anyhow::Error> {
-    if let Some(astray) = machine.astray() {
+    if let Some(astray) = machine.trap_loop() {
         return Some(coded(UNEXPECTED, format!("the guest is stuck in a trap loop: {astray}")));
     }
     let is_at_limit = machine.icount() >= limit;
@@ -145,7 +145,7 @@ fn load(command: &Run, elf: Vec<u8>) -> Result<Machine> {
     };
     let images = Images { kernel: Some(Bytes::from(elf)), ..Images::default() };
     loader::build(MachineVersion::NEWEST, &spec, &images).map_err(|error| match error {
-        LoadError::Memory(_) => BadRequest::from(error).into(),
+        LoadError::OutOfMemory(_) => BadRequest::from(error).into(),
         _ => invalid_file(&command.elf, &error.to_string()),
     })
 }
@@ -169,12 +169,12 @@ fn spawn_stdin_reader() -> Result<Receiver<Vec<u8>>> {
 }
 
 /// Passes pending input to the guest until its input buffer is full.
-fn forward_input(guest: &mut Bare, input: &mut Option<Receiver<Vec<u8>>>) {
+fn forward_input(guest: &mut Standalone, input: &mut Option<Receiver<Vec<u8>>>) {
     while let Some(typed) = input
-        && guest.takes_input()
+        && guest.accepts_input()
     {
         match typed.try_recv() {
-            Ok(data) => guest.type_in(data),
+            Ok(data) => guest.send_input(data),
             Err(TryRecvError::Empty) => return,
             Err(TryRecvError::Disconnected) => *input = None,
         }
@@ -196,7 +196,7 @@ fn print(bytes: &[u8]) -> Result<()> {
 /// Returns the exit code for a guest that has powered off. Prints a note if the guest requested a reset or
 /// its exit code does not fit.
 fn guest_exit_code(machine: &mut Machine) -> Result<u8> {
-    if let Some(complaint) = machine.take_complaint() {
+    if let Some(complaint) = machine.take_htif_error() {
         return Err(coded(UNEXPECTED, format!("{complaint}; ended at {}", location(machine))));
     }
     if machine.wants_reset() {
@@ -216,5 +216,5 @@ fn guest_exit_code(machine: &mut Machine) -> Result<u8> {
 /// Describes the guest's current instruction for an error message.
 fn location(machine: &Machine) -> String {
     let pc = machine.hart().pc;
-    format!("pc {pc:#x}{} ({})", on_hart(machine.named_hart()), machine.instruction_at(pc))
+    format!("pc {pc:#x}{} ({})", on_hart(machine.hart_for_report()), machine.instruction_at(pc))
 }

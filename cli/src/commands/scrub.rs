@@ -2,7 +2,7 @@
 
 use crate::args::{Format, Scrub};
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, refused};
+use crate::exit::{CORRUPT, OK, server_error};
 use crate::{listing, output};
 use anyhow::{Context, Result};
 use heddle_proto::v1;
@@ -22,7 +22,7 @@ pub async fn run(cluster: &Cluster, command: Scrub, format: Format) -> Result<u8
 
 /// Scrubs the replica at `address`, and returns its final progress report.
 async fn scrub(cluster: &Cluster, address: &str, bytes_per_second: u64) -> Result<v1::ScrubReply> {
-    let to_error = |status| refused(address, &status);
+    let to_error = |status| server_error(address, &status);
     let mut client = cluster.store.at(address)?;
     let mut reports =
         client.scrub(v1::ScrubRequest { bytes_per_second }).await.map_err(to_error)?.into_inner();

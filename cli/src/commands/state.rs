@@ -38,7 +38,7 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
             let view = StateView { recording: &command.recording, state: &state };
             output::value(format, &serde_json::to_value(view)?)?;
         }
-        _ => output::line(state_text(&command.recording, &state, command.leaves))?,
+        _ => output::line(state_text(&command.recording, &state, command.show_devices))?,
     }
     Ok(OK)
 }

@@ -5,7 +5,7 @@ use crate::args::{Export, Format, Import};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied, qemu_plan_error};
 use crate::output::{self, counted, grouped, plain, quoted};
-use crate::process::write_for_user;
+use crate::process::write_output_file;
 use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::Result;
 use heddle_coordinator_client::log;
@@ -14,7 +14,7 @@ use heddle_node::input_file;
 use heddle_node::qemu::log_file::{self, LogImport};
 use heddle_node::qemu::record::plan;
 use heddle_node::transfer;
-use heddle_qemu::command::Manner;
+use heddle_qemu::command::PlanMode;
 use std::fs::File;
 use std::io::{BufWriter, IsTerminal};
 use std::path::Path;
@@ -31,7 +31,7 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
             None => vec![recordings::find(&cluster.store, &command.recording).await?],
         };
         if command.dry_run {
-            return recordings::would(&selected, "exported", format);
+            return recordings::print_dry_run(&selected, "exported", format);
         }
         remove_abandoned(dir);
         for recording in &selected {
@@ -82,9 +82,10 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
     let Some(spec) = recording.manifest.qemu() else {
         return Err(coded(USAGE, "--qemu-log applies only to QEMU recordings"));
     };
-    let log = log_file::log_of(&log::read_all(&cluster.store, recording.id()).await?, spec)?;
-    write_for_user(to, log)?;
-    let words: Vec<String> = log_file::line_of(spec, to).iter().map(|word| quoted(word)).collect();
+    let log = log_file::encode_log(&log::read_all(&cluster.store, recording.id()).await?, spec)?;
+    write_output_file(to, log)?;
+    let words: Vec<String> =
+        log_file::replay_command_line(spec, to).iter().map(|word| quoted(word)).collect();
     output::line(words.join(" "))?;
     Ok(OK)
 }
@@ -93,10 +94,10 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
 async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
     let path = command.qemu_log.unwrap_or_default();
     let io_error = |error: std::io::Error| coded(USAGE, format!("cannot read {}: {error}", path.display()));
-    input_file::finite(&path)?;
+    input_file::check_finite(&path)?;
     let log = std::fs::read(&path).map_err(io_error)?;
     let arguments = command.command;
-    let planned = tokio::task::spawn_blocking(move || plan(&arguments, true, Manner::Recorded))
+    let planned = tokio::task::spawn_blocking(move || plan(&arguments, true, PlanMode::ExistingLog))
         .await?
         .map_err(|error| qemu_plan_error(&error))?;
     let import = LogImport { name: command.name, labels: parse_labels(&command.labels)?, planned, log };
@@ -108,7 +109,7 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
             },
         )?;
     let (name, end) = (plain(&done.name), done.end);
-    let note = if done.is_cut {
+    let note = if done.is_truncated {
         "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)"
     } else {
         ""
@@ -131,7 +132,7 @@ pub async fn import(cluster: &Cluster, command: Import) -> Result<u8> {
         .map_err(|error| coded(CORRUPT, format!("{path}: {error:#}; nothing was imported")))?;
     let id = container.id;
     let transferred = transfer::import(&cluster.store, &cluster.coordinator, container).await?;
-    let status = if transferred.was_there { "already in the store" } else { "imported" };
+    let status = if transferred.already_stored { "already in the store" } else { "imported" };
     eprintln!(
         "{status}: {}, {}, {}",
         id.short(),

@@ -1,7 +1,7 @@
 //! `heddle up`: runs a cluster of separate processes on this machine.
 
 use super::archive;
-use crate::archive_access::readable;
+use crate::archive_access::readable_error;
 use crate::args::Up;
 use crate::cluster::Cluster;
 use crate::exit::OK;
@@ -19,7 +19,7 @@ pub async fn run(command: Up) -> Result<u8> {
         nodes: command.nodes,
         slots: command.slots,
         lease_ms: command.lease_ms,
-        offers_planted: command.offer_planted,
+        allows_fault_injection: command.allow_fault_injection,
         emulators: command.emulators.as_ref().map(ToString::to_string),
         qemu: command.qemu.clone(),
         shards: command.shards,
@@ -30,21 +30,21 @@ pub async fn run(command: Up) -> Result<u8> {
     let mut is_complete = true;
     if let Some(url) = &command.restore {
         let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
-        is_complete = restored.map_err(readable)? == OK;
+        is_complete = restored.map_err(readable_error)? == OK;
     }
     println!("{}", serde_json::to_string_pretty(&cluster.file())?);
-    output::say(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
+    output::eprint_line(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
     if !is_complete {
-        output::say(format_args!("heddle: the restore is incomplete; see the errors above"));
+        output::eprint_line(format_args!("heddle: the restore is incomplete; see the errors above"));
     }
-    let mut stop = std::pin::pin!(serve::asked_to_stop());
+    let mut stop = std::pin::pin!(serve::shutdown_signal());
     loop {
         tokio::select! {
             () = &mut stop => break,
             () = tokio::time::sleep(std::time::Duration::from_millis(500)) => {
-                if let Some((name, failure)) = cluster.ended() {
-                    output::say(format_args!("heddle: {failure}\nheddle: restarting {name}"));
-                    cluster.start_part(&name)?;
+                if let Some((name, failure)) = cluster.failed_component() {
+                    output::eprint_line(format_args!("heddle: {failure}\nheddle: restarting {name}"));
+                    cluster.start_component(&name)?;
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! `heddle serve coordinator`: runs the coordinator, either alone or as one of several with failover.
 
-use super::{asked_to_stop, bind, check_urls};
-use crate::process::start_again;
+use super::{bind, check_urls, shutdown_signal};
+use crate::process::restart;
 use anyhow::{Context, Result, bail};
 use heddle_coordinator::{Coordinator, CoordinatorConfig};
 use heddle_link::serve::{Listener, serve_standing_by, serve_when_ready};
@@ -20,7 +20,7 @@ pub(super) async fn run(config: CoordinatorConfig, listen: SocketAddr, with_pare
     }
     let coordinator = tokio::select! {
         started = Coordinator::start(config) => started?,
-        () = asked_to_stop() => return Ok(()),
+        () = shutdown_signal() => return Ok(()),
     };
     tokio::select! {
         served = serve_when_ready(
@@ -30,7 +30,7 @@ pub(super) async fn run(config: CoordinatorConfig, listen: SocketAddr, with_pare
             coordinator.watch_readiness(),
         ) => Ok(served?),
         reason = coordinator.stopped() => bail!("the coordinator stopped: {reason}"),
-        () = asked_to_stop() => Ok(()),
+        () = shutdown_signal() => Ok(()),
     }
 }
 
@@ -59,8 +59,8 @@ async fn run_with_standby(listener: Listener, config: CoordinatorConfig) -> Resu
                 reason => reason?,
             };
             tracing::warn!("the coordinator is stepping down: {reason}");
-            Err(start_again()).context("cannot restart the process")
+            Err(restart()).context("cannot restart the process")
         }
-        () = asked_to_stop() => Ok(()),
+        () = shutdown_signal() => Ok(()),
     }
 }

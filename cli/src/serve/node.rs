@@ -1,6 +1,6 @@
 //! `heddle serve node`: runs a node, which executes the tasks that the coordinator assigns to it.
 
-use super::{asked_to_stop, bind, check_urls, offered};
+use super::{bind, check_urls, find_qemu_builds, shutdown_signal};
 use crate::exit::{USAGE, coded};
 use anyhow::{Result, bail};
 use heddle_link::serve::serve_when_ready;
@@ -42,7 +42,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     } = options;
     check_urls(replicas.iter().chain([&coordinator]))?;
     if emulators.is_some() {
-        heddle_node::qemu::install::uploaded::has_rooms()
+        heddle_node::qemu::install::uploaded::check_namespaces()
             .map_err(|error| coded(USAGE, format!("--emulators: {error:#}")))?;
     }
     let listener = bind(listen, with_parent)?;
@@ -54,7 +54,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         coordinator,
         address,
         offers_planted: offer_planted,
-        qemu: offered(&qemu).await,
+        qemu: find_qemu_builds(&qemu).await,
         emulators,
         memory_mib: memory,
     })?;
@@ -67,7 +67,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         ) => Ok(served?),
         () = worker.run() => bail!("the node's worker stopped unexpectedly"),
         () = async {
-            asked_to_stop().await;
+            shutdown_signal().await;
             // With `--with-parent` the whole cluster is stopping, so no other node can take over the
             // tasks.
             if !with_parent {

@@ -1,15 +1,15 @@
 //! `heddle serve storage`: runs one replica of the store.
 
-use super::{asked_to_stop, bind, check_urls};
+use super::{bind, check_urls, shutdown_signal};
 use crate::cold;
 use crate::exit::{UNEXPECTED, USAGE, coded};
-use crate::process::start_again;
+use crate::process::restart;
 use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
 use heddle_link::serve::{Listener, serve_when_ready};
 use heddle_proto::v1::{self, log_store_server};
 use heddle_proto::wire::Wish;
-use heddle_storage::{End, Replica, ReplicaConfig};
+use heddle_storage::{Replica, ReplicaConfig, StopReason};
 use heddle_store::{StoreClient, StoreError};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -94,7 +94,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         Replica::check_dir(&config.dir)?;
         tokio::select! {
             replaced = replace_lost(&mut config, join) => replaced?,
-            () = asked_to_stop() => return Ok(()),
+            () = shutdown_signal() => return Ok(()),
         }
     } else if let Some(url) = join {
         join_cluster(&mut config, url).await?;
@@ -124,7 +124,7 @@ async fn serve(
         end = replica.stopped() => next_step(end, started_at.elapsed(), may_replace),
         // The replica keeps serving during its graceful shutdown.
         () = async {
-            asked_to_stop().await;
+            shutdown_signal().await;
             // With `--with-parent` the whole cluster is stopping, so no other replica can take over.
             replica.leave(!with_parent, if with_parent { CLUSTER_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT }).await;
         } => Ok(NextStep::Stop),
@@ -136,7 +136,7 @@ async fn serve(
     match result? {
         NextStep::Stop => Ok(()),
         // Restart the whole process, so that no connection keeps using the stopped services.
-        NextStep::Restart | NextStep::Replace => Err(start_again()).context("cannot restart the process"),
+        NextStep::Restart | NextStep::Replace => Err(restart()).context("cannot restart the process"),
     }
 }
 
@@ -149,24 +149,28 @@ enum NextStep {
 }
 
 /// Decides what to do about a replica that stopped on its own after running for `uptime`.
-fn next_step(end: End, uptime: Duration, may_replace: bool) -> Result<NextStep> {
+fn next_step(end: StopReason, uptime: Duration, may_replace: bool) -> Result<NextStep> {
     let failed = |why| Err(coded(UNEXPECTED, format!("the replica stopped: {why}")));
     match end {
-        End::Asked => Ok(NextStep::Stop),
-        End::RefusedEmpty { why, .. } if may_replace => {
+        StopReason::Requested => Ok(NextStep::Stop),
+        StopReason::RefusedEmpty { why, .. } if may_replace => {
             tracing::warn!("{why}; this directory holds no data, so --replace discards it");
             Ok(NextStep::Replace)
         }
-        End::Removed(why) | End::RefusedEmpty { why, is_removed: true } => {
+        StopReason::Removed(why) | StopReason::RefusedEmpty { why, is_removed: true } => {
             tracing::warn!("{why}: its directory is no longer needed");
             Ok(NextStep::Stop)
         }
         // A restart rebuilds the catalog. That does not help if the catalog was only just rebuilt, unless the
         // disk is full and the restart moves the catalog into memory.
-        End::Catalog { wants_room, .. } if wants_room || uptime > MIN_UPTIME_FOR_RESTART => {
+        StopReason::Catalog { is_disk_full: wants_room, .. }
+            if wants_room || uptime > MIN_UPTIME_FOR_RESTART =>
+        {
             Ok(NextStep::Restart)
         }
-        End::Catalog { why, .. } | End::RefusedEmpty { why, .. } | End::Failed(why) => failed(why),
+        StopReason::Catalog { why, .. } | StopReason::RefusedEmpty { why, .. } | StopReason::Failed(why) => {
+            failed(why)
+        }
     }
 }
 

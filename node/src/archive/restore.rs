@@ -1,8 +1,8 @@
 //! Stores the recordings of an archive or a backup in a cluster.
 
-use super::pack;
+use super::pack_loose_blocks;
 use crate::blocks::BlockCache;
-use crate::delivery::import::Again;
+use crate::delivery::import::ImportWriter;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::{Entry, PackPart, is_current, labels_of, object_number, rechained};
 use heddle_archive::history::History;
@@ -60,7 +60,7 @@ async fn store_entry(
         Err(error) => return Err(error.into()),
     }
     let token = Hash::of(&entry.encode()).0[..16].to_vec();
-    let mut writer = Again::open(store, &catalog.coordinator, id, &token, manifest.as_bytes()).await?;
+    let mut writer = ImportWriter::open(store, &catalog.coordinator, id, &token, manifest.as_bytes()).await?;
     let transfer = async {
         copy_packs(store, objects, entry, residence).await?;
         let mut log = objects.log(entry);
@@ -150,7 +150,7 @@ pub async fn adopt(
             .await
             .map(drop);
     }
-    pack(store, &BlockCache::new(store.clone()), &row, Manifest::decode(&row.manifest)?).await?;
+    pack_loose_blocks(store, &BlockCache::new(store.clone()), &row, Manifest::decode(&row.manifest)?).await?;
     // The packs stay in their archive objects. The store only needs to record their locations.
     let locate = |part: &PackPart| {
         let object = object_number(&part.object)

@@ -36,7 +36,7 @@ impl Backend for BuiltinBackend {
     async fn replay(&self, recording: &Recording, span: SpanRequest, control: Control) -> Result<Replayed> {
         let (span, build) = fetch(recording, span).await?;
         // Restoring the snapshot downloads its blocks, so it also happens before the wait for a slot.
-        let ready = replay::ready(span, build).await?;
+        let ready = replay::prepare(span, build).await?;
         let _slot = control.acquire_slot().await;
         ready.replay(control).instrument(run_span()).await
     }
@@ -78,7 +78,7 @@ impl Backend for BuiltinBackend {
     }
 
     async fn console_icounts(&self, _: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
-        Ok(replayed.console_at.clone())
+        Ok(replayed.console_icounts.clone())
     }
 }
 
@@ -86,7 +86,7 @@ impl Backend for BuiltinBackend {
 async fn fetch(recording: &Recording, request: SpanRequest) -> Result<(Span, Build)> {
     let context = &recording.context;
     let build = context.builtin_build(request.build_name(recording))?;
-    let span = Span::fetch_of(&context.store, &context.blocks, recording.row.clone(), request.bounds);
+    let span = Span::fetch_for_row(&context.store, &context.blocks, recording.row.clone(), request.bounds);
     Ok((span.instrument(part_of_trace(|| info_span!("fetch"))).await?, build))
 }
 

@@ -1,9 +1,9 @@
 //! The clients and emulators that are available to a task.
 
 use crate::blocks::BlockCache;
-use crate::qemu::doctor::{Unable, ensure_able};
+use crate::qemu::doctor::{Unsupported, ensure_supported};
 use crate::qemu::install::builds::{self, QemuBuild};
-use crate::qemu::install::uploaded::Brought;
+use crate::qemu::install::uploaded::UploadedEmulators;
 use anyhow::{Result, ensure};
 use heddle_archive::Catalog;
 use heddle_link::channel::Channel;
@@ -35,7 +35,7 @@ pub enum Emulators {
         /// The installed QEMU builds that the node offers.
         qemu: Vec<QemuBuild>,
         /// The QEMU builds that users have uploaded.
-        uploaded: Brought,
+        uploaded: UploadedEmulators,
         /// Whether the built-in machine may run with an injected fault.
         allows_injected_faults: bool,
     },
@@ -92,26 +92,26 @@ impl TaskContext {
 
     /// Returns the QEMU build with this name. A node fetches the build from the store if it is not installed.
     pub(crate) async fn qemu_build(&self, name: &str) -> Result<QemuBuild> {
-        if let Some(build) = self.installed_qemu().await.into_iter().find(|build| build.is_called(name)) {
+        if let Some(build) = self.installed_qemu().await.into_iter().find(|build| build.has_name(name)) {
             return Ok(build);
         }
         let Emulators::Node { uploaded, .. } = &*self.emulators else {
             let message = format!("{name} is not installed on this machine; give its path with --qemu");
-            return Err(Unable(message).into());
+            return Err(Unsupported(message).into());
         };
         if name.starts_with(BROUGHT) {
             return uploaded.build(&self.store, &self.blocks, name).await;
         }
         // Archiving a recording also stores its emulator, in the same form as an uploaded one.
         let stored = uploaded.build(&self.store, &self.blocks, &format!("{BROUGHT}{name}")).await;
-        stored.map_err(|error| Unable(format!("this node does not have {name}: {error:#}")).into())
+        stored.map_err(|error| Unsupported(format!("this node does not have {name}: {error:#}")).into())
     }
 
     /// Fails on a node if `build` is known to fail the `heddle doctor` check `check`, so that another node gets the task.
     /// A local command tries the build anyway.
-    pub(crate) fn require_check(&self, build: &QemuBuild, check: &str) -> Result<(), Unable> {
+    pub(crate) fn require_check(&self, build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
         match *self.emulators {
-            Emulators::Node { .. } => ensure_able(&build.name, check),
+            Emulators::Node { .. } => ensure_supported(&build.name, check),
             Emulators::Local { .. } => Ok(()),
         }
     }

@@ -12,7 +12,7 @@ use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::run::{GuestPlan, TEMPLATE, slot_of};
 use heddle_qemu::allowlist;
-use heddle_qemu::command::{Begin, Disk, Plan};
+use heddle_qemu::command::{Disk, Plan, StateSource};
 use heddle_replay_engine::Build;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -170,7 +170,7 @@ pub(super) async fn qemu(
         plan.files.push(write_file(format!("file{number}"), file).await?);
     }
     if let Some(state) = &spec.state {
-        plan.begin = Some(Begin::File(write_file("state".into(), state).await?));
+        plan.start_state = Some(StateSource::File(write_file("state".into(), state).await?));
     }
     for (number, disk) in spec.disks.iter().enumerate() {
         let path = write_file(format!("drive{number}"), &disk.image).await?;
@@ -179,7 +179,7 @@ pub(super) async fn qemu(
     Ok(QemuRequest {
         name: rerun.name(manifest),
         labels: rerun.labels(manifest),
-        planned: Planned { build: build.clone(), plan, made: None },
+        planned: Planned { build: build.clone(), plan, temp_dir: None },
         snapshot_every: rerun.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0),
         last_snapshot: true,
         keep_last: None,

@@ -1,8 +1,8 @@
 //! Debugs a recording of the built-in machine through a session that can move to any icount.
 
 use crate::blocks::BlockCache;
-use crate::bounds::usable;
-use crate::builtin::gdb::{self, Door};
+use crate::bounds::usable_snapshots;
+use crate::builtin::gdb::{self, Listener};
 use crate::builtin::replay::Span;
 use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
@@ -33,7 +33,7 @@ impl RecordingOrigin {
         let span = Span::fetch(store, blocks, id, v1::SpanBounds::default()).await?;
         let build: Build = span.build().parse()?;
         let row = store.get(id).await.context("cannot look up the recording's snapshots")?;
-        let snapshots = usable(&row).map(position_and_root).collect::<Result<Vec<_>>>()?;
+        let snapshots = usable_snapshots(&row).map(position_and_root).collect::<Result<Vec<_>>>()?;
         Ok(RecordingOrigin { blocks: span.blocks(), span, build, snapshots })
     }
 
@@ -81,7 +81,7 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
         let _ = ready.send(GdbTarget {
             icount: session.icount(),
             pc,
-            hart: session.machine().named_hart(),
+            hart: session.machine().hart_for_report(),
             instruction: session.machine().instruction_at(pc),
             early_end: session.ending().filter(|_| session.icount() < icount),
             monitor_output: String::new(),
@@ -99,19 +99,19 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
 }
 
 /// Listens on `tcp_address`, or else on a Unix socket in `socket_dir`. Also returns the address for `target remote`.
-fn listen(tcp_address: Option<&str>, socket_dir: &Path) -> Result<(Door, String)> {
+fn listen(tcp_address: Option<&str>, socket_dir: &Path) -> Result<(Listener, String)> {
     match tcp_address {
         Some(address) => {
             let listener = TcpListener::bind(address)
                 .map_err(|error| QueryError::Invalid(format!("--listen {address}: {error}")))?;
             let address = listener.local_addr().context("cannot get the gdb server's address")?.to_string();
-            Ok((Door::Tcp(listener), address))
+            Ok((Listener::Tcp(listener), address))
         }
         None => {
             let path = socket_dir.join("gdb");
             let listener =
                 UnixListener::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
-            Ok((Door::Unix(listener), path.display().to_string()))
+            Ok((Listener::Unix(listener), path.display().to_string()))
         }
     }
 }

@@ -50,7 +50,7 @@ pub async fn index(
     let cancel = control.cancel.clone();
     // Disable handoff, because a partial set of snapshots is useless. A node that shuts down releases the
     // whole task instead.
-    let control = Control { hand_back: Arc::default(), ..control };
+    let control = Control { handoff: Arc::default(), ..control };
     let done = tokio::task::spawn_blocking(move || {
         let mut emulator = span.emulator(build)?;
         emulator.capture_at(wanted);

@@ -49,7 +49,7 @@ pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control:
         let is_at_end = emulator.has_ended();
         // A replay ends by itself only at the end of the log, so end this one explicitly.
         if !is_at_end {
-            emulator.conclude();
+            emulator.end_with_match();
         }
         let verdict = emulator.verdict()?;
         let is_whole = is_at_end && before.position == Position::default();

@@ -3,8 +3,8 @@
 use crate::blocks::{IMAGE_BYTES_MAX, put_image};
 use crate::builtin::network::{Netdev, Network};
 use crate::console::{AbortOnDrop, Console, Watermarks};
-use crate::delivery::series::{Kept, Series};
-use crate::delivery::writer::{Length, Out};
+use crate::delivery::series::{SealedRecording, Series};
+use crate::delivery::writer::{KeepLength, SeriesWriter};
 use crate::delivery::{Recorded, store_empty};
 use crate::metrics::METRICS;
 use anyhow::{Result, anyhow, bail};
@@ -78,7 +78,7 @@ pub struct RecordRequest {
     /// Whether to allocate all guest RAM before the guest starts. See [`Machine::preallocate`].
     pub is_preallocated: bool,
     /// The amount of recent execution to retain. `None` retains the whole run.
-    pub keep_last: Option<Length>,
+    pub keep_last: Option<KeepLength>,
     /// The directory for the outbox file.
     pub outbox_dir: PathBuf,
     /// The maximum size of the outbox.
@@ -132,7 +132,7 @@ impl From<ManifestError> for BadRequest {
 impl From<LoadError> for BadRequest {
     fn from(error: LoadError) -> BadRequest {
         match error {
-            LoadError::Memory(_) => BadRequest::Memory(error),
+            LoadError::OutOfMemory(_) => BadRequest::Memory(error),
             other => BadRequest::Load(other),
         }
     }
@@ -192,7 +192,7 @@ pub async fn record(
     started(id);
 
     let sink = Sink {
-        out: series.out(),
+        out: series.writer(),
         output: console.output,
         network: network.as_ref().map(|network| Box::new(network.sender()) as Output),
         watermarks: watermarks.clone(),
@@ -207,7 +207,7 @@ pub async fn record(
     });
     if let Some(address) = coordinator {
         let (queue, kick) = (queue.clone(), kick.clone());
-        series.show_life(address, move || {
+        series.start_heartbeat(address, move || {
             queue.request_shutdown(1);
             wake(&kick);
         });
@@ -222,7 +222,7 @@ pub async fn record(
     });
     let recording = tokio::select! {
         done = &mut guest => done?.map_err(|error| anyhow!(error))?,
-        reason = series.refused() => {
+        reason = series.run_until_failure() => {
             // Stop the guest, because its events can no longer be stored.
             queue.request_shutdown(1);
             wake(&kick);
@@ -233,8 +233,8 @@ pub async fn record(
     // Dropping the sink releases its handle to the snapshot queue.
     drop(recording.sink);
     // Free the machine's memory concurrently with sealing, which mostly waits for the store.
-    let machine = tokio::task::spawn_blocking(move || drop(recording.remains));
-    let Kept { id, token, from } = series.seal(false, || {}).await?;
+    let machine = tokio::task::spawn_blocking(move || drop(recording.machine));
+    let SealedRecording { id, token, from } = series.seal(false, || {}).await?;
     machine.await?;
     let end = Position { event: end.event - from.event, ..end };
     Ok(Recorded {
@@ -245,10 +245,10 @@ pub async fn record(
         end,
         digest: Some(digest),
         exit_code,
-        is_cut: false,
+        is_truncated: false,
         snapshots: 0,
         qemu_cpu_seconds: 0.0,
-        said: String::new(),
+        stderr: String::new(),
     })
 }
 
@@ -361,7 +361,7 @@ type Output = Box<dyn FnMut(&[u8]) + Send>;
 
 /// Receives the events, snapshots and guest output that the emulator's threads produce.
 struct Sink {
-    out: Out,
+    out: SeriesWriter,
     output: Output,
     network: Option<Output>,
     watermarks: Watermarks,
@@ -396,7 +396,7 @@ impl RecordSink for Sink {
 
     fn paused(&mut self, is_paused: bool) {
         self.watermarks.paused.store(is_paused, Ordering::Relaxed);
-        METRICS.pauses(is_paused);
+        METRICS.set_paused(is_paused);
     }
 }
 
@@ -414,8 +414,8 @@ async fn forward_input(
 ) {
     loop {
         tokio::select! {
-            Some(data) = input.recv(), if queue.typed_bytes() < INPUT_BYTES_MAX => queue.push(AsyncEvent::Char { data }),
-            () = tokio::time::sleep(INPUT_POLL_INTERVAL), if queue.typed_bytes() >= INPUT_BYTES_MAX => {}
+            Some(data) = input.recv(), if queue.pending_console_bytes() < INPUT_BYTES_MAX => queue.push(AsyncEvent::Char { data }),
+            () = tokio::time::sleep(INPUT_POLL_INTERVAL), if queue.pending_console_bytes() >= INPUT_BYTES_MAX => {}
             Some(code) = stop.recv() => queue.request_shutdown(code),
             else => return,
         }
@@ -499,7 +499,7 @@ mod tests {
         spec.drives[0].bytes = IMAGE_BYTES_MAX + 1;
         let message = power_on(&request(), RecordingId([7; 16]), &spec).err().unwrap().to_string();
         assert_eq!(message, "file has 4294967297 bytes; at most 4294967296 can be stored");
-        let message = BadRequest::from(LoadError::Memory(4 << 30)).to_string();
+        let message = BadRequest::from(LoadError::OutOfMemory(4 << 30)).to_string();
         assert!(
             message.ends_with("4294967296 bytes of memory for the guest's RAM; reduce --memory"),
             "{message}"

@@ -1,7 +1,7 @@
 //! Fetches and replays a span of a recording of the built-in machine.
 
 use crate::blocks::BlockCache;
-use crate::bounds::from_beginning;
+use crate::bounds::with_start_snapshot;
 use crate::control::{Control, Replayed};
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
@@ -58,19 +58,19 @@ impl Span {
         bounds: v1::SpanBounds,
     ) -> Result<Span> {
         let row = store.get(id).await.context("cannot look up the recording")?;
-        Span::fetch_of(store, blocks, row, bounds).await
+        Span::fetch_for_row(store, blocks, row, bounds).await
     }
 
     /// Like [`Span::fetch`], for a caller that already has the recording's row.
     #[boxed]
-    pub async fn fetch_of(
+    pub async fn fetch_for_row(
         store: &StoreClient,
         blocks: &BlockCache,
         row: v1::RecordingRow,
         bounds: v1::SpanBounds,
     ) -> Result<Span> {
         let manifest = Manifest::decode(&row.manifest)?;
-        let bounds = from_beginning(&manifest, &row, bounds)?;
+        let bounds = with_start_snapshot(&manifest, &row, bounds)?;
         let id = manifest.id;
         let blocks = blocks.reading(id);
         let (machine, _) =
@@ -80,7 +80,7 @@ impl Span {
             store.read(id, bounds.from_event, bounds.to_event).await.context("cannot read the log")?;
         let end = match bounds.to_event {
             0 if row.state == RecordingState::Sealed => LogEnd::Complete,
-            0 => LogEnd::Cut,
+            0 => LogEnd::Truncated,
             event => LogEnd::Before(event),
         };
         Ok(Span { manifest, images, chunks, bounds, end, blocks })
@@ -133,7 +133,7 @@ impl Span {
 }
 
 /// A prepared replay, whose machine is at the start of the span.
-pub struct Ready {
+pub struct PreparedReplay {
     emulator: Emulator,
     to_digest: bytes::Bytes,
     programs: [Option<bytes::Bytes>; 2],
@@ -141,25 +141,25 @@ pub struct Ready {
 
 /// Prepares a replay: builds the machine and restores the span's start snapshot.
 #[boxed]
-pub async fn ready(span: Span, build: Build) -> Result<Ready> {
+pub async fn prepare(span: Span, build: Build) -> Result<PreparedReplay> {
     let to_digest = span.bounds.to_digest.clone();
     let programs = [span.images.bios.clone(), span.images.kernel.clone()];
     let emulator = tokio::task::spawn_blocking(move || span.emulator(build)).await?;
-    Ok(Ready { emulator: emulator.map_err(|error| anyhow!(error))?, to_digest, programs })
+    Ok(PreparedReplay { emulator: emulator.map_err(|error| anyhow!(error))?, to_digest, programs })
 }
 
 /// Replays a span with the emulator version `build`, using a vCPU thread and an iothread.
 #[boxed]
 pub async fn replay(span: Span, build: Build, control: Control) -> Result<Replayed> {
-    ready(span, build).await?.replay(control).await
+    prepare(span, build).await?.replay(control).await
 }
 
-impl Ready {
+impl PreparedReplay {
     /// Runs the replay, using a vCPU thread and an iothread.
     #[boxed]
     pub async fn replay(self, control: Control) -> Result<Replayed> {
-        let Ready { emulator, to_digest, programs } = self;
-        let hand_back = control.hand_back.clone();
+        let PreparedReplay { emulator, to_digest, programs } = self;
+        let hand_back = control.handoff.clone();
         let done = tokio::task::spawn_blocking(move || io::replay(emulator, &control.options()));
         let mut replay = done.await?.map_err(|error| anyhow!(error))?;
         let rest =
@@ -175,9 +175,9 @@ impl Ready {
         Ok(Replayed {
             result: TaskResult::Replay(replay.verdict),
             console: replay.console,
-            console_at: replay.console_at,
+            console_icounts: replay.console_icounts,
             functions: functions.collect(),
-            rest,
+            handoff_snapshot: rest,
         })
     }
 }

@@ -16,19 +16,19 @@ const INTERVAL_MS_MAX: u64 = 2000;
 const RETRY: Duration = Duration::from_millis(100);
 
 /// A background task that sends heartbeats to the coordinator until this handle is dropped.
-pub struct SignsOfLife(JoinHandle<()>);
+pub struct Heartbeat(JoinHandle<()>);
 
-impl SignsOfLife {
+impl Heartbeat {
     /// Starts sending heartbeats for the writer of recording `id` with the given epoch. Calls `fenced` if the
     /// coordinator reports that the writer has been replaced.
-    pub fn show(
+    pub fn spawn(
         coordinator: &CoordinatorClient<Channel>,
         id: RecordingId,
         epoch: u64,
         fenced: impl Fn() + Send + 'static,
-    ) -> SignsOfLife {
+    ) -> Heartbeat {
         let mut client = coordinator.clone();
-        SignsOfLife(tokio::spawn(async move {
+        Heartbeat(tokio::spawn(async move {
             let mut has_warned = false;
             loop {
                 let request = v1::RecordingRequest { recording: id.to_vec().into(), epoch, ended: false };
@@ -59,7 +59,7 @@ impl SignsOfLife {
     }
 }
 
-impl Drop for SignsOfLife {
+impl Drop for Heartbeat {
     fn drop(&mut self) {
         self.0.abort();
     }

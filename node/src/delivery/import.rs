@@ -1,7 +1,7 @@
 //! Writes an existing recording into the store, for imports and restores. A retry skips the chunks that an
 //! earlier attempt has stored.
 
-use crate::delivery::heartbeat::SignsOfLife;
+use crate::delivery::heartbeat::Heartbeat;
 use crate::delivery::rewrite::append;
 use anyhow::{Result, bail};
 use heddle_link::channel::Channel;
@@ -13,17 +13,17 @@ use heddle_store::{StoreClient, StoreError};
 const BATCH_CHUNKS: usize = 8;
 
 /// A resumable writer for a recording that is being imported or restored.
-pub struct Again<'a> {
+pub struct ImportWriter<'a> {
     store: &'a StoreClient,
     id: RecordingId,
     epoch: u64,
     committed_events: u64,
     last: Hash,
     batch: Vec<Chunk>,
-    _heartbeat: SignsOfLife,
+    _heartbeat: Heartbeat,
 }
 
-impl Again<'_> {
+impl ImportWriter<'_> {
     /// Opens the recording for writing. To resume an interrupted attempt, the caller must pass the same
     /// `token`.
     pub async fn open<'a>(
@@ -32,16 +32,16 @@ impl Again<'_> {
         id: RecordingId,
         token: &[u8],
         manifest: &[u8],
-    ) -> Result<Again<'a>> {
+    ) -> Result<ImportWriter<'a>> {
         let opened = match store.open(id, token, manifest, false).await {
             Err(StoreError::Fenced(_)) => bail!(
                 "the recording is already being recorded, restored or imported; if that was interrupted, try again in a minute"
             ),
             opened => opened?,
         };
-        let _heartbeat = SignsOfLife::show(coordinator, id, opened.epoch, || {});
+        let _heartbeat = Heartbeat::spawn(coordinator, id, opened.epoch, || {});
         let (epoch, committed_events) = (opened.epoch, opened.committed_events);
-        Ok(Again { store, id, epoch, committed_events, last: Hash::ZERO, batch: vec![], _heartbeat })
+        Ok(ImportWriter { store, id, epoch, committed_events, last: Hash::ZERO, batch: vec![], _heartbeat })
     }
 
     /// Returns the id of the last chunk added, which must be the `previous` hash of the next chunk.

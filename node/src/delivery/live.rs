@@ -3,11 +3,11 @@
 use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, referenced_blocks};
 use crate::console::Watermarks;
 use crate::delivery::chunker::Chunker;
-use crate::delivery::heartbeat::SignsOfLife;
+use crate::delivery::heartbeat::Heartbeat;
 use crate::delivery::outbox::Outbox;
 use crate::delivery::rewrite::{FEW_CHUNKS, compact};
 use crate::delivery::upload::Uploader;
-use crate::delivery::writer::Way;
+use crate::delivery::writer::RecordingWriter;
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
 use heddle_link::channel;
@@ -42,7 +42,7 @@ pub struct NewSnapshot {
     /// The snapshot's metadata.
     pub row: v1::SnapshotRow,
     /// Set if the recording starts at this snapshot.
-    pub(crate) beginning: Option<Beginning>,
+    pub(crate) origin: Option<TailOrigin>,
     /// Lists all blocks of the snapshot, including those that earlier snapshots already stored.
     pub(crate) list_blocks: ListBlocks,
 }
@@ -50,19 +50,19 @@ pub struct NewSnapshot {
 /// The origin of a recording that starts in the middle of a previous recording. Most blocks of its start
 /// snapshot are already stored for the previous recording.
 #[derive(Clone)]
-pub(crate) struct Beginning {
+pub(crate) struct TailOrigin {
     /// The manifest of the previous recording.
-    pub(crate) of: Arc<Manifest>,
+    pub(crate) previous: Arc<Manifest>,
     /// Set once the start snapshot is completely stored.
-    pub(crate) is_whole: Arc<AtomicBool>,
+    pub(crate) is_stored: Arc<AtomicBool>,
 }
 
-impl Beginning {
+impl TailOrigin {
     /// Copies the blocks of the guest's files and of `snapshot` from the previous recording to the recording
     /// `id`.
     async fn copy_blocks(&self, store: &StoreClient, id: RecordingId, snapshot: &NewSnapshot) -> Result<()> {
-        let (other, icount) = (store.reading(self.of.id), snapshot.row.icount);
-        while !store.get(self.of.id).await?.snapshots.iter().any(|stored| stored.icount == icount) {
+        let (other, icount) = (store.reading(self.previous.id), snapshot.row.icount);
+        while !store.get(self.previous.id).await?.snapshots.iter().any(|stored| stored.icount == icount) {
             tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
         }
         // Only the root block differs between the two recordings, because it contains the event number.
@@ -72,7 +72,7 @@ impl Beginning {
             snapshot.blocks.iter().find(|(hash, _)| *hash == place.root).and_then(|(_, root)| root.plain());
         let root = root.context("the start snapshot has no root block")?;
         let (manifest, mut source) =
-            (self.of.clone(), BlockCache::with(other.clone(), vec![(place.root, root)]));
+            (self.previous.clone(), BlockCache::with_blocks(other.clone(), vec![(place.root, root)]));
         let list_blocks = snapshot.list_blocks;
         let hashes = tokio::task::spawn_blocking(move || {
             referenced_blocks(&manifest, &[place], list_blocks, &mut source)
@@ -94,7 +94,7 @@ impl From<Snapshot> for NewSnapshot {
         NewSnapshot {
             blocks: snapshot.blocks,
             row: (&place).into(),
-            beginning: None,
+            origin: None,
             list_blocks: builtin_snapshot_blocks,
         }
     }
@@ -165,7 +165,7 @@ impl SnapshotQueue {
 }
 
 /// An open recording and the background tasks that upload its chunks and snapshots.
-pub struct Live {
+pub struct LiveRecording {
     store: StoreClient,
     id: RecordingId,
     epoch: u64,
@@ -179,10 +179,10 @@ pub struct Live {
     uploads: JoinHandle<StoreError>,
     /// The snapshot upload task, or `None` after it has finished.
     snapshot_uploads: Option<JoinHandle<Result<()>>>,
-    heartbeat: Option<SignsOfLife>,
+    heartbeat: Option<Heartbeat>,
 }
 
-impl Live {
+impl LiveRecording {
     /// Opens the recording in the store, creates its outbox, and starts the upload tasks.
     #[boxed]
     pub async fn open(
@@ -191,7 +191,7 @@ impl Live {
         outbox_dir: &Path,
         outbox_bytes: u64,
         watermarks: &Watermarks,
-    ) -> Result<Live> {
+    ) -> Result<LiveRecording> {
         let token: [u8; 16] = rand::random();
         let id = manifest.id;
         let opened =
@@ -210,7 +210,7 @@ impl Live {
         let uploading = in_background(move || {
             upload_snapshots(snapshot_store, id, epoch, waiting).instrument(span.clone())
         });
-        Ok(Live {
+        Ok(LiveRecording {
             store: store.clone(),
             id,
             epoch: opened.epoch,
@@ -224,17 +224,20 @@ impl Live {
     }
 
     /// Starts sending heartbeats to the coordinator. Calls `fenced` if this writer has been replaced.
-    pub fn show_life(&mut self, coordinator: String, fenced: impl Fn() + Send + 'static) {
+    pub fn start_heartbeat(&mut self, coordinator: String, fenced: impl Fn() + Send + 'static) {
         if let Ok(channel) = channel::connect(&coordinator) {
             let coordinator = CoordinatorClient::new(channel);
-            self.heartbeat = Some(SignsOfLife::show(&coordinator, self.id, self.epoch, fenced));
+            self.heartbeat = Some(Heartbeat::spawn(&coordinator, self.id, self.epoch, fenced));
         }
     }
 
     /// Starts sending heartbeats if `config` provides a coordinator address and a callback for fencing.
-    pub(crate) fn show_life_as(&mut self, config: &Option<(String, Arc<dyn Fn() + Send + Sync>)>) {
+    pub(crate) fn start_heartbeat_if_configured(
+        &mut self,
+        config: &Option<(String, Arc<dyn Fn() + Send + Sync>)>,
+    ) {
         if let Some((coordinator, fenced)) = config.clone() {
-            self.show_life(coordinator, move || fenced());
+            self.start_heartbeat(coordinator, move || fenced());
         }
     }
 
@@ -244,9 +247,9 @@ impl Live {
     }
 
     /// Returns the writer for the recording's events and snapshots, or `None` if it has already been taken.
-    pub(crate) fn way(&mut self, manifest: &Manifest) -> Option<Way> {
+    pub(crate) fn take_writer(&mut self, manifest: &Manifest) -> Option<RecordingWriter> {
         let (manifest, chunker) = (Arc::new(manifest.clone()), self.chunker.clone());
-        Some(Way { manifest, chunker, snapshots: self.snapshots.take()? })
+        Some(RecordingWriter { manifest, chunker, snapshots: self.snapshots.take()? })
     }
 
     /// Stops uploading and deletes the outbox, but leaves the recording open. Returns the id, epoch and token
@@ -266,7 +269,7 @@ impl Live {
 
     /// Waits until an upload fails permanently, and returns the error message.
     #[boxed]
-    pub async fn refused(&mut self) -> String {
+    pub async fn wait_for_failure(&mut self) -> String {
         let error = tokio::select! {
             error = &mut self.uploads => error.map_or_else(anyhow::Error::from, anyhow::Error::from),
             error = task_failure(&mut self.snapshot_uploads) => error,
@@ -292,7 +295,7 @@ impl Live {
         };
         tokio::select! {
             () = drained => {}
-            reason = self.refused() => bail!(reason),
+            reason = self.wait_for_failure() => bail!(reason),
         }
         if let Some(uploads) = &mut self.snapshot_uploads {
             let stored = uploads.await;
@@ -316,7 +319,7 @@ impl Live {
     }
 }
 
-impl Drop for Live {
+impl Drop for LiveRecording {
     fn drop(&mut self) {
         self.uploads.abort();
         if let Some(uploads) = &self.snapshot_uploads {
@@ -381,7 +384,7 @@ async fn upload_snapshots(
     mut snapshots: WaitingSnapshots,
 ) -> Result<()> {
     while let Some((mut snapshot, bytes)) = snapshots.next().await {
-        let beginning = snapshot.beginning.take();
+        let beginning = snapshot.origin.take();
         if let Some(beginning) = &beginning {
             beginning
                 .copy_blocks(&store, id, &snapshot)
@@ -396,7 +399,7 @@ async fn upload_snapshots(
             }
         }
         if let Some(beginning) = beginning {
-            beginning.is_whole.store(true, Ordering::Release);
+            beginning.is_stored.store(true, Ordering::Release);
         }
         snapshots.done(bytes);
     }
@@ -414,7 +417,7 @@ mod tests {
         let large = NewSnapshot {
             blocks: [(Hash::ZERO, data)].into(),
             row: v1::SnapshotRow::default(),
-            beginning: None,
+            origin: None,
             list_blocks: builtin_snapshot_blocks,
         };
         queue.push(large.clone());

@@ -35,13 +35,13 @@ pub struct Recorded {
     /// The exit code of the built-in machine's guest, or of QEMU (128 plus the signal number if a signal ended it).
     pub exit_code: u16,
     /// Whether the emulator did not end cleanly, so that the recording was sealed as truncated.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     /// The number of snapshots that QEMU took. Always 0 for the built-in machine, which does not count them.
     pub snapshots: u64,
     /// The user and system CPU time of the QEMU process. Always 0 for the built-in machine.
     pub qemu_cpu_seconds: f64,
     /// The standard error output of the QEMU process. Always empty for the built-in machine.
-    pub said: String,
+    pub stderr: String,
 }
 
 /// Stores and seals a recording without events, such as a guest template or an uploaded emulator.

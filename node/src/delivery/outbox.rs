@@ -56,7 +56,7 @@ pub struct Outbox {
 }
 
 /// The contents of an outbox that a crashed recorder left behind.
-pub struct LeftBehind {
+pub struct AbandonedOutbox {
     /// The id of the recording that the outbox belongs to.
     pub recording: RecordingId,
     /// The writer's token.
@@ -218,7 +218,7 @@ fn checksum(bytes: &[u8]) -> u32 {
 }
 
 /// Finds the outboxes in `dir` that no running process has locked, and locks them for recovery.
-pub fn left_behind(dir: &Path) -> Vec<(PathBuf, File)> {
+pub fn lock_abandoned(dir: &Path) -> Vec<(PathBuf, File)> {
     let Ok(entries) = std::fs::read_dir(dir) else { return vec![] };
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let outboxes = paths.filter(|path| path.extension().is_some_and(|e| e == "outbox"));
@@ -252,7 +252,7 @@ fn read_past_hole(path: &Path, file: &File) -> Result<Bytes> {
 }
 
 /// Reads the recording id and the writer's token from an outbox's header.
-pub fn writer_of(path: &Path, file: &File) -> Result<(RecordingId, [u8; 16])> {
+pub fn read_header(path: &Path, file: &File) -> Result<(RecordingId, [u8; 16])> {
     let mut header = [0; HEADER_BYTES as usize];
     file.read_exact_at(&mut header, 0).context("cannot read the outbox's header")?;
     let version = u32::from_le_bytes(header[4..8].try_into().expect("4 bytes"));
@@ -265,8 +265,8 @@ pub fn writer_of(path: &Path, file: &File) -> Result<(RecordingId, [u8; 16])> {
 }
 
 /// Reads the intact chunks of an abandoned outbox. Skips holes and torn frames.
-pub fn read_left_behind(path: &Path, file: &File) -> Result<LeftBehind> {
-    let (recording, token) = writer_of(path, file)?;
+pub fn read_abandoned(path: &Path, file: &File) -> Result<AbandonedOutbox> {
+    let (recording, token) = read_header(path, file)?;
     let bytes = read_past_hole(path, file)?;
     let mut chunks = vec![];
     let mut at = HEADER_BYTES as usize;
@@ -294,7 +294,7 @@ pub fn read_left_behind(path: &Path, file: &File) -> Result<LeftBehind> {
         }
         at = from + len;
     }
-    Ok(LeftBehind { recording, token, chunks })
+    Ok(AbandonedOutbox { recording, token, chunks })
 }
 
 /// Returns the offset of the next intact frame, found by searching for a chunk's magic number from `from`

@@ -71,7 +71,7 @@ pub async fn rewrite(store: &StoreClient, id: RecordingId, epoch: u64, large_byt
     }
     let old = Hash::from_slice(&row.last_chunk)?;
     let mut compactor = Compactor { builder: ChunkBuilder::resume(id, 0, old), events: vec![], large_bytes };
-    let window = window_of(&row);
+    let window = events_per_read(&row);
     let mut last = old;
     let (mut from, end) = (0, row.committed_events);
     while from < end {
@@ -94,7 +94,7 @@ pub async fn rewrite(store: &StoreClient, id: RecordingId, epoch: u64, large_byt
 }
 
 /// Returns the number of events to read per request, based on the recording's average event size.
-pub(crate) fn window_of(row: &v1::RecordingRow) -> u64 {
+pub(crate) fn events_per_read(row: &v1::RecordingRow) -> u64 {
     let bytes_per_event = (row.bytes_raw / row.committed_events.max(1)).max(1);
     (WINDOW_BYTES / bytes_per_event).clamp(1, WINDOW_EVENTS)
 }

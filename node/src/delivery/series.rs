@@ -2,8 +2,8 @@
 //! guest runs.
 
 use crate::console::Watermarks;
-use crate::delivery::live::Live;
-use crate::delivery::writer::{Ask, Length, Out, later};
+use crate::delivery::live::LiveRecording;
+use crate::delivery::writer::{KeepLength, SeriesRequest, SeriesWriter, tail_manifest};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
@@ -26,16 +26,16 @@ pub struct Series {
     outbox_dir: PathBuf,
     outbox_bytes: u64,
     heartbeat: Option<(String, Fenced)>,
-    main: Live,
-    next: Option<Live>,
-    opening: Option<JoinHandle<Result<(Live, Manifest)>>>,
-    out: Out,
-    requests: Option<mpsc::UnboundedReceiver<Ask>>,
+    main: LiveRecording,
+    next: Option<LiveRecording>,
+    opening: Option<JoinHandle<Result<(LiveRecording, Manifest)>>>,
+    out: SeriesWriter,
+    requests: Option<mpsc::UnboundedReceiver<SeriesRequest>>,
     deletions: JoinSet<()>,
 }
 
 /// The recording that remains when a series is sealed.
-pub struct Kept {
+pub struct SealedRecording {
     /// The recording's id.
     pub id: RecordingId,
     /// The writer's token, which authorizes deleting the recording.
@@ -54,8 +54,10 @@ impl Series {
         outbox_bytes: u64,
         watermarks: &Watermarks,
     ) -> Result<Series> {
-        let mut main = Live::open(store, manifest, outbox_dir, outbox_bytes, watermarks).await?;
-        let out = Out::new(main.way(manifest).context("the recording's snapshot queue was already taken")?);
+        let mut main = LiveRecording::open(store, manifest, outbox_dir, outbox_bytes, watermarks).await?;
+        let out = SeriesWriter::new(
+            main.take_writer(manifest).context("the recording's snapshot queue was already taken")?,
+        );
         Ok(Series {
             store: store.clone(),
             manifest: manifest.clone(),
@@ -72,32 +74,32 @@ impl Series {
     }
 
     /// Returns the writer that receives the guest's events and snapshots.
-    pub fn out(&self) -> Out {
+    pub fn writer(&self) -> SeriesWriter {
         self.out.clone()
     }
 
     /// Enables rotation, so that only the last `length` of execution is retained. Every log starts with the
     /// guest's first `prologue_events` events.
-    pub fn keep_last(&mut self, length: Length, prologue_events: usize) {
+    pub fn keep_last(&mut self, length: KeepLength, prologue_events: usize) {
         self.requests = Some(self.out.keep_last(length, prologue_events));
     }
 
     /// Starts sending heartbeats for this and all later recordings. Calls `fenced` if the writer has been
     /// replaced.
-    pub fn show_life(&mut self, coordinator: String, fenced: impl Fn() + Send + Sync + 'static) {
+    pub fn start_heartbeat(&mut self, coordinator: String, fenced: impl Fn() + Send + Sync + 'static) {
         self.heartbeat = Some((coordinator, Arc::new(fenced)));
-        self.main.show_life_as(&self.heartbeat);
+        self.main.start_heartbeat_if_configured(&self.heartbeat);
     }
 
     /// Opens and deletes recordings as requested, until the upload of the current recording fails
     /// permanently. Returns the error message.
     #[boxed]
-    pub async fn refused(&mut self) -> String {
+    pub async fn run_until_failure(&mut self) -> String {
         loop {
             let Series { main, next, opening, requests, .. } = self;
             let next_failure = async {
                 match next {
-                    Some(next) => next.refused().await,
+                    Some(next) => next.wait_for_failure().await,
                     None => std::future::pending().await,
                 }
             };
@@ -114,10 +116,10 @@ impl Series {
                 }
             };
             tokio::select! {
-                reason = main.refused() => return reason,
+                reason = main.wait_for_failure() => return reason,
                 reason = next_failure => {
                     tracing::warn!("cannot write the next recording for --keep-last, will retry: {reason}");
-                    self.out.lost();
+                    self.out.clear_next();
                     let lost = self.next.take();
                     self.discard(lost);
                 }
@@ -127,7 +129,7 @@ impl Series {
                         Ok((live, manifest)) => self.register_next(live, &manifest),
                         Err(error) => {
                             tracing::warn!("cannot open the next recording for --keep-last, will retry: {error:#}");
-                            self.out.lost();
+                            self.out.clear_next();
                         }
                     }
                 }
@@ -136,17 +138,18 @@ impl Series {
         }
     }
 
-    fn handle_request(&mut self, request: Ask) {
+    fn handle_request(&mut self, request: SeriesRequest) {
         match request {
-            Ask::Open => {
-                let (store, manifest) = (self.store.clone(), later(&self.manifest));
+            SeriesRequest::Open => {
+                let (store, manifest) = (self.store.clone(), tail_manifest(&self.manifest));
                 let (dir, bytes) = (self.outbox_dir.clone(), self.outbox_bytes);
                 self.opening = Some(tokio::spawn(async move {
-                    let live = Live::open(&store, &manifest, &dir, bytes, &Watermarks::default()).await?;
+                    let live =
+                        LiveRecording::open(&store, &manifest, &dir, bytes, &Watermarks::default()).await?;
                     Ok((live, manifest))
                 }));
             }
-            Ask::Change => {
+            SeriesRequest::Rotate => {
                 if let Some(next) = self.next.take() {
                     let before = std::mem::replace(&mut self.main, next);
                     self.discard(Some(before));
@@ -155,15 +158,15 @@ impl Series {
         }
     }
 
-    fn register_next(&mut self, mut live: Live, manifest: &Manifest) {
-        live.show_life_as(&self.heartbeat);
-        if let Some(way) = live.way(manifest) {
-            self.out.opened(way);
+    fn register_next(&mut self, mut live: LiveRecording, manifest: &Manifest) {
+        live.start_heartbeat_if_configured(&self.heartbeat);
+        if let Some(way) = live.take_writer(manifest) {
+            self.out.set_next(way);
         }
         self.next = Some(live);
     }
 
-    fn discard(&mut self, live: Option<Live>) {
+    fn discard(&mut self, live: Option<LiveRecording>) {
         let Some(live) = live else { return };
         let store = self.store.clone();
         self.deletions.spawn(async move {
@@ -177,10 +180,10 @@ impl Series {
     /// producer must have stopped.
     ///
     /// Calls `done` once the recording is sealed, before its chunks are compacted.
-    pub async fn seal(mut self, is_cut: bool, done: impl FnOnce()) -> Result<Kept> {
+    pub async fn seal(mut self, is_cut: bool, done: impl FnOnce()) -> Result<SealedRecording> {
         let from = self.out.end();
         while let Some(request) = self.requests.as_mut().and_then(|requests| requests.try_recv().ok()) {
-            if request == Ask::Change {
+            if request == SeriesRequest::Rotate {
                 self.handle_request(request);
             }
         }
@@ -193,12 +196,12 @@ impl Series {
         let (id, token) = (self.main.id(), self.main.token);
         self.main.seal(is_cut, done).await?;
         self.deletions.join_all().await;
-        Ok(Kept { id, token, from })
+        Ok(SealedRecording { id, token, from })
     }
 }
 
 /// Seals and deletes a recording that this process is writing.
-async fn discard(store: &StoreClient, live: Live) -> Result<()> {
+async fn discard(store: &StoreClient, live: LiveRecording) -> Result<()> {
     let (id, epoch, token) = live.abandon().await?;
     for _ in 0..SEAL_ATTEMPTS {
         let row = store.get(id).await?;

@@ -130,7 +130,7 @@ impl Uploader {
                     sent_bytes = sent_bytes.saturating_sub(bytes);
                     let before = self.committed.fetch_max(committed, Ordering::Relaxed);
                     let waiting = self.chunker.with_outbox(|outbox| outbox.pending_bytes()).unwrap_or(0);
-                    METRICS.delivered(committed.saturating_sub(before), waiting);
+                    METRICS.record_delivery(committed.saturating_sub(before), waiting);
                 }
                 () = self.chunker.added.notified() => {}
                 () = tokio::time::sleep_until(next_flush.into()) => {}

@@ -13,7 +13,7 @@
 //! [`crate::delivery::series`] opens and deletes the recordings.
 
 use crate::delivery::chunker::Chunker;
-use crate::delivery::live::{Beginning, NewSnapshot, SnapshotQueue};
+use crate::delivery::live::{NewSnapshot, SnapshotQueue, TailOrigin};
 use heddle_proto::manifest::Manifest;
 use heddle_proto::{Event, Position, RecordingId};
 use parking_lot::{Mutex, MutexGuard};
@@ -28,7 +28,7 @@ const WAITING_EVENTS_MAX: usize = 1 << 20;
 
 /// The amount of recent execution that `--keep-last` retains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Length {
+pub enum KeepLength {
     /// A wall-clock duration.
     Time(Duration),
     /// A number of instructions.
@@ -39,15 +39,15 @@ pub enum Length {
 
 /// A request to the series, which opens and deletes recordings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum SeriesRequest {
     /// Open the next recording.
     Open,
     /// Delete the current recording, and make the next recording current.
-    Change,
+    Rotate,
 }
 
 /// The manifest of an open recording, and the queues for its events and snapshots.
-pub(crate) struct Way {
+pub(crate) struct RecordingWriter {
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) chunker: Chunker,
     pub(crate) snapshots: SnapshotQueue,
@@ -55,7 +55,7 @@ pub(crate) struct Way {
 
 /// An open recording and the point in the guest's execution at which it starts.
 struct Track {
-    writer: Way,
+    writer: RecordingWriter,
     /// The difference between the guest's event numbers and this recording's event numbers.
     event_offset: u64,
     started: Instant,
@@ -67,7 +67,12 @@ struct Track {
 }
 
 impl Track {
-    fn new(writer: Way, event_offset: u64, icount: u64, is_start_stored: Arc<AtomicBool>) -> Track {
+    fn new(
+        writer: RecordingWriter,
+        event_offset: u64,
+        icount: u64,
+        is_start_stored: Arc<AtomicBool>,
+    ) -> Track {
         Track { writer, event_offset, started: Instant::now(), icount, snapshot_bytes: 0, is_start_stored }
     }
 
@@ -76,11 +81,11 @@ impl Track {
         self.writer.snapshots.push(snapshot);
     }
 
-    fn has_reached(&self, length: Length, icount: u64) -> bool {
+    fn has_reached(&self, length: KeepLength, icount: u64) -> bool {
         match length {
-            Length::Time(time) => self.started.elapsed() >= time,
-            Length::Instructions(count) => icount.saturating_sub(self.icount) >= count,
-            Length::Bytes(bytes) => self.snapshot_bytes + self.writer.chunker.bytes() >= bytes,
+            KeepLength::Time(time) => self.started.elapsed() >= time,
+            KeepLength::Instructions(count) => icount.saturating_sub(self.icount) >= count,
+            KeepLength::Bytes(bytes) => self.snapshot_bytes + self.writer.chunker.bytes() >= bytes,
         }
     }
 }
@@ -92,7 +97,7 @@ enum Next {
     /// The recording is open and waits for its start snapshot. `events` buffers the guest's events from
     /// number `first` onwards.
     Open {
-        writer: Way,
+        writer: RecordingWriter,
         first: u64,
         events: Vec<Event>,
     },
@@ -100,19 +105,19 @@ enum Next {
 }
 
 /// The rotation state for `--keep-last`.
-struct Tail {
-    length: Length,
+struct Rotation {
+    length: KeepLength,
     /// The first events of the guest, which are copied to the start of every log because QEMU reads them
     /// before it loads a snapshot.
     prologue: Vec<Event>,
     prologue_events: usize,
     next: Next,
-    requests: mpsc::UnboundedSender<Ask>,
+    requests: mpsc::UnboundedSender<SeriesRequest>,
 }
 
 struct State {
     main: Track,
-    tail: Option<Tail>,
+    tail: Option<Rotation>,
     events: u64,
     icount: u64,
 }
@@ -120,23 +125,27 @@ struct State {
 /// Receives a recorder's events and snapshots and forwards them to the open recordings. Clones share their
 /// state.
 #[derive(Clone)]
-pub struct Out(Arc<Mutex<State>>);
+pub struct SeriesWriter(Arc<Mutex<State>>);
 
-impl Out {
+impl SeriesWriter {
     /// Creates a writer for a recording that starts at power-on.
-    pub(crate) fn new(writer: Way) -> Out {
+    pub(crate) fn new(writer: RecordingWriter) -> SeriesWriter {
         let main = Track::new(writer, 0, 0, Arc::default());
-        Out(Arc::new(Mutex::new(State { main, tail: None, events: 0, icount: 0 })))
+        SeriesWriter(Arc::new(Mutex::new(State { main, tail: None, events: 0, icount: 0 })))
     }
 
     /// Enables rotation, so that only the last `length` of execution is retained. Every log starts with the
     /// guest's first `prologue_events` events.
     ///
     /// Returns the channel on which requests to open and rotate recordings arrive.
-    pub(crate) fn keep_last(&self, length: Length, prologue_events: usize) -> mpsc::UnboundedReceiver<Ask> {
+    pub(crate) fn keep_last(
+        &self,
+        length: KeepLength,
+        prologue_events: usize,
+    ) -> mpsc::UnboundedReceiver<SeriesRequest> {
         let (requests, receiver) = mpsc::unbounded_channel();
         self.lock().tail =
-            Some(Tail { length, prologue: vec![], prologue_events, next: Next::None, requests });
+            Some(Rotation { length, prologue: vec![], prologue_events, next: Next::None, requests });
         receiver
     }
 
@@ -191,11 +200,11 @@ impl Out {
                 let before = tail.prologue.len() as u64;
                 let is_start_stored: Arc<AtomicBool> = Arc::default();
                 let beginning =
-                    Beginning { of: main.writer.manifest.clone(), is_whole: is_start_stored.clone() };
+                    TailOrigin { previous: main.writer.manifest.clone(), is_stored: is_start_stored.clone() };
                 if !events.is_empty() {
                     writer.chunker.push(events);
                 }
-                writer.snapshots.push(NewSnapshot { beginning: Some(beginning), ..make(before) });
+                writer.snapshots.push(NewSnapshot { origin: Some(beginning), ..make(before) });
                 let event_offset = at.event - before;
                 tail.next = Next::Started(Track::new(writer, event_offset, at.icount, is_start_stored));
             }
@@ -205,18 +214,18 @@ impl Out {
 
     /// Returns whether the next recording is waiting for a snapshot to start from.
     pub fn wants_snapshot(&self) -> bool {
-        matches!(&self.lock().tail, Some(Tail { next: Next::Open { .. }, .. }))
+        matches!(&self.lock().tail, Some(Rotation { next: Next::Open { .. }, .. }))
     }
 
     /// Returns whether the guest must pause because an outbox or a snapshot queue is full.
     pub fn is_full(&self) -> bool {
         let state = self.lock();
-        let is_full = |writer: &Way| {
+        let is_full = |writer: &RecordingWriter| {
             writer.snapshots.is_full()
                 || writer.chunker.with_outbox(|outbox| outbox.is_full()).unwrap_or(false)
         };
         let next = match &state.tail {
-            Some(Tail { next: Next::Started(next), .. }) => Some(&next.writer),
+            Some(Rotation { next: Next::Started(next), .. }) => Some(&next.writer),
             _ => None,
         };
         is_full(&state.main.writer) || next.is_some_and(is_full)
@@ -231,7 +240,7 @@ impl Out {
     }
 
     /// Registers the newly opened next recording, which will start at the next snapshot.
-    pub(crate) fn opened(&self, writer: Way) {
+    pub(crate) fn set_next(&self, writer: RecordingWriter) {
         let mut state = self.lock();
         let first = state.events;
         if let Some(tail) = &mut state.tail {
@@ -241,7 +250,7 @@ impl Out {
 
     /// Forgets the next recording after it has failed or could not be opened. A replacement is requested with
     /// later events.
-    pub(crate) fn lost(&self) {
+    pub(crate) fn clear_next(&self) {
         if let Some(tail) = &mut self.lock().tail {
             tail.next = Next::None;
         }
@@ -258,20 +267,20 @@ impl Out {
     }
 }
 
-impl Tail {
+impl Rotation {
     /// Requests the next recording when the current one is long enough, and switches to the next recording
     /// when that one is long enough too.
     fn rotate_if_due(&mut self, main: &mut Track, icount: u64) {
         match std::mem::replace(&mut self.next, Next::None) {
             Next::None if main.has_reached(self.length, icount) => {
                 // Sending fails only if the series has ended, and then no further recording is needed.
-                let _ = self.requests.send(Ask::Open);
+                let _ = self.requests.send(SeriesRequest::Open);
                 self.next = Next::Requested;
             }
             Next::Started(next)
                 if next.has_reached(self.length, icount) && next.is_start_stored.load(Ordering::Acquire) =>
             {
-                let _ = self.requests.send(Ask::Change);
+                let _ = self.requests.send(SeriesRequest::Rotate);
                 *main = next;
             }
             other => self.next = other,
@@ -280,6 +289,6 @@ impl Tail {
 }
 
 /// Returns a copy of `manifest` with a new id, for a recording of the same guest that starts at a snapshot.
-pub(crate) fn later(manifest: &Manifest) -> Manifest {
+pub(crate) fn tail_manifest(manifest: &Manifest) -> Manifest {
     Manifest { id: RecordingId(rand::random()), is_tail: true, ..manifest.clone() }
 }

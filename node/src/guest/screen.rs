@@ -22,7 +22,7 @@ struct Printed {
 }
 
 /// The console of one running guest.
-pub struct Screen {
+pub struct GuestConsole {
     printed: Mutex<Printed>,
     /// The total number of bytes printed, and the time of the last output.
     changed: watch::Sender<(u64, Instant)>,
@@ -30,10 +30,15 @@ pub struct Screen {
     stop: mpsc::UnboundedSender<u16>,
 }
 
-impl Screen {
+impl GuestConsole {
     /// Creates an empty console that forwards input to `typed` and stop requests to `stop`.
-    pub fn new(typed: mpsc::Sender<Vec<u8>>, stop: mpsc::UnboundedSender<u16>) -> Screen {
-        Screen { printed: Mutex::default(), changed: watch::channel((0, Instant::now())).0, typed, stop }
+    pub fn new(typed: mpsc::Sender<Vec<u8>>, stop: mpsc::UnboundedSender<u16>) -> GuestConsole {
+        GuestConsole {
+            printed: Mutex::default(),
+            changed: watch::channel((0, Instant::now())).0,
+            typed,
+            stop,
+        }
     }
 
     /// Appends guest output. Returns the new text, preceded by a little earlier output, for the caller to
@@ -63,14 +68,14 @@ impl Screen {
     }
 
     /// Returns the last `bytes_max` bytes of output.
-    pub fn end(&self, bytes_max: usize) -> String {
+    pub fn tail(&self, bytes_max: usize) -> String {
         let printed = self.printed.lock();
         let from = printed.bytes.len().saturating_sub(bytes_max);
         String::from_utf8_lossy(&printed.bytes[from..]).into_owned()
     }
 
     /// Returns the retained output from offset `at` onwards, and the offset of its end.
-    fn after(&self, at: u64) -> (Vec<u8>, u64) {
+    fn read_from(&self, at: u64) -> (Vec<u8>, u64) {
         let printed = self.printed.lock();
         let from = (at.saturating_sub(printed.dropped) as usize).min(printed.bytes.len());
         (printed.bytes[from..].to_vec(), printed.dropped + printed.bytes.len() as u64)
@@ -79,25 +84,25 @@ impl Screen {
 
 /// The consoles of the guests that run on this node, keyed by job id.
 #[derive(Clone, Default)]
-pub struct Screens(Arc<Mutex<HashMap<String, Arc<Screen>>>>);
+pub struct GuestConsoles(Arc<Mutex<HashMap<String, Arc<GuestConsole>>>>);
 
 /// A guard that unregisters a console when dropped.
-pub struct Shown {
-    screens: Screens,
+pub struct Registration {
+    screens: GuestConsoles,
     job: String,
 }
 
-impl Drop for Shown {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.screens.0.lock().remove(&self.job);
     }
 }
 
-impl Screens {
+impl GuestConsoles {
     /// Registers the console of `job`, so that clients can attach until the returned guard is dropped.
-    pub fn show(&self, job: &str, screen: Arc<Screen>) -> Shown {
+    pub fn register(&self, job: &str, screen: Arc<GuestConsole>) -> Registration {
         self.0.lock().insert(job.into(), screen);
-        Shown { screens: self.clone(), job: job.into() }
+        Registration { screens: self.clone(), job: job.into() }
     }
 
     /// Attaches a client to a console and returns the stream of guest output. The client's first message
@@ -143,7 +148,9 @@ impl Screens {
         tokio::spawn(async move {
             let mut at = 0;
             loop {
-                let Some((printed, next)) = screen.upgrade().map(|screen| screen.after(at)) else { return };
+                let Some((printed, next)) = screen.upgrade().map(|screen| screen.read_from(at)) else {
+                    return;
+                };
                 at = next;
                 let reply = v1::ConsoleReply { printed: printed.into() };
                 if !reply.printed.is_empty() && sender.send(Ok(reply)).await.is_err() {
@@ -165,17 +172,17 @@ mod tests {
 
     #[test]
     fn retains_recent_output_and_finds_text_split_across_writes() {
-        let screen = Screen::new(mpsc::channel(1).0, mpsc::unbounded_channel().0);
+        let screen = GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0);
         screen.print(b"Kernel pa");
         assert!(screen.print(b"nic - not").contains("Kernel panic"));
-        assert_eq!(screen.after(9), (b"nic - not".to_vec(), 18));
+        assert_eq!(screen.read_from(9), (b"nic - not".to_vec(), 18));
         let filler = vec![b'.'; KEPT_BYTES];
         for _ in 0..3 {
             screen.print(&filler);
         }
-        let (kept, end) = screen.after(0);
+        let (kept, end) = screen.read_from(0);
         assert_eq!(end, 18 + 3 * KEPT_BYTES as u64);
         assert!((KEPT_BYTES..=2 * KEPT_BYTES).contains(&kept.len()));
-        assert_eq!(screen.end(3), "...");
+        assert_eq!(screen.tail(3), "...");
     }
 }

@@ -3,7 +3,7 @@
 //! QEMU leaves this to its boards and firmware. Heddle unpacks the kernel before storing it, so that a recording
 //! contains the bytes that its guest ran.
 
-use super::{BadFile, bad};
+use super::{BadFile, file_error};
 use crate::blocks::IMAGE_BYTES_MAX;
 use bytes::Bytes;
 use std::io::Read;
@@ -39,8 +39,8 @@ pub fn unpack(name: &str, mut bytes: Bytes) -> Result<Bytes, BadFile> {
         bytes = match layer {
             Layer::Gzip => decompress(path, flate2::read::MultiGzDecoder::new(&bytes[..]))?,
             Layer::Zstd => {
-                let decoder =
-                    zstd::stream::read::Decoder::with_buffer(&bytes[..]).map_err(|error| bad(path, error))?;
+                let decoder = zstd::stream::read::Decoder::with_buffer(&bytes[..])
+                    .map_err(|error| file_error(path, error))?;
                 decompress(path, decoder.single_frame())?
             }
             Layer::Wrapped(offset, length) => {
@@ -50,19 +50,19 @@ pub fn unpack(name: &str, mut bytes: Bytes) -> Result<Bytes, BadFile> {
                         "the file is truncated: its kernel ends at byte {end}, but it has {} bytes",
                         bytes.len()
                     );
-                    return Err(bad(path, reason));
+                    return Err(file_error(path, reason));
                 }
                 bytes.slice(offset..end)
             }
             Layer::Unsupported(advice) => {
-                return Err(bad(
+                return Err(file_error(
                     path,
                     format!("unsupported compression; unpack the kernel first ({advice})"),
                 ));
             }
         };
     }
-    Err(bad(
+    Err(file_error(
         path,
         format!("the file has {LAYERS_MAX} or more nested wrappers, so it is probably not a kernel"),
     ))
@@ -96,9 +96,9 @@ fn outer_layer(bytes: &[u8]) -> Option<Layer> {
 fn decompress(path: &Path, decoder: impl Read) -> Result<Bytes, BadFile> {
     let mut kernel = vec![];
     let read = decoder.take(IMAGE_BYTES_MAX + 1).read_to_end(&mut kernel);
-    read.map_err(|error| bad(path, format!("the compressed data is damaged: {error}")))?;
+    read.map_err(|error| file_error(path, format!("the compressed data is damaged: {error}")))?;
     if kernel.len() as u64 > IMAGE_BYTES_MAX {
-        return Err(bad(path, format!("the unpacked kernel is larger than {IMAGE_BYTES_MAX} bytes")));
+        return Err(file_error(path, format!("the unpacked kernel is larger than {IMAGE_BYTES_MAX} bytes")));
     }
     Ok(kernel.into())
 }

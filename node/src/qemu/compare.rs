@@ -10,7 +10,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::Captured;
 use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
 use crate::qemu::span::{Overlay, QemuSpan};
-use crate::qemu::stepper::{Reached, Stepped, differing, pc_of};
+use crate::qemu::stepper::{Reached, Stepper, diff_registers, parse_pc};
 use anyhow::{Context, Result, anyhow, bail};
 use heddle_proto::verdict::Finding;
 use heddle_proto::{Body, Hash, QemuEvent};
@@ -47,7 +47,7 @@ pub struct Inputs {
 
 impl Inputs {
     /// Compares the files and disks of two spans.
-    pub fn of(a: &QemuSpan, b: &QemuSpan) -> Inputs {
+    pub fn new(a: &QemuSpan, b: &QemuSpan) -> Inputs {
         let mut inputs = Inputs::default();
         let files = a.contents.files.iter().zip(&b.contents.files).enumerate();
         let disks = a.contents.disks.iter().zip(&b.contents.disks).enumerate();
@@ -91,7 +91,7 @@ pub fn first_effect(
     to: u64,
     is_cancelled: &(dyn Fn() -> bool + Sync),
 ) -> Result<(Option<Finding>, u64)> {
-    let inputs = Inputs::of(&a.span, &b.span);
+    let inputs = Inputs::new(&a.span, &b.span);
     let from = a.span.from.icount;
     let mut replayed = 0;
     // Search up to the first console difference first. A fault may print wrong output and leave no trace in
@@ -167,7 +167,7 @@ fn search_pass(
         next = (next + step).min(hi);
         let (reached_a, reached_b) = advance_both(&mut x, &mut y, next)?;
         let end = match (reached_a, reached_b) {
-            (Reached::There, Reached::There) => {
+            (Reached::Target, Reached::Target) => {
                 let is_equal = if compares_snapshots {
                     is_state_equal(a, &mut x, &mut y, inputs)?
                 } else {
@@ -179,16 +179,16 @@ fn search_pass(
                 }
                 next
             }
-            (Reached::Ended(stderr), _) | (Reached::Stuck(_), Reached::Ended(stderr)) => {
+            (Reached::Exited(stderr), _) | (Reached::Stuck(_), Reached::Exited(stderr)) => {
                 bail!("QEMU exited while replaying the baseline: {stderr}")
             }
             // The baseline reached the target icount, but the candidate is stuck before it.
-            (Reached::There, Reached::Stuck(at)) => at.max(equal_at) + 1,
-            (Reached::There, Reached::Ended(_)) => next,
+            (Reached::Target, Reached::Stuck(at)) => at.max(equal_at) + 1,
+            (Reached::Target, Reached::Exited(_)) => next,
             // Both replays stopped at the same icount, so the guest has powered off.
             (Reached::Stuck(at), Reached::Stuck(other)) if at == other => break,
             (Reached::Stuck(at), Reached::Stuck(other)) => at.min(other).max(equal_at) + 1,
-            (Reached::Stuck(at), Reached::There) => at.max(equal_at) + 1,
+            (Reached::Stuck(at), Reached::Target) => at.max(equal_at) + 1,
         };
         found = PassResult::Diverged { lo: equal_at, hi: end.min(hi).max(equal_at + 1) };
         break;
@@ -197,12 +197,12 @@ fn search_pass(
     Ok(found)
 }
 
-fn start(side: &Side) -> Result<Stepped> {
-    Stepped::start(&side.span, &side.build, false)
+fn start(side: &Side) -> Result<Stepper> {
+    Stepper::start(&side.span, &side.build, false)
 }
 
 /// Advances both replays in parallel. Each needs its own core.
-fn advance_both(x: &mut Stepped, y: &mut Stepped, to: u64) -> Result<(Reached, Reached)> {
+fn advance_both(x: &mut Stepper, y: &mut Stepper, to: u64) -> Result<(Reached, Reached)> {
     std::thread::scope(|scope| {
         let other = scope.spawn(|| y.advance(to));
         let first = x.advance(to)?;
@@ -212,7 +212,7 @@ fn advance_both(x: &mut Stepped, y: &mut Stepped, to: u64) -> Result<(Reached, R
     })
 }
 
-fn is_state_equal(a: &Side, x: &mut Stepped, y: &mut Stepped, inputs: &Inputs) -> Result<bool> {
+fn is_state_equal(a: &Side, x: &mut Stepper, y: &mut Stepper, inputs: &Inputs) -> Result<bool> {
     // QEMU cannot save while async events are queued. Treat the states as equal, and compare at the next
     // pause.
     let (Some(x), Some(y)) = (x.capture()?, y.capture()?) else { return Ok(true) };
@@ -289,8 +289,8 @@ fn build_report(
     let mut differs = vec![];
     let mut copies = vec![];
     let kind = match (&reached_a, &reached_b) {
-        (Reached::There, Reached::There) => {
-            differs.extend(differing(&x.registers()?, &y.registers()?));
+        (Reached::Target, Reached::Target) => {
+            differs.extend(diff_registers(&x.registers()?, &y.registers()?));
             if let (Some(p), Some(q)) = (x.capture()?, y.capture()?) {
                 let (effects, input_copies) = classify_differences(a, &p, &q, inputs)?;
                 differs.extend(effects.lines(LINES_MAX));
@@ -301,10 +301,10 @@ fn build_report(
         (_, Reached::Stuck(at)) => {
             differs
                 .push(format!("side B stands still at icount {at}, waiting for an event that does not come"));
-            differs.extend(differing(&x.registers()?, &y.registers()?));
+            differs.extend(diff_registers(&x.registers()?, &y.registers()?));
             "stall"
         }
-        (_, Reached::Ended(stderr)) => {
+        (_, Reached::Exited(stderr)) => {
             differs.push(format!("side B ended: {stderr}"));
             "wrong kind"
         }
@@ -312,7 +312,7 @@ fn build_report(
             differs.push(format!("side A stands still at icount {at}, side B goes on"));
             "wrong icount"
         }
-        (Reached::Ended(stderr), _) => bail!("QEMU exited while replaying the baseline: {stderr}"),
+        (Reached::Exited(stderr), _) => bail!("QEMU exited while replaying the baseline: {stderr}"),
     };
     differs.truncate(LINES_MAX);
     *replayed += (x.icount - from) + y.icount.saturating_sub(from);
@@ -322,7 +322,7 @@ fn build_report(
     Ok(Finding {
         icount: hi,
         event,
-        pc: pc_of(&before),
+        pc: parse_pc(&before),
         hart: None,
         instruction,
         differs,

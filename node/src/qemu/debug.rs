@@ -5,7 +5,7 @@ use crate::bounds::bounds_from;
 use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stepper::{Reached, Stepped, pc_of};
+use crate::qemu::stepper::{Reached, Stepper, parse_pc};
 use anyhow::{Result, bail, ensure};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
@@ -64,16 +64,16 @@ pub(crate) async fn serve(
 }
 
 /// Replays a span up to `icount`, or up to the last earlier icount at which gdb can attach.
-fn replay_to(span: &QemuSpan, build: &QemuBuild, icount: u64, notify: &dyn Fn(&str)) -> Result<Stepped> {
-    let mut replay = Stepped::start(span, build, false)?;
+fn replay_to(span: &QemuSpan, build: &QemuBuild, icount: u64, notify: &dyn Fn(&str)) -> Result<Stepper> {
+    let mut replay = Stepper::start(span, build, false)?;
     replay.ensure_savable()?;
     // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
-    let error = replay.human("savevm heddle-begin")?;
+    let error = replay.hmp("savevm heddle-begin")?;
     ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
     match replay.advance(icount)? {
-        Reached::There => {}
+        Reached::Target => {}
         Reached::Stuck(stuck) => bail!("the replay is stuck at icount {stuck}"),
-        Reached::Ended(output) => bail!("QEMU ended before icount {icount}: {output}"),
+        Reached::Exited(output) => bail!("QEMU ended before icount {icount}: {output}"),
     }
     if icount > span.from.icount && is_in_delay_slot(&build.arch, &replay.registers()?) {
         notify(&format!(
@@ -85,13 +85,13 @@ fn replay_to(span: &QemuSpan, build: &QemuBuild, icount: u64, notify: &dyn Fn(&s
     Ok(replay)
 }
 
-fn start_gdb_server(replay: &mut Stepped, arch: &str, board: &str) -> Result<GdbTarget> {
+fn start_gdb_server(replay: &mut Stepper, arch: &str, board: &str) -> Result<GdbTarget> {
     let socket = replay.started().scratch.path().join("gdb");
-    let monitor_output = replay.human(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
+    let monitor_output = replay.hmp(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
     let registers = replay.registers()?;
     Ok(GdbTarget {
         icount: replay.icount,
-        pc: pc_of(&registers),
+        pc: parse_pc(&registers),
         hart: None,
         instruction: replay.instruction().unwrap_or_default(),
         early_end: None,
@@ -104,9 +104,9 @@ fn start_gdb_server(replay: &mut Stepped, arch: &str, board: &str) -> Result<Gdb
 }
 
 /// Keeps QEMU running until it exits, a stop is requested, or the [`GdbServer`] is dropped.
-fn wait_for_exit(mut replay: Stepped, stop_requested: &mpsc::Receiver<()>) -> Result<()> {
+fn wait_for_exit(mut replay: Stepper, stop_requested: &mpsc::Receiver<()>) -> Result<()> {
     while stop_requested.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
-        replay.forget_marks()?;
+        replay.discard_marks()?;
         let process = &mut replay.started().process;
         if let Some(status) = process.try_wait()? {
             ensure!(status.success(), "QEMU ended ({status}): {}", process.read_stderr());

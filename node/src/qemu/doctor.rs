@@ -4,7 +4,7 @@
 use crate::blocks::BlockCache;
 use crate::control::Control;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::process::event_reader::Pump;
+use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::replay::replay;
@@ -17,7 +17,7 @@ use heddle_proto::manifest::MANIFEST_VERSION;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{EmulatorSpec, Event, Hash, Manifest, Position, RecordingId};
-use heddle_qemu::command::{Manner, Target, plan};
+use heddle_qemu::command::{PlanMode, Target, plan};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
 use heddle_store::StoreClient;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ fn results_path(build: &str) -> PathBuf {
 
 /// Saves the results of a self-test. Each feature that failed stays disabled for this build until it passes a
 /// later test.
-pub fn remember(build: &str, checks: &[Check]) -> Result<()> {
+pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
     let path = results_path(build);
     let failed: Vec<String> = checks
         .iter()
@@ -69,16 +69,16 @@ const KNOWN_FAILURES: [(&str, &str, &str); 1] =
 /// The error for an operation that this build does not support, although another build might.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Unable(pub String);
+pub struct Unsupported(pub String);
 
 /// Returns an error if `check` failed in this build's self-test, or if the build is untested and known to
 /// fail it.
-pub fn ensure_able(build: &str, check: &str) -> Result<(), Unable> {
+pub fn ensure_supported(build: &str, check: &str) -> Result<(), Unsupported> {
     let Ok(failed) = std::fs::read_to_string(results_path(build)) else {
         let known =
             KNOWN_FAILURES.iter().find(|(prefix, known, _)| build.starts_with(prefix) && *known == check);
         return match known {
-            Some((_, _, reason)) => Err(Unable(format!(
+            Some((_, _, reason)) => Err(Unsupported(format!(
                 "{check} is disabled for {build} until it passes `heddle doctor`: {reason}"
             ))),
             None => Ok(()),
@@ -86,7 +86,7 @@ pub fn ensure_able(build: &str, check: &str) -> Result<(), Unable> {
     };
     let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
     match found {
-        Some(reason) => Err(Unable(format!(
+        Some(reason) => Err(Unsupported(format!(
             "{check} is disabled for {build} because it failed in `heddle doctor`: {reason}"
         ))),
         None => Ok(()),
@@ -95,7 +95,7 @@ pub fn ensure_able(build: &str, check: &str) -> Result<(), Unable> {
 
 /// Returns whether there is a self-test guest for `arch`. Builds for other architectures cannot be tested.
 pub fn has_guest(arch: &str) -> bool {
-    SelfTest::of(arch).is_some()
+    SelfTest::for_arch(arch).is_some()
 }
 
 /// A short in-memory recording of the self-test guest.
@@ -106,7 +106,7 @@ struct TestRecording {
 }
 
 /// Runs the checks on a build in order and returns their results. Stops at the first failure.
-pub fn examine(build: &QemuBuild) -> Vec<Check> {
+pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
     let mut checks = vec![];
     let mut run = |name: &'static str, step: &mut dyn FnMut() -> Result<()>| -> bool {
         let start_time = Instant::now();
@@ -122,7 +122,7 @@ pub fn examine(build: &QemuBuild) -> Vec<Check> {
     });
     let Some(recorded) = recorded.filter(|_| is_recorded) else { return checks };
     let verify = |span: &QemuSpan| -> Result<()> {
-        let control = Control { stall_after: Some(STALL_TIMEOUT), ..Control::default() };
+        let control = Control { stall_timeout: Some(STALL_TIMEOUT), ..Control::default() };
         let TaskResult::Replay(verdict) = replay(span, build, &control)?.result else { return Ok(()) };
         ensure!(verdict.is_match(), "{}", verdict.divergence().map_or_else(String::new, ToString::to_string));
         ensure!(verdict.role_checked > 0, "the tap did not observe any event during the replay");
@@ -142,11 +142,11 @@ pub fn examine(build: &QemuBuild) -> Vec<Check> {
 }
 
 fn record(build: &QemuBuild) -> Result<TestRecording> {
-    let SelfTest { image, line, places } = SelfTest::of(&build.arch)
+    let SelfTest { image, arguments: line, snapshot_icounts: places } = SelfTest::for_arch(&build.arch)
         .with_context(|| format!("there is no self-test guest for {}", build.arch))?;
     let line: Vec<String> =
         line.split(' ').chain(["-nographic", "-nic", "none"]).map(ToString::to_string).collect();
-    let plan = plan(&line, Target { arch: &build.arch, dialect: build.dialect()?, manner: Manner::Strict })?;
+    let plan = plan(&line, Target { arch: &build.arch, dialect: build.dialect()?, mode: PlanMode::Strict })?;
     let spec = QemuSpec {
         version: build.version.clone(),
         program: build.binary_name.clone(),
@@ -166,13 +166,18 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
         memory_bytes: plan.memory_bytes,
     };
     let contents = Contents { files: vec![image], ..Contents::default() };
-    let scratch = Scratch::of_store(&spec, &contents, None)?;
+    let scratch = Scratch::for_replay(&spec, &contents, None)?;
     let dialect = build.dialect()?;
-    let mut process = Process::start(Launch { stdin: Stdio::piped(), ..build.recording(&spec, &scratch)? })?;
+    let mut process =
+        Process::start(Launch { stdin: Stdio::piped(), ..build.launch_for_recording(&spec, &scratch)? })?;
     let mut qmp = process.qmp()?;
     let blocked = qmp.blocked_reasons()?.join("; ");
-    let mut reader =
-        Pump::new(Decoder::new(dialect, HEADER_BYTES, 0), HEADER_BYTES, Position::default(), build.roles());
+    let mut reader = EventReader::new(
+        Decoder::new(dialect, HEADER_BYTES, 0),
+        HEADER_BYTES,
+        Position::default(),
+        build.roles(),
+    );
     let mut events: Vec<Event> = vec![];
     let mut saved: Vec<&str> = vec![];
     let start_time = Instant::now();
@@ -216,8 +221,8 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
         is_tail: false,
     };
     let make_span = |start, end, blocks_in_memory| {
-        let blocks = BlockCache::with(StoreClient::new(vec![NO_STORE.into()]), blocks_in_memory);
-        QemuSpan::of_parts(manifest.clone(), contents.clone(), &events, start, end, blocks)
+        let blocks = BlockCache::with_blocks(StoreClient::new(vec![NO_STORE.into()]), blocks_in_memory);
+        QemuSpan::from_parts(manifest.clone(), contents.clone(), &events, start, end, blocks)
     };
     if !blocked.is_empty() {
         return Ok(TestRecording {

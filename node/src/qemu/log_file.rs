@@ -1,8 +1,8 @@
 //! Imports log files written by plain QEMU as recordings, and exports recordings as such log files.
 
 use crate::console::Watermarks;
-use crate::delivery::live::Live;
-use crate::qemu::install::builds::dialect_of;
+use crate::delivery::live::LiveRecording;
+use crate::qemu::install::builds::dialect_for_version;
 use crate::qemu::record::{Planned, prepare};
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
@@ -10,7 +10,7 @@ use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, EmulatorSpec, Event, Position, QemuEvent, RecordingId, Role};
 use heddle_qemu::feed::header;
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
-use heddle_qemu::roles::by_rule;
+use heddle_qemu::roles::infer_role;
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,7 +39,7 @@ pub struct Imported {
     /// The position after the last event.
     pub end: Position,
     /// Whether the log is truncated because QEMU did not exit cleanly.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
 /// Stores a QEMU log as a recording, inferring each event's role from the sequence of events.
@@ -52,14 +52,15 @@ pub async fn import(store: &StoreClient, import: LogImport, outbox_dir: &Path) -
         spec.roles = RoleSource::ByRule;
     }
     let (id, name) = (manifest.id, manifest.name.clone());
-    let mut live = Live::open(store, &manifest, outbox_dir, OUTBOX_BYTES, &Watermarks::default()).await?;
+    let mut live =
+        LiveRecording::open(store, &manifest, outbox_dir, OUTBOX_BYTES, &Watermarks::default()).await?;
     drop(live.snapshots.take());
     let end = events.last().map_or(0, |event| event.icount);
     let end = Position { icount: end, event: events.len() as u64 };
     live.chunker.push(events);
     live.chunker.flush(true);
     live.seal(is_cut, || {}).await?;
-    Ok(Imported { id, name, end, is_cut })
+    Ok(Imported { id, name, end, is_truncated: is_cut })
 }
 
 /// Decodes a log file. Returns its events and whether it is truncated.
@@ -85,7 +86,7 @@ fn decode_log(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
     located.extend(rest.filter(|event| !matches!(event.body, Body::Qemu(QemuEvent::Raw { .. }))));
     let mut events: Vec<Event> = Vec::with_capacity(located.len());
     for Located { icount, body, .. } in located {
-        let role: Role = by_rule(events.last(), &body);
+        let role: Role = infer_role(events.last(), &body);
         events.push(Event { icount, role, body });
     }
     let is_cut = events.last().is_none_or(|event| event.body != Body::End);
@@ -93,12 +94,12 @@ fn decode_log(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
 }
 
 /// Encodes events in QEMU's log file format.
-pub fn log_of(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
+pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
     ensure!(
         spec.state.is_none(),
         "the recording starts from a saved state, which a QEMU log cannot hold; run `heddle export` without --qemu-log"
     );
-    let dialect = dialect_of(&spec.version)?;
+    let dialect = dialect_for_version(&spec.version)?;
     let (mut log, mut icount) = (header(dialect).to_vec(), 0);
     encode(&mut log, &mut icount, events).context("cannot encode the events as a QEMU log")?;
     Ok(log)
@@ -106,7 +107,7 @@ pub fn log_of(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
 
 /// Returns the command line with which plain QEMU replays the exported `log`. It refers to files by their
 /// original names.
-pub fn line_of(spec: &QemuSpec, log: &Path) -> Vec<String> {
+pub fn replay_command_line(spec: &QemuSpec, log: &Path) -> Vec<String> {
     let mut line = vec![spec.program.clone()];
     for argument in &spec.arguments {
         let mut argument =

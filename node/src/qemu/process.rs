@@ -10,7 +10,7 @@ pub mod scratch;
 
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
-use crate::qemu::process::sandbox::{Room, Starter};
+use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
 use crate::qemu::snapshot::VM_STATE;
 use anyhow::{Context, Result, bail};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
@@ -72,7 +72,7 @@ pub struct Launch<'a> {
     /// The value of `rrsnapshot`: the snapshot that a replay loads, or that a recording saves at power-on.
     pub snapshot: Option<&'a str>,
     /// Whether the guest starts from the state saved in `vm_state`, by means of `-loadvm`.
-    pub is_saved: bool,
+    pub loads_vm_state: bool,
     /// The qcow2 file in which QEMU saves VM states.
     pub vm_state: PathBuf,
     /// The scratch directory, which becomes QEMU's working directory.
@@ -95,7 +95,7 @@ pub struct Launch<'a> {
     /// The file that lists the log ranges in which the tap may keep QEMU's main loop asleep during a replay.
     pub holds: Option<PathBuf>,
     /// The sandbox policy. Without one, QEMU can access everything that the current user can.
-    pub room: Option<Room>,
+    pub sandbox: Option<SandboxPolicy>,
     /// Whether this QEMU loads the tap. If it does not, it writes its log to a file.
     pub is_tapped: bool,
 }
@@ -131,8 +131,8 @@ impl Process {
     pub fn start(launch: Launch) -> Result<Process> {
         let tap = write_tap(launch.scratch)?;
         let ring = Ring::create(&launch.ring, launch.mode, launch.dialect)?;
-        if launch.room.as_ref().is_some_and(|policy| policy.has_own_files) {
-            ring.forget_node()?;
+        if launch.sandbox.as_ref().is_some_and(|policy| policy.has_own_files) {
+            ring.clear_node_pid()?;
         }
         let qmp_path = launch.scratch.join("qmp");
         let stderr = launch.scratch.join("stderr");
@@ -180,14 +180,14 @@ impl Process {
             .args(["-qmp", "chardev:heddle-qmp"])
             .args(["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"])
             .args(launch.is_stopped.then_some("-S"))
-            .args(launch.is_saved.then_some(["-loadvm", VM_STATE]).into_iter().flatten())
+            .args(launch.loads_vm_state.then_some(["-loadvm", VM_STATE]).into_iter().flatten())
             .stdin(launch.stdin)
             .stdout(launch.stdout)
             .stderr(File::create(&stderr).context("cannot create the file for QEMU's standard error")?)
             .current_dir(launch.scratch)
             .process_group(0);
         let context = || format!("cannot start {}", launch.program.display());
-        let (child, starter) = match launch.room {
+        let (child, starter) = match launch.sandbox {
             Some(policy) => {
                 let (child, starter) = sandbox::start(command, policy).with_context(context)?;
                 (child, Some(starter))
@@ -195,7 +195,7 @@ impl Process {
             None => (command.spawn().with_context(context)?, None),
         };
         if !launch.is_tapped {
-            ring.set_by_rule()?;
+            ring.set_inferred_roles()?;
         }
         let is_tailed = !launch.is_tapped && launch.mode == Mode::Record;
         let tail = is_tailed.then(|| Tail { path: launch.log.clone(), file: None, at: HEADER_BYTES });
@@ -237,7 +237,7 @@ impl Process {
     }
 
     /// Returns whether the log file has bytes that [`Process::tail`] has not copied yet.
-    pub fn has_tail(&self) -> Result<bool> {
+    pub fn has_unread_log(&self) -> Result<bool> {
         let Some(Tail { path, file: Some(file), at }) = &self.tail else { return Ok(false) };
         let bytes = file.metadata().with_context(|| format!("cannot read {}", path.display()))?.len();
         Ok(*at < bytes)
@@ -364,9 +364,9 @@ impl Process {
     /// paused and adds that time. No timer may therefore become due between the last timer run and the pause.
     /// To ensure this, the tap freezes QEMU's clock, and timers that are already due run before the pause.
     pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<()> {
-        self.ring.stop_clock(true)?;
+        self.ring.freeze_clock(true)?;
         let stopped = self.stop_with_frozen_clock(qmp);
-        self.ring.stop_clock(false)?;
+        self.ring.freeze_clock(false)?;
         stopped
     }
 
@@ -378,14 +378,14 @@ impl Process {
         while self.tail.is_none() && start_time.elapsed() < FREEZE_TIMEOUT {
             let now = clock_gettime(ClockId::Monotonic);
             let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32).as_nanos() as u64;
-            match self.ring.clock_limit()? {
+            match self.ring.frozen_at()? {
                 Some(limit) if limit <= now => break,
                 Some(_) => std::thread::sleep(FREEZE_POLL),
                 None => {
                     // This second query ensures that QEMU has run its timers since the first. If QEMU still
                     // has not read the clock, it has no timers.
                     qmp.status()?;
-                    if self.ring.clock_limit()?.is_none() {
+                    if self.ring.frozen_at()?.is_none() {
                         break;
                     }
                 }
@@ -397,7 +397,7 @@ impl Process {
 
     /// Waits until QEMU's disk requests appear to have completed. The guest must be paused, so that it issues
     /// no new requests.
-    pub fn settle(&self) {
+    pub fn wait_for_disk_io(&self) {
         let start_time = Instant::now();
         while self.has_pending_disk_io() && start_time.elapsed() < DISK_IO_TIMEOUT {
             std::thread::sleep(POLL);
@@ -417,7 +417,7 @@ impl Process {
     }
 
     /// Connects to QEMU's monitor on a new thread, which gives up when `is_alive` becomes false.
-    pub fn connecting(&self, is_alive: Arc<AtomicBool>) -> JoinHandle<Result<Qmp>> {
+    pub fn connect_in_background(&self, is_alive: Arc<AtomicBool>) -> JoinHandle<Result<Qmp>> {
         let path = self.qmp_path.clone();
         std::thread::spawn(move || Qmp::connect(&path, CONNECT_TIMEOUT, || is_alive.load(Ordering::Relaxed)))
     }
@@ -444,7 +444,7 @@ impl Process {
 
     /// Waits briefly for QEMU to exit after its monitor has stopped responding. If QEMU keeps running, the
     /// failure has another cause, so this method kills QEMU and returns `None`.
-    pub fn end_in_silence(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn wait_after_monitor_failure(&mut self) -> Result<Option<ExitStatus>> {
         self.wait(EXIT_TIMEOUT)
     }
 

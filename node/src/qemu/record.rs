@@ -7,19 +7,19 @@ mod input;
 
 use crate::blocks::put_image;
 use crate::console::{AbortOnDrop, Console, Watermarks};
-use crate::delivery::series::{Kept, Series};
-use crate::delivery::writer::Length;
+use crate::delivery::series::{SealedRecording, Series};
+use crate::delivery::writer::KeepLength;
 use crate::delivery::{Recorded, store_empty};
 use crate::input_file;
-use crate::qemu::doctor::ensure_able;
+use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware;
-use crate::qemu::process::sandbox::Room;
+use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{Launch, Process};
-use crate::qemu::record::driver::{Driver, NO_STOP, NeverRan};
+use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
 use crate::qemu::record::flatten::flatten;
-use crate::qemu::record::input::{Taken, type_all};
+use crate::qemu::record::input::{InputProgress, forward_input};
 use crate::qemu::snapshot::qcow2::Qcow2;
 use crate::qemu::span::PROLOGUE_EVENTS;
 use anyhow::{Context, Result, bail, ensure};
@@ -32,7 +32,7 @@ use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::{EmulatorSpec, Manifest, Position, RecordingId};
 use heddle_qemu::allowlist;
-use heddle_qemu::command::{self, Begin, Manner, Plan, Target};
+use heddle_qemu::command::{self, Plan, PlanMode, StateSource, Target};
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -57,7 +57,7 @@ pub struct QemuRequest {
     /// Whether to save a final snapshot. Without one, the end of the recording has no digest.
     pub last_snapshot: bool,
     /// The length of the final part of the run to keep, or `None` to keep the whole run.
-    pub keep_last: Option<Length>,
+    pub keep_last: Option<KeepLength>,
     /// The directory for the outbox and the ring file.
     pub outbox_dir: PathBuf,
     /// The maximum size of the outbox in bytes.
@@ -73,38 +73,38 @@ pub struct Planned {
     /// The parsed command line.
     pub plan: Plan,
     /// The temporary directory that holds any flattened disks and the extracted initial state.
-    pub made: Option<Temporary>,
+    pub temp_dir: Option<Temporary>,
 }
 
 /// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
 /// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
-pub fn plan(command: &[String], infer_roles: bool, plan_mode: Manner) -> Result<Planned> {
+pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Result<Planned> {
     let (program, arguments) = command.split_first().context("the command line is empty")?;
     let build = QemuBuild::probe(Path::new(program))?;
-    ensure_able(&build.name, "record")?;
+    ensure_supported(&build.name, "record")?;
     ensure!(
         build.is_tapped || infer_roles,
         "{} does not load Heddle's tap library, so its thread roles cannot be observed; for a static, \
          musl or set-uid QEMU, pass --roles infer to infer them from the log",
         build.program.display()
     );
-    let target = Target { arch: &build.arch, dialect: build.dialect()?, manner: plan_mode };
+    let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
     let mut plan = command::plan(arguments, target)?;
     for (number, path) in plan.files.iter().enumerate() {
         let placeholder = format!("{{file:{number}}}");
-        input_file::judge(path)?;
+        input_file::validate(path)?;
         if plan
             .arguments
             .windows(2)
             .any(|pair| pair == ["-kernel", &placeholder] || pair == ["-bios", &placeholder])
         {
-            input_file::judge_program(path)?;
+            input_file::validate_program(path)?;
         }
     }
-    let state = initial_state::saved(&plan, plan_mode)?;
-    let snapshot = plan.begin.as_ref().and_then(|begin| match begin {
-        Begin::Snapshot(name) => Some(name.as_str()),
-        Begin::File(_) | Begin::Output(_) => None,
+    let state = initial_state::load(&plan, plan_mode)?;
+    let snapshot = plan.start_state.as_ref().and_then(|begin| match begin {
+        StateSource::Snapshot(name) => Some(name.as_str()),
+        StateSource::File(_) | StateSource::Command(_) => None,
     });
     let mut made = flatten(&mut plan.disks, snapshot)?;
     if let Some(state) = state {
@@ -115,9 +115,9 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: Manner) -> Result<
         };
         let path = dir.path().join("state");
         std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
-        plan.begin = Some(Begin::File(path));
+        plan.start_state = Some(StateSource::File(path));
     }
-    Ok(Planned { build, plan, made })
+    Ok(Planned { build, plan, temp_dir: made })
 }
 
 /// Uploads the files that the command line refers to, and returns the recording's manifest.
@@ -157,8 +157,8 @@ pub(super) async fn prepare(
         };
         disks.push(QemuDisk { image, format, guest_bytes });
     }
-    let state = match &plan.begin {
-        Some(Begin::File(path)) => Some(Box::new(store_file(store, id, path).await?.0)),
+    let state = match &plan.start_state {
+        Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?.0)),
         _ => None,
     };
     let mut spec = QemuSpec {
@@ -178,7 +178,7 @@ pub(super) async fn prepare(
     allowlist::check(&spec.arguments)?;
     let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
     let find_firmware =
-        move || firmware::taken(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);
+        move || firmware::find_loaded(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);
     for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
         spec.firmware.push(put_image(store, id, &name, &bytes).await?);
     }
@@ -214,11 +214,13 @@ fn create_scratch(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
     let files = plan.files.iter().map(std::path::absolute);
     let bases = bases.collect::<Result<Vec<_>, _>>().context("cannot find the disks")?;
     let files = files.collect::<Result<Vec<_>, _>>().context("cannot find the files")?;
-    let state = match &plan.begin {
-        Some(Begin::File(path)) => Some(std::fs::read(path).context("cannot read the initial VM state")?),
+    let state = match &plan.start_state {
+        Some(StateSource::File(path)) => {
+            Some(std::fs::read(path).context("cannot read the initial VM state")?)
+        }
         _ => None,
     };
-    Scratch::of_user(spec, files, bases, state.as_deref())
+    Scratch::for_recording(spec, files, bases, state.as_deref())
 }
 
 async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
@@ -252,7 +254,7 @@ pub async fn record(
     let stop = Arc::new(AtomicU16::new(NO_STOP));
     if let Some(address) = coordinator {
         let stop = stop.clone();
-        series.show_life(address, move || stop.store(1, Ordering::Relaxed));
+        series.start_heartbeat(address, move || stop.store(1, Ordering::Relaxed));
     }
     let Console { mut input, mut output, stop: mut stop_requests } = console;
     let (input_sender, input_receiver) = threads::sync_channel::<Vec<u8>>(16);
@@ -273,18 +275,18 @@ pub async fn record(
     });
     let _input_task = AbortOnDrop(input_task.abort_handle());
     let driver = Driver {
-        out: series.out(),
+        out: series.writer(),
         watermarks: watermarks.clone(),
         stop: stop.clone(),
         snapshot_every: request.snapshot_every,
         last_snapshot: request.last_snapshot,
-        has_fixed_shift: initial_state::shift_of(&request.planned.plan.icount).is_some(),
+        has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
         roles: request.planned.build.roles(),
-        taken: Taken { icount: watermarks.icount.clone(), ..Taken::default() },
+        input_progress: InputProgress { icount: watermarks.icount.clone(), ..InputProgress::default() },
     };
     let ring = request.outbox_dir.join(format!("{id}.ring"));
     let ring_path = ring.clone();
-    let Planned { build, plan, made } = request.planned;
+    let Planned { build, plan, temp_dir: made } = request.planned;
     let is_tail = request.keep_last.is_some();
     let writable_dir = request.is_foreign.then(|| request.outbox_dir.clone());
     let mut guest = tokio::task::spawn_blocking(move || {
@@ -295,18 +297,18 @@ pub async fn record(
         let scratch = create_scratch(spec, &plan)?;
         // Add the host-specific arguments, which are not stored in the recording.
         let live = QemuSpec { arguments: plan.live_arguments(), ..spec.clone() };
-        let policy = writable_dir.map(|dir| Room {
+        let policy = writable_dir.map(|dir| SandboxPolicy {
             readable: build.readable.clone(),
             writable: vec![dir],
             scratch: scratch.path().to_path_buf(),
-            has_own_files: build.is_brought,
+            has_own_files: build.is_uploaded,
         });
         let mut process = Process::start(Launch {
             ring: ring_path.clone(),
-            room: policy,
+            sandbox: policy,
             stdin: Stdio::piped(),
             stdout: Stdio::piped(),
-            ..build.recording(&live, &scratch)?
+            ..build.launch_for_recording(&live, &scratch)?
         })?;
         if is_tail {
             // Unlink the ring file. Otherwise, crash recovery would search it for events that belong to no
@@ -314,8 +316,8 @@ pub async fn record(
             let _ = std::fs::remove_file(&ring_path);
         }
         if let Some(stdin) = process.take_stdin() {
-            let taken = driver.taken.clone();
-            let writer = move || type_all(&input_receiver, stdin, &taken);
+            let taken = driver.input_progress.clone();
+            let writer = move || forward_input(&input_receiver, stdin, &taken);
             std::thread::Builder::new()
                 .name("typing".into())
                 .spawn(writer)
@@ -339,7 +341,7 @@ pub async fn record(
     });
     let done = tokio::select! {
         done = &mut guest => done?,
-        reason = series.refused() => {
+        reason = series.run_until_failure() => {
             stop.store(1, Ordering::Relaxed);
             let _ = guest.await;
             bail!(reason);
@@ -347,14 +349,16 @@ pub async fn record(
     };
     let (done, stderr) = match done {
         Ok(done) => done,
-        Err(error) if error.is::<NeverRan>() => {
-            let Kept { id, token, .. } = series.seal(true, || drop(std::fs::remove_file(&ring))).await?;
+        Err(error) if error.is::<StartError>() => {
+            let SealedRecording { id, token, .. } =
+                series.seal(true, || drop(std::fs::remove_file(&ring))).await?;
             store.delete_as(id, &token).await.context("cannot delete the empty recording")?;
             return Err(error);
         }
         Err(error) => return Err(error),
     };
-    let Kept { id, token, from } = series.seal(done.is_cut, || drop(std::fs::remove_file(&ring))).await?;
+    let SealedRecording { id, token, from } =
+        series.seal(done.is_truncated, || drop(std::fs::remove_file(&ring))).await?;
     Ok(Recorded {
         id,
         token,
@@ -363,9 +367,9 @@ pub async fn record(
         end: Position { event: done.end.event - from.event, ..done.end },
         digest: done.digest,
         exit_code: done.exit_code,
-        is_cut: done.is_cut,
+        is_truncated: done.is_truncated,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,
-        said: stderr,
+        stderr: stderr,
     })
 }

@@ -9,14 +9,14 @@ use crate::qemu::process::Process;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::snapshot::{Captured, Tracker, capture};
-use crate::qemu::span::{QemuSpan, Run};
-use crate::qemu::stepper::pc_of;
+use crate::qemu::span::{QemuSpan, RunOptions};
+use crate::qemu::stepper::parse_pc;
 use anyhow::{Context, Result, bail};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::verdict::{Proof, Side, TaskResult};
 use heddle_proto::{Body, Divergence, DivergenceKind, Event, Outcome, Position, Role, Verdict};
 use heddle_qemu::feed::Feed;
-use heddle_qemu::roles::{Marks, is_pinned};
+use heddle_qemu::roles::{ThreadOffsets, is_pinned};
 use heddle_qemu::vmstate::COVERAGE;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -39,7 +39,7 @@ const CONSOLE_BYTES_MAX: u64 = 64 << 20;
 struct Tracer<'a> {
     span: &'a QemuSpan,
     feed: &'a Feed,
-    marks: Marks,
+    marks: ThreadOffsets,
     /// Whether the recorded roles were observed by the tap. Inferred roles are not reliable enough to check.
     has_observed_roles: bool,
     /// The number of events that QEMU has handled so far.
@@ -55,7 +55,7 @@ impl<'a> Tracer<'a> {
         Tracer {
             span,
             feed,
-            marks: Marks::default(),
+            marks: ThreadOffsets::default(),
             has_observed_roles: span.spec().is_ok_and(|spec| spec.roles == RoleSource::Tap),
             seen: 0,
             role_checked: 0,
@@ -66,7 +66,7 @@ impl<'a> Tracer<'a> {
     }
 
     fn event(&self, slot: usize) -> (u64, &'a Event) {
-        let index = self.feed.places[slot].event;
+        let index = self.feed.event_ranges[slot].event;
         (index, &self.span.events[(index - self.span.from.event) as usize])
     }
 
@@ -83,8 +83,8 @@ impl<'a> Tracer<'a> {
             let slot = self.seen;
             self.seen += 1;
             let (_, event) = self.event(slot);
-            let thread = self.marks.at(self.feed.places[slot].end);
-            let is_last = slot + 1 == self.feed.places.len();
+            let thread = self.marks.at(self.feed.event_ranges[slot].end);
+            let is_last = slot + 1 == self.feed.event_ranges.len();
             let Some(role) = thread.and_then(|thread| thread.role()) else { continue };
             if is_last || !self.has_observed_roles || !is_pinned(&event.body) {
                 continue;
@@ -103,8 +103,8 @@ impl<'a> Tracer<'a> {
     }
 
     fn divergence(&self, slot: usize, kind: DivergenceKind, found: Side, pc: u64) -> Divergence {
-        let slot = slot.min(self.feed.places.len().saturating_sub(1));
-        let (position, expected) = if self.feed.places.is_empty() {
+        let slot = slot.min(self.feed.event_ranges.len().saturating_sub(1));
+        let (position, expected) = if self.feed.event_ranges.is_empty() {
             let what = "the end of the log".to_string();
             (self.span.to, Side { what, role: None, icount: self.span.to.icount })
         } else {
@@ -132,7 +132,7 @@ enum End {
 /// Replays a span and returns the verdict. This call blocks until the replay ends.
 pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<Replayed> {
     let start_time = Instant::now();
-    let mut started = span.start(build, Run { is_pinned: true, is_stopped: false })?;
+    let mut started = span.start(build, RunOptions { is_pinned: true, is_stopped: false })?;
     let started_ms = start_time.elapsed().as_millis() as u64;
     let feed = std::mem::take(&mut started.feed);
     let mut tracer = Tracer::new(span, &feed);
@@ -165,7 +165,7 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
                 }
                 output => bail!("QEMU exited during the replay: {output}"),
             };
-            let last = feed.places.len().checked_sub(1);
+            let last = feed.event_ranges.len().checked_sub(1);
             let icount = last.map_or(span.to.icount, |last| tracer.event(tracer.seen.min(last)).1.icount);
             let found = Side { what: output, role: None, icount };
             Outcome::Diverged(Box::new(tracer.divergence(tracer.seen, kind, found, 0)))
@@ -215,9 +215,9 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
     Ok(Replayed {
         result: TaskResult::Replay(verdict),
         console,
-        console_at: vec![],
+        console_icounts: vec![],
         functions: BTreeSet::new(),
-        rest: None,
+        handoff_snapshot: None,
     })
 }
 
@@ -235,7 +235,7 @@ fn follow(
     qmp: &mut Option<Qmp>,
     control: &Control,
 ) -> Result<End> {
-    let stall = control.stall_after.unwrap_or(STALL_TIMEOUT);
+    let stall = control.stall_timeout.unwrap_or(STALL_TIMEOUT);
     let end = tracer.feed.end_offset();
     let (mut last_offset, mut last_icount) = (0, 0);
     let (mut last_progress, mut last_query) = (Instant::now(), Instant::now());
@@ -266,7 +266,7 @@ fn follow(
             // A compute-bound guest can run for a long time without reading the log, so check whether its
             // icount is advancing.
             last_query = Instant::now();
-            let next = (tracer.seen < tracer.feed.places.len()).then(|| tracer.event(tracer.seen));
+            let next = (tracer.seen < tracer.feed.event_ranges.len()).then(|| tracer.event(tracer.seen));
             tracing::debug!(
                 ?next,
                 offset,
@@ -295,7 +295,7 @@ fn follow_icount(
     qmp: &mut Option<Qmp>,
     control: &Control,
 ) -> Result<End> {
-    let stall = control.stall_after.unwrap_or(STALL_TIMEOUT);
+    let stall = control.stall_timeout.unwrap_or(STALL_TIMEOUT);
     let mut last_icount = u64::MAX;
     let mut last_progress = Instant::now();
     loop {
@@ -311,13 +311,14 @@ fn follow_icount(
             last_icount = icount;
             last_progress = Instant::now();
             control.progress.store(icount, Ordering::Relaxed);
-            while tracer.seen < tracer.feed.places.len() && tracer.event(tracer.seen).1.icount < icount {
+            while tracer.seen < tracer.feed.event_ranges.len() && tracer.event(tracer.seen).1.icount < icount
+            {
                 tracer.seen += 1;
             }
         }
         // Allow time for the events at the final icount. The digest check shows whether QEMU handled them.
         if last_icount == tracer.span.to.icount && last_progress.elapsed() > END_DELAY {
-            tracer.seen = tracer.feed.places.len();
+            tracer.seen = tracer.feed.event_ranges.len();
             return Ok(End::Parked);
         }
         if last_progress.elapsed() > stall {
@@ -379,8 +380,8 @@ const VM_STATE_CHECK: &str = "heddle-check";
 
 /// Returns the program counter of a stalled guest, or 0 if QEMU does not report it.
 fn stuck_pc(process: &mut Process, qmp: &mut Option<Qmp>) -> u64 {
-    let output = connected(process, qmp).and_then(|qmp| qmp.human("info registers"));
-    output.map_or(0, |output| pc_of(&output))
+    let output = connected(process, qmp).and_then(|qmp| qmp.hmp("info registers"));
+    output.map_or(0, |output| parse_pc(&output))
 }
 
 /// Returns the guest's console output so far. If the console is empty, returns the output of the first serial

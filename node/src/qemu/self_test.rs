@@ -8,9 +8,9 @@ pub struct SelfTest {
     /// The contents of the guest's image file.
     pub image: Bytes,
     /// The QEMU arguments that select the board and load the image from a file named `guest`.
-    pub line: &'static str,
+    pub arguments: &'static str,
     /// The icounts after which the test saves snapshots: one in the middle of the run and one near its end.
-    pub places: [u64; 2],
+    pub snapshot_icounts: [u64; 2],
 }
 
 const MIPS: &str = "24420001 1000fffe 00000000";
@@ -68,7 +68,7 @@ const LOOPS: [(&str, &str, &str); 26] = [
 impl SelfTest {
     /// Returns the guest for `arch`, if there is one. The x86, Arm and riscv64 guests also handle timer
     /// interrupts and sleep between iterations.
-    pub fn of(arch: &str) -> Option<SelfTest> {
+    pub fn for_arch(arch: &str) -> Option<SelfTest> {
         let places = [2_000_000, 5_000_000];
         let (image, line, places) = match arch {
             "x86_64" | "i386" => (TICK_ELF.into(), "-M pc -m 16 -kernel guest", [7_000_000, 10_000_000]),
@@ -81,6 +81,6 @@ impl SelfTest {
                 (Bytes::from(image), *line, [2_000_000, 150_000_000])
             }
         };
-        Some(SelfTest { image, line, places })
+        Some(SelfTest { image, arguments: line, snapshot_icounts: places })
     }
 }

@@ -94,8 +94,8 @@ impl Captured {
         live::NewSnapshot {
             blocks: blocks.collect(),
             row: (&place).into(),
-            beginning: None,
-            list_blocks: blocks_of,
+            origin: None,
+            list_blocks: list_blocks,
         }
     }
 }
@@ -122,7 +122,7 @@ pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[Path
     let container = Qcow2::open(&file)?;
     let mut bytes = container.vm_state(&container.snapshot(name)?)?;
     let mut state = VmState::parse(&bytes)?;
-    if let Some((range, executed)) = state.uncounted() {
+    if let Some((range, executed)) = state.icount_correction() {
         bytes[range].copy_from_slice(&executed.to_be_bytes());
         state = VmState::parse(&bytes)?;
     }
@@ -247,7 +247,7 @@ pub(crate) fn get_blob(blob: &Blob, source: &mut dyn BlockSource) -> Result<Vec<
 }
 
 /// Returns the hashes of all blocks of a snapshot, including its root.
-pub fn blocks_of(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+pub fn list_blocks(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     let root = read_root(hash, source)?;
     let mut blocks = vec![hash];
     for (_, bytes, tree) in &root.ram {
@@ -309,7 +309,7 @@ pub fn restore(
         description: get_blob(&root.description, source)?,
     }
     .for_loading(&spec.version)?;
-    if Dialect::of_version(&spec.version) >= Some(Dialect::Qemu11) {
+    if Dialect::from_version(&spec.version) >= Some(Dialect::Qemu11) {
         saved_state::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
     }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;

@@ -1,10 +1,10 @@
 //! Fetches everything needed to replay a span of a QEMU recording, and starts the replay.
 
 use crate::blocks::BlockCache;
-use crate::bounds::from_beginning;
-use crate::qemu::install::builds::{QemuBuild, dialect_of};
+use crate::bounds::with_start_snapshot;
+use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
 use crate::qemu::process::ring::Mode;
-use crate::qemu::process::sandbox::Room;
+use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::snapshot::difference::difference;
@@ -78,7 +78,7 @@ impl QemuSpan {
         let blocks = blocks.reading(id);
         let row = store.get(id).await.context("cannot look up the recording")?;
         let manifest = Manifest::decode(&row.manifest)?;
-        let bounds = from_beginning(&manifest, &row, bounds)?;
+        let bounds = with_start_snapshot(&manifest, &row, bounds)?;
         let spec = manifest.qemu().context("the recording was not made with QEMU")?;
         allowlist::check(&spec.arguments)?;
         allowlist::check_icount(&spec.icount)?;
@@ -169,7 +169,7 @@ impl QemuSpan {
 
     /// Builds a span from an in-memory recording. The span starts at the snapshot `start`, or else at
     /// power-on. It ends at the snapshot `end`, which must be in `blocks`, or else at the last event.
-    pub fn of_parts(
+    pub fn from_parts(
         manifest: Manifest,
         contents: Contents,
         log: &[Event],
@@ -233,7 +233,7 @@ impl QemuSpan {
             *disk = self.blocks.image(image).await?;
         }
         if let Some(log) = overrides.log {
-            self.take_log(store, log).await?;
+            self.replace_log(store, log).await?;
         }
         Ok(self)
     }
@@ -241,7 +241,7 @@ impl QemuSpan {
     /// Replaces the span's events with those of the recording `other`. After the first event that differs,
     /// event indexes are shifted by the difference in the lengths of the two logs.
     #[boxed]
-    pub async fn take_log(&mut self, store: &StoreClient, other: RecordingId) -> Result<()> {
+    pub async fn replace_log(&mut self, store: &StoreClient, other: RecordingId) -> Result<()> {
         let (a, b) = (store.get(self.manifest.id).await?, store.get(other).await?);
         let shift = b.committed_events as i64 - a.committed_events as i64;
         let to = self.to.event;
@@ -290,7 +290,7 @@ impl QemuSpan {
     fn write_log(&self, path: &Path, feed: &Feed) -> Result<()> {
         let context = || format!("cannot write {}", path.display());
         let file = File::create(path).with_context(context)?;
-        let dialect = dialect_of(&self.spec()?.version)?;
+        let dialect = dialect_for_version(&self.spec()?.version)?;
         file.write_all_at(&header(dialect), 0).with_context(context)?;
         let before = feed.offset.saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
         file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(context)?;
@@ -299,12 +299,12 @@ impl QemuSpan {
 
     /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not
     /// run on an async thread.
-    pub fn start(&self, build: &QemuBuild, run: Run) -> Result<Started> {
+    pub fn start(&self, build: &QemuBuild, run: RunOptions) -> Result<RunningReplay> {
         let spec = self.spec()?;
         let feed = self.feed()?;
         let mut source = self.blocks.clone();
         let root = self.start.as_ref().map(|root| (root, &mut source as &mut dyn BlockSource));
-        let scratch = Scratch::of_store(spec, &self.contents, root)?;
+        let scratch = Scratch::for_replay(spec, &self.contents, root)?;
         let log = scratch.path().join("log");
         self.write_log(&log, &feed)?;
         let holds = Some(write_holds(&scratch, &feed, !run.is_stopped)?);
@@ -316,7 +316,7 @@ impl QemuSpan {
             mode: Mode::Replay,
             log,
             snapshot: self.start.as_ref().map(|_| VM_STATE),
-            is_saved: self.start.is_none() && spec.state.is_some(),
+            loads_vm_state: self.start.is_none() && spec.state.is_some(),
             vm_state: scratch.vm_state(),
             scratch: scratch.path(),
             ring: scratch.path().join("ring"),
@@ -327,15 +327,15 @@ impl QemuSpan {
             is_pinned: run.is_pinned,
             is_stopped: run.is_stopped,
             holds,
-            room: Some(Room {
+            sandbox: Some(SandboxPolicy {
                 readable: build.readable.clone(),
                 writable: vec![],
                 scratch: scratch.path().to_path_buf(),
-                has_own_files: build.is_brought,
+                has_own_files: build.is_uploaded,
             }),
             is_tapped: build.is_tapped,
         })?;
-        Ok(Started { process, scratch, feed })
+        Ok(RunningReplay { process, scratch, feed })
     }
 }
 
@@ -364,7 +364,7 @@ impl BlockSource for Overlay {
 
 /// The options for starting a replay.
 #[derive(Clone, Copy, Default)]
-pub struct Run {
+pub struct RunOptions {
     /// Whether to pin QEMU to one core.
     pub is_pinned: bool,
     /// Whether QEMU starts with the guest paused.
@@ -372,7 +372,7 @@ pub struct Run {
 }
 
 /// A running replay.
-pub struct Started {
+pub struct RunningReplay {
     /// The QEMU process.
     pub process: Process,
     /// QEMU's scratch directory.

@@ -4,7 +4,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::replay::console;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
-use crate::qemu::span::{QemuSpan, Run, Started};
+use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -18,41 +18,41 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reached {
     /// The replay paused at the requested icount.
-    There,
+    Target,
     /// The replay stopped making progress at this earlier icount.
     Stuck(u64),
     /// QEMU exited. The string holds its standard error and exit status.
-    Ended(String),
+    Exited(String),
 }
 
 /// A paused replay that can be advanced in steps.
-pub struct Stepped {
-    started: Started,
+pub struct Stepper {
+    started: RunningReplay,
     qmp: Qmp,
     /// The number of instructions executed so far.
     pub icount: u64,
     saved: u32,
 }
 
-impl Stepped {
+impl Stepper {
     /// Starts a replay of `span`, paused at the span's start.
-    pub fn start(span: &QemuSpan, build: &QemuBuild, is_pinned: bool) -> Result<Stepped> {
-        let run = Run { is_pinned, is_stopped: true };
+    pub fn start(span: &QemuSpan, build: &QemuBuild, is_pinned: bool) -> Result<Stepper> {
+        let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp()?;
-        Ok(Stepped { started, qmp, icount: span.from.icount, saved: 0 })
+        Ok(Stepper { started, qmp, icount: span.from.icount, saved: 0 })
     }
 
     /// Runs the replay to `icount` and pauses it there.
     pub fn advance(&mut self, icount: u64) -> Result<Reached> {
         if icount <= self.icount {
-            return Ok(Reached::There);
+            return Ok(Reached::Target);
         }
         self.try_advance(icount).or_else(|error| {
             // The monitor may have failed because QEMU exited.
-            match self.started.process.end_in_silence()? {
+            match self.started.process.wait_after_monitor_failure()? {
                 Some(status) => {
-                    Ok(Reached::Ended(format!("{} ({status})", self.started.process.read_stderr())))
+                    Ok(Reached::Exited(format!("{} ({status})", self.started.process.read_stderr())))
                 }
                 None => Err(error),
             }
@@ -68,14 +68,14 @@ impl Stepped {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
                 self.icount = self.qmp.icount()?;
                 if self.icount >= icount {
-                    return Ok(Reached::There);
+                    return Ok(Reached::Target);
                 }
                 // The guest powered off before reaching `icount`.
                 return Ok(Reached::Stuck(self.icount));
             }
-            self.forget_marks()?;
+            self.discard_marks()?;
             if let Some(status) = self.started.process.try_wait()? {
-                return Ok(Reached::Ended(format!("{} ({status})", self.started.process.read_stderr())));
+                return Ok(Reached::Exited(format!("{} ({status})", self.started.process.read_stderr())));
             }
             let at = self.qmp.icount()?;
             if at != last {
@@ -90,18 +90,18 @@ impl Stepped {
     }
 
     /// Discards the tap's marks. Nothing reads them here, but QEMU would block if the mark ring filled up.
-    pub fn forget_marks(&mut self) -> Result<()> {
+    pub fn discard_marks(&mut self) -> Result<()> {
         self.started.process.ring.take_marks().map(drop)
     }
 
     /// Returns the registers of all vCPUs, as printed by QEMU.
     pub fn registers(&mut self) -> Result<String> {
-        self.qmp.human("info registers -a")
+        self.qmp.hmp("info registers -a")
     }
 
     /// Returns the disassembly of the instruction at the program counter.
     pub fn instruction(&mut self) -> Result<String> {
-        let output = self.qmp.human("x /1i $pc")?;
+        let output = self.qmp.hmp("x /1i $pc")?;
         let line = output.lines().next().unwrap_or_default();
         // QEMU prints lines like "0xffffffff81000000:  90   nop". Strip the address and the opcode bytes.
         let text = line.split_once(':').map_or(line, |(_, rest)| rest);
@@ -134,8 +134,8 @@ impl Stepped {
     }
 
     /// Runs a human monitor (HMP) command and returns its output.
-    pub fn human(&mut self, command: &str) -> Result<String> {
-        self.qmp.human(command)
+    pub fn hmp(&mut self, command: &str) -> Result<String> {
+        self.qmp.hmp(command)
     }
 
     /// Returns the guest's console output so far.
@@ -144,7 +144,7 @@ impl Stepped {
     }
 
     /// Returns the underlying QEMU process and its scratch directory.
-    pub fn started(&mut self) -> &mut Started {
+    pub fn started(&mut self) -> &mut RunningReplay {
         &mut self.started
     }
 }
@@ -154,7 +154,7 @@ fn is_hex_byte(word: &str) -> bool {
 }
 
 /// Extracts the program counter from a register dump. Returns 0 if none is found.
-pub fn pc_of(registers: &str) -> u64 {
+pub fn parse_pc(registers: &str) -> u64 {
     ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC "]
         .iter()
         .find_map(|prefix| {
@@ -166,7 +166,7 @@ pub fn pc_of(registers: &str) -> u64 {
 }
 
 /// Parses a register dump into names and values. Accepts `NAME=VALUE`, `NAME VALUE` and `NAME =VALUES`.
-pub fn named(registers: &str) -> Vec<(String, String)> {
+pub fn parse_registers(registers: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = vec![];
     for line in registers.lines() {
         let line = line.replace(" =", "=");
@@ -198,11 +198,11 @@ pub fn named(registers: &str) -> Vec<(String, String)> {
 }
 
 /// Returns one line for each register that differs between two dumps.
-pub fn differing(a: &str, b: &str) -> Vec<String> {
+pub fn diff_registers(a: &str, b: &str) -> Vec<String> {
     if a == b {
         return vec![];
     }
-    let (a, b) = (named(a), named(b));
+    let (a, b) = (parse_registers(a), parse_registers(b));
     let differing = a.iter().zip(&b).filter(|(x, y)| x != y);
     let lines: Vec<String> = differing.map(|((name, x), (_, y))| format!("{name} {x} / {y}")).collect();
     if lines.is_empty() { vec!["registers, in their number".into()] } else { lines }
@@ -219,7 +219,7 @@ pub fn index(
     is_cancelled: &dyn Fn() -> bool,
     mut take: impl FnMut(Captured) -> Result<()>,
 ) -> Result<()> {
-    let mut stepper = Stepped::start(span, build, true)?;
+    let mut stepper = Stepper::start(span, build, true)?;
     for alternatives in wanted {
         for icount in alternatives {
             if is_cancelled() {
@@ -229,7 +229,7 @@ pub fn index(
                 continue;
             }
             match stepper.advance(*icount)? {
-                Reached::There => {}
+                Reached::Target => {}
                 // Saving changes the state of some devices, such as the e1000, which can stall the replay.
                 // The snapshots taken so far are still valid.
                 Reached::Stuck(at) if stepper.saved > 0 => {
@@ -242,7 +242,7 @@ pub fn index(
                 Reached::Stuck(at) => {
                     bail!("the replay is stuck at icount {at}; run `heddle hunt` on the recording first")
                 }
-                Reached::Ended(output) => bail!("QEMU exited during the replay: {output}"),
+                Reached::Exited(output) => bail!("QEMU exited during the replay: {output}"),
             }
             if let Some(captured) = stepper.capture().context("cannot save the state")? {
                 take(captured)?;
@@ -261,18 +261,18 @@ mod tests {
     fn registers_are_compared_by_name() {
         let a = "CPU#0\nRAX=0000000000000001 RBX=0000000000000002\nES =0010 00000000 ffffffff 00cf9300\nRIP=0000000000100020 RFL=2";
         let b = a.replace("RBX=0000000000000002", "RBX=0000000000000003").replace("ffffffff", "fffffffe");
-        let found = differing(a, &b);
+        let found = diff_registers(a, &b);
         assert_eq!(found.len(), 2, "{found:?}");
         assert!(found[0].contains("RBX 0000000000000002 / 0000000000000003"), "{found:?}");
-        assert_eq!(pc_of(a), 0x100020);
+        assert_eq!(parse_pc(a), 0x100020);
         for other in [
             "R14=00000000 R15=000010a0",
             "NIP 000010a0   LR 0",
             "PSW=mask 0705 addr 10a0 cc 00 R15=7",
             "pc=0x10a0 HI=0x0",
         ] {
-            assert_eq!(pc_of(other), 0x10a0, "{other}");
+            assert_eq!(parse_pc(other), 0x10a0, "{other}");
         }
-        assert!(differing(a, a).is_empty());
+        assert!(diff_registers(a, a).is_empty());
     }
 }

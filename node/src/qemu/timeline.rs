@@ -17,7 +17,7 @@ pub(crate) async fn icount_at_time(
     time: Duration,
 ) -> Result<Option<u64>> {
     let mut clock = GuestClock::new(&spec.icount);
-    if clock.is_counted() && (is_tail || spec.state.is_some()) {
+    if clock.needs_whole_log() && (is_tail || spec.state.is_some()) {
         let message = "cannot find a time in this recording: with a fixed -icount shift, the guest's clock is counted \
                        from power-on, but the recording starts later; give an icount or text:TEXT instead";
         bail!(QueryError::NotFound(message.into()));

@@ -71,7 +71,8 @@ async fn find_text(recording: &Recording, text: &str) -> Result<u64> {
     if text.is_empty() {
         bail!(QueryError::Invalid("the console text to search for is empty".into()));
     }
-    let replayed = recording.replay(None, Control { notes_console: true, ..Control::default() }).await?;
+    let replayed =
+        recording.replay(None, Control { collect_console_icounts: true, ..Control::default() }).await?;
     let offset = replayed.console.windows(text.len()).position(|window| window == text.as_bytes());
     let offset = offset
         .ok_or_else(|| QueryError::NotFound(format!("the guest never prints {text:?} on its console")))?;

@@ -20,7 +20,7 @@ impl Run {
     /// Replays a whole recording and collects its console output and the functions that it executes.
     #[boxed]
     pub async fn observe(recording: &Recording) -> Result<Run> {
-        let control = Control { notes_code: true, ..Control::default() };
+        let control = Control { collect_functions: true, ..Control::default() };
         let Replayed { console, functions, .. } = recording.replay(None, control).await?;
         let lines =
             String::from_utf8_lossy(&console).lines().map(|line| line.trim_end().to_string()).collect();

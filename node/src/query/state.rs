@@ -9,7 +9,7 @@ use heddle_link::boxed;
 use heddle_proto::Hash;
 use heddle_replay_engine::debugger::{Session, registers};
 use heddle_replay_engine::machine::hart::Hart;
-use heddle_replay_engine::machine::{Machine, RAM_BASE, View};
+use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -180,7 +180,7 @@ fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineSta
     let (digest, leaves) = (session.digest(), read_leaves(session));
     let machine = session.machine();
     let number = request.hart.unwrap_or(machine.current_hart());
-    let view = machine.view_of(number).with_context(|| format!("the machine has no hart {number}"))?;
+    let view = machine.hart_view(number).with_context(|| format!("the machine has no hart {number}"))?;
     let hart = view.hart();
     let list = |registers: Vec<(&'static str, u64)>| {
         registers.into_iter().map(|(name, value)| Register { name, value }).collect()
@@ -204,7 +204,7 @@ fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineSta
         digest,
         leaves,
         memory: request.memory.map(|range| read_memory(machine, view, range)).transpose()?,
-        smp: machine.named_hart().map(|running| Harts {
+        smp: machine.hart_for_report().map(|running| Harts {
             selected: number as u32,
             running,
             harts: (0..).zip(machine.all_harts()).map(summary).collect(),
@@ -222,7 +222,11 @@ fn read_leaves(session: &mut Session) -> BTreeMap<String, Leaf> {
     hashes.into_iter().map(leaf).collect()
 }
 
-fn read_memory(machine: &Machine, view: View<'_>, request: MemoryRequest) -> Result<MemoryDump, QueryError> {
+fn read_memory(
+    machine: &Machine,
+    view: MemoryView<'_>,
+    request: MemoryRequest,
+) -> Result<MemoryDump, QueryError> {
     let MemoryRequest { address, bytes: length, is_virtual } = request;
     let invalid = |reason: String| QueryError::Invalid(format!("--memory {address:#x}:{length}: {reason}"));
     let bytes = if is_virtual {

@@ -1,6 +1,6 @@
 //! Executes one leased task.
 
-use super::memory::Need;
+use super::memory::MemoryDemand;
 use super::{Worker, lease_key};
 use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
@@ -21,7 +21,9 @@ impl Worker {
             TaskKind::Replay => {
                 let (recording, _memory) = self.admit(id).await?;
                 let replayed = recording.backend().replay(&recording, span_request(task)?, control).await?;
-                if let (TaskResult::Replay(verdict), Some(state)) = (&replayed.result, replayed.rest) {
+                if let (TaskResult::Replay(verdict), Some(state)) =
+                    (&replayed.result, replayed.handoff_snapshot)
+                {
                     self.hand_off(id, task, verdict, state).await?;
                 }
                 Ok(replayed.result)
@@ -60,7 +62,7 @@ impl Worker {
     /// Looks up a recording and waits until the node has enough free memory to run it.
     async fn admit(&self, id: RecordingId) -> Result<(Recording, OwnedSemaphorePermit)> {
         let recording = Recording::open(&self.context, id).await?;
-        let memory = self.memory.take(Need::of(&recording.manifest)).await?;
+        let memory = self.memory.reserve(MemoryDemand::for_replay(&recording.manifest)).await?;
         Ok((recording, memory))
     }
 

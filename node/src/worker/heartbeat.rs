@@ -38,7 +38,7 @@ impl Worker {
     /// Stops leasing tasks and returns the running ones to the coordinator. Call this before the node shuts down.
     pub async fn leave(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
-        self.running.lock().values().for_each(|control| control.hand_back.store(true, Ordering::Relaxed));
+        self.running.lock().values().for_each(|control| control.handoff.store(true, Ordering::Relaxed));
         let deadline = Instant::now() + HANDOFF_TIMEOUT;
         while !self.running.lock().is_empty() && Instant::now() < deadline {
             tokio::time::sleep(HANDOFF_POLL).await;

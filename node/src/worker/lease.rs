@@ -56,7 +56,7 @@ impl Worker {
             former_builds: self.config.former_builds(),
             tasks: TASKS_PER_LEASE_MAX,
         };
-        self.memory.has_room().await;
+        self.memory.wait_until_uncontended().await;
         if self.is_leaving.load(Ordering::Relaxed) {
             return std::future::pending().await;
         }
@@ -120,7 +120,7 @@ impl Worker {
         let result = result.unwrap_or_else(|error| Err(anyhow!("internal error on the node: {error}")));
         let started = ticket.started_at();
         self.slots.record_duration(started.elapsed());
-        METRICS.ended(started, &result);
+        METRICS.record_task(started, &result);
         let key = lease_key(&task.job, task.index, task.attempt);
         let is_handed_off = self.handed_off.lock().iter().any(|progress| progress.task == key);
         if control.cancel.load(Ordering::Relaxed) || is_handed_off {

@@ -14,16 +14,16 @@ const MIB: u64 = 1 << 20;
 
 /// The memory that a task needs while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Need {
+pub(crate) struct MemoryDemand {
     /// The total size of the guest's files in bytes. They are always fully loaded.
     files: u64,
     /// The size of the guest's RAM in bytes. The guest may touch only a small fraction of it.
     ram: u64,
 }
 
-impl Need {
+impl MemoryDemand {
     /// Returns the memory needed to replay the recording that `manifest` describes.
-    pub(crate) fn of(manifest: &Manifest) -> Need {
+    pub(crate) fn for_replay(manifest: &Manifest) -> MemoryDemand {
         let sum = |images: &mut dyn Iterator<Item = &Image>| {
             images.fold(0u64, |sum, image| sum.saturating_add(image.bytes))
         };
@@ -31,35 +31,37 @@ impl Need {
             EmulatorSpec::Builtin { machine, .. } => {
                 let files = [&machine.bios, &machine.kernel, &machine.initrd, &machine.dtb];
                 let files = sum(&mut files.into_iter().flatten().chain(&machine.drives));
-                Need { files, ram: machine.memory_bytes }
+                MemoryDemand { files, ram: machine.memory_bytes }
             }
-            EmulatorSpec::Qemu(spec) => Need { files: sum(&mut spec.images()), ram: spec.memory_bytes },
+            EmulatorSpec::Qemu(spec) => {
+                MemoryDemand { files: sum(&mut spec.images()), ram: spec.memory_bytes }
+            }
         }
     }
 }
 
 /// The memory budget that a node's tasks share. Clones refer to the same budget.
 #[derive(Clone)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryBudget {
     total_mib: u32,
     free: Arc<Semaphore>,
     /// Locked while a task is waiting for memory.
     waiting: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Memory {
+impl MemoryBudget {
     /// Creates a budget of `mib` MiB. The default is the host's memory or the cgroup limit, whichever is
     /// smaller.
-    pub(crate) fn new(mib: Option<u32>) -> Memory {
+    pub(crate) fn new(mib: Option<u32>) -> MemoryBudget {
         let total_mib = mib.unwrap_or_else(|| u32::try_from(available() / MIB).unwrap_or(u32::MAX)).max(1);
         // Tokio limits a semaphore's permits, although the limit exceeds the memory of any real host.
         let permits = (total_mib as usize).min(Semaphore::MAX_PERMITS);
-        Memory { total_mib, free: Arc::new(Semaphore::new(permits)), waiting: Arc::default() }
+        MemoryBudget { total_mib, free: Arc::new(Semaphore::new(permits)), waiting: Arc::default() }
     }
 
     /// Waits until the task's memory is free, and reserves it. A task that may need more than the whole
     /// budget reserves all of it, and so runs alone.
-    pub(crate) async fn take(&self, need: Need) -> Result<OwnedSemaphorePermit> {
+    pub(crate) async fn reserve(&self, need: MemoryDemand) -> Result<OwnedSemaphorePermit> {
         let total = u64::from(self.total_mib) * MIB;
         ensure!(
             need.files <= total,
@@ -74,7 +76,7 @@ impl Memory {
 
     /// Waits until no task is waiting for memory. The node leases no new tasks in the meantime, so that other
     /// nodes can take them.
-    pub(crate) async fn has_room(&self) {
+    pub(crate) async fn wait_until_uncontended(&self) {
         drop(self.waiting.lock().await);
     }
 }
@@ -96,10 +98,10 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_share_the_memory_budget() {
-        let memory = Memory::new(Some(1000));
-        let need = |files, ram| Need { files: files * MIB, ram: ram * MIB };
-        let first = memory.take(need(300, 300)).await.unwrap();
-        let mut second = std::pin::pin!(memory.take(need(300, 200)));
+        let memory = MemoryBudget::new(Some(1000));
+        let need = |files, ram| MemoryDemand { files: files * MIB, ram: ram * MIB };
+        let first = memory.reserve(need(300, 300)).await.unwrap();
+        let mut second = std::pin::pin!(memory.reserve(need(300, 200)));
         let soon = std::time::Duration::from_millis(20);
         assert!(
             tokio::time::timeout(soon, &mut second).await.is_err(),
@@ -109,9 +111,9 @@ mod tests {
         drop(second.await.unwrap());
         // A guest whose RAM exceeds the budget still runs, but alone, because most guests touch little of
         // their RAM.
-        let alone = memory.take(need(10, 64_000)).await.unwrap();
+        let alone = memory.reserve(need(10, 64_000)).await.unwrap();
         assert_eq!((alone.num_permits(), memory.free.available_permits()), (1000, 0));
-        let error = memory.take(need(2000, 1)).await.unwrap_err().to_string();
+        let error = memory.reserve(need(2000, 1)).await.unwrap_err().to_string();
         assert!(error.contains("2000 MiB") && error.contains("--memory"), "{error}");
     }
 

@@ -1,6 +1,6 @@
 //! Who may call what: decided by method, before any handler runs.
 
-use crate::caller::{Only, said};
+use crate::caller::{Only, format_scope};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
@@ -205,8 +205,10 @@ fn check_by(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status> {
             Err(Status::unauthenticated(what))
         }
         Peer::Known { only, .. } if !only.is_empty() && !heeds_limits(path) => {
-            let what =
-                format!("this is of all recordings, and the caller is limited to those with {}", said(only));
+            let what = format!(
+                "this is of all recordings, and the caller is limited to those with {}",
+                format_scope(only)
+            );
             Err(Status::permission_denied(what))
         }
         Peer::Known { roles, .. } if roles.is_empty() && !rules.requires_roles => Ok(()),

@@ -41,7 +41,7 @@ pub fn begin(path: &Path) -> Result<(), LinkError> {
 
 /// Returns whether a call from `peer` belongs in the audit log. Calls by components are left out, because
 /// components constantly act on behalf of users.
-pub(crate) fn wants(peer: &Peer, path: &str, is_admitted: bool) -> bool {
+pub(crate) fn should_log(peer: &Peer, path: &str, is_admitted: bool) -> bool {
     let is_component = matches!(peer, Peer::Known { roles, .. } if roles.contains(&Role::Part));
     let is_internal = match needed(path) {
         [] => true,
@@ -58,7 +58,7 @@ pub(crate) fn wants(peer: &Peer, path: &str, is_admitted: bool) -> bool {
 }
 
 /// Appends a record of a call and its outcome to the audit log.
-pub(crate) fn note(peer: &Peer, caller: &Caller, path: &str, response: &Response) {
+pub(crate) fn log_call(peer: &Peer, caller: &Caller, path: &str, response: &Response) {
     let Some(log) = LOG.get() else { return };
     let user = match peer {
         Peer::Known { name, .. } => name,

@@ -53,7 +53,7 @@ impl Caller {
         if self.only.iter().all(|(key, value)| labels.get(key) == Some(value)) {
             return Ok(());
         }
-        let message = format!("the caller is limited to recordings with {}", said(&self.only));
+        let message = format!("the caller is limited to recordings with {}", format_scope(&self.only));
         Err(Status::permission_denied(message))
     }
 
@@ -78,7 +78,7 @@ impl Caller {
 }
 
 /// Formats a label scope as `KEY=VALUE,...` for messages.
-pub(crate) fn said(only: &Only) -> String {
+pub(crate) fn format_scope(only: &Only) -> String {
     let labels: Vec<String> = only.iter().map(|(key, value)| format!("{key}={value}")).collect();
     labels.join(",")
 }

@@ -15,7 +15,7 @@ const ROOT: u32 = 0;
 
 /// Returns the stream if this process's user or root opened it. Other users get an error that explains the
 /// refusal.
-pub(crate) fn own(stream: TcpStream) -> Option<TcpStream> {
+pub(crate) fn admit_same_user(stream: TcpStream) -> Option<TcpStream> {
     let ends = stream.peer_addr().and_then(|from| Ok((from, stream.local_addr()?)));
     match ends.and_then(|(from, to)| owner(from, to)) {
         Ok(user) if user == ROOT || user == geteuid().as_raw() => return Some(stream),

@@ -178,8 +178,8 @@ async fn admit(mut request: Request, next: Next) -> Response {
         Err(status) => (StatusCode::FORBIDDEN, format!("{}\n", status.message())).into_response(),
     };
     let peer = peer.unwrap_or(Peer::Nobody);
-    if audit::wants(&peer, path, is_admitted) {
-        audit::note(&peer, &caller, path, &answer);
+    if audit::should_log(&peer, path, is_admitted) {
+        audit::log_call(&peer, &caller, path, &answer);
     }
     answer
 }
@@ -244,7 +244,7 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
                     tokio::spawn(secure(stream, credentials, accepted.clone()));
                     continue;
                 }
-                (Ok(Io::Tcp(stream)), None, Listener::Own(_)) => match loopback::own(stream) {
+                (Ok(Io::Tcp(stream)), None, Listener::Own(_)) => match loopback::admit_same_user(stream) {
                     Some(stream) => Io::Tcp(stream),
                     None => continue,
                 },

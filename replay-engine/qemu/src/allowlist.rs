@@ -112,8 +112,7 @@ pub fn check(recorded: &[String]) -> Result<(), Refused> {
 /// Returns all violations in a recorded command line.
 pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
     let (mut networks, mut filtered, mut refused) = (vec![], vec![], vec![]);
-    let mut refuse =
-        |option: String, reason: &str| refused.push(Refused { what: option, why: reason.into() });
+    let mut refuse = |option: String, reason: &str| refused.push(Refused { option, reason: reason.into() });
     let mut arguments = recorded.iter();
     while let Some(argument) = arguments.next() {
         let Some(name) = argument.strip_prefix('-') else {

@@ -36,7 +36,7 @@ impl GuestClock {
     }
 
     /// Returns whether the clock is computed from icount, which requires the whole log from power-on.
-    pub fn is_counted(&self) -> bool {
+    pub fn needs_whole_log(&self) -> bool {
         self.shift.is_some()
     }
 

@@ -22,12 +22,12 @@ use std::path::{Path, PathBuf};
 
 /// An option that cannot be recorded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{what} cannot be recorded: {why}")]
+#[error("{option} cannot be recorded: {reason}")]
 pub struct Refused {
     /// The option as the user gave it.
-    pub what: String,
+    pub option: String,
     /// The reason for rejecting the option, and an alternative if there is one.
-    pub why: String,
+    pub reason: String,
 }
 
 /// All options of a command line that cannot be recorded.
@@ -50,7 +50,7 @@ impl From<Refused> for Refusals {
 }
 
 pub(super) fn refuse<T>(option: impl Into<String>, reason: impl Into<String>) -> Result<T, Refused> {
-    Err(Refused { what: option.into(), why: reason.into() })
+    Err(Refused { option: option.into(), reason: reason.into() })
 }
 
 /// A disk image named on the command line.
@@ -64,13 +64,13 @@ pub struct Disk {
 
 /// The source of the saved state from which a guest starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Begin {
+pub enum StateSource {
     /// The name of an internal snapshot in the disk images (`-loadvm`).
     Snapshot(String),
     /// A file written by QEMU's `migrate` command (`-incoming file:`).
     File(PathBuf),
     /// A shell command that prints the state (`-incoming exec:`).
-    Output(String),
+    Command(String),
 }
 
 /// A command line that has been parsed and prepared for recording.
@@ -83,7 +83,7 @@ pub struct Plan {
     /// The disk images, in the order of their `{disk:N}` placeholders.
     pub disks: Vec<Disk>,
     /// The saved state to start from, or `None` to start at power-on.
-    pub begin: Option<Begin>,
+    pub start_state: Option<StateSource>,
     /// The options of `-icount`, without `rr`, `rrfile` and `rrsnapshot`.
     pub icount: String,
     /// The machine type as given, or an empty string for QEMU's default.
@@ -129,20 +129,20 @@ pub struct Target<'a> {
     /// The log format of this QEMU version.
     pub dialect: Dialect,
     /// The handling of options that cannot be recorded as given.
-    pub manner: Manner,
+    pub mode: PlanMode,
 }
 
 /// Specifies how to handle options that cannot be recorded as given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Manner {
+pub enum PlanMode {
     /// Replace or drop such options, and add a note for the user.
     #[default]
-    Adapted,
+    Adaptive,
     /// Reject such options.
     Strict,
     /// The command line has already produced a log, so the machine must stay exactly as it is. Only options
     /// that the guest cannot observe are dropped.
-    Recorded,
+    ExistingLog,
 }
 
 impl Target<'_> {
@@ -342,7 +342,7 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the machine must exactly match an existing log or saved state.
     fn is_machine_fixed(&self) -> bool {
-        self.has_saved_state || self.target.manner == Manner::Recorded
+        self.has_saved_state || self.target.mode == PlanMode::ExistingLog
     }
 
     fn push(&mut self, name: &str, value: impl Into<String>) {
@@ -363,7 +363,7 @@ impl<'a> Planner<'a> {
         option: impl Into<String>,
         reason: impl Into<String>,
     ) -> Result<(), Refused> {
-        if self.target.manner == Manner::Recorded {
+        if self.target.mode == PlanMode::ExistingLog {
             return refuse(option, reason);
         }
         self.report_dropped(option, reason)
@@ -377,7 +377,7 @@ impl<'a> Planner<'a> {
         reason: impl Into<String>,
     ) -> Result<(), Refused> {
         let (option, reason) = (option.into(), reason.into());
-        if self.target.manner == Manner::Strict {
+        if self.target.mode == PlanMode::Strict {
             return refuse(option, reason);
         }
         let note = format!("{option}: {reason}");
@@ -449,16 +449,16 @@ impl<'a> Planner<'a> {
             ),
             "icount" => self.icount(value),
             "loadvm" => {
-                self.plan.begin = Some(Begin::Snapshot(value.into()));
+                self.plan.start_state = Some(StateSource::Snapshot(value.into()));
                 Ok(())
             }
             "incoming" => match value.split_once(':') {
                 Some(("file", path)) if !path.contains(",offset=") => {
-                    self.plan.begin = Some(Begin::File(PathBuf::from(path)));
+                    self.plan.start_state = Some(StateSource::File(PathBuf::from(path)));
                     Ok(())
                 }
                 Some(("exec", command)) => {
-                    self.plan.begin = Some(Begin::Output(command.into()));
+                    self.plan.start_state = Some(StateSource::Command(command.into()));
                     Ok(())
                 }
                 _ => refuse(option_text(), INCOMING),
@@ -517,7 +517,7 @@ impl<'a> Planner<'a> {
         if self.target.arch.starts_with("mips") && self.target.dialect == Dialect::Qemu7 {
             self.plan.notes.push(MIPS_TIMER.into());
         }
-        if self.target.is_x86() && self.target.manner != Manner::Recorded {
+        if self.target.is_x86() && self.target.mode != PlanMode::ExistingLog {
             self.push("global", "apic-common.vapic=off");
             self.plan
                 .notes

@@ -35,7 +35,7 @@ pub struct Feed {
     /// The encoded records, followed by END.
     pub bytes: Vec<u8>,
     /// The byte range of each event, in feed order.
-    pub places: Vec<EventRange>,
+    pub event_ranges: Vec<EventRange>,
     /// The size of the clock reads after the last event, which QEMU consumes when it saves the final state.
     pub reads_bytes: u64,
     /// The ranges in which QEMU's main loop has no work.
@@ -153,7 +153,7 @@ pub fn feed(
     let put = |feed: &mut Feed, event: u64, body: &Body| {
         let start = bounds.offset + feed.bytes.len() as u64;
         encode_body(&mut feed.bytes, body)?;
-        feed.places.push(EventRange { event, start, end: bounds.offset + feed.bytes.len() as u64 });
+        feed.event_ranges.push(EventRange { event, start, end: bounds.offset + feed.bytes.len() as u64 });
         Ok(())
     };
     for (at, event) in feed_order(events) {
@@ -235,7 +235,7 @@ fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
     let event_at = |entry: &EventRange| &events[(entry.event - first) as usize];
     let mut ranges = vec![];
     let mut from = None;
-    for (at, entry) in feed.places.iter().enumerate() {
+    for (at, entry) in feed.event_ranges.iter().enumerate() {
         let is_vcpu_only = is_vcpu_only_event(event_at(entry));
         match (is_vcpu_only, from) {
             (true, None) => from = Some(at),
@@ -247,7 +247,7 @@ fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
         }
     }
     if let Some(start) = from {
-        ranges.extend(range(feed, start, feed.places.len(), event_at));
+        ranges.extend(range(feed, start, feed.event_ranges.len(), event_at));
     }
     ranges
 }
@@ -261,13 +261,13 @@ fn range<'e>(
     to: usize,
     event_at: impl Fn(&EventRange) -> &'e Event,
 ) -> Option<VcpuOnly> {
-    let has_shutdown = feed.places[from..to]
+    let has_shutdown = feed.event_ranges[from..to]
         .iter()
         .any(|entry| matches!(event_at(entry).body, Body::Qemu(QemuEvent::Shutdown { .. })));
-    let is_last = feed.places[to..].iter().all(|entry| event_at(entry).role == Role::Iothread);
+    let is_last = feed.event_ranges[to..].iter().all(|entry| event_at(entry).role == Role::Iothread);
     let has_shutdown = has_shutdown || is_last;
-    let start = from.checked_sub(1).map_or(feed.offset, |before| feed.places[before].end);
-    let end = feed.places.get(to).map_or(feed.end_offset(), |next| next.start);
+    let start = from.checked_sub(1).map_or(feed.offset, |before| feed.event_ranges[before].end);
+    let end = feed.event_ranges.get(to).map_or(feed.end_offset(), |next| next.start);
     let range = VcpuOnly { from: start, to: end, has_shutdown };
     (to - from >= RUN_EVENTS_MIN || has_shutdown).then_some(range)
 }
@@ -281,7 +281,7 @@ impl Feed {
 
     /// Returns the number of events that QEMU has handled when its read position is `offset`.
     pub fn handled(&self, offset: u64) -> usize {
-        self.places.partition_point(|entry| entry.end < offset)
+        self.event_ranges.partition_point(|entry| entry.end < offset)
     }
 }
 
@@ -304,7 +304,7 @@ mod tests {
         let fed = feed(&events, bounds, &|_| false, &[]).unwrap();
         let bytes = [0, 0, 0, 0, 5, 0x25, 0, 0, 0, 0, 4, 0x10, 0x23, 0, 0, 0, 0, 2, 0x27];
         assert_eq!(fed.bytes, bytes);
-        let places: Vec<_> = fed.places.iter().map(|entry| (entry.event, entry.end)).collect();
+        let places: Vec<_> = fed.event_ranges.iter().map(|entry| (entry.event, entry.end)).collect();
         assert_eq!(places, [(7, 106), (8, 112), (9, 113)]);
         assert_eq!(fed.end_offset(), 118);
         assert_eq!([fed.handled(106), fed.handled(107), fed.handled(119)], [0, 1, 3]);
@@ -366,7 +366,12 @@ mod tests {
         ];
         let bounds = FeedBounds { offset: 12, icount: 5, first_event: 100, to_icount: 5 };
         let places = |events: &[Event]| -> Vec<u64> {
-            feed(events, bounds, &|_| false, &[]).unwrap().places.iter().map(|entry| entry.event).collect()
+            feed(events, bounds, &|_| false, &[])
+                .unwrap()
+                .event_ranges
+                .iter()
+                .map(|entry| entry.event)
+                .collect()
         };
         assert_eq!(places(&events), [101, 102, 100, 103]);
         assert_eq!(places(&events[..3]), [100, 101, 102], "the order must not change when no reset follows");

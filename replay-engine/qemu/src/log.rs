@@ -70,7 +70,7 @@ impl Dialect {
     pub const ALL: [Dialect; 4] = [Dialect::Qemu7, Dialect::Qemu10, Dialect::Qemu11, Dialect::Qemu11Linux];
 
     /// Returns the dialect of a QEMU version such as "7.2.22", or `None` if the version is not supported.
-    pub fn of_version(version: &str) -> Option<Dialect> {
+    pub fn from_version(version: &str) -> Option<Dialect> {
         let numbers: Vec<u32> = version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?;
         let is_release = numbers.get(2).is_none_or(|micro| *micro < FIRST_DEVELOPMENT_MICRO);
         match (numbers.first()?, numbers.get(1)?) {

@@ -18,7 +18,7 @@ pub enum Thread {
 
 impl Thread {
     /// Converts the tap's numeric thread code.
-    pub fn of_code(code: u8) -> Thread {
+    pub fn from_code(code: u8) -> Thread {
         match code {
             0 => Thread::Vcpu,
             1 => Thread::Iothread,
@@ -39,11 +39,11 @@ impl Thread {
 /// The log offsets at which a different thread started to access the log. The offsets ascend unless QEMU
 /// seeks.
 #[derive(Clone, Debug, Default)]
-pub struct Marks {
+pub struct ThreadOffsets {
     entries: std::collections::VecDeque<(u64, Thread)>,
 }
 
-impl Marks {
+impl ThreadOffsets {
     /// Records that `thread` accessed the log from `offset` onwards. An earlier offset means that QEMU has
     /// seeked backwards, so the entries from that offset onwards are discarded.
     pub fn push(&mut self, offset: u64, thread: Thread) {
@@ -79,7 +79,7 @@ pub fn is_pinned(body: &Body) -> bool {
 
 /// Infers the role of an event from its kind and from the preceding event. Either thread can read a clock, so
 /// a clock read inherits the role of the preceding event.
-pub fn by_rule(before: Option<&Event>, body: &Body) -> Role {
+pub fn infer_role(before: Option<&Event>, body: &Body) -> Role {
     let last = before.map_or(Role::Iothread, |event| event.role);
     match body {
         Body::Checkpoint(CheckpointKind::ClockWarpAccount | CheckpointKind::ClockVirtual) => Role::Vcpu,
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn finds_thread_by_offset_and_discards_entries_after_seek() {
-        let mut marks = Marks::default();
+        let mut marks = ThreadOffsets::default();
         marks.push(12, Thread::Iothread);
         marks.push(50, Thread::Vcpu);
         marks.push(40, Thread::Other);

@@ -51,7 +51,7 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
 
 /// Returns `state` with its instruction count reset to zero and its clock unchanged, and without the vAPIC
 /// device. `shift` is the `-icount` shift, or `None` for `auto`.
-pub fn of_saved(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, SavedStateError> {
+pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, SavedStateError> {
     if !state.starts_with(MAGIC) {
         return Err(SavedStateError::Invalid);
     }
@@ -149,15 +149,15 @@ mod tests {
         let (cpu, vapic) = (section(3, b"\x03cpu\0\0\0\0", b"regs"), section(9, VAPIC, b"\0\0\0\x01patched"));
         let expected = |bias| state(&[timer(5, &icount(bias, 0)), cpu.clone()]);
         let with_icount = state(&[timer(5, &icount(100, 7)), vapic.clone(), cpu.clone()]);
-        assert_eq!(of_saved(with_icount.clone(), Some(5)), Ok(expected(100 + (7 << 5))));
-        assert_eq!(of_saved(with_icount, None), Ok(expected(100 + (7 << 3))));
+        assert_eq!(reset_icount(with_icount.clone(), Some(5)), Ok(expected(100 + (7 << 5))));
+        assert_eq!(reset_icount(with_icount, None), Ok(expected(100 + (7 << 3))));
         let without = state(&[timer(5, &[]), cpu.clone(), vapic]);
-        assert_eq!(of_saved(without, Some(5)), Ok(expected(5)));
+        assert_eq!(reset_icount(without, Some(5)), Ok(expected(5)));
         // The saved shift of `-icount shift=auto` takes precedence over the initial shift.
         let auto_shift = [SHIFT, &[0, 0, 0, 2, 0, 6], &[0; 8]].concat();
         let auto_shift = |bias, icounts| [icount(bias, icounts), auto_shift.clone()].concat();
         let saved = state(&[timer(5, &auto_shift(1, 7)), cpu.clone()]);
-        assert_eq!(of_saved(saved, None), Ok(state(&[timer(5, &auto_shift(1 + (7 << 6), 0)), cpu])));
+        assert_eq!(reset_icount(saved, None), Ok(state(&[timer(5, &auto_shift(1 + (7 << 6), 0)), cpu])));
     }
 
     #[test]
@@ -180,16 +180,16 @@ mod tests {
 
     #[test]
     fn rejects_invalid_states_and_states_saved_during_recording() {
-        assert_eq!(of_saved(vec![], None), Err(SavedStateError::Invalid));
-        assert_eq!(of_saved(b"QFI\xfb".to_vec(), None), Err(SavedStateError::Invalid));
-        assert_eq!(of_saved(MAGIC.to_vec(), None), Err(SavedStateError::Invalid));
+        assert_eq!(reset_icount(vec![], None), Err(SavedStateError::Invalid));
+        assert_eq!(reset_icount(b"QFI\xfb".to_vec(), None), Err(SavedStateError::Invalid));
+        assert_eq!(reset_icount(MAGIC.to_vec(), None), Err(SavedStateError::Invalid));
         let whole = state(&[timer(5, &icount(100, 7))]);
         for end in 0..whole.len() {
-            let _ = of_saved(whole[..end].to_vec(), None);
+            let _ = reset_icount(whole[..end].to_vec(), None);
         }
         let replay = section(1, REPLAY, &[0; 40]);
         for sections in [[replay.clone(), timer(5, &[])], [timer(5, &[]), replay]] {
-            assert_eq!(of_saved(state(&sections), None), Err(SavedStateError::FromRecording));
+            assert_eq!(reset_icount(state(&sections), None), Err(SavedStateError::FromRecording));
         }
     }
 }

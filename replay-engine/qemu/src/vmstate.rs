@@ -463,7 +463,7 @@ impl<'a> VmState<'a> {
     ///
     /// While recording, QEMU updates this field only when it logs an event, and a board without a real-time
     /// clock logs no event when it is saved.
-    pub fn uncounted(&self) -> Option<(Range<usize>, u64)> {
+    pub fn icount_correction(&self) -> Option<(Range<usize>, u64)> {
         let executed = self.number("timer.0#icount/qemu_icount")?;
         let range = self.fields.get("replay.0#current_icount").filter(|range| range.len() == 8)?;
         (executed > self.icount()? && self.unread_kind()?.is_none()).then(|| (range.clone(), executed))

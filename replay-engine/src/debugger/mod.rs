@@ -15,7 +15,7 @@ pub mod registers;
 mod session;
 mod snapshot_cache;
 
-pub use crate::machine::debug_hook::{AccessKind, Found, Watchpoint};
+pub use crate::machine::debug_hook::{AccessKind, Hit, Watchpoint};
 pub use error::SessionError;
 pub use session::{Session, Stop};
 
@@ -40,16 +40,16 @@ pub trait Origin: BlockSource + Send {
 
 /// The breakpoints and watchpoints of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Points {
+pub struct StopPoints {
     /// The instruction addresses to stop at.
     pub breakpoints: BTreeSet<u64>,
     /// The memory accesses to stop at.
     pub watchpoints: Vec<Watchpoint>,
     /// The only hart that can trigger a stop, or `None` for all harts.
-    pub only: Option<usize>,
+    pub only_hart: Option<usize>,
 }
 
-impl Points {
+impl StopPoints {
     /// Returns whether there are no breakpoints and no watchpoints.
     pub fn is_empty(&self) -> bool {
         self.breakpoints.is_empty() && self.watchpoints.is_empty()

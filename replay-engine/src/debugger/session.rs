@@ -1,10 +1,10 @@
 //! A debug session, which moves one replay forwards and backwards.
 
 use super::snapshot_cache::SnapshotCache;
-use super::{Found, Origin, Points, SessionError};
+use super::{Hit, Origin, SessionError, StopPoints};
 use crate::emulator::{Emulator, Step};
 use crate::machine::Machine;
-use crate::machine::debug_hook::{Lookout, Search};
+use crate::machine::debug_hook::{DebugHook, Search};
 use crate::replayer::ReplayEnd;
 use crate::role;
 use heddle_proto::{Hash, Position, Role};
@@ -18,9 +18,9 @@ const SPACING: u64 = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
     /// The session reached the requested icount.
-    There,
+    Reached,
     /// The session hit a breakpoint or watchpoint.
-    Found(Found),
+    Found(Hit),
     /// The replay ended before the requested icount. [`Session::ending`] returns the reason.
     End,
     /// The caller's `is_interrupted` callback returned true.
@@ -39,7 +39,7 @@ pub struct Session {
     /// The first icount that the recording covers.
     first_icount: u64,
     /// The breakpoints and watchpoints for [`Session::run_forward`] and [`Session::run_backward`].
-    pub points: Points,
+    pub points: StopPoints,
 }
 
 impl Session {
@@ -62,7 +62,7 @@ impl Session {
             spacing,
             emulator,
             is_settled: false,
-            points: Points::default(),
+            points: StopPoints::default(),
             first_icount: first_snapshot.map_or(0, |(position, _)| position.icount),
         };
         if first_snapshot.is_some() {
@@ -113,7 +113,7 @@ impl Session {
                 None => "the log ends here".into(),
             },
             Some(ReplayEnd::Diverged(mut divergence)) => {
-                divergence.hart = self.machine().named_hart();
+                divergence.hart = self.machine().hart_for_report();
                 format!("the replay diverges: {divergence}")
             }
             Some(ReplayEnd::Failed(error)) => format!("the replay cannot continue: {error}"),
@@ -145,7 +145,7 @@ impl Session {
             return;
         }
         let next = self.icount() + 1;
-        self.start_search(Search::Here);
+        self.start_search(Search::Immediate);
         drive(&mut self.emulator, next);
         self.end_search();
         self.is_settled = true;
@@ -180,7 +180,7 @@ impl Session {
         // Everything from `end` onwards has been searched without a hit. The search window doubles in each
         // iteration, because each iteration costs a restore.
         let (mut end, mut window) = (self.icount(), 1);
-        let mut stop = (to, Stop::There);
+        let mut stop = (to, Stop::Reached);
         while end > to && !self.points.is_empty() {
             let nearest = self.nearest(end.saturating_sub(window));
             let from = nearest.map_or(0, |(position, _)| position.icount).max(to);
@@ -245,17 +245,17 @@ impl Session {
             machine.take_console();
             machine.take_submitted();
             machine.take_frames();
-            let is_held = machine.is_held();
+            let is_held = machine.is_stopped_by_debugger();
             self.is_settled = is_held || machine.icount() == here;
             if is_held {
-                let found = machine.lookout.as_ref().and_then(|lookout| lookout.found());
-                return Ok(found.map_or(Stop::There, |(_, found)| Stop::Found(found)));
+                let found = machine.debug_hook.as_ref().and_then(|lookout| lookout.hit());
+                return Ok(found.map_or(Stop::Reached, |(_, found)| Stop::Found(found)));
             }
             if self.icount() == next && !self.emulator.has_ended() {
                 self.cache_snapshot()?;
             }
         }
-        Ok(Stop::There)
+        Ok(Stop::Reached)
     }
 
     /// Caches a snapshot of the current state, unless the recording or the cache already has one at this
@@ -271,16 +271,16 @@ impl Session {
     }
 
     fn start_search(&mut self, search: Search) {
-        let Points { breakpoints, watchpoints, only } = &self.points;
+        let StopPoints { breakpoints, watchpoints, only_hart: only } = &self.points;
         let breakpoints = breakpoints.iter().copied().collect();
-        let lookout = Lookout::new(search, breakpoints, watchpoints.clone(), *only);
-        self.emulator.machine_mut().lookout = Some(Box::new(lookout));
+        let lookout = DebugHook::new(search, breakpoints, watchpoints.clone(), *only);
+        self.emulator.machine_mut().debug_hook = Some(Box::new(lookout));
     }
 
     /// Ends the search, and returns the icount and cause of its hit, if there was one.
-    fn end_search(&mut self) -> Option<(u64, Found)> {
-        let lookout = self.emulator.machine_mut().lookout.take();
-        lookout.and_then(|lookout| lookout.found())
+    fn end_search(&mut self) -> Option<(u64, Hit)> {
+        let lookout = self.emulator.machine_mut().debug_hook.take();
+        lookout.and_then(|lookout| lookout.hit())
     }
 }
 
@@ -288,7 +288,10 @@ impl Session {
 /// or watchpoint stops the vCPU. The instruction budget does not affect the execution, so `to` may be as
 /// little as one instruction ahead.
 fn drive(emulator: &mut Emulator, to: u64) {
-    while !emulator.has_ended() && emulator.machine().icount() < to && !emulator.machine().is_held() {
+    while !emulator.has_ended()
+        && emulator.machine().icount() < to
+        && !emulator.machine().is_stopped_by_debugger()
+    {
         let run = to - emulator.machine().icount();
         let step = role::enter(Role::Vcpu, || emulator.replay_vcpu(run));
         if step == Step::Wait {

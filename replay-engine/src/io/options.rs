@@ -9,29 +9,29 @@ use std::time::Duration;
 /// Options for running a replay.
 pub struct ReplayOptions {
     /// The replay counts as stalled if neither icount nor the log position advances for this long.
-    pub stall_after: Duration,
+    pub stall_timeout: Duration,
     /// The caller sets this flag to cancel the replay, for example after losing the task's lease.
     pub cancel: Arc<AtomicBool>,
     /// A progress counter that the replay updates as it executes instructions.
     pub progress: Arc<AtomicU64>,
     /// The caller sets this flag to end the replay early, with a snapshot from which another node can
     /// continue.
-    pub hand_back: Arc<AtomicBool>,
+    pub handoff: Arc<AtomicBool>,
     /// Whether to collect the addresses of executed code in [`Replay::executed`].
-    pub notes_code: bool,
+    pub collect_executed: bool,
     /// Whether to collect the icount at which each console byte was printed.
-    pub notes_console: bool,
+    pub collect_console_icounts: bool,
 }
 
 impl Default for ReplayOptions {
     fn default() -> Self {
         ReplayOptions {
-            stall_after: Duration::from_secs(30),
+            stall_timeout: Duration::from_secs(30),
             cancel: Arc::default(),
             progress: Arc::default(),
-            hand_back: Arc::default(),
-            notes_code: false,
-            notes_console: false,
+            handoff: Arc::default(),
+            collect_executed: false,
+            collect_console_icounts: false,
         }
     }
 }
@@ -44,7 +44,7 @@ pub struct Replay {
     pub console: Vec<u8>,
     /// For each console byte, the icount just after the instruction that printed it. Empty unless the options
     /// requested it.
-    pub console_at: Vec<u64>,
+    pub console_icounts: Vec<u64>,
     /// The snapshots that the caller requested.
     pub snapshots: Vec<Snapshot>,
     /// The addresses of executed code, if the options requested them. See

@@ -165,7 +165,7 @@ impl State {
     /// frame, or because [`RECORD_RUN`] instructions have run since the last delivery.
     fn must_deliver(&self) -> bool {
         let machine = self.emulator.machine();
-        machine.has_sent() || machine.icount() >= self.delivered_at.saturating_add(RECORD_RUN)
+        machine.has_pending_output() || machine.icount() >= self.delivered_at.saturating_add(RECORD_RUN)
     }
 
     /// Passes the output of the latest steps to the sink, or buffers it if there is no sink.
@@ -173,7 +173,7 @@ impl State {
         self.delivered_at = self.emulator.machine().icount();
         let events = self.emulator.take_events();
         let mut console = self.emulator.machine_mut().take_console();
-        if let Some(complaint) = self.emulator.machine_mut().take_complaint() {
+        if let Some(complaint) = self.emulator.machine_mut().take_htif_error() {
             console.extend(format!("\nheddle: {complaint}\n").bytes());
         }
         let frames = self.emulator.machine_mut().take_frames();
@@ -228,7 +228,7 @@ pub struct Recording {
     pub sink: Box<dyn RecordSink>,
     /// The stopped machine. Dropping it frees the guest's RAM, which takes a few milliseconds, so the caller
     /// chooses when to do that.
-    pub remains: StoppedMachine,
+    pub machine: StoppedMachine,
 }
 
 /// Keeps the machine of a finished [`Recording`] allocated until this value is dropped.
@@ -254,7 +254,7 @@ pub fn record(
     let exit_code = state.emulator.machine().shutdown().unwrap_or(0);
     let sink = state.sink.take().ok_or("the recording has no output sink")?;
     drop(state);
-    Ok(Recording { position, digest, exit_code, sink, remains: StoppedMachine { _machine: shared } })
+    Ok(Recording { position, digest, exit_code, sink, machine: StoppedMachine { _machine: shared } })
 }
 
 /// Joins both threads, even if the first one panicked.
@@ -415,10 +415,10 @@ fn replay_to(
     options: &ReplayOptions,
     sink: Option<Box<dyn RecordSink>>,
 ) -> Result<Replay, String> {
-    if options.notes_console {
-        emulator.machine_mut().note_console();
+    if options.collect_console_icounts {
+        emulator.machine_mut().track_console_icounts();
     }
-    let shared = Shared::new(emulator, AsyncQueue::default(), sink, options.hand_back.clone());
+    let shared = Shared::new(emulator, AsyncQueue::default(), sink, options.handoff.clone());
     let threads = [
         spawn(Role::Iothread, shared.clone(), replay_iothread)?,
         spawn(Role::Vcpu, shared.clone(), replay_vcpu)?,
@@ -427,7 +427,7 @@ fn replay_to(
         return Ok(Replay {
             verdict,
             console: vec![],
-            console_at: vec![],
+            console_icounts: vec![],
             snapshots: vec![],
             executed: vec![],
         });
@@ -441,9 +441,15 @@ fn replay_to(
     let verdict = state.emulator.verdict()?;
     state.deliver();
     let snapshots = std::mem::take(&mut state.snapshots);
-    let executed = if options.notes_code { state.emulator.machine().executed() } else { vec![] };
-    let console_at = state.emulator.machine_mut().take_printed_at();
-    Ok(Replay { verdict, console: std::mem::take(&mut state.console), console_at, snapshots, executed })
+    let executed = if options.collect_executed { state.emulator.machine().executed_blocks() } else { vec![] };
+    let console_at = state.emulator.machine_mut().take_console_icounts();
+    Ok(Replay {
+        verdict,
+        console: std::mem::take(&mut state.console),
+        console_icounts: console_at,
+        snapshots,
+        executed,
+    })
 }
 
 /// Monitors a replay for stalls and cancellation until both threads have exited. Returns a stall verdict only
@@ -463,7 +469,7 @@ fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdi
             last_progress = (progress, Instant::now());
         }
         let is_cancelled = options.cancel.load(Ordering::Relaxed);
-        if !is_cancelled && last_progress.1.elapsed() < options.stall_after {
+        if !is_cancelled && last_progress.1.elapsed() < options.stall_timeout {
             continue;
         }
         if is_cancelled {
@@ -480,7 +486,7 @@ fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdi
                 }
                 shared.changed.notify_all();
             }
-            Err(_) if is_cancelled && last_progress.1.elapsed() < options.stall_after => {}
+            Err(_) if is_cancelled && last_progress.1.elapsed() < options.stall_timeout => {}
             Err(_) => return stuck_verdict(shared.progress.load(Ordering::Relaxed)).map(Some),
         }
     }

@@ -30,7 +30,7 @@ pub struct Watchpoint {
 
 /// A breakpoint or watchpoint that was hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum Hit {
     /// The next instruction is at a breakpoint.
     Breakpoint,
     /// An instruction accesses the range of this watchpoint.
@@ -46,12 +46,12 @@ pub(crate) enum Search {
     /// Never stop, but remember the last hit. Reverse execution uses this mode.
     Last,
     /// Stop before the next instruction, whether or not anything is hit.
-    Here,
+    Immediate,
 }
 
 /// The breakpoints and watchpoints for one debugger run, and the hit found so far.
 #[derive(Clone, Debug)]
-pub(crate) struct Lookout {
+pub(crate) struct DebugHook {
     search: Search,
     /// Breakpoint addresses in ascending order.
     breakpoints: Vec<u64>,
@@ -59,17 +59,17 @@ pub(crate) struct Lookout {
     /// If set, only the hart with this number can hit breakpoints and watchpoints.
     only_hart: Option<usize>,
     has_stopped: bool,
-    found: Option<(u64, Found)>,
+    hit: Option<(u64, Hit)>,
 }
 
-impl Lookout {
+impl DebugHook {
     pub(crate) fn new(
         search: Search,
         breakpoints: Vec<u64>,
         watchpoints: Vec<Watchpoint>,
         only_hart: Option<usize>,
-    ) -> Lookout {
-        Lookout { search, breakpoints, watchpoints, only_hart, has_stopped: false, found: None }
+    ) -> DebugHook {
+        DebugHook { search, breakpoints, watchpoints, only_hart, has_stopped: false, hit: None }
     }
 
     /// Returns whether the hook stopped the run before the instruction at pc.
@@ -80,8 +80,8 @@ impl Lookout {
     /// Returns the hit and the icount at which the debugger should stop for it. A forward search stops before
     /// the instruction. A reverse search approaches from the other side, so it stops after an instruction
     /// that triggers a watchpoint.
-    pub(crate) fn found(&self) -> Option<(u64, Found)> {
-        self.found
+    pub(crate) fn hit(&self) -> Option<(u64, Hit)> {
+        self.hit
     }
 
     /// Returns whether the hook needs each instruction's encoding, which only watchpoints require.
@@ -102,23 +102,23 @@ impl Lookout {
         let access = bits.filter(|_| is_selected).and_then(|bits| Access::decode(bits, &hart.x[..]));
         let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.triggers(w)));
         match self.search {
-            Search::Here => self.has_stopped = true,
+            Search::Immediate => self.has_stopped = true,
             Search::First(from) if is_breakpoint && icount > from => {
-                self.found = Some((icount, Found::Breakpoint));
+                self.hit = Some((icount, Hit::Breakpoint));
                 self.has_stopped = true;
             }
             Search::First(_) => {
                 if let Some(watchpoint) = watched {
-                    self.found = Some((icount, Found::Watchpoint(*watchpoint)));
+                    self.hit = Some((icount, Hit::Watchpoint(*watchpoint)));
                     self.has_stopped = true;
                 }
             }
             Search::Last => {
                 if is_breakpoint {
-                    self.found = Some((icount, Found::Breakpoint));
+                    self.hit = Some((icount, Hit::Breakpoint));
                 }
                 if let Some(watchpoint) = watched {
-                    self.found = Some((icount + 1, Found::Watchpoint(*watchpoint)));
+                    self.hit = Some((icount + 1, Hit::Watchpoint(*watchpoint)));
                 }
             }
         }

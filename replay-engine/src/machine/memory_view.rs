@@ -10,7 +10,7 @@ use super::{Machine, RAM_BASE, decode, disasm};
 
 /// A read-only view of memory that uses one hart's page table and PMP settings.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct MemoryView<'a> {
     machine: &'a Machine,
     hart: &'a Hart,
     regions: &'a Regions,
@@ -18,19 +18,19 @@ pub struct View<'a> {
 
 impl Machine {
     /// Returns the memory view of the currently scheduled hart.
-    pub fn view(&self) -> View<'_> {
-        View { machine: self, hart: &self.hart, regions: &self.regions }
+    pub fn view(&self) -> MemoryView<'_> {
+        MemoryView { machine: self, hart: &self.hart, regions: &self.regions }
     }
 
     /// Returns the memory view of the hart with the given number, if it exists.
-    pub fn view_of(&self, number: usize) -> Option<View<'_>> {
+    pub fn hart_view(&self, number: usize) -> Option<MemoryView<'_>> {
         let (hart, regions) = self.hart_and_regions(number)?;
-        Some(View { machine: self, hart, regions })
+        Some(MemoryView { machine: self, hart, regions })
     }
 
     /// Returns the physical start addresses of the executed basic blocks that are still in the code cache.
     /// The list can be incomplete, because the cache drops overwritten code and is flushed when it is full.
-    pub fn executed(&self) -> Vec<u64> {
+    pub fn executed_blocks(&self) -> Vec<u64> {
         self.code_cache.block_starts().into_iter().map(|at| RAM_BASE + at).collect()
     }
 
@@ -46,7 +46,7 @@ impl Machine {
     }
 }
 
-impl<'a> View<'a> {
+impl<'a> MemoryView<'a> {
     /// Returns the hart that this view belongs to.
     pub fn hart(&self) -> &'a Hart {
         self.hart
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
     /// Any page that S-mode or U-mode can read or execute is accepted, because a debugger is not limited to
     /// the hart's current privilege mode. This always walks the page table, even if the TLB holds an older
     /// translation.
-    pub fn address(&self, va: u64) -> Option<u64> {
+    pub fn translate(&self, va: u64) -> Option<u64> {
         if self.hart.is_bare(self.hart.data_mode().min(self.hart.mode)) {
             return Some(va);
         }
@@ -79,7 +79,7 @@ impl<'a> View<'a> {
         while done < out.len() {
             let at = va.wrapping_add(done as u64);
             let len = (out.len() - done).min(4096 - (at as usize & 0xfff));
-            let Some(pa) = self.address(at) else { break };
+            let Some(pa) = self.translate(at) else { break };
             let out = &mut out[done..done + len];
             match ram.slice(pa.wrapping_sub(RAM_BASE), len) {
                 Some(bytes) => out.copy_from_slice(bytes),
@@ -93,14 +93,14 @@ impl<'a> View<'a> {
 
     /// Disassembles the instruction at `pc`. Returns `(not mapped)` if the instruction cannot be fetched.
     pub fn instruction(&self, pc: u64) -> String {
-        match self.bits(pc) {
+        match self.instruction_bits(pc) {
             Some(bits) => disasm::disassemble(&decode::decode(bits), pc),
             None => "(not mapped)".into(),
         }
     }
 
     /// Returns the encoding of the instruction at `pc`, or `None` if it cannot be fetched.
-    pub(super) fn bits(&self, pc: u64) -> Option<u32> {
+    pub(super) fn instruction_bits(&self, pc: u64) -> Option<u32> {
         let mode = self.hart.mode;
         let half = |va: u64| {
             let pa = if self.hart.is_bare(mode) {
@@ -191,12 +191,12 @@ mod tests {
         let mut machine = Machine::new(ram, hart(0, true), 0, vec![]);
         machine.add_hart(hart(satp, true));
         machine.add_hart(hart(satp, false));
-        let addresses = |va: u64| [0, 1, 2].map(|number| machine.view_of(number).unwrap().address(va));
+        let addresses = |va: u64| [0, 1, 2].map(|number| machine.hart_view(number).unwrap().translate(va));
         assert_eq!(addresses(VA + 0x124), [Some(VA + 0x124), Some(RAM_BASE + 0x124), None]);
         assert_eq!(addresses(RAM_BASE), [Some(RAM_BASE), None, None]);
         let read = |number: usize, va: u64| {
             let mut bytes = [0; 4];
-            let done = machine.view_of(number).unwrap().read(va, &mut bytes);
+            let done = machine.hart_view(number).unwrap().read(va, &mut bytes);
             (done, u32::from_le_bytes(bytes))
         };
         assert_eq!(read(1, VA + 0x124), (4, EBREAK));
@@ -204,11 +204,11 @@ mod tests {
         let mut bytes = [0; 4];
         assert_eq!((machine.peek(VA, &mut bytes), machine.peek(RAM_BASE, &mut bytes)), (0, 4));
         let is_mapped = |number: usize| {
-            let text = machine.view_of(number).unwrap().instruction(VA + 0x124);
+            let text = machine.hart_view(number).unwrap().instruction(VA + 0x124);
             text != "(not mapped)"
         };
         assert_eq!([0, 1, 2].map(is_mapped), [false, true, false]);
-        assert_eq!(machine.view_of(1).unwrap().hart().satp, satp);
-        assert!(machine.view_of(3).is_none());
+        assert_eq!(machine.hart_view(1).unwrap().hart().satp, satp);
+        assert!(machine.hart_view(3).is_none());
     }
 }

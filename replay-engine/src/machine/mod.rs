@@ -30,17 +30,17 @@ use interpreter::{bitmanip, code_cache, op, operations, pairs, run, threaded};
 pub use interpreter::{decode, disasm};
 
 pub use disk::{Disk, SECTOR};
-pub use memory_view::View;
-pub use trap_loop::Astray;
+pub use memory_view::MemoryView;
+pub use trap_loop::TrapLoop;
 pub use version::MachineVersion;
 pub use virtio_net::FRAME_BYTES_MAX;
-pub(crate) use virtio_slots::Card;
+pub(crate) use virtio_slots::VirtioDevice;
 
 use crate::stored::stored;
 use crate::timer::Timers;
 use clint::Clint;
 use code_cache::CodeCache;
-use debug_hook::Lookout;
+use debug_hook::DebugHook;
 use fast_tlb::FastTlb;
 use hart::Hart;
 use heddle_proto::ClockKind;
@@ -62,7 +62,7 @@ use virtio_block::VirtioBlock;
 pub const RAM_BASE: u64 = 0x8000_0000;
 
 /// The host services that the machine calls while it executes guest code.
-pub trait Outside {
+pub trait HostInterface {
     /// Returns the value of a recorded clock for the instruction at `icount`. `now` is the current virtual
     /// time in nanoseconds.
     fn read_clock(&mut self, clock: ClockKind, now: i64, icount: u64, hart: &Hart) -> i64;
@@ -73,9 +73,9 @@ pub trait Outside {
 
 /// A stub host for testing the machine in isolation. Its clocks return the icount, and it never stops a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Nobody;
+pub struct NullHost;
 
-impl Outside for Nobody {
+impl HostInterface for NullHost {
     fn read_clock(&mut self, _: ClockKind, _: i64, icount: u64, _: &Hart) -> i64 {
         icount as i64
     }
@@ -174,7 +174,7 @@ pub struct Machine {
     pub(crate) uart: Uart,
     pub(crate) rtc: Rtc,
     pub(crate) drives: Vec<Drive>,
-    pub(crate) cards: Vec<Card>,
+    pub(crate) virtio_devices: Vec<VirtioDevice>,
     pub(crate) timers: Timers,
     pub(crate) clock: VirtualClock,
     pub(crate) bottom_halves: Vec<BottomHalf>,
@@ -193,7 +193,7 @@ pub struct Machine {
     /// register differences that disappear again before the next check. Not guest state.
     pub(crate) trace: Option<u64>,
     /// The breakpoints and watchpoints of an attached debugger. Not guest state.
-    pub(crate) lookout: Option<Box<Lookout>>,
+    pub(crate) debug_hook: Option<Box<DebugHook>>,
     /// The HTIF device, if the guest's ELF file defines `tohost`. Its registers are stored in guest RAM.
     htif: Option<Htif>,
     /// Semihosting support, which is enabled only for guests without firmware. Not guest state.
@@ -217,11 +217,11 @@ pub struct Machine {
 impl Machine {
     /// Creates a machine of the newest version in its power-on state, with the given RAM and one hart.
     pub fn new(ram: Ram, hart: Hart, shift: u32, disks: Vec<Disk>) -> Machine {
-        Machine::of_version(MachineVersion::NEWEST, ram, hart, shift, disks)
+        Machine::with_version(MachineVersion::NEWEST, ram, hart, shift, disks)
     }
 
     /// Creates a machine like [`Machine::new`], but of the given version.
-    pub fn of_version(
+    pub fn with_version(
         version: MachineVersion,
         ram: Ram,
         hart: Hart,
@@ -240,7 +240,7 @@ impl Machine {
             uart: Uart::new(),
             rtc: Rtc::default(),
             drives: disks.into_iter().map(|disk| Drive { controller: VirtioBlock::new(), disk }).collect(),
-            cards: vec![],
+            virtio_devices: vec![],
             timers: Timers::default(),
             clock: VirtualClock { shift, bias: 0 },
             bottom_halves: vec![],
@@ -253,7 +253,7 @@ impl Machine {
             console_icounts: None,
             frames: vec![],
             trace: None,
-            lookout: None,
+            debug_hook: None,
             htif: None,
             semihosting: None,
             first_trap: None,
@@ -308,7 +308,7 @@ impl Machine {
     }
 
     /// Rebuilds the caches and other derived data after guest state has been restored.
-    pub(crate) fn refresh(&mut self) {
+    pub(crate) fn rebuild_derived_state(&mut self) {
         self.code_cache = CodeCache::new(self.ram.len() / ram::PAGE);
         self.code_vpn = NO_PAGE;
         self.register_tohost_watch();
@@ -350,7 +350,7 @@ impl Machine {
     }
 
     /// Returns whether any block request or bottom half is still pending.
-    pub fn has_outstanding(&self) -> bool {
+    pub fn has_outstanding_io(&self) -> bool {
         !self.bottom_halves.is_empty()
             || self.drives.iter().any(|drive| !drive.controller.in_flight.is_empty())
     }
@@ -358,23 +358,28 @@ impl Machine {
     /// Executes guest code until the icount reaches `until` or another [`Exit`] condition occurs.
     ///
     /// The caller must first handle any pending kick with [`Machine::take_kick`].
-    pub fn run(&mut self, until: u64, host: &mut dyn Outside) -> Exit {
+    pub fn run(&mut self, until: u64, host: &mut dyn HostInterface) -> Exit {
         self.run_within(Bounds { until, target: until }, host)
     }
 
     /// Runs like [`Machine::run`], but stops at the first basic block boundary at or after icount `target`,
     /// which is cheaper than stopping exactly. Never runs past `until`.
-    pub(crate) fn run_about(&mut self, target: u64, until: u64, host: &mut dyn Outside) -> Exit {
+    pub(crate) fn run_approximately(
+        &mut self,
+        target: u64,
+        until: u64,
+        host: &mut dyn HostInterface,
+    ) -> Exit {
         self.run_within(Bounds { until, target: target.min(until) }, host)
     }
 
-    fn run_within(&mut self, bounds: Bounds, host: &mut dyn Outside) -> Exit {
+    fn run_within(&mut self, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
         assert!(!self.hart.kick_pending, "a pending kick must be handled before guest code runs");
         if self.icount >= bounds.target {
             return Exit::Budget;
         }
         self.check_requested = true;
-        match (&self.trace, &self.lookout) {
+        match (&self.trace, &self.debug_hook) {
             (None, None) => self.run_loop::<false>(bounds, host),
             _ => self.run_loop::<true>(bounds, host),
         }
@@ -382,22 +387,28 @@ impl Machine {
 
     /// Passes the next instruction to the debug hook. Returns whether to stop before that instruction.
     fn call_debug_hook(&mut self) -> bool {
-        let Some(hook) = &self.lookout else { return false };
-        let bits = if hook.needs_instruction_bits() { self.view().bits(self.hart.pc) } else { None };
+        let Some(hook) = &self.debug_hook else { return false };
+        let bits =
+            if hook.needs_instruction_bits() { self.view().instruction_bits(self.hart.pc) } else { None };
         let (icount, number, hart) = (self.icount, self.current_hart(), &self.hart);
-        self.lookout.as_mut().is_some_and(|hook| hook.before_instruction(icount, number, hart, bits))
+        self.debug_hook.as_mut().is_some_and(|hook| hook.before_instruction(icount, number, hart, bits))
     }
 
     /// Returns whether the debug hook stopped the run before the instruction at pc.
-    pub(crate) fn is_held(&self) -> bool {
-        self.lookout.as_ref().is_some_and(|hook| hook.has_stopped())
+    pub(crate) fn is_stopped_by_debugger(&self) -> bool {
+        self.debug_hook.as_ref().is_some_and(|hook| hook.has_stopped())
     }
 
     /// Handles pending events between blocks: invalidates stale code, switches or wakes harts, and takes
     /// interrupts. Returns an [`Exit`] if the run must end. Polls the host for a stop request only if
     /// `poll_host` is set.
     #[cold]
-    fn poll_events(&mut self, code: &mut CodeCache, host: &mut dyn Outside, poll_host: bool) -> Option<Exit> {
+    fn poll_events(
+        &mut self,
+        code: &mut CodeCache,
+        host: &mut dyn HostInterface,
+        poll_host: bool,
+    ) -> Option<Exit> {
         self.check_requested = false;
         if self.ram.has_stale_code() {
             code.invalidate_pages(self.ram.take_stale_code());
@@ -440,17 +451,17 @@ impl Machine {
     }
 
     /// Returns the id of the next bottom half or of the next block request, whichever is larger.
-    pub fn next_async(&self) -> u64 {
+    pub fn next_async_id(&self) -> u64 {
         self.next_bottom_half.max(self.next_request)
     }
 
     /// Starts tracking the icount at which each console byte is written.
-    pub fn note_console(&mut self) {
+    pub fn track_console_icounts(&mut self) {
         self.console_icounts = Some(vec![]);
     }
 
     /// Stops tracking console output. Returns, for each byte, the icount after the instruction that wrote it.
-    pub fn take_printed_at(&mut self) -> Vec<u64> {
+    pub fn take_console_icounts(&mut self) -> Vec<u64> {
         self.console_icounts.take().unwrap_or_default()
     }
 
@@ -468,7 +479,7 @@ impl Machine {
     }
 
     /// Returns whether any block requests or network frames are waiting for the host to take them.
-    pub(crate) fn has_sent(&self) -> bool {
+    pub(crate) fn has_pending_output(&self) -> bool {
         !self.submitted.is_empty() || !self.frames.is_empty()
     }
 

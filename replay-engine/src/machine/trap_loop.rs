@@ -19,7 +19,7 @@ pub(super) struct FirstTrap {
 
 /// The unhandled trap that sent a guest into a trap loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Astray {
+pub struct TrapLoop {
     /// The address of the instruction that trapped.
     pub pc: u64,
     /// The cause and value of the trap.
@@ -31,10 +31,10 @@ pub struct Astray {
 impl Machine {
     /// Returns the original trap if the machine has a single hart and that hart is in a trap loop. The hart
     /// cannot recover, because interrupts are disabled and it repeats the same faulting instruction.
-    pub fn astray(&self) -> Option<Astray> {
+    pub fn trap_loop(&self) -> Option<TrapLoop> {
         let FirstTrap { pc, trap, .. } = self.first_trap?;
         let vector = self.hart.mtvec & !3;
-        (self.hart_count() == 1 && self.hart.is_trapped_at_vector()).then_some(Astray { pc, trap, vector })
+        (self.hart_count() == 1 && self.hart.is_trapped_at_vector()).then_some(TrapLoop { pc, trap, vector })
     }
 
     /// Remembers a trap taken at the current pc, whose handler starts at `handler_icount`. If the first
@@ -59,9 +59,9 @@ impl Hart {
     }
 }
 
-impl fmt::Display for Astray {
+impl fmt::Display for TrapLoop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Astray { pc, trap: Trap { cause, tval }, vector } = self;
+        let TrapLoop { pc, trap: Trap { cause, tval }, vector } = self;
         let name = match cause {
             0 => "instruction address misaligned",
             1 => "instruction access fault",

@@ -3,10 +3,10 @@
 //! One function lists all leaves. It produces both their encoded bytes, for digests and snapshots, and their
 //! JSON values, for display.
 
-use super::Rest;
+use super::ControlState;
 use crate::machine::hart::{Hart, TLB_ENTRIES};
-use crate::machine::scheduler::Turn;
-use crate::machine::{BottomHalf, Card, Machine, MachineVersion};
+use crate::machine::scheduler::TimeSlice;
+use crate::machine::{BottomHalf, Machine, MachineVersion, VirtioDevice};
 use crate::stored::{Stored, decode, encode, stored};
 use serde::Serialize;
 use serde_json::Value;
@@ -35,7 +35,7 @@ trait LeafFormat {
 
     fn leaf<T: Serialize + Stored>(&self, leaf: &T) -> Self::Output;
     fn hart(&self, hart: &Hart) -> Self::Output;
-    fn card(&self, card: &Card) -> Self::Output;
+    fn card(&self, card: &VirtioDevice) -> Self::Output;
 }
 
 /// Converts leaves to their stored encoding for a machine version.
@@ -52,7 +52,7 @@ impl LeafFormat for Encoded {
         encode(hart, self.0)
     }
 
-    fn card(&self, card: &Card) -> Vec<u8> {
+    fn card(&self, card: &VirtioDevice) -> Vec<u8> {
         encode(card, self.0)
     }
 }
@@ -75,11 +75,11 @@ impl LeafFormat for Json {
     }
 
     /// Omits the device kind, which is already in the leaf's name.
-    fn card(&self, card: &Card) -> Value {
+    fn card(&self, card: &VirtioDevice) -> Value {
         match card {
-            Card::Net(net) => self.leaf(net),
-            Card::Rng(rng) => self.leaf(rng),
-            Card::Console(console) => self.leaf(console),
+            VirtioDevice::Net(net) => self.leaf(net),
+            VirtioDevice::Rng(rng) => self.leaf(rng),
+            VirtioDevice::Console(console) => self.leaf(console),
         }
     }
 }
@@ -98,16 +98,20 @@ fn numbers_to_hex(value: &mut Value) {
 }
 
 /// Returns the name and encoded bytes of every leaf.
-pub(super) fn encoded(machine: &Machine, control: &Rest) -> Vec<(String, Vec<u8>)> {
+pub(super) fn encoded(machine: &Machine, control: &ControlState) -> Vec<(String, Vec<u8>)> {
     all_leaves(&Encoded(machine.version()), machine, control)
 }
 
 /// Returns the name and JSON value of every leaf.
-pub fn leaf_values(machine: &Machine, control: &Rest) -> Vec<(String, Value)> {
+pub fn leaf_values(machine: &Machine, control: &ControlState) -> Vec<(String, Value)> {
     all_leaves(&Json, machine, control)
 }
 
-fn all_leaves<F: LeafFormat>(format: &F, machine: &Machine, control: &Rest) -> Vec<(String, F::Output)> {
+fn all_leaves<F: LeafFormat>(
+    format: &F,
+    machine: &Machine,
+    control: &ControlState,
+) -> Vec<(String, F::Output)> {
     let scalars = Scalars {
         icount: machine.icount,
         shutdown: machine.shutdown,
@@ -119,7 +123,7 @@ fn all_leaves<F: LeafFormat>(format: &F, machine: &Machine, control: &Rest) -> V
     for (number, hart) in machine.all_harts().enumerate() {
         leaves.push((hart_leaf_name(machine.hart_count(), number), format.hart(hart)));
     }
-    if let Some(turn) = machine.turn() {
+    if let Some(turn) = machine.time_slice() {
         leaves.push(("turn".into(), format.leaf(&turn)));
     }
     let others = [
@@ -136,12 +140,12 @@ fn all_leaves<F: LeafFormat>(format: &F, machine: &Machine, control: &Rest) -> V
     for (i, drive) in machine.drives.iter().enumerate() {
         leaves.push((format!("virtio-block-{i}"), format.leaf(&drive.controller)));
     }
-    leaves.extend(machine.cards.iter().map(|card| (card.name().to_string(), format.card(card))));
+    leaves.extend(machine.virtio_devices.iter().map(|card| (card.name().to_string(), format.card(card))));
     leaves
 }
 
 /// Decodes `leaves` into `machine`, and returns the emulator state that does not belong to the machine.
-pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result<Rest, String> {
+pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result<ControlState, String> {
     let (mut control, mut turn, version) = (None, None, machine.version());
     let count = machine.hart_count();
     let harts: Vec<String> = (0..count).map(|number| hart_leaf_name(count, number)).collect();
@@ -151,7 +155,7 @@ pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Re
             continue;
         }
         match name.as_str() {
-            "turn" if count > 1 => turn = Some(decode::<Turn>(name, version, bytes)?),
+            "turn" if count > 1 => turn = Some(decode::<TimeSlice>(name, version, bytes)?),
             "clint" => machine.clint = decode(name, version, bytes)?,
             "plic" => machine.plic = decode(name, version, bytes)?,
             "uart" => machine.uart = decode(name, version, bytes)?,
@@ -193,9 +197,9 @@ fn restore_hart(machine: &mut Machine, number: usize, name: &str, bytes: &[u8]) 
 
 fn restore_virtio_leaf(machine: &mut Machine, name: &str, bytes: &[u8]) -> Result<(), String> {
     let version = machine.version();
-    let is_valid = if let Some(card) = machine.cards.iter_mut().find(|card| card.name() == name) {
-        let restored: Card = decode(name, version, bytes)?;
-        let is_valid = restored.is_like(card);
+    let is_valid = if let Some(card) = machine.virtio_devices.iter_mut().find(|card| card.name() == name) {
+        let restored: VirtioDevice = decode(name, version, bytes)?;
+        let is_valid = restored.is_compatible_with(card);
         *card = restored;
         is_valid
     } else {
@@ -203,7 +207,7 @@ fn restore_virtio_leaf(machine: &mut Machine, name: &str, bytes: &[u8]) -> Resul
         let drive = slot.and_then(|slot| machine.drives.get_mut(slot));
         let drive = drive.ok_or_else(|| format!("the snapshot has an unknown leaf {name}"))?;
         drive.controller = decode(name, version, bytes)?;
-        drive.controller.is_whole()
+        drive.controller.is_valid()
     };
     is_valid
         .then_some(())

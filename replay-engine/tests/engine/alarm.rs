@@ -7,7 +7,7 @@ use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::standalone::{Bare, Pause};
+use heddle_replay_engine::standalone::{Standalone, StopReason};
 use heddle_replay_engine::timer::TimerClock;
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer, Snapshot, schedule};
 use std::sync::{Arc, Mutex};
@@ -271,8 +271,8 @@ fn with_nobody_to_record_it_an_alarm_is_as_late_as_the_guest_is_slow() {
     // Who sleeps reads the clock with the fifth instruction of 8 ns behind the alarm; who spins
     // has up to three more to go.
     for (wait, least, most) in [(WFI, 40, 40), (NOP, 40, 64)] {
-        let mut bare = Bare::new(guest(wait), 1_700_000_000_000_000_000);
-        assert_eq!(bare.run(1_000_000), Pause::Off);
+        let mut bare = Standalone::new(guest(wait), 1_700_000_000_000_000_000);
+        assert_eq!(bare.run(1_000_000), StopReason::PoweredOff);
         let late = lateness(bare.machine());
         assert!((least..=most).contains(&late), "{late} ns late");
     }

@@ -2,10 +2,10 @@
 
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, Event, Hash, Position};
-use heddle_replay_engine::debugger::{AccessKind, Found, Origin, Points, Session, Stop, Watchpoint};
+use heddle_replay_engine::debugger::{AccessKind, Hit, Origin, Session, Stop, StopPoints, Watchpoint};
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::page_tree::{BlockSource, Blocks};
-use heddle_replay_engine::schedule::{self, Seeded};
+use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer, guest};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +80,7 @@ fn never() -> impl FnMut() -> bool {
     || false
 }
 
-fn draw(rng: &mut Seeded, end: u64, count: usize) -> Vec<u64> {
+fn draw(rng: &mut SeededRng, end: u64, count: usize) -> Vec<u64> {
     (0..count).map(|_| rng.below(end)).collect()
 }
 
@@ -88,7 +88,7 @@ fn draw(rng: &mut Seeded, end: u64, count: usize) -> Vec<u64> {
 fn any_icount_in_any_order_is_what_a_straight_replay_has_there() {
     for (seed, snapshots) in [(1, 0), (2, 3), (3, 1)] {
         let mut recorded = record(seed, snapshots);
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let mut places = draw(&mut rng, recorded.end, 40);
         // Where events are, and beside them.
         places.extend(recorded.events.iter().step_by(29).map(|event| event.icount).take(20));
@@ -101,7 +101,7 @@ fn any_icount_in_any_order_is_what_a_straight_replay_has_there() {
         }
         let mut session = session(&recorded);
         for at in places {
-            assert_eq!(session.goto(at).unwrap(), Stop::There);
+            assert_eq!(session.goto(at).unwrap(), Stop::Reached);
             assert_eq!(session.icount(), at);
             let found = (registers(session.machine()), session.digest());
             assert_eq!(found, expected[&at], "seed {seed}, icount {at}");
@@ -201,17 +201,17 @@ fn the_leaves_of_a_state_say_what_devices_hold() {
 fn a_step_back_undoes_a_step() {
     let recorded = record(4, 2);
     let mut session = session(&recorded);
-    let mut rng = Seeded::new(4);
+    let mut rng = SeededRng::new(4);
     for at in draw(&mut rng, recorded.end - 10, 12) {
         session.goto(at).unwrap();
         session.settle();
         let mut seen = vec![registers(session.machine())];
         for n in 1..=6 {
-            assert_eq!(session.run_forward(at + n, &mut never()).unwrap(), Stop::There);
+            assert_eq!(session.run_forward(at + n, &mut never()).unwrap(), Stop::Reached);
             seen.push(registers(session.machine()));
         }
         for n in (0..6).rev() {
-            assert_eq!(session.run_backward(at + n, &mut never()).unwrap(), Stop::There);
+            assert_eq!(session.run_backward(at + n, &mut never()).unwrap(), Stop::Reached);
             assert_eq!(session.icount(), at + n);
             assert_eq!(registers(session.machine()), seen[n as usize], "icount {}", at + n);
         }
@@ -241,9 +241,9 @@ fn hits(session: &mut Session, from: u64, to: u64, backward: bool) -> Vec<u64> {
             session.run_forward(to, &mut never())
         };
         match stop.unwrap() {
-            Stop::Found(Found::Breakpoint) => hits.push(session.icount()),
+            Stop::Found(Hit::Breakpoint) => hits.push(session.icount()),
             other => {
-                assert_eq!(other, Stop::There);
+                assert_eq!(other, Stop::Reached);
                 return hits;
             }
         }
@@ -270,7 +270,7 @@ fn breakpoints_are_hit_at_the_same_icounts_forwards_and_backwards() {
     }
     // Against single steps, around one of them.
     let (from, to) = (entered[2] - 150, entered[2] + 150);
-    session.points = Points::default();
+    session.points = StopPoints::default();
     let pcs = stepped(&mut session, from, to);
     for pc in [trap_entry, pcs[3], pcs[100], pcs[220]] {
         session.points.breakpoints = BTreeSet::from([pc]);
@@ -294,15 +294,15 @@ fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
     session.points.breakpoints.insert(session.machine().hart().mtvec & !3);
     assert_eq!(
         session.run_forward(recorded.end, &mut never()).unwrap(),
-        Stop::Found(Found::Breakpoint),
+        Stop::Found(Hit::Breakpoint),
         "no interrupt in the second half"
     );
     // The handler makes room on the stack, then saves ra.
     let (entry, sp, ra) = (session.icount(), session.machine().hart().x[2], session.machine().hart().x[1]);
     let watchpoint = Watchpoint { address: sp - 136, bytes: 8, kind: AccessKind::Write };
     let read = Watchpoint { kind: AccessKind::Read, ..watchpoint };
-    session.points = Points { watchpoints: vec![watchpoint], ..Points::default() };
-    let found = Stop::Found(Found::Watchpoint(watchpoint));
+    session.points = StopPoints { watchpoints: vec![watchpoint], ..StopPoints::default() };
+    let found = Stop::Found(Hit::Watchpoint(watchpoint));
     assert_eq!(session.run_forward(recorded.end, &mut never()).unwrap(), found);
     let saved = session.icount();
     assert_eq!(saved, entry + 1);
@@ -321,10 +321,7 @@ fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
     assert_eq!(session.icount(), saved + 1);
     assert_eq!(value(&session), ra);
     session.points.watchpoints = vec![read];
-    assert_eq!(
-        session.run_forward(recorded.end, &mut never()).unwrap(),
-        Stop::Found(Found::Watchpoint(read))
-    );
+    assert_eq!(session.run_forward(recorded.end, &mut never()).unwrap(), Stop::Found(Hit::Watchpoint(read)));
     assert!(session.icount() > saved);
     let text = session.machine().instruction_at(session.machine().hart().pc);
     assert!(text.starts_with("ld"), "{text}");
@@ -346,6 +343,6 @@ fn an_interrupted_run_stands_where_it_can_go_on() {
     assert_eq!(session.run_forward(u64::MAX, &mut never()).unwrap(), Stop::End);
     assert_eq!(session.run_backward(0, &mut || true).unwrap(), Stop::Interrupted);
     assert_eq!(session.icount(), recorded.end);
-    assert_eq!(session.run_backward(here, &mut never()).unwrap(), Stop::There);
+    assert_eq!(session.run_backward(here, &mut never()).unwrap(), Stop::Reached);
     assert_eq!(session.icount(), here);
 }

@@ -9,11 +9,11 @@ use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::checks::Checks;
 use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg, irq, status};
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Exit, Machine, Nobody, RAM_BASE};
+use heddle_replay_engine::machine::{Exit, Machine, NullHost, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::schedule::Seeded;
-use heddle_replay_engine::standalone::{Bare, Pause};
-use heddle_replay_engine::state::{Rest, StateTree};
+use heddle_replay_engine::schedule::SeededRng;
+use heddle_replay_engine::standalone::{Standalone, StopReason};
+use heddle_replay_engine::state::{ControlState, StateTree};
 use heddle_replay_engine::warp::Warp;
 
 const RAM_BYTES: usize = 2 << 20;
@@ -48,15 +48,15 @@ fn machine(code: &[u32], harts: usize, registers: &[(usize, u64)], shift: u32) -
 
 fn run_to(machine: &mut Machine, icount: u64) -> Exit {
     loop {
-        match machine.run(icount, &mut Nobody) {
+        match machine.run(icount, &mut NullHost) {
             Exit::Work => {}
             exit => return exit,
         }
     }
 }
 
-fn rest() -> Rest {
-    Rest { warp: Warp::default(), is_started: true }
+fn rest() -> ControlState {
+    ControlState { warp: Warp::default(), is_started: true }
 }
 
 fn digest(machine: &mut Machine) -> Hash {
@@ -66,8 +66,8 @@ fn digest(machine: &mut Machine) -> Hash {
 
 /// The guest's end: its icount and digest.
 fn end_of(machine: Machine) -> (u64, Hash) {
-    let mut guest = Bare::new(machine, 0);
-    assert_eq!(guest.run(u64::MAX), Pause::Off);
+    let mut guest = Standalone::new(machine, 0);
+    assert_eq!(guest.run(u64::MAX), StopReason::PoweredOff);
     (guest.machine().icount(), digest(guest.machine_mut()))
 }
 
@@ -77,14 +77,14 @@ fn a_turn_is_so_many_instructions_and_passes_only_when_another_runs() {
     let mut current = vec![];
     for icount in [1, QUANTUM, QUANTUM + 1, 2 * QUANTUM, 2 * QUANTUM + 1, 3 * QUANTUM + 1] {
         assert_eq!(run_to(&mut m, icount), Exit::Budget);
-        assert_eq!((m.icount(), m.named_hart()), (icount, Some(m.current_hart() as u32)));
+        assert_eq!((m.icount(), m.hart_for_report()), (icount, Some(m.current_hart() as u32)));
         current.push(m.current_hart());
     }
     assert_eq!(current, [0, 0, 1, 1, 2, 0]);
     // One that is alone has no turns.
     let mut m = machine(&[PAUSE, BACK], 1, &[], 0);
     run_to(&mut m, 3 * QUANTUM);
-    assert_eq!((m.current_hart(), m.named_hart()), (0, None));
+    assert_eq!((m.current_hart(), m.hart_for_report()), (0, None));
 }
 
 #[test]
@@ -132,8 +132,8 @@ fn each_hart_has_its_number_and_counts_what_it_retires() {
 #[test]
 fn harts_that_wake_each_other_count_exactly() {
     for (harts, rounds, counts) in [(1, 4, 3000), (2, 6, 10_000), (3, 4, 30_000), (8, 3, 12_345)] {
-        let mut guest = Bare::new(weaving(harts, rounds, counts), 0);
-        assert_eq!(guest.run(100_000_000), Pause::Off, "{harts} harts");
+        let mut guest = Standalone::new(weaving(harts, rounds, counts), 0);
+        assert_eq!(guest.run(100_000_000), StopReason::PoweredOff, "{harts} harts");
         let word = |at: u64| guest.machine().ram().load::<8>(at).unwrap();
         let sum = harts as u64 * rounds * counts;
         assert_eq!((word(BY_AMO), word(BY_LR)), (sum, sum), "{harts} harts");
@@ -145,16 +145,16 @@ fn harts_that_wake_each_other_count_exactly() {
 #[test]
 fn where_runs_are_cut_changes_nothing() {
     for seed in 0..8 {
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let make = || weaving(2 + seed as usize % 4, 3, 4000);
         let (end, last) = end_of(make());
-        let (mut whole, mut cut) = (Bare::new(make(), 0), Bare::new(make(), 0));
+        let (mut whole, mut cut) = (Standalone::new(make(), 0), Standalone::new(make(), 0));
         let mut places: Vec<u64> = (0..16).map(|_| 1 + rng.below(end - 1)).collect();
         // Where turns end, and beside that.
         places.extend([QUANTUM - 1, QUANTUM, QUANTUM + 1]);
         places.sort_unstable();
         for at in places {
-            assert_eq!(whole.run(at), Pause::Budget);
+            assert_eq!(whole.run(at), StopReason::IcountReached);
             while cut.machine().icount() < at {
                 let scale = rng.below(16);
                 let next = cut.machine().icount() + 1 + rng.below(1 << scale);
@@ -164,7 +164,7 @@ fn where_runs_are_cut_changes_nothing() {
             assert_eq!(digest(cut.machine_mut()), digest(whole.machine_mut()), "seed {seed} at {at}");
         }
         for guest in [&mut whole, &mut cut] {
-            assert_eq!(guest.run(u64::MAX), Pause::Off);
+            assert_eq!(guest.run(u64::MAX), StopReason::PoweredOff);
             assert_eq!((guest.machine().icount(), digest(guest.machine_mut())), (end, last), "seed {seed}");
         }
     }
@@ -188,15 +188,15 @@ fn a_snapshot_in_mid_turn_goes_on_as_if_it_had_not_been() {
         let make = || weaving(harts, 2, 9000);
         let (end, last) = end_of(make());
         for part in 1..8 {
-            let mut guest = Bare::new(make(), 0);
+            let mut guest = Standalone::new(make(), 0);
             guest.run(end * part / 8 + 17);
             let (snapshot, mut blocks) = snapshot(guest.machine_mut(), make());
             let mut restored = make();
             restore(&mut restored, snapshot.root, &mut blocks).unwrap();
             assert_eq!(restored.current_hart(), guest.machine().current_hart());
             assert_eq!(digest(&mut restored), digest(guest.machine_mut()));
-            for mut guest in [guest, Bare::new(restored, 0)] {
-                assert_eq!(guest.run(u64::MAX), Pause::Off);
+            for mut guest in [guest, Standalone::new(restored, 0)] {
+                assert_eq!(guest.run(u64::MAX), StopReason::PoweredOff);
                 assert_eq!((guest.machine().icount(), digest(guest.machine_mut())), (end, last));
             }
         }
@@ -206,7 +206,7 @@ fn a_snapshot_in_mid_turn_goes_on_as_if_it_had_not_been() {
 #[test]
 fn a_snapshot_of_other_harts_or_of_an_impossible_turn_is_refused() {
     let make = |harts| weaving(harts, 2, 9000);
-    let mut guest = Bare::new(make(3), 0);
+    let mut guest = Standalone::new(make(3), 0);
     guest.run(50_000);
     let (snapshot, mut blocks) = snapshot(guest.machine_mut(), make(3));
     restore(&mut make(3), snapshot.root, &mut blocks).unwrap();
@@ -266,8 +266,8 @@ fn each_timer_is_that_of_its_hart() {
             let hart = m.hart_at_mut(number).unwrap();
             (hart.x[11], hart.mtvec, hart.menvcfg) = (tick, RAM_BASE + 0x20, envcfg::STCE);
         }
-        let mut guest = Bare::new(m, 0);
-        assert_eq!(guest.run(1_000_000), Pause::Stuck, "it waits, and no timer is set");
+        let mut guest = Standalone::new(m, 0);
+        assert_eq!(guest.run(1_000_000), StopReason::Stuck, "it waits, and no timer is set");
         let cause = 1 << 63 | u64::from(line.trailing_zeros());
         for (number, tick) in TICKS.into_iter().enumerate() {
             let word = |at: u64| guest.machine().ram().load::<8>(0x1000 + 16 * number as u64 + at);

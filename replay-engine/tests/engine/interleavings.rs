@@ -6,7 +6,7 @@ use heddle_proto::Hash;
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, DivergenceKind, Event, Position, Role, Verdict};
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::schedule::{self, Seeded};
+use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, Fault, LogEnd, Replayer, guest};
 
 const TURNS: u64 = 4_000_000;
@@ -105,7 +105,7 @@ fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
 fn snapshots_anywhere_change_nothing_and_start_a_replay() {
     for seed in seeds(20) {
         let recorded = record(seed, 2);
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let mut at: Vec<u64> = (0..12).map(|_| 1 + rng.below(recorded.end.icount - 1)).collect();
         // Boundaries where something is in flight: right at and after async events.
         let busy = recorded.events.iter().filter(|e| e.body.is_async()).map(|e| e.icount + 1);
@@ -260,7 +260,7 @@ fn without_pinning_the_guest_can_tell() {
 #[test]
 fn a_planted_fault_is_found_at_its_instruction_or_shown_masked() {
     let recorded = record(8, 2);
-    let mut rng = Seeded::new(99);
+    let mut rng = SeededRng::new(99);
     let random = |_| Fault {
         icount: 1 + rng.below(recorded.end.icount),
         register: 1 + rng.below(31) as u8,
@@ -334,7 +334,7 @@ fn a_log_cut_anywhere_ends_in_a_clear_verdict() {
         let divergence = verdict.divergence().unwrap_or_else(|| panic!("cut at {cut}: a match"));
         assert_eq!(divergence.kind, DivergenceKind::LogEndedEarly, "cut at {cut}: {divergence}");
         // Known to be cut, the same prefix is a match up to its last event.
-        let replayer = replayer(events.clone(), Position::default(), LogEnd::Cut);
+        let replayer = replayer(events.clone(), Position::default(), LogEnd::Truncated);
         let mut emulator = replay_by(replayer, recorded.sleep);
         schedule::replay(&mut emulator, cut as u64);
         let verdict = emulator.verdict().unwrap();
@@ -347,7 +347,7 @@ fn a_log_cut_anywhere_ends_in_a_clear_verdict() {
 fn a_log_changed_anywhere_never_panics_and_never_hangs() {
     let recorded = record(6, 2);
     let changes = seeds(if is_full() { 2000 } else { 150 }).count();
-    let mut rng = Seeded::new(4242);
+    let mut rng = SeededRng::new(4242);
     let (mut diverged, mut matched) = (0, 0);
     for change in 0..changes {
         let mut events = recorded.events.clone();
@@ -366,7 +366,7 @@ fn a_log_changed_anywhere_never_panics_and_never_hangs() {
                 events[at].body =
                     recorded.events[rng.below(recorded.events.len() as u64) as usize].body.clone()
             }
-            _ => events[at].icount = rng.draw(),
+            _ => events[at].icount = rng.next_u64(),
         }
         let is_same = events == recorded.events;
         let (verdict, _) = replay(events, recorded.sleep, 2, change as u64);

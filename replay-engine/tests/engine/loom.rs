@@ -91,7 +91,7 @@ fn code_that_never_comes_back_is_a_stall() {
     let emulator =
         Emulator::replay(guest::short(1, 1).unwrap(), replayer, positions(), Sleep::On, Build::default());
     let options =
-        ReplayOptions { stall_after: std::time::Duration::from_millis(200), ..ReplayOptions::default() };
+        ReplayOptions { stall_timeout: std::time::Duration::from_millis(200), ..ReplayOptions::default() };
     let verdict = io::replay(emulator, &options).unwrap().verdict;
     assert_eq!(verdict.divergence().unwrap().kind, DivergenceKind::Stall);
     drop(keep);
@@ -150,7 +150,7 @@ fn a_replay_stands_still_while_its_snapshots_are_not_taken() {
 
     // For longer than a stall takes: it is none.
     let slow = Slow::new(Duration::from_millis(1500));
-    let options = ReplayOptions { stall_after: Duration::from_secs(1), ..ReplayOptions::default() };
+    let options = ReplayOptions { stall_timeout: Duration::from_secs(1), ..ReplayOptions::default() };
     let verdict = io::replay_into(replay(), &options, Box::new(slow.clone())).unwrap();
     assert_eq!((verdict.is_match(), verdict.digest), (true, plain.verdict.digest));
     let seen = slow.seen.lock().unwrap();

@@ -13,8 +13,8 @@ use heddle_proto::manifest::{MachineSpec, Sleep};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Disk, Exit, Machine, MachineVersion, Nobody, RAM_BASE};
-use heddle_replay_engine::schedule::Seeded;
+use heddle_replay_engine::machine::{Disk, Exit, Machine, MachineVersion, NullHost, RAM_BASE};
+use heddle_replay_engine::schedule::SeededRng;
 
 const RAM_BYTES: usize = 2 << 20;
 
@@ -35,13 +35,13 @@ fn machine(code: &[u32], registers: &[(usize, u64)]) -> Machine {
 
 fn run(machine: &mut Machine, instructions: u64) -> Exit {
     let until = machine.icount() + instructions;
-    machine.run(until, &mut Nobody)
+    machine.run(until, &mut NullHost)
 }
 
 /// One instruction, whatever has to be looked at before it.
 fn step(machine: &mut Machine) {
     let until = machine.icount() + 1;
-    while machine.run(until, &mut Nobody) == Exit::Work {}
+    while machine.run(until, &mut NullHost) == Exit::Work {}
 }
 
 fn r(f7: u32, f3: u32, opcode: u32) -> u32 {
@@ -264,14 +264,14 @@ fn sv39_translates_sets_bits_and_keeps_what_the_tlb_has() {
 fn random_programs_never_panic() {
     let programs = if std::env::var_os("HEDDLE_FULL").is_some() { 3000 } else { 300 };
     for seed in 0..programs {
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let opcodes = [
             0x33, 0x13, 0x3b, 0x1b, 0x03, 0x23, 0x63, 0x6f, 0x67, 0x37, 0x17, 0x73, 0x2f, 0x0f, 0x07, 0x27,
             0x43, 0x47, 0x4b, 0x4f, 0x53, 0x53, 0x53,
         ];
         let code: Vec<u32> = (0..4096)
             .map(|_| {
-                let word = rng.draw() as u32;
+                let word = rng.next_u64() as u32;
                 if rng.below(4) == 0 { word } else { word & !0x7f | opcodes[rng.below(23) as usize] }
             })
             .collect();
@@ -289,7 +289,7 @@ fn random_programs_never_panic() {
         let registers: Vec<(usize, u64)> = (1..32)
             .map(|n| {
                 let value = match rng.below(4) {
-                    0 => rng.draw(),
+                    0 => rng.next_u64(),
                     1 => devices[rng.below(9) as usize] + rng.below(64) * 4,
                     _ => RAM_BASE + rng.below(RAM_BYTES as u64),
                 };
@@ -302,7 +302,7 @@ fn random_programs_never_panic() {
         for _ in 0..40 {
             run(&mut m, 200);
             m.take_kick();
-            for id in 0..m.next_async() {
+            for id in 0..m.next_async_id() {
                 m.run_async(&heddle_proto::AsyncEvent::BottomHalf { id });
                 m.run_async(&heddle_proto::AsyncEvent::Block { id });
             }
@@ -319,16 +319,16 @@ fn random_programs_never_panic() {
 #[test]
 fn hostile_virtio_queues_never_panic_and_never_reach_outside_of_ram() {
     for seed in 0..400 {
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let mut ram = Ram::new(RAM_BYTES);
-        let near = |rng: &mut Seeded| match rng.below(6) {
-            0 => rng.draw(),
+        let near = |rng: &mut SeededRng| match rng.below(6) {
+            0 => rng.next_u64(),
             1 => RAM_BASE + RAM_BYTES as u64 - rng.below(32),
             _ => RAM_BASE + 0x1_0000 + rng.below(0x2000),
         };
         for at in (0x1_0000..0x1_2000u64).step_by(16) {
             let flags = rng.below(8) << 32 | rng.below(300) << 48;
-            let len = if rng.below(8) == 0 { rng.draw() & 0xffff_ffff } else { rng.below(5000) };
+            let len = if rng.below(8) == 0 { rng.next_u64() & 0xffff_ffff } else { rng.below(5000) };
             ram.write(at, &near(&mut rng).to_le_bytes()).unwrap();
             ram.write(at + 8, &(flags | len).to_le_bytes()).unwrap();
         }
@@ -349,7 +349,7 @@ fn hostile_virtio_queues_never_panic_and_never_reach_outside_of_ram() {
             m.hart_mut().x[2] = value;
             while run(&mut m, 1) == Exit::Work {}
         }
-        for id in 0..m.next_async().min(2000) {
+        for id in 0..m.next_async_id().min(2000) {
             m.run_async(&heddle_proto::AsyncEvent::BottomHalf { id });
             m.run_async(&heddle_proto::AsyncEvent::Block { id });
         }
@@ -381,12 +381,12 @@ fn a_damaged_elf_is_an_error_and_never_a_panic() {
     for cut in 0..256 {
         assert!(build(elf[..cut].to_vec()).is_err(), "cut at {cut}");
     }
-    let mut rng = Seeded::new(3);
+    let mut rng = SeededRng::new(3);
     for _ in 0..4000 {
         let mut bytes = elf.to_vec();
         // The headers are where lengths and offsets are.
         let at = rng.below(240) as usize;
-        bytes[at] = rng.draw() as u8;
+        bytes[at] = rng.next_u64() as u8;
         let _ = build(bytes);
     }
 }

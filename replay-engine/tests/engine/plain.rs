@@ -14,7 +14,7 @@ mod program;
 
 use heddle_replay_engine::machine::hart::{Hart, status};
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Exit, Machine, Nobody};
+use heddle_replay_engine::machine::{Exit, Machine, NullHost};
 use interpreter::{CLOCK_SHIFT, NotMine, Plain};
 use program::{RAM_BYTES, program};
 use rand::Rng;
@@ -54,7 +54,7 @@ fn run(before: &Plain, mut piece: impl FnMut() -> u64) -> Result<u64, String> {
                 break;
             }
         }
-        let exit = machine.run(plain.icount, &mut Nobody);
+        let exit = machine.run(plain.icount, &mut NullHost);
         let found =
             if exit == Exit::Budget { difference(&machine, &plain) } else { Some(format!("{exit:?}")) };
         if let Some(found) = found {

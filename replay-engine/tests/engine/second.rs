@@ -4,7 +4,7 @@ use bytes::Bytes;
 use heddle_proto::AsyncEvent;
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Disk, Exit, Machine, MachineVersion, Nobody, RAM_BASE, SECTOR};
+use heddle_replay_engine::machine::{Disk, Exit, Machine, MachineVersion, NullHost, RAM_BASE, SECTOR};
 
 const RAM_BYTES: usize = 2 << 20;
 const UART: u64 = 0x1000_0000;
@@ -35,12 +35,12 @@ fn machine(version: u32, code: &[u32], memory: &[(u64, Vec<u8>)]) -> Machine {
     hart.pmp.set_address(15, u64::MAX);
     hart.pmp.set_configs(8, 0x1f << 56);
     let disks = [5, 6].map(|fill| Disk::new(Bytes::from(vec![fill; 4 * SECTOR as usize]))).to_vec();
-    Machine::of_version(MachineVersion::new(version).unwrap(), ram, hart, 0, disks)
+    Machine::with_version(MachineVersion::new(version).unwrap(), ram, hart, 0, disks)
 }
 
 fn step(machine: &mut Machine) {
     let until = machine.icount() + 1;
-    while machine.run(until, &mut Nobody) == Exit::Work {}
+    while machine.run(until, &mut NullHost) == Exit::Work {}
 }
 
 /// Runs one of [`accesses`].
@@ -213,11 +213,11 @@ const CALL: [u32; 3] = [0x01f0_1013, 0x0010_0073, 0x4070_5013];
 fn call(operation: u64, argument: u64, memory: &[(u64, Vec<u8>)], serves: bool) -> Machine {
     let mut m = machine(2, &CALL, memory);
     if serves {
-        m.serve_host_calls("console=x");
+        m.enable_semihosting("console=x");
     }
     (m.hart_mut().x[10], m.hart_mut().x[11]) = (operation, argument);
     let until = m.icount() + 2;
-    while !matches!(m.run(until, &mut Nobody), Exit::Budget | Exit::Shutdown) {}
+    while !matches!(m.run(until, &mut NullHost), Exit::Budget | Exit::Shutdown) {}
     m
 }
 

@@ -6,10 +6,10 @@ use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::checks::Checks;
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::ram::{PAGE, Ram};
-use heddle_replay_engine::machine::{Exit, Machine, Nobody, RAM_BASE};
+use heddle_replay_engine::machine::{Exit, Machine, NullHost, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
 use heddle_replay_engine::snapshot_blocks;
-use heddle_replay_engine::state::{Rest, Restored, StateTree};
+use heddle_replay_engine::state::{ControlState, Restored, StateTree};
 use heddle_replay_engine::warp::Warp;
 
 const RAM_BYTES: usize = 2 << 20;
@@ -41,8 +41,8 @@ fn ram(fill: u8) -> Ram {
     // In two parts that share a page, as an ELF's segments may.
     let (from, middle) = (FILE.start * PAGE as u64, (CHANGED - FILE.start) as usize * PAGE + 100);
     ram.write(from, &file).unwrap();
-    ram.remember(from, Bytes::copy_from_slice(&file[..middle]));
-    ram.remember(from + middle as u64, Bytes::copy_from_slice(&file[middle..]));
+    ram.keep_loaded_image(from, Bytes::copy_from_slice(&file[..middle]));
+    ram.keep_loaded_image(from + middle as u64, Bytes::copy_from_slice(&file[middle..]));
     ram
 }
 
@@ -70,12 +70,12 @@ fn unremembered(fill: u8) -> Machine {
 }
 
 fn run_to(machine: &mut Machine, icount: u64) {
-    while machine.run(icount, &mut Nobody) == Exit::Work {}
+    while machine.run(icount, &mut NullHost) == Exit::Work {}
     assert_eq!(machine.icount(), icount);
 }
 
-fn rest() -> Rest {
-    Rest { warp: Warp::default(), is_started: true }
+fn rest() -> ControlState {
+    ControlState { warp: Warp::default(), is_started: true }
 }
 
 fn snapshot(tree: &mut StateTree, machine: &mut Machine, blocks: &mut Blocks) -> Snapshot {

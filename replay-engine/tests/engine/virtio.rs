@@ -4,9 +4,9 @@ use heddle_proto::manifest::{Device, Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, ClockKind, DivergenceKind, Event, Hash, Position, QemuEvent, Verdict};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Exit, Machine, Nobody, RAM_BASE};
+use heddle_replay_engine::machine::{Exit, Machine, NullHost, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::schedule::{self, Seeded};
+use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer};
 
 const RAM_BYTES: usize = 2 << 20;
@@ -332,7 +332,7 @@ fn execute(machine: &mut Machine, at: u64, address: u64, value: u64) -> u64 {
     machine.hart_mut().x[1] = address;
     machine.hart_mut().x[2] = value;
     let until = machine.icount() + 1;
-    while machine.run(until, &mut Nobody) == Exit::Work {}
+    while machine.run(until, &mut NullHost) == Exit::Work {}
     machine.hart().x[3]
 }
 
@@ -355,7 +355,7 @@ fn poked(ram: Option<Ram>) -> Machine {
 
 /// All bottom halves, and what they ask for.
 fn run_bottom_halves(machine: &mut Machine) {
-    for id in 0..machine.next_async() {
+    for id in 0..machine.next_async_id() {
         machine.run_async(&AsyncEvent::BottomHalf { id });
         while let Some(bytes) = machine.entropy_wanted() {
             machine.give_entropy(&vec![7; bytes]);
@@ -402,15 +402,15 @@ fn slots_features_and_the_reset_that_a_broken_driver_needs() {
 #[test]
 fn hostile_queues_never_panic() {
     for seed in 0..600 {
-        let mut rng = Seeded::new(seed);
-        let near = |rng: &mut Seeded| match rng.below(6) {
-            0 => rng.draw(),
+        let mut rng = SeededRng::new(seed);
+        let near = |rng: &mut SeededRng| match rng.below(6) {
+            0 => rng.next_u64(),
             1 => RAM_BASE + RAM_BYTES as u64 - rng.below(32),
             _ => RAM_BASE + QUEUES + rng.below(0x2000),
         };
         let mut ram = Ram::new(RAM_BYTES);
         for at in (QUEUES..QUEUES + 0x2000).step_by(16) {
-            let len = if rng.below(8) == 0 { rng.draw() & 0xffff_ffff } else { rng.below(5000) };
+            let len = if rng.below(8) == 0 { rng.next_u64() & 0xffff_ffff } else { rng.below(5000) };
             let flags = rng.below(8) << 32 | rng.below(300) << 48;
             ram.write(at, &near(&mut rng).to_le_bytes()).unwrap();
             ram.write(at + 8, &(flags | len).to_le_bytes()).unwrap();

@@ -8,8 +8,8 @@ use crate::names::{DATA, DENSE};
 use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
-use crate::sweep::{Options, Sweep, Swept, Target};
-use crate::write::{entry_of, own_entry, part_of};
+use crate::sweep::{Options, Sweep, SweepReport, Target};
+use crate::write::{build_entry, own_entry, to_pack_part};
 use crate::{entries, holds};
 use anyhow::{Result, ensure};
 use heddle_link::clock::unix_ms;
@@ -40,7 +40,7 @@ struct RecordingCopy {
 
 /// The result of backing up one recording.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Added {
+pub struct BackupResult {
     /// The number of bytes of data that were written.
     pub bytes: u64,
     /// Whether the backup's copy was damaged and has been replaced.
@@ -118,7 +118,7 @@ impl<'a> Backup<'a> {
     }
 
     /// Backs up a recording that has ended. All its blocks must be in packs. After an error the previous copy remains.
-    pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<Added> {
+    pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<BackupResult> {
         let (store, id) = (&self.catalog.store, RecordingId::from_slice(&row.recording)?);
         let mut is_current = self.has(row);
         if let Some(RecordingCopy { entry, is_ours, .. }) = self.copies.get(&id) {
@@ -140,7 +140,7 @@ impl<'a> Backup<'a> {
             holds::reinstate(self.catalog, row, entry).await?;
         }
         if is_current {
-            return Ok(Added::default());
+            return Ok(BackupResult::default());
         }
         let read_unix_ms = unix_ms();
         let row = &store.get(id).await?;
@@ -154,7 +154,7 @@ impl<'a> Backup<'a> {
         }
         for written in source.copy_packs(bucket, missing).await? {
             bytes += u64::from(written.bytes);
-            parts.push(part_of(&written)?);
+            parts.push(to_pack_part(&written)?);
         }
         let log = match self.copies.get(&id).filter(|copy| copy.has_intact_log && copy.entry.has_log_of(row))
         {
@@ -164,14 +164,14 @@ impl<'a> Backup<'a> {
                 source.copy_log(bucket, row).await?
             }
         };
-        let entry = entry_of(row, read_unix_ms, parts, log)?;
+        let entry = build_entry(row, read_unix_ms, parts, log)?;
         let generation = self.generations.entry(id).or_default();
         *generation += 1;
         self.lock.ensure_held().await?;
         bucket.create_sealed(&own_entry(self.archive, id, *generation).into(), &entry.encode()).await?;
         self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
         self.copies.insert(id, RecordingCopy { entry, has_intact_log: true, is_ours: true });
-        Ok(Added { bytes, is_repaired: self.damage.remove(&id).is_some() })
+        Ok(BackupResult { bytes, is_repaired: self.damage.remove(&id).is_some() })
     }
 
     /// Fails if the location cannot be reached, or if another cluster or process has taken it over.
@@ -185,7 +185,7 @@ impl<'a> Backup<'a> {
     }
 
     /// Deletes replaced entries, deleted recordings and their data.
-    pub async fn sweep(&self, options: Options) -> Result<Swept> {
+    pub async fn sweep(&self, options: Options) -> Result<SweepReport> {
         let sweep = Sweep { catalog: self.catalog, archive: self.archive, target: Target::Backup, options };
         sweep.run(Some(&self.lock)).await
     }

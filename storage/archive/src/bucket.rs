@@ -44,7 +44,7 @@ struct Found {
 
 /// One of Heddle's objects in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedObject {
     /// The object's name.
     pub name: Name,
     /// The object's length.
@@ -57,9 +57,9 @@ pub struct Listed {
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     /// Heddle's objects, sorted by name.
-    pub objects: Vec<Listed>,
+    pub objects: Vec<ListedObject>,
     /// The temporary files of uploads that are running or were interrupted.
-    pub temporary: Vec<Listed>,
+    pub temporary: Vec<ListedObject>,
     /// The names of files that Heddle did not create.
     pub foreign: Vec<String>,
 }
@@ -80,7 +80,7 @@ impl Bucket {
     }
 
     /// Like [`Bucket::open`], but first creates the directory of a `file:` URL.
-    pub fn make(url: &str) -> Result<Bucket> {
+    pub fn open_or_create(url: &str) -> Result<Bucket> {
         if let Location::Directory(path) = Location::parse(url)? {
             std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
         }
@@ -164,7 +164,7 @@ impl Bucket {
     }
 
     /// Lists Heddle's objects in a folder, sorted by name.
-    pub async fn list(&self, folder: &str) -> Result<Vec<Listed>> {
+    pub async fn list(&self, folder: &str) -> Result<Vec<ListedObject>> {
         Ok(self.scan(folder).await?.objects)
     }
 
@@ -179,8 +179,8 @@ impl Bucket {
         for item in found.with_context(|| format!("cannot list {folder}"))? {
             let (bytes, age) = (item.bytes, now.duration_since(item.modified).unwrap_or_default());
             match Name::parse(&item.name).filter(|_| item.is_file) {
-                Some(name @ Name::Temporary(..)) => listing.temporary.push(Listed { name, bytes, age }),
-                Some(name) => listing.objects.push(Listed { name, bytes, age }),
+                Some(name @ Name::Temporary(..)) => listing.temporary.push(ListedObject { name, bytes, age }),
+                Some(name) => listing.objects.push(ListedObject { name, bytes, age }),
                 None => listing.foreign.push(item.name),
             }
         }

@@ -9,7 +9,7 @@
 //! packs back.
 
 use crate::bases::{all_bases, layouts};
-use crate::compacted::{Contents, DEPTH_MAX, Split, Writer};
+use crate::compacted::{Contents, DEPTH_MAX, SplitPack, Writer};
 use crate::delete::{self, Evidence};
 use crate::entries;
 use crate::fence::Lock;
@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 /// The default zstd level for compaction.
-pub const LEVEL: i32 = 9;
+pub const DEFAULT_LEVEL: i32 = 9;
 /// A pack is a base for its own recording only below this depth. The remaining depth is reserved for
 /// recordings that use this recording as their reference.
 const OWN_DEPTH_MAX: u8 = 2;
@@ -35,7 +35,7 @@ const OWN_DEPTH_MAX: u8 = 2;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompactionProgress {
     /// The total size of the objects to compact, in bytes.
-    pub bytes_wanted: u64,
+    pub total_bytes: u64,
     /// The number of objects compacted so far.
     pub objects: u64,
     /// The size of the compacted objects before compaction, in bytes.
@@ -83,7 +83,7 @@ pub async fn compact(
         false => all_bases(&layouts(&archive.bucket, &compacted, &compacted).await?).collect(),
     };
     recordings.sort_by_key(|objects| objects.keys().any(|object| plain.contains_key(object)));
-    let mut done = CompactionProgress { bytes_wanted: plain.values().sum(), ..CompactionProgress::default() };
+    let mut done = CompactionProgress { total_bytes: plain.values().sum(), ..CompactionProgress::default() };
     progress(&done);
     let objects = Objects::compacted_only(archive.bucket.clone());
     let mut reference = (None, Arc::new(Index::default()));
@@ -259,7 +259,7 @@ fn rewrite(
     let (reference, mut own) = indexes.unwrap_or_default();
     while (writer.end() as usize) < bytes.len() {
         let from = writer.end();
-        let Some(pack) = Split::first(&bytes.slice(from as usize..)) else { return Ok(None) };
+        let Some(pack) = SplitPack::first(&bytes.slice(from as usize..)) else { return Ok(None) };
         let (bases, uses) = choose(&pack.contents, &[&reference, &own]);
         let contents: Vec<&Contents> = bases.iter().map(|base| &*base.contents).collect();
         let body = pack.contents.encode(&contents, &uses, level)?;

@@ -42,12 +42,12 @@ const BLOCK_HEAD: usize = 5;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// The packs, in the order of the plain object.
-    pub packs: Vec<Piece>,
+    pub packs: Vec<PackInfo>,
 }
 
 /// The description of one pack in a compacted object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct PackInfo {
     /// The pack's hash.
     pub pack: Hash,
     /// The pack's offset in the plain object.
@@ -83,7 +83,7 @@ impl Head {
     pub(crate) fn decode(sealed: &[u8]) -> Result<Head> {
         let head: Head =
             serde_json::from_slice(unseal(sealed).context("the object's head does not match its hash")?)?;
-        let is_bounded = |piece: &Piece| piece.depth <= DEPTH_MAX && piece.bases.len() <= BASES_MAX;
+        let is_bounded = |piece: &PackInfo| piece.depth <= DEPTH_MAX && piece.bases.len() <= BASES_MAX;
         ensure!(head.packs.iter().all(is_bounded), "a pack has too many bases");
         Ok(head)
     }
@@ -94,9 +94,9 @@ impl Head {
     }
 
     /// Returns the pack that contains this offset of the plain object.
-    pub(crate) fn at(&self, byte: u64) -> Result<&Piece> {
+    pub(crate) fn at(&self, byte: u64) -> Result<&PackInfo> {
         let before = self.packs.partition_point(|piece| u64::from(piece.from) <= byte);
-        let has = |piece: &&Piece| byte.wrapping_sub(piece.from.into()) < u64::from(piece.bytes);
+        let has = |piece: &&PackInfo| byte.wrapping_sub(piece.from.into()) < u64::from(piece.bytes);
         self.packs[..before]
             .last()
             .filter(has)
@@ -118,7 +118,7 @@ impl Writer {
         self.head.packs.last().map_or(0, |last| last.from + last.bytes)
     }
 
-    pub(crate) fn add(&mut self, pack: &Split, body: &[u8], depth: u8, bases: Vec<(String, u32)>) {
+    pub(crate) fn add(&mut self, pack: &SplitPack, body: &[u8], depth: u8, bases: Vec<(String, u32)>) {
         let append = |all: &mut Vec<u8>, bytes: &[u8]| {
             all.extend_from_slice(bytes);
             ((all.len() - bytes.len()) as u32, bytes.len() as u32)
@@ -126,7 +126,7 @@ impl Writer {
         let (directory, body) =
             (append(&mut self.directories, &pack.directory), append(&mut self.bodies, body));
         let (from, bytes) = (self.end(), pack.bytes);
-        self.head.packs.push(Piece { pack: pack.name, from, bytes, directory, body, depth, bases });
+        self.head.packs.push(PackInfo { pack: pack.name, from, bytes, directory, body, depth, bases });
     }
 
     pub(crate) fn finish(mut self) -> Bytes {
@@ -138,7 +138,7 @@ impl Writer {
 }
 
 /// A pack that is split into its directory and its blocks.
-pub struct Split {
+pub struct SplitPack {
     pub(crate) name: Hash,
     pub(crate) bytes: u32,
     directory: Bytes,
@@ -146,9 +146,9 @@ pub struct Split {
     pub contents: Contents,
 }
 
-impl Split {
+impl SplitPack {
     /// Splits the pack at the start of `bytes`. Returns `None` if that pack is truncated or corrupt.
-    pub fn first(bytes: &Bytes) -> Option<Split> {
+    pub fn first(bytes: &Bytes) -> Option<SplitPack> {
         let (head, rest) = bytes.split_first_chunk::<{ pack::HEAD }>()?;
         let length = pack::directory_bytes(head)?;
         let mut places = pack::directory(head, rest.get(..length)?)?;
@@ -171,13 +171,13 @@ impl Split {
             }
         }
         let (directory, contents) = (bytes.slice(..pack::HEAD + length), Contents::parse(all)?);
-        Some(Split { name: Hash::of(&bytes[..end]), bytes: end as u32, directory, contents })
+        Some(SplitPack { name: Hash::of(&bytes[..end]), bytes: end as u32, directory, contents })
     }
 }
 
 /// A range of a base's blocks that is part of the zstd prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Use {
+pub struct BlockRange {
     /// The index of the base in the pack's list of bases.
     pub base: u8,
     /// The index of the first block in the base.
@@ -232,7 +232,7 @@ impl Contents {
 
     /// Compresses the blocks into a body at the given zstd level. `uses` selects the blocks of `bases` for
     /// the prefix.
-    pub fn encode(&self, bases: &[&Contents], uses: &[Use], level: i32) -> Result<Vec<u8>> {
+    pub fn encode(&self, bases: &[&Contents], uses: &[BlockRange], level: i32) -> Result<Vec<u8>> {
         let prefix = prefix(bases, uses)?;
         let mut context = CCtx::create();
         for parameter in [
@@ -260,7 +260,7 @@ impl Contents {
     pub fn decode(mut body: &[u8], bases: &[&Contents]) -> Result<Contents> {
         let mut uses = vec![];
         for _ in 0..body.try_get_u32_le()? {
-            uses.push(Use {
+            uses.push(BlockRange {
                 base: body.try_get_u8()?,
                 first: body.try_get_u16_le()?,
                 blocks: body.try_get_u16_le()?,
@@ -278,7 +278,7 @@ impl Contents {
     }
 }
 
-fn prefix(bases: &[&Contents], uses: &[Use]) -> Result<Vec<u8>> {
+fn prefix(bases: &[&Contents], uses: &[BlockRange]) -> Result<Vec<u8>> {
     let mut prefix = vec![];
     for used in uses {
         let run = bases.get(usize::from(used.base)).and_then(|base| base.run(used.first, used.blocks));

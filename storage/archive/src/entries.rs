@@ -1,6 +1,6 @@
 //! Lists and reads entries, the objects that each describe one archived recording.
 
-use crate::bucket::{Bucket, Listed};
+use crate::bucket::{Bucket, ListedObject};
 use crate::format::Entry;
 use crate::names::{EntryName, Name, RECORDINGS};
 use anyhow::{Context, Result, ensure};
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 const READERS: usize = 16;
 
 /// Reads one entry.
-pub async fn one(bucket: &Bucket, name: &EntryName) -> Result<Entry> {
+pub async fn read_one(bucket: &Bucket, name: &EntryName) -> Result<Entry> {
     let text = bucket.get_sealed(&name.clone().into()).await?;
     let entry = Entry::decode(&text).with_context(|| format!("cannot read {name}"))?;
     ensure!(entry.recording == name.recording, "{name} describes another recording");
@@ -30,7 +30,7 @@ pub(crate) async fn read(
             && let Some(name) = waiting.next()
         {
             let bucket = bucket.clone();
-            running.spawn(async move { (one(&bucket, &name).await, name) });
+            running.spawn(async move { (read_one(&bucket, &name).await, name) });
         }
         match running.join_next().await.transpose()? {
             None => return Ok(()),
@@ -46,7 +46,7 @@ pub async fn all(bucket: &Bucket) -> Result<Vec<EntryName>> {
 }
 
 /// Lists the entries of one recording, oldest first.
-pub(crate) async fn of_recording(bucket: &Bucket, id: RecordingId) -> Result<Vec<EntryName>> {
+pub(crate) async fn list_for_recording(bucket: &Bucket, id: RecordingId) -> Result<Vec<EntryName>> {
     Ok(names(&bucket.list(&format!("{RECORDINGS}/{id}")).await?))
 }
 
@@ -56,7 +56,8 @@ pub async fn newest(bucket: &Bucket) -> Result<Vec<EntryName>> {
     Ok(all.chunk_by(|a, b| a.recording == b.recording).filter_map(<[_]>::last).cloned().collect())
 }
 
-pub(crate) fn names(listed: &[Listed]) -> Vec<EntryName> {
-    let name = |listed: &Listed| if let Name::Entry(name) = &listed.name { Some(name.clone()) } else { None };
+pub(crate) fn names(listed: &[ListedObject]) -> Vec<EntryName> {
+    let name =
+        |listed: &ListedObject| if let Name::Entry(name) = &listed.name { Some(name.clone()) } else { None };
     listed.iter().filter_map(name).collect()
 }

@@ -168,22 +168,22 @@ pub fn object_number(name: &str) -> Option<u64> {
 
 /// Returns the labels in a manifest, even if this release does not know the manifest's version.
 pub fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
-    Described::of(manifest).labels
+    ManifestSummary::from_manifest(manifest).labels
 }
 
 /// The fields that every version of a manifest has.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct Described {
+pub struct ManifestSummary {
     /// The recording's name.
     pub name: String,
     /// The recording's labels.
     pub labels: BTreeMap<String, String>,
 }
 
-impl Described {
+impl ManifestSummary {
     /// Reads the fields from a manifest. They are empty if it is corrupt.
-    pub fn of(manifest: &[u8]) -> Described {
+    pub fn from_manifest(manifest: &[u8]) -> ManifestSummary {
         serde_json::from_slice(manifest).unwrap_or_default()
     }
 }

@@ -15,8 +15,8 @@ impl History {
     /// Lists and reads the entries.
     pub async fn read(bucket: &Bucket, id: RecordingId) -> Result<History> {
         let mut all = vec![];
-        for name in entries::of_recording(bucket, id).await? {
-            let entry = match entries::one(bucket, &name).await {
+        for name in entries::list_for_recording(bucket, id).await? {
+            let entry = match entries::read_one(bucket, &name).await {
                 Ok(entry) => Ok(entry),
                 Err(error) => Err(bucket.certain_damage(error).await?),
             };

@@ -2,7 +2,7 @@
 //!
 //! Each object in `notes/` holds all notes, and the one with the highest number is current.
 
-use crate::bucket::{Bucket, Listed};
+use crate::bucket::{Bucket, ListedObject};
 use crate::delete;
 use crate::names::{NOTES, Name};
 use crate::settings::Archive;
@@ -23,7 +23,7 @@ pub async fn current(bucket: &Bucket) -> Result<Option<(u64, String)>> {
 /// Reads the newest notes that are intact. The second value describes the damage of newer ones, if there are any.
 pub async fn read(bucket: &Bucket) -> Result<(Vec<Note>, Option<String>)> {
     let mut damage = None;
-    for Listed { name, .. } in bucket.list(NOTES).await?.iter().rev() {
+    for ListedObject { name, .. } in bucket.list(NOTES).await?.iter().rev() {
         match bucket.get_sealed(name).await {
             Ok(text) => {
                 return Ok((

@@ -8,7 +8,7 @@
 
 use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
-use crate::compacted::{Contents, FRONT, Head, Piece, Split};
+use crate::compacted::{Contents, FRONT, Head, PackInfo, SplitPack};
 use crate::format::{Entry, LogPart, PackPart, object_number};
 use crate::names::Name;
 use crate::request::{Failure, failure_of};
@@ -267,11 +267,11 @@ impl Objects {
             result => return result,
         };
         let Ok(plain) = self.bucket.get(&Name::Data(object)).await else { return Err(error) };
-        let pack = Split::first(&plain.slice(plain.len().min(from as usize)..));
+        let pack = SplitPack::first(&plain.slice(plain.len().min(from as usize)..));
         pack.map(|pack| Arc::new(pack.contents)).ok_or(error)
     }
 
-    async fn rebuild_pack(&self, opened: &LoadedHead, object: u64, piece: &Piece) -> Result<Bytes> {
+    async fn rebuild_pack(&self, opened: &LoadedHead, object: u64, piece: &PackInfo) -> Result<Bytes> {
         let rebuild_pack = || async {
             let contents = self.contents(object, piece.from, u8::MAX).await?;
             let directory = self.read_after_head(opened, object, piece.directory).await?;

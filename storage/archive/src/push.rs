@@ -95,7 +95,7 @@ pub async fn push(
 /// Returns the names of an entry and its objects, or `None` if any of them is missing.
 async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -> Result<Option<Vec<Name>>> {
     let (bucket, name) = (&archive.bucket, own_entry(archive, id, generation));
-    let entry = match entries::one(bucket, &name).await {
+    let entry = match entries::read_one(bucket, &name).await {
         Ok(entry) => entry,
         Err(error) => return bucket.damage(error).await.map(|_| None),
     };

@@ -23,7 +23,7 @@ pub struct Incomplete {
 /// Returns the recordings for which `copy` lacks the entry or an object, or has a truncated object. This does not read
 /// the data itself.
 pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<Vec<Incomplete>> {
-    let (objects, rows) = (Inventory::of(copy).await?, catalog.store.list().await?);
+    let (objects, rows) = (Inventory::read(copy).await?, catalog.store.list().await?);
     let listed: HashSet<_> = entries::all(&copy.bucket).await?.into_iter().collect();
     let mut names = vec![];
     for row in &rows {
@@ -61,7 +61,7 @@ struct Inventory {
 }
 
 impl Inventory {
-    async fn of(archive: &Archive) -> Result<Inventory> {
+    async fn read(archive: &Archive) -> Result<Inventory> {
         let lengths = async |folder| {
             let listed = archive.bucket.list(folder).await?.into_iter();
             anyhow::Ok(

@@ -3,7 +3,7 @@
 //! A *feature* is a rolling hash of 32 bytes, sampled wherever the hash value is small. Equal data therefore
 //! has equal features at any offset. The more features two blocks share, the more similar they are.
 
-use crate::compacted::{BASES_MAX, CONTENTS_BYTES_MAX, Contents, Use};
+use crate::compacted::{BASES_MAX, BlockRange, CONTENTS_BYTES_MAX, Contents};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl Index {
 
 /// Chooses the bases to compress a pack against, and the blocks to use from them. If several indexes have a
 /// feature, the first index wins.
-pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec<Use>) {
+pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec<BlockRange>) {
     let (mut similar, mut scores, mut all) = (vec![], BTreeMap::new(), 0);
     for block in contents.blocks() {
         let mut shared = BTreeMap::new();
@@ -74,7 +74,7 @@ pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec
     let chosen = top_counts(scores, BASES_MAX);
     let bases: Vec<Base> =
         chosen.iter().map(|((index, base), _)| indexes[*index].bases[*base].clone()).collect();
-    let (mut uses, mut used, mut bytes) = (Vec::<Use>::new(), HashSet::new(), 0);
+    let (mut uses, mut used, mut bytes) = (Vec::<BlockRange>::new(), HashSet::new(), 0);
     for (base, first) in similar.into_iter().filter(|block| used.insert(*block)) {
         let Some(base) = chosen.iter().position(|(known, _)| *known == base) else { continue };
         bytes += bases[base].contents.run(first, 1).map_or(0, <[u8]>::len);
@@ -83,7 +83,7 @@ pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec
             Some(last) if usize::from(last.base) == base && last.first + last.blocks == first => {
                 last.blocks += 1
             }
-            _ => uses.push(Use { base: base as u8, first, blocks: 1 }),
+            _ => uses.push(BlockRange { base: base as u8, first, blocks: 1 }),
         }
     }
     (bases, uses)

@@ -9,7 +9,7 @@ mod duplicates;
 mod retire;
 
 use crate::bases::{all_bases, layouts};
-use crate::bucket::Listed;
+use crate::bucket::ListedObject;
 use crate::catalog::Catalog;
 use crate::delete::{self, Evidence};
 use crate::deletion_log::{DeletionLog, Record};
@@ -44,7 +44,7 @@ pub(crate) enum Target {
 
 /// The report of a sweep: the objects that it deleted or would delete, and those that it kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Swept {
+pub struct SweepReport {
     /// The number of deleted entries.
     pub entries: u64,
     /// The number of deleted data objects.
@@ -54,7 +54,7 @@ pub struct Swept {
     /// Recordings that the cluster does not have, and whose deletion it has no record of.
     pub unreferenced_recordings: Vec<Unreferenced>,
     /// Objects that nothing refers to, and that are not known to be unnecessary.
-    pub unreferenced_objects: Vec<Listed>,
+    pub unreferenced_objects: Vec<ListedObject>,
     /// The names of objects in Heddle's folders that are not Heddle's.
     pub foreign: Vec<String>,
     /// The first error, if the bucket refused to delete.
@@ -75,7 +75,7 @@ pub struct Unreferenced {
 }
 
 /// Sweeps a cluster's archive.
-pub async fn sweep(catalog: &Catalog, archive: &Archive, options: Options) -> Result<Swept> {
+pub async fn sweep(catalog: &Catalog, archive: &Archive, options: Options) -> Result<SweepReport> {
     let lock = match options.is_dry_run {
         true => archive.check_ours().await.map(|_| None)?,
         false => Some(Lock::take(archive).await?),
@@ -92,8 +92,8 @@ pub(crate) struct Sweep<'a> {
 
 impl Sweep<'_> {
     /// Runs the sweep. Without a lock, this is a dry run.
-    pub(crate) async fn run(&self, lock: Option<&Lock<'_>>) -> Result<Swept> {
-        let (bucket, mut swept) = (&self.archive.bucket, Swept::default());
+    pub(crate) async fn run(&self, lock: Option<&Lock<'_>>) -> Result<SweepReport> {
+        let (bucket, mut swept) = (&self.archive.bucket, SweepReport::default());
         // List objects before entries, and entries before rows. A concurrent push can then only make more
         // objects look needed.
         let mut temporary = vec![];
@@ -145,10 +145,10 @@ impl Sweep<'_> {
     /// Chooses the objects to delete. `released` are the objects of deleted and replaced entries.
     async fn unneeded_objects(
         &self,
-        objects: Vec<&Listed>,
+        objects: Vec<&ListedObject>,
         entries: &Entries,
         released: &HashSet<u64>,
-        swept: &mut Swept,
+        swept: &mut SweepReport,
     ) -> Result<Vec<(Name, Evidence)>> {
         if let Some(damage) = entries.kept.iter().find_map(|entry| entry.summary.as_ref().err()) {
             swept.damage.push(format!(
@@ -177,10 +177,10 @@ impl Sweep<'_> {
         needed.extend(all_bases(&known));
 
         let is_unused =
-            |object: &&Listed| object.name.object().is_none_or(|number| !needed.contains(&number));
-        let (old, new): (Vec<&Listed>, _) =
+            |object: &&ListedObject| object.name.object().is_none_or(|number| !needed.contains(&number));
+        let (old, new): (Vec<&ListedObject>, _) =
             objects.into_iter().filter(is_unused).partition(|object| object.age >= self.options.grace_period);
-        let (released, orphans): (Vec<&Listed>, _) = old
+        let (released, orphans): (Vec<&ListedObject>, _) = old
             .into_iter()
             .partition(|object| object.name.object().is_some_and(|number| released.contains(&number)));
         let mut unneeded: HashMap<Name, Evidence> =
@@ -220,7 +220,7 @@ impl Sweep<'_> {
         entries: &Entries,
         retired: &[(Name, Evidence)],
         unneeded: Vec<(Name, Evidence)>,
-        swept: &mut Swept,
+        swept: &mut SweepReport,
     ) -> Result<HashSet<Name>> {
         let mut outcome = delete::data(lock, None, retired).await?;
         let stuck =
@@ -265,7 +265,7 @@ fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
 fn finished_records<'a>(
     log: &DeletionLog,
     entries: &Entries,
-    left: impl Iterator<Item = &'a Listed>,
+    left: impl Iterator<Item = &'a ListedObject>,
 ) -> Vec<(Name, Evidence)> {
     let (mut pending_entries, mut pending_objects) = (HashSet::new(), HashSet::new());
     for object in left {

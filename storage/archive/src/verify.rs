@@ -7,7 +7,7 @@ use crate::objects::Objects;
 use crate::owner::Ownership;
 use crate::settings::Archive;
 use crate::source::Source;
-use crate::write::{Damage, own_entry, part_of, write};
+use crate::write::{Damage, own_entry, to_pack_part, write};
 use crate::{entries, holds};
 use anyhow::{Context, Result};
 use heddle_proto::RecordingId;
@@ -46,7 +46,7 @@ async fn check_and_repair(
     let archived = store.get(id).await?.archived.context("it is not in the archive")?;
     let (objects, mut damage, mut faults) = (Objects::new(bucket.clone()), Damage::default(), vec![]);
     let read_entry = async {
-        let entry = entries::one(bucket, &own_entry(archive, id, archived.generation)).await?;
+        let entry = entries::read_one(bucket, &own_entry(archive, id, archived.generation)).await?;
         objects.check_log(&entry).await.map(|()| entry.packs)
     };
     let entry_packs = match read_entry.await {
@@ -62,7 +62,7 @@ async fn check_and_repair(
     let (mut packs, _) = store.packs(id).await?;
     packs.sort_by_key(|pack| (pack.object, pack.from));
     for pack in packs.iter().filter(|pack| pack.object > 0) {
-        let part = part_of(pack)?;
+        let part = to_pack_part(pack)?;
         if let Err(error) = objects.pack(&part).await {
             faults.push(bucket.damage(error).await?);
             damage.objects.insert(pack.object);
@@ -97,8 +97,8 @@ async fn check_and_repair(
 async fn copies<'a>(locations: Vec<(&Archive, &'a Objects)>, id: RecordingId) -> Vec<(&'a Objects, Entry)> {
     let mut copies = vec![];
     for (location, objects) in locations {
-        for name in entries::of_recording(&location.bucket, id).await.unwrap_or_default().iter().rev() {
-            if let Ok(entry) = entries::one(&location.bucket, name).await {
+        for name in entries::list_for_recording(&location.bucket, id).await.unwrap_or_default().iter().rev() {
+            if let Ok(entry) = entries::read_one(&location.bucket, name).await {
                 copies.push((objects, entry));
             }
         }

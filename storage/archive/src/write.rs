@@ -60,7 +60,7 @@ pub(crate) async fn write(
         None => catalog.deletion(id).await?.map_or(0, |deletion| deletion.generation),
     };
     let generation = known.max(history.newest_name().map_or(0, |name| name.generation)) + 1;
-    let entry = entry_of(&row, read_unix_ms, packs, log)?;
+    let entry = build_entry(&row, read_unix_ms, packs, log)?;
     // Another cluster may have taken the archive over during the upload.
     archive.ensure_ours().await?;
     archive.bucket.create_sealed(&own_entry(archive, id, generation).into(), &entry.encode()).await?;
@@ -106,7 +106,7 @@ async fn write_packs(
             }
         }
         if step.is_empty() {
-            return Ok((packs.iter().map(part_of).collect::<Result<_>>()?, sent));
+            return Ok((packs.iter().map(to_pack_part).collect::<Result<_>>()?, sent));
         }
         let mut written = source.copy_packs(&archive.bucket, step).await?;
         // Another recording that shares some of these packs may be archived concurrently. The first reported
@@ -127,7 +127,7 @@ async fn write_log(
 ) -> Result<(Vec<LogPart>, u64)> {
     if let Some(archived) = row.archived.as_ref().filter(|_| !damage.has_log)
         && let Ok(before) =
-            entries::one(&archive.bucket, &own_entry(archive, source.id, archived.generation)).await
+            entries::read_one(&archive.bucket, &own_entry(archive, source.id, archived.generation)).await
         && before.has_log_of(row)
     {
         return Ok((before.log, 0));
@@ -147,7 +147,7 @@ pub(crate) fn own_entry(archive: &Archive, recording: RecordingId, generation: u
     EntryName { recording, generation, owner: archive.settings.owner.clone() }
 }
 
-pub(crate) fn entry_of(
+pub(crate) fn build_entry(
     row: &v1::RecordingRow,
     archived_unix_ms: u64,
     packs: Vec<PackPart>,
@@ -172,7 +172,7 @@ pub(crate) fn entry_of(
     })
 }
 
-pub(crate) fn part_of(pack: &v1::PackPlace) -> Result<PackPart> {
+pub(crate) fn to_pack_part(pack: &v1::PackPlace) -> Result<PackPart> {
     Ok(PackPart {
         pack: Hash::from_slice(&pack.pack)?,
         object: object_name(pack.object),

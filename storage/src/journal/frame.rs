@@ -86,7 +86,7 @@ pub struct Frame {
 
 impl Frame {
     /// Creates the frame that stores a group's hard state.
-    pub fn of_hard_state(group: u32, (term, vote, commit): (u64, u64, u64)) -> Frame {
+    pub fn from_hard_state(group: u32, (term, vote, commit): (u64, u64, u64)) -> Frame {
         let data = Bytes::copy_from_slice(&commit.to_le_bytes());
         Frame { kind: FrameKind::HardState, group, term, index: vote, data }
     }

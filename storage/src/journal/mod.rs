@@ -358,7 +358,7 @@ impl Journal {
 
     /// Writes an empty batch which records that the previous batch was synced. Without it, recovery could not
     /// distinguish damage to an idle journal's last batch from a torn tail. The marker itself is not synced.
-    pub fn mark(&mut self) -> Result<(), Error> {
+    pub fn write_sync_marker(&mut self) -> Result<(), Error> {
         self.measure();
         if self.lacks_free_space(SPARE_BYTES)? {
             return Ok(());

@@ -136,7 +136,7 @@ pub(super) fn open(
     // page cache are durable only after this sync.
     newest.file.sync().at("sync", &disk.path(&segment_name(newest.number)))?;
     for (group, hard_state) in &hard_states {
-        let frame = Frame::of_hard_state(*group, *hard_state);
+        let frame = Frame::from_hard_state(*group, *hard_state);
         visit(Scanned { frame, at: Location::NONE, is_intact: true, is_read: true });
     }
     segments.current.store(newest.number, Ordering::Release);

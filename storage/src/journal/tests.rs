@@ -62,7 +62,7 @@ fn tries_the_next_segment_again_after_a_failed_background_attempt() {
     let full = Error::Full { path: dir.path().into(), needed: SEGMENT };
     (journal.next, journal.next_failed) = (NextSegment::Preparing(std::thread::spawn(|| Err(full))), true);
     journal.segments().close_early(1);
-    journal.mark().unwrap();
+    journal.write_sync_marker().unwrap();
     assert_eq!(journal.segments().current(), 2);
     assert!(!journal.next_failed);
 }
@@ -213,7 +213,7 @@ fn the_last_batch_of_an_idle_journal_is_marked_as_synced() {
         let (_, mut journal) = reopen(dir.path()).unwrap();
         let place = journal.append(&[entry(1, vec![7; 300])]).unwrap()[0];
         if is_marked {
-            journal.mark().unwrap();
+            journal.write_sync_marker().unwrap();
         }
         drop(journal);
         flip(&first_segment(dir.path()), u64::from(place.offset) - 20);

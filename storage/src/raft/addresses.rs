@@ -1,6 +1,6 @@
 //! Tracks the addresses and the membership of all replicas, as far as this replica knows them.
 
-use crate::state::schema::{MemberRow, Wish};
+use crate::state::schema::{DesiredState, MemberRow};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +90,9 @@ impl Addresses {
     /// replica that is being removed keeps its address until it has left every group.
     pub fn update(&self, rows: &BTreeMap<u64, MemberRow>, members: Option<BTreeSet<u64>>) {
         let is_out = |id: &u64| members.as_ref().is_some_and(|members| !members.contains(id));
-        let is_removed = |id: &u64| rows.get(id).is_some_and(|row| row.wish == Wish::Removed) && is_out(id);
+        let is_removed = |id: &u64| {
+            rows.get(id).is_some_and(|row| row.desired_state == DesiredState::Removed) && is_out(id)
+        };
         let mut known = self.write();
         let rows_of = rows.iter().map(|(id, row)| (id, &row.address));
         let mut wanted: BTreeMap<u64, Vec<String>> = BTreeMap::new();
@@ -128,15 +130,16 @@ mod tests {
         let text = |text: &str| text.to_string();
         let addresses = Addresses::new(BTreeMap::from([(1, text("a")), (2, text("b"))]));
         addresses.record_announced(2, "c");
-        let row = |wish| MemberRow { address: text("b"), wish };
-        let (rows, members) = (BTreeMap::from([(2, row(Wish::Member))]), Some(BTreeSet::from([1, 2])));
+        let row = |wish| MemberRow { address: text("b"), desired_state: wish };
+        let (rows, members) =
+            (BTreeMap::from([(2, row(DesiredState::Member))]), Some(BTreeSet::from([1, 2])));
         addresses.update(&rows, members.clone());
         assert_eq!(addresses.candidates()[&2], ["b", "c"]);
         assert_eq!(addresses.get(2), Some(text("b")), "the old address is used until the new one works");
         addresses.record_reached(2, "c");
         assert_eq!(addresses.all(), BTreeMap::from([(1, text("a")), (2, text("c"))]));
         // A replica that is being removed keeps its address until it has left every group.
-        let rows = BTreeMap::from([(2, row(Wish::Removed))]);
+        let rows = BTreeMap::from([(2, row(DesiredState::Removed))]);
         for members in [members, None] {
             addresses.update(&rows, members);
             assert!(addresses.get(2).is_some() && !addresses.is_removed(2));

@@ -115,7 +115,7 @@ impl Core {
                     Some(Checkpoint { number, groups: rows, scan_from, below, may_recycle, live });
             }
         }
-        self.outputs.push(Output::Keep(job));
+        self.outputs.push(Output::Maintain(job));
     }
 
     /// Returns whether the replica is stopping and should write a final checkpoint first.
@@ -241,7 +241,7 @@ impl Core {
 
 /// Returns the highest index that all recently active followers have, or `u64::MAX` on a follower.
 fn slowest_follower(group: &Group) -> u64 {
-    if !group.leads() {
+    if !group.is_leader() {
         return u64::MAX;
     }
     let active = group.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);

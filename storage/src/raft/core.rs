@@ -12,9 +12,9 @@ use crate::raft::group::{ELECTION_TICKS, Round};
 use crate::raft::recover::FIRST;
 use crate::raft::snapshot::{Fetch, SNAPSHOT_IDLE_TICKS, ServePage, SnapshotSource};
 use crate::raft::{
-    Envelope, Group, GroupStatus, Input, NotDone, Output, ShutdownRequest, Status, WriteToken,
+    Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status, WriteToken,
 };
-use crate::state::apply::Planted;
+use crate::state::apply::InjectedFault;
 use crate::state::catalog::Catalog;
 use crate::state::levels::LEVEL;
 use crate::state::schema::MemberRow;
@@ -46,7 +46,7 @@ pub struct CoreConfig {
     /// The maximum size of the entries in one message, in bytes. A single entry may exceed it.
     pub message_bytes: u64,
     /// The bug to inject, which only the simulator sets.
-    pub planted: Planted,
+    pub injected_fault: InjectedFault,
 }
 
 impl CoreConfig {
@@ -62,7 +62,7 @@ impl CoreConfig {
             retain_bytes: 256 << 20,
             cache_bytes: 64 << 20,
             message_bytes: 1 << 20,
-            planted: Planted::None,
+            injected_fault: InjectedFault::None,
         }
     }
 }
@@ -173,18 +173,18 @@ impl Core {
                 let is_refused = self.is_full && !self.fits_when_full(&proposal);
                 let Some(group) = self.touch(group) else { return Ok(()) };
                 // A full follower still redirects the client, because the leader may have space.
-                if is_refused && group.leads() {
-                    let _ = reply.send(Err(NotDone::Full));
+                if is_refused && group.is_leader() {
+                    let _ = reply.send(Err(RequestError::Full));
                 } else {
                     group.propose(proposal, reply);
                 }
             }
             Input::Attempt(attempt, group, proposal, reply) => {
-                let leads = self.groups.get(group as usize).is_some_and(Group::leads);
+                let leads = self.groups.get(group as usize).is_some_and(Group::is_leader);
                 if self.admit(attempt) || !leads {
                     self.take(Input::Propose(group, proposal, reply))?;
                 } else {
-                    let _ = reply.send(Err(NotDone::Stale(self.stamp())));
+                    let _ = reply.send(Err(RequestError::Stale(self.stamp())));
                 }
             }
             Input::Message(from, envelope) => self.handle_message(from, envelope)?,
@@ -198,7 +198,7 @@ impl Core {
                     group.node.report_unreachable(peer);
                 }
             }
-            Input::Reads(peer, level) => self.record_peer_level(peer, level),
+            Input::PeerLevel(peer, level) => self.record_peer_level(peer, level),
             Input::Written(marks) => {
                 self.unwritten -= marks.len();
                 for (mark, places) in marks {
@@ -213,7 +213,7 @@ impl Core {
                 }
                 self.is_full = is_full;
             }
-            Input::Kept(result) => self.finish_maintenance(*result)?,
+            Input::MaintenanceDone(result) => self.finish_maintenance(*result)?,
             Input::Repaired(key, moved) => self.catalog.begin().relocate(&key, &moved)?,
             Input::Tick => self.tick()?,
             Input::Status(sender) => drop(sender.send(self.status())),
@@ -269,7 +269,7 @@ impl Core {
                     self.outputs.push(Output::Serve(ServePage { to: from, group, view, from: first }));
                 }
                 _ => self.with_group(group, |group, _| {
-                    if group.leads() {
+                    if group.is_leader() {
                         group.node.report_snapshot(from, SnapshotStatus::Failure);
                     }
                 }),
@@ -298,12 +298,12 @@ impl Core {
     /// Handles a snapshot offer from the leader. All of its data is fetched before Raft sees the message.
     fn handle_snapshot_offer(&mut self, id: u32, message: Message) -> Result<(), Error> {
         let now = self.now;
-        let planted = self.config.planted;
+        let planted = self.config.injected_fault;
         let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
         let metadata = message.get_snapshot().get_metadata();
         let is_stale =
             metadata.index <= group.node.raft.raft_log.committed || message.term < group.node.raft.term;
-        if is_stale && planted != Planted::SnapshotOverNewerLog {
+        if is_stale && planted != InjectedFault::SnapshotOverNewerLog {
             self.with_group(id, |group, random_timeout| group.step(message, random_timeout));
             return Ok(());
         }
@@ -340,7 +340,7 @@ impl Core {
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
                 let fetch = group.fetch.as_mut().filter(|fetch| fetch.serial == serial);
                 let Some(fetch) = fetch else { return Ok(()) };
-                fetch.placed(places)?;
+                fetch.page_written(places)?;
                 let from = fetch.message.from;
                 if let Some(frames) = fetch.finish(id) {
                     let count = frames.len();
@@ -350,13 +350,13 @@ impl Core {
                 }
             }
             WriteToken::Installed { group: id, serial } => {
-                let planted = self.config.planted;
+                let planted = self.config.injected_fault;
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
                 let fetch = group.fetch.as_ref().filter(|fetch| fetch.serial == serial);
                 let Some(fetch) = fetch else { return Ok(()) };
                 let message = fetch.message.clone();
                 let at = fetch.at();
-                if planted == Planted::SnapshotOverNewerLog && at.0 <= group.applied.0 {
+                if planted == InjectedFault::SnapshotOverNewerLog && at.0 <= group.applied.0 {
                     let fetch = group.fetch.take();
                     let rows = fetch.map(|fetch| fetch.rows).unwrap_or_default();
                     return self.catalog.begin().replace_group(id, rows);
@@ -387,7 +387,7 @@ impl Core {
         for id in 0..self.groups.len() as u32 {
             self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));
             let group = &mut self.groups[id as usize];
-            if group.leads() && group.node.store().take_snapshot_request() {
+            if group.is_leader() && group.node.store().take_snapshot_request() {
                 self.snapshot_requests.insert(id);
             }
             let pull = group

@@ -6,8 +6,8 @@ use crate::journal::{Frame, Location};
 use crate::raft::log::{RaftLog, entry_frame, hard_state_frame};
 use crate::raft::snapshot::Fetch;
 use crate::raft::upgrade::UpgradeProgress;
-use crate::raft::{CoreConfig, NotDone, ReadReply, Reply, WriteToken};
-use crate::state::apply::{Entry as ApplyContext, Outcome, Planted, Refusal};
+use crate::raft::{CoreConfig, ReadReply, Reply, RequestError, WriteToken};
+use crate::state::apply::{ApplyContext, InjectedFault, Outcome, Refusal};
 use crate::state::catalog::Catalog;
 use crate::state::command::{self, ENTRY_BYTES, Proposal};
 use crate::state::schema::{GroupRow, Key};
@@ -47,7 +47,7 @@ pub struct Group {
     /// Whether a leadership transfer has started and the new leader has not announced itself yet.
     pub is_handed_over: bool,
     /// Whether a leader has shown that this replica has lost entries that it once acknowledged.
-    pub has_forgotten: bool,
+    pub has_lost_entries: bool,
     pub(crate) upgrade: UpgradeProgress,
     proposals: Vec<(Proposal, Reply)>,
     waiting: BTreeMap<u64, (u64, Vec<Reply>)>,
@@ -63,7 +63,7 @@ pub struct Group {
     durable_commit: u64,
     /// The `Ready` number and the index of an installed snapshot, until that `Ready` is durable.
     adopted: Option<(u64, u64)>,
-    injected_fault: Planted,
+    injected_fault: InjectedFault,
     /// The highest feature level that this replica supports.
     level: u32,
 }
@@ -71,7 +71,7 @@ pub struct Group {
 impl Group {
     /// Creates a group from its recovered log. `row` holds the applied index and the membership.
     pub fn new(id: u32, config: &CoreConfig, mut log: RaftLog, row: &GroupRow) -> Result<Group, Error> {
-        let (me, planted, first_read) = (config.id, config.planted, config.seed >> 1);
+        let (me, planted, first_read) = (config.id, config.injected_fault, config.seed >> 1);
         let level = config.level;
         let message_bytes = config.message_bytes;
         let mut conf = raft::eraftpb::ConfState::default();
@@ -107,7 +107,7 @@ impl Group {
             fetch: None,
             led_since: None,
             is_handed_over: false,
-            has_forgotten: false,
+            has_lost_entries: false,
             upgrade: UpgradeProgress::default(),
             proposals: vec![],
             waiting: BTreeMap::new(),
@@ -127,7 +127,7 @@ impl Group {
     }
 
     /// Returns whether this replica is the group's leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -165,9 +165,9 @@ impl Group {
         let old = self.reads.iter().filter(|(_, (asked, _))| now.saturating_sub(*asked) > READ_TICKS);
         let old: Vec<u64> = old.map(|(context, _)| *context).collect();
         for (_, senders) in old.into_iter().filter_map(|context| self.reads.remove(&context)) {
-            senders.into_iter().for_each(|sender| drop(sender.send(Err(NotDone::Retry))));
+            senders.into_iter().for_each(|sender| drop(sender.send(Err(RequestError::Retry))));
         }
-        self.led_since = if self.leads() { self.led_since.or(Some(now)) } else { None };
+        self.led_since = if self.is_leader() { self.led_since.or(Some(now)) } else { None };
     }
 
     /// Starts an election immediately if this replica is the only voter.
@@ -187,7 +187,7 @@ impl Group {
                 commit = message.commit,
                 "the leader's commit index is past the end of this replica's log"
             );
-            self.has_forgotten = true;
+            self.has_lost_entries = true;
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.adopted.is_some() {
@@ -198,7 +198,7 @@ impl Group {
             tracing::debug!(%error, group = self.id, "raft rejected a message");
         }
         self.reset_election_timeout(before, random_timeout);
-        if self.injected_fault == Planted::CommitOfOldTerm && self.leads() {
+        if self.injected_fault == InjectedFault::CommitOfOldTerm && self.is_leader() {
             self.commit_ignoring_term();
         }
     }
@@ -217,8 +217,8 @@ impl Group {
 
     /// Queues a proposal. The next round batches the queued proposals into entries.
     pub fn propose(&mut self, proposal: Proposal, reply: Reply) {
-        if !self.leads() {
-            let _ = reply.send(Err(NotDone::NotLeader(self.node.raft.leader_id)));
+        if !self.is_leader() {
+            let _ = reply.send(Err(RequestError::NotLeader(self.node.raft.leader_id)));
             return;
         }
         self.proposals.push((proposal, reply));
@@ -240,9 +240,11 @@ impl Group {
         }
         let proposals = std::mem::take(&mut self.proposals);
         // This replica may have stepped down since queuing them, and raft-rs would then forward them.
-        if !self.leads() {
+        if !self.is_leader() {
             let leader = self.node.raft.leader_id;
-            proposals.into_iter().for_each(|(_, reply)| drop(reply.send(Err(NotDone::NotLeader(leader)))));
+            proposals
+                .into_iter()
+                .for_each(|(_, reply)| drop(reply.send(Err(RequestError::NotLeader(leader)))));
             return;
         }
         let mut message = Message::default();
@@ -279,8 +281,8 @@ impl Group {
                 self.waiting.extend(indexed.map(|(i, replies)| (first + i as u64, (term, replies))));
                 return;
             }
-            Err(_) if self.leads() => NotDone::Retry,
-            Err(_) => NotDone::NotLeader(self.node.raft.leader_id),
+            Err(_) if self.is_leader() => RequestError::Retry,
+            Err(_) => RequestError::NotLeader(self.node.raft.leader_id),
         };
         for reply in replies.into_iter().flatten() {
             let _ = reply.send(Err(refusal.clone()));
@@ -339,7 +341,7 @@ impl Group {
             if let Some(hard_state) = ready.hs() {
                 self.node.mut_store().set_hard_state(hard_state.clone());
                 // A hard state that only advances the commit index does not need to be written.
-                if ready.must_sync() && self.injected_fault != Planted::VoteNotPersisted {
+                if ready.must_sync() && self.injected_fault != InjectedFault::VoteNotPersisted {
                     round.frames.push(hard_state_frame(self.id, hard_state));
                 }
             }
@@ -349,7 +351,7 @@ impl Group {
             }
             self.node.advance_append_async(ready);
             let count = round.frames.len() - frames_before;
-            if self.injected_fault == Planted::AckBeforeFsync {
+            if self.injected_fault == InjectedFault::AckBeforeFsync {
                 round.messages.append(&mut after);
             }
             if count == 0 && self.unwritten == 0 {
@@ -359,7 +361,7 @@ impl Group {
                 self.unwritten += 1;
                 let mark = WriteToken::Ready { group: self.id, number, entries: indexes, after };
                 round.tokens.push((mark, count));
-                if self.injected_fault == Planted::AckBeforeFsync {
+                if self.injected_fault == InjectedFault::AckBeforeFsync {
                     self.durable(number);
                 }
             }
@@ -370,9 +372,9 @@ impl Group {
         if let Some(error) = self.node.store().take_failed() {
             return Err(error);
         }
-        if !self.leads() && !self.waiting.is_empty() {
+        if !self.is_leader() && !self.waiting.is_empty() {
             for (_, (_, replies)) in std::mem::take(&mut self.waiting) {
-                replies.into_iter().for_each(|reply| drop(reply.send(Err(NotDone::Retry))));
+                replies.into_iter().for_each(|reply| drop(reply.send(Err(RequestError::Retry))));
             }
         }
         Ok(())
@@ -453,7 +455,7 @@ impl Group {
                     let me = self.node.raft.id;
                     let is_voter =
                         conf_state.voters.contains(&me) || conf_state.voters_outgoing.contains(&me);
-                    if self.leads() && !is_voter {
+                    if self.is_leader() && !is_voter {
                         let term = self.node.raft.term;
                         self.node.raft.become_follower(term, 0);
                     }
@@ -482,7 +484,7 @@ impl Group {
             let mut outcomes = outcomes.map(Vec::into_iter);
             for reply in replies {
                 let outcome = outcomes.as_mut().and_then(Iterator::next);
-                let _ = reply.send(outcome.ok_or(NotDone::Retry));
+                let _ = reply.send(outcome.ok_or(RequestError::Retry));
             }
         }
         Ok(())
@@ -508,14 +510,22 @@ impl Group {
         // With the injected fault, an entry can be applied before it has been written.
         let entry_at = match (at, self.injected_fault) {
             (Some(at), _) => at,
-            (None, Planted::AckBeforeFsync) => Location::NONE,
+            (None, InjectedFault::AckBeforeFsync) => Location::NONE,
             (None, _) => return Err(raft::Error::Store(raft::StorageError::Unavailable).into()),
         };
         let (group, index) = (self.id, entry.index);
         let apply = |(proposal, bulk_from): (Proposal, usize)| {
             let bulk = proposal.bulk.clone();
-            ApplyContext { group, index, bulk, entry_at, bulk_from, rows, planted: self.injected_fault }
-                .apply(proposal)
+            ApplyContext {
+                group,
+                index,
+                bulk,
+                entry_at,
+                bulk_from,
+                rows,
+                injected_fault: self.injected_fault,
+            }
+            .apply(proposal)
         };
         commands.into_iter().map(apply).collect()
     }

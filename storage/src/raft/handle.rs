@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, Location};
-use crate::raft::{Answer, Input, NotDone, Status, WriteToken};
+use crate::raft::{Answer, Input, RequestError, Status, WriteToken};
 use crate::state::command::Proposal;
 use crate::state::maintenance::Sink;
 use heddle_store::wire::Attempt;
@@ -28,21 +28,21 @@ impl Handle {
     pub async fn propose(&self, group: u32, proposal: Proposal) -> Answer {
         let (sender, answer) = oneshot::channel();
         self.send(Input::Propose(group, proposal, sender));
-        answer.await.unwrap_or(Err(NotDone::Stopped))
+        answer.await.unwrap_or(Err(RequestError::Stopped))
     }
 
     /// Proposes a command in a group, unless its client has abandoned this attempt.
     pub async fn propose_attempt(&self, attempt: Attempt, group: u32, proposal: Proposal) -> Answer {
         let (sender, answer) = oneshot::channel();
         self.send(Input::Attempt(attempt, group, proposal, sender));
-        answer.await.unwrap_or(Err(NotDone::Stopped))
+        answer.await.unwrap_or(Err(RequestError::Stopped))
     }
 
     /// Waits until this replica has applied every entry that the group had committed at the time of the call.
-    pub async fn read_index(&self, group: u32) -> Result<(), NotDone> {
+    pub async fn read_index(&self, group: u32) -> Result<(), RequestError> {
         let (sender, answer) = oneshot::channel();
         self.send(Input::ReadIndex(group, sender));
-        answer.await.unwrap_or(Err(NotDone::Stopped))
+        answer.await.unwrap_or(Err(RequestError::Stopped))
     }
 
     /// Returns the replica's status, or `None` if the replica has stopped.

@@ -269,7 +269,7 @@ pub fn entry_frame(group: u32, entry: &Entry) -> Frame {
 
 /// Returns the journal frame that stores a hard state.
 pub fn hard_state_frame(group: u32, hard_state: &HardState) -> Frame {
-    Frame::of_hard_state(group, (hard_state.term, hard_state.vote, hard_state.commit))
+    Frame::from_hard_state(group, (hard_state.term, hard_state.vote, hard_state.commit))
 }
 
 /// Decodes the hard state in a frame.

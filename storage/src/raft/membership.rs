@@ -7,7 +7,7 @@
 use crate::error::Error;
 use crate::raft::{Core, Group};
 use crate::state::command::{Command, Proposal};
-use crate::state::schema::{MemberRow, Wish};
+use crate::state::schema::{DesiredState, MemberRow};
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ impl Core {
         for id in 0..self.groups.len() {
             let (now, must_step_down) = (self.now, self.is_full || leaves);
             let group = &mut self.groups[id];
-            if group.leads() {
+            if group.is_leader() {
                 let level = self.catalog.level(id as u32)?;
                 let supports_level =
                     |id: &u64| level == 0 || self.levels.get(id).is_some_and(|known| *known >= level);
@@ -55,7 +55,7 @@ impl Core {
     /// Proposes a member row for each voter that lacks one, using the addresses from the configuration. Does
     /// nothing unless this replica leads group 0.
     pub fn propose_members(&mut self, addresses: &BTreeMap<u64, String>) -> Result<(), Error> {
-        let Some(group) = self.groups.first_mut().filter(|group| group.leads()) else { return Ok(()) };
+        let Some(group) = self.groups.first_mut().filter(|group| group.is_leader()) else { return Ok(()) };
         // Wait until an entry of this term is applied, because the log may hold member rows that the catalog
         // lacks.
         if group.applied.1 != group.node.raft.term {
@@ -67,7 +67,7 @@ impl Core {
                 continue;
             }
             let Some(address) = addresses.get(&id).cloned() else { continue };
-            let command = Command::Member { id, address, wish: Wish::Member };
+            let command = Command::Member { id, address, desired_state: DesiredState::Member };
             let (reply, _) = oneshot::channel();
             group.propose(Proposal { command, bulk: Bytes::new() }, reply);
             self.touched.insert(0);
@@ -100,9 +100,9 @@ fn converge(
         group.propose_change(ConfChangeV2::default());
         return must_step_down;
     }
-    let is_wanted = |id: &u64| members.get(id).is_some_and(|row| row.wish != Wish::Removed);
+    let is_wanted = |id: &u64| members.get(id).is_some_and(|row| row.desired_state != DesiredState::Removed);
     // A replica without a row is kept, because its row may not have been applied yet.
-    let is_removed = |id: &u64| members.get(id).is_some_and(|row| row.wish == Wish::Removed);
+    let is_removed = |id: &u64| members.get(id).is_some_and(|row| row.desired_state == DesiredState::Removed);
     let is_known = |id: &u64| conf.voters.contains(id) || conf.learners.contains(id);
     let last = group.node.raft.raft_log.last_index();
     let is_caught_up = |id: &u64| {
@@ -134,7 +134,7 @@ fn converge(
     let mut eligible: Vec<u64> = conf
         .voters
         .iter()
-        .filter(|id| members.get(id).is_none_or(|row| row.wish == Wish::Member))
+        .filter(|id| members.get(id).is_none_or(|row| row.desired_state == DesiredState::Member))
         .copied()
         .collect();
     eligible.sort_unstable();

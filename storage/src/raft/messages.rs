@@ -47,13 +47,13 @@ pub enum Input {
     /// The peer with the given id is unreachable.
     Unreachable(u64),
     /// A peer (first field) has announced the feature level that it supports (second field).
-    Reads(u64, u32),
+    PeerLevel(u64, u32),
     /// The frames of earlier [`Output::Write`]s are durable, at the given locations.
     Written(Vec<(WriteToken, Vec<Location>)>),
     /// The disk has become full (true), or has free space again (false).
     Full(bool),
     /// A maintenance job has finished.
-    Kept(Box<JobResult>),
+    MaintenanceDone(Box<JobResult>),
     /// The data of the row with this key was repaired. The map gives the new location of each old range.
     Repaired(Vec<u8>, BTreeMap<(u64, u32), Location>),
     /// Advances Raft's logical clock by one tick.
@@ -85,7 +85,7 @@ pub enum Output {
     /// Write and sync the frames, then return their tokens in [`Input::Written`].
     Write(Vec<Frame>, Vec<(WriteToken, usize)>),
     /// Run a maintenance job in the background.
-    Keep(Job),
+    Maintain(Job),
     /// Read a page of a Raft snapshot and send it to the peer that requested it.
     Serve(ServePage),
 }
@@ -123,7 +123,7 @@ pub struct GroupStatus {
 
 /// The reason why a proposal or a read has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotDone {
+pub enum RequestError {
     /// This replica is not the leader. The value is the leader's id, or zero if it is unknown.
     NotLeader(u64),
     /// The leader changed, so the outcome is unknown. Retrying is safe.
@@ -137,11 +137,11 @@ pub enum NotDone {
 }
 
 /// The answer to a proposal.
-pub type Answer = Result<Outcome, NotDone>;
+pub type Answer = Result<Outcome, RequestError>;
 /// The channel that receives the answer to a proposal.
 pub type Reply = oneshot::Sender<Answer>;
 /// The channel that receives the answer to a read index request.
-pub type ReadReply = oneshot::Sender<Result<(), NotDone>>;
+pub type ReadReply = oneshot::Sender<Result<(), RequestError>>;
 
 /// Accompanies a journal write, and tells the core how to continue once the write is durable.
 #[derive(Debug)]

@@ -20,6 +20,6 @@ pub mod writer;
 pub use self::core::{Core, CoreConfig};
 pub use group::Group;
 pub use messages::{
-    Answer, Envelope, GroupStatus, Input, NotDone, Output, ReadReply, Reply, ShutdownRequest, Status,
+    Answer, Envelope, GroupStatus, Input, Output, ReadReply, Reply, RequestError, ShutdownRequest, Status,
     WriteToken,
 };

@@ -10,7 +10,7 @@ use crate::journal::{Frame, FrameKind, Journal, JournalConfig, Location, Scanned
 use crate::raft::log::decode_hard_state;
 use crate::raft::log_recovery::RecoveredLog;
 use crate::raft::{Core, CoreConfig, Group};
-use crate::state::apply::Planted;
+use crate::state::apply::InjectedFault;
 use crate::state::catalog::{Catalog, Changes};
 use crate::state::checkpoint::{CheckpointEnd, checkpoint_frames, decode_rows};
 use crate::state::maintenance;
@@ -78,7 +78,7 @@ pub fn open(
     for scanned in scanned {
         // Injected bug: drop a damaged entry as if it had never been synced.
         let is_entry = matches!(scanned.frame.kind, FrameKind::Entry | FrameKind::ConfChange);
-        if config.planted == Planted::DamageTakenForTail && is_entry && !scanned.is_intact {
+        if config.injected_fault == InjectedFault::DamageTakenForTail && is_entry && !scanned.is_intact {
             continue;
         }
         take(&mut found, &mut numbers, scanned, groups)?;

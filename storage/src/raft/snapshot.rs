@@ -179,7 +179,7 @@ impl Fetch {
     }
 
     /// Points the rows of the current page at `places`, where their data is now durable.
-    pub fn placed(&mut self, places: &[Location]) -> Result<(), Error> {
+    pub fn page_written(&mut self, places: &[Location]) -> Result<(), Error> {
         let parts: usize = self.writing.iter().map(|row| row.parts.len()).sum();
         if places.len() != parts {
             return Err(Error::Row("a snapshot page was written to the wrong number of locations".into()));

@@ -39,7 +39,7 @@ impl Core {
     pub(crate) fn raise_level(&mut self, id: u32) -> Result<(), Error> {
         let (now, supported) = (self.now, self.config.level);
         let group = &mut self.groups[id as usize];
-        if group.upgrade.is_done || !group.leads() || now < group.upgrade.next {
+        if group.upgrade.is_done || !group.is_leader() || now < group.upgrade.next {
             return Ok(());
         }
         group.upgrade.next = now + 1;

@@ -21,7 +21,7 @@ pub enum Waiter<T> {
 #[derive(Debug)]
 pub struct Durable<T> {
     /// The core's write tokens, each with the locations of its frames.
-    pub marks: Vec<(WriteToken, Vec<Location>)>,
+    pub tokens: Vec<(WriteToken, Vec<Location>)>,
     /// The other waiters, each with the locations of its frames.
     pub others: Vec<(T, Vec<Location>)>,
 }
@@ -104,14 +104,14 @@ impl<T> Writer<T> {
             }
         };
         let mut places = places.into_iter();
-        let mut durable = Durable { marks: vec![], others: vec![] };
+        let mut durable = Durable { tokens: vec![], others: vec![] };
         for (frames, waiter) in parts {
             let mut own: Vec<Location> = places.by_ref().take(frames.len()).collect();
             match waiter {
                 Waiter::Core(marks) => {
                     for (mark, count) in marks {
                         let rest = own.split_off(count.min(own.len()));
-                        durable.marks.push((mark, own));
+                        durable.tokens.push((mark, own));
                         own = rest;
                     }
                 }
@@ -149,7 +149,7 @@ mod tests {
             WriteToken::Commit { commit, .. } => *commit,
             other => panic!("{other:?}"),
         };
-        durable.marks.iter().map(commit).collect()
+        durable.tokens.iter().map(commit).collect()
     }
 
     #[test]

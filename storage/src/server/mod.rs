@@ -9,7 +9,7 @@ mod run_history;
 mod threads;
 pub mod transport;
 
-pub use threads::End;
+pub use threads::StopReason;
 
 use crate::error::{Error, IoContext};
 use crate::raft::addresses::Addresses;
@@ -25,7 +25,7 @@ use crate::server::transport::{Outbound, TransportService};
 use crate::service::StoreService;
 use crate::service::name_index::NameIndex;
 use crate::service::packs::PackIndexCache;
-use crate::state::schema::Wish;
+use crate::state::schema::DesiredState;
 use heddle_link::boxed;
 use heddle_link::channel::MESSAGE_BYTES_MAX;
 use heddle_link::private::private_dir;
@@ -83,7 +83,7 @@ pub struct Replica {
     threads: Vec<JoinHandle<()>>,
     groups: u32,
     /// The reason why the replica stopped, or `None` while it runs.
-    stopped: watch::Receiver<Option<End>>,
+    stopped: watch::Receiver<Option<StopReason>>,
     known: Arc<KnownPeers>,
     run: Arc<Run>,
     is_ready: watch::Receiver<Ready>,
@@ -107,7 +107,8 @@ impl Replica {
         let opened = threads::open(&dir, CoreConfig::new(id, rand::random()), groups, &voters)?;
         let handle = opened.handle();
         let (rows, members) = (opened.catalog().members()?, opened.active_members());
-        let is_gone = |other: &u64| rows.get(other).is_some_and(|row| row.wish == Wish::Removed);
+        let is_gone =
+            |other: &u64| rows.get(other).is_some_and(|row| row.desired_state == DesiredState::Removed);
         let others = members.iter().flatten().chain(peers.keys()).copied();
         let others = others.filter(|other| *other != id && !is_gone(other)).collect();
         let life = Arc::new(Run::start(&dir, others, trusts_copy)?);
@@ -216,10 +217,10 @@ impl Replica {
 
     /// Waits until the replica has stopped, and returns the reason.
     #[boxed]
-    pub async fn stopped(&self) -> End {
+    pub async fn stopped(&self) -> StopReason {
         let mut stopped = self.stopped.clone();
         let end = stopped.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
-        end.unwrap_or_else(|| End::Failed("the replica's threads exited unexpectedly".into()))
+        end.unwrap_or_else(|| StopReason::Failed("the replica's threads exited unexpectedly".into()))
     }
 
     /// Prepares for a graceful shutdown. Writes a checkpoint if that speeds up the next start, and transfers
@@ -235,7 +236,7 @@ impl Replica {
     pub fn stop(mut self) {
         self.join();
         let (has_failed, wants_room) = match *self.stopped.borrow() {
-            Some(End::Catalog { wants_room, .. }) => (true, wants_room),
+            Some(StopReason::Catalog { is_disk_full: wants_room, .. }) => (true, wants_room),
             _ => (self.service.catalog.rows().fault().is_some(), false),
         };
         // Remove a failed catalog now, because startup reads only some rows and could miss the damage.
@@ -247,11 +248,11 @@ impl Replica {
         }
     }
 
-    /// Stops the replica, and removes its files if it has ended with [`End::RefusedEmpty`].
+    /// Stops the replica, and removes its files if it has ended with [`StopReason::RefusedEmpty`].
     pub fn discard_if_empty(mut self) -> Result<(), Error> {
         self.join();
         match *self.stopped.borrow() {
-            Some(End::RefusedEmpty { .. }) => layout::remove_replica(&self.dir),
+            Some(StopReason::RefusedEmpty { .. }) => layout::remove_replica(&self.dir),
             _ => Ok(()),
         }
     }

@@ -61,9 +61,9 @@ pub struct Shared {
 
 /// The reason why a replica has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum StopReason {
     /// The replica was asked to stop.
-    Asked,
+    Requested,
     /// The replica was permanently removed from the cluster.
     Removed(String),
     /// The cluster rejected the replica. It has never stored a log entry, so its directory can be discarded.
@@ -78,21 +78,23 @@ pub enum End {
         /// A description of the failure.
         why: String,
         /// Whether the disk was full, in which case the next start keeps the catalog in memory.
-        wants_room: bool,
+        is_disk_full: bool,
     },
     /// The replica failed for another reason, which the string describes.
     Failed(String),
 }
 
-impl End {
-    fn from_error(error: Error) -> End {
+impl StopReason {
+    fn from_error(error: Error) -> StopReason {
         match error {
-            Error::Refused(why) if why.starts_with(REMOVED) => End::Removed(why),
-            Error::RefusedEmpty(why) => End::RefusedEmpty { is_removed: why.starts_with(REMOVED), why },
-            error if error.is_catalog_error() => {
-                End::Catalog { why: error.to_string(), wants_room: error.is_no_space() }
+            Error::Refused(why) if why.starts_with(REMOVED) => StopReason::Removed(why),
+            Error::RefusedEmpty(why) => {
+                StopReason::RefusedEmpty { is_removed: why.starts_with(REMOVED), why }
             }
-            error => End::Failed(error.to_string()),
+            error if error.is_catalog_error() => {
+                StopReason::Catalog { why: error.to_string(), is_disk_full: error.is_no_space() }
+            }
+            error => StopReason::Failed(error.to_string()),
         }
     }
 }
@@ -175,7 +177,7 @@ impl Opened {
         outbound: Outbound,
         raise_version: impl FnMut() -> Result<(), Error> + Send + 'static,
         archive: Option<Arc<dyn Archive>>,
-        stopped: impl Fn(End) + Send + Sync + 'static,
+        stopped: impl Fn(StopReason) + Send + Sync + 'static,
     ) -> std::io::Result<(Shared, Vec<JoinHandle<()>>)> {
         let Opened { core, journal, inputs, handle } = self;
         let stopped = Arc::new(stopped);
@@ -192,13 +194,13 @@ impl Opened {
                 let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
                 let end = match ended {
                     // The other threads end only because of the core or of a failure that was reported.
-                    Ok(Ok(())) => (name == CORE).then_some(End::Asked),
+                    Ok(Ok(())) => (name == CORE).then_some(StopReason::Requested),
                     Ok(Err(Error::Stopped)) => None,
                     Ok(Err(error)) => {
                         tracing::error!(%error, thread = name, "stopping the replica after an error");
-                        Some(End::from_error(error))
+                        Some(StopReason::from_error(error))
                     }
-                    Err(_) => Some(End::Failed(format!("the replica's thread `{name}` panicked"))),
+                    Err(_) => Some(StopReason::Failed(format!("the replica's thread `{name}` panicked"))),
                 };
                 if let Some(end) = end {
                     stopped(end);
@@ -228,7 +230,7 @@ impl Opened {
                 let mut sink = sink;
                 for job in jobs {
                     match maintenance::run(&job, &job_catalog, &job_segments, &mut sink) {
-                        Ok(done) => results.send(Input::Kept(Box::new(done))),
+                        Ok(done) => results.send(Input::MaintenanceDone(Box::new(done))),
                         Err(Error::Stopped) => return Ok(()),
                         Err(error) => return Err(error),
                     }
@@ -289,7 +291,7 @@ impl CoreLoop {
                 if let Some(why) = self.core.catalog().rows().fault() {
                     return Err(why);
                 }
-                if self.core.groups().iter().any(|group| group.has_forgotten) {
+                if self.core.groups().iter().any(|group| group.has_lost_entries) {
                     return Err(Error::Refused(older_copy_message(self.outbound.identity().1)));
                 }
                 self.take(Input::Tick)?;
@@ -311,7 +313,7 @@ impl CoreLoop {
     fn take(&mut self, input: Input) -> Result<(), Error> {
         // A replica on a copied directory must not vote, acknowledge or serve until all peers have accepted
         // it. Dropping the input closes its reply channel, which tells the caller.
-        let is_always_allowed = matches!(input, Input::Status(_) | Input::Refused(_) | Input::Reads(..));
+        let is_always_allowed = matches!(input, Input::Status(_) | Input::Refused(_) | Input::PeerLevel(..));
         if !is_always_allowed && !self.outbound.may_participate() {
             return Ok(());
         }
@@ -325,7 +327,7 @@ impl CoreLoop {
                 Output::Write(frames, marks) => {
                     self.writes.send(WriteRequest::Core(frames, marks)).map_err(|_| Error::Stopped)?;
                 }
-                Output::Keep(job) => self.jobs.send(job).map_err(|_| Error::Stopped)?,
+                Output::Maintain(job) => self.jobs.send(job).map_err(|_| Error::Stopped)?,
                 Output::Serve(serve) => self.pages.send(serve),
             }
         }
@@ -391,7 +393,7 @@ fn write_loop(
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
         if next.is_none() && writer.is_idle() {
-            writer.journal.mark()?;
+            writer.journal.write_sync_marker()?;
         }
         while let Some(request) = next {
             match request {
@@ -413,8 +415,8 @@ fn write_loop(
             match writer.commit() {
                 Ok(durable) => {
                     METRICS.committed(started);
-                    if !durable.marks.is_empty() {
-                        inputs.send(Input::Written(durable.marks));
+                    if !durable.tokens.is_empty() {
+                        inputs.send(Input::Written(durable.tokens));
                     }
                     for (sender, places) in durable.others {
                         let _ = sender.send(places);

@@ -240,7 +240,7 @@ async fn exchange(
     };
     let mut is_old = false;
     match client.greet(greeting).await {
-        Ok(reply) => context.replica.send(Input::Reads(peer, reply.into_inner().level)),
+        Ok(reply) => context.replica.send(Input::PeerLevel(peer, reply.into_inner().level)),
         // Release 0.4.0 has no `Greet` RPC. It may participate while all groups are at feature level 0.
         Err(status) if status.code() == Code::Unimplemented => {
             if highest_level(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
@@ -251,7 +251,7 @@ async fn exchange(
                 tokio::time::sleep(OLD_PEER_DELAY).await;
                 return Ended::Unavailable;
             }
-            context.replica.send(Input::Reads(peer, 0));
+            context.replica.send(Input::PeerLevel(peer, 0));
             is_old = true;
         }
         Err(status) if status.code() == Code::FailedPrecondition => {
@@ -365,7 +365,7 @@ impl RaftTransport for TransportService {
         self.known.greet(peer, request.incarnation, &life)?;
         self.addresses.record_announced(peer, &request.address);
         self.greeted().insert(peer);
-        self.replica.send(Input::Reads(peer, request.level));
+        self.replica.send(Input::PeerLevel(peer, request.level));
         Ok(Response::new(v1::GreetReply { level: LEVEL }))
     }
 
@@ -382,7 +382,7 @@ impl RaftTransport for TransportService {
                         "the sender's release is too old for the cluster's feature level",
                     ));
                 }
-                self.replica.send(Input::Reads(batch.from, 0));
+                self.replica.send(Input::PeerLevel(batch.from, 0));
             }
             if self.addresses.is_removed(batch.from) {
                 return Err(Status::unavailable(REMOVED));

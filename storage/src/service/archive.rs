@@ -161,7 +161,7 @@ impl StoreService {
             if self.archived_row(home, recording)?.is_none() {
                 return Err(Status::failed_precondition("cannot evict a recording that is not archived"));
             }
-            self.propose(shard, Command::Shelve { recording }, Bytes::new()).await?;
+            self.propose(shard, Command::Evict { recording }, Bytes::new()).await?;
             return Ok(v1::ShelveReply {});
         }
         self.propose(shard, Command::Restore { recording }, Bytes::new()).await?;

@@ -41,7 +41,7 @@ impl StoreService {
             false => Command::Pin { owner, hashes },
         };
         match self.propose(shard, command, Bytes::new()).await? {
-            Outcome::Wanted(is_missing) => Ok(v1::PinReply { is_missing }),
+            Outcome::Missing(is_missing) => Ok(v1::PinReply { is_missing }),
             _ => Err(Status::internal("unexpected outcome of a Pin command")),
         }
     }

@@ -3,7 +3,7 @@
 use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
 use crate::state::apply::{ADDRESS_BYTES_MAX, Outcome, TOKEN_BYTES_MAX};
 use crate::state::command::Command;
-use crate::state::schema::{Key, Wish};
+use crate::state::schema::{DesiredState, Key};
 use bytes::Bytes;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
@@ -350,9 +350,9 @@ impl LogStore for StoreService {
         let service = self.for_attempt(&request);
         let r = request.into_inner();
         let wish = match r.wish.parse() {
-            Ok(wire::Wish::Member) => Wish::Member,
-            Ok(wire::Wish::Drained) => Wish::Drained,
-            Ok(wire::Wish::Removed) => Wish::Removed,
+            Ok(wire::Wish::Member) => DesiredState::Member,
+            Ok(wire::Wish::Drained) => DesiredState::Drained,
+            Ok(wire::Wish::Removed) => DesiredState::Removed,
             Err(error) => return Err(Status::invalid_argument(error.to_string())),
         };
         if r.id == 0 || r.address.len() > ADDRESS_BYTES_MAX {
@@ -361,7 +361,7 @@ impl LogStore for StoreService {
         if r.address.is_empty() {
             self.ensure_founder_row(r.id).await?;
         }
-        let command = Command::Member { id: r.id, address: r.address, wish };
+        let command = Command::Member { id: r.id, address: r.address, desired_state: wish };
         service.propose(0, command, Bytes::new()).await?;
         Ok(Response::new(v1::SetMemberReply {}))
     }

@@ -18,14 +18,14 @@ mod streams;
 use crate::error::Error;
 use crate::raft::addresses::Addresses;
 use crate::raft::handle::Handle;
-use crate::raft::{Answer, NotDone};
+use crate::raft::{Answer, RequestError};
 use crate::repair::reader::Reader;
 use crate::service::name_index::{NameIndex, state_name};
 use crate::service::packs::PackIndexCache;
 use crate::state::apply::{Outcome, Refusal};
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
-use crate::state::schema::{Key, RecordingRow, RecordingState, Wish};
+use crate::state::schema::{DesiredState, Key, RecordingRow, RecordingState};
 use bytes::Bytes;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::StoreClient;
@@ -116,10 +116,11 @@ impl StoreService {
         if self.catalog.members().map_err(internal)?.contains_key(&id) {
             return Ok(());
         }
-        let status = self.replica.status().await.ok_or_else(|| self.error_status(NotDone::Stopped))?;
+        let status = self.replica.status().await.ok_or_else(|| self.error_status(RequestError::Stopped))?;
         let votes = status.groups.first().is_some_and(|meta| meta.voters.contains(&id));
         let Some(address) = self.addresses.get(id).filter(|_| votes) else { return Ok(()) };
-        self.propose(0, Command::Member { id, address, wish: Wish::Member }, Bytes::new()).await?;
+        self.propose(0, Command::Member { id, address, desired_state: DesiredState::Member }, Bytes::new())
+            .await?;
         Ok(())
     }
 
@@ -137,25 +138,25 @@ impl StoreService {
         }
     }
 
-    pub(crate) fn error_status(&self, error_status: NotDone) -> Status {
+    pub(crate) fn error_status(&self, error_status: RequestError) -> Status {
         match error_status {
-            NotDone::NotLeader(leader) => {
+            RequestError::NotLeader(leader) => {
                 let mut status = Status::unavailable("this replica is not the leader");
                 if let Some(address) = self.addresses.get(leader).and_then(|a| a.parse().ok()) {
                     status.metadata_mut().insert(LEADER_KEY, address);
                 }
                 status
             }
-            NotDone::Retry => Status::unavailable("the leader is changing; retry the request"),
-            NotDone::Stale(stamp) => {
+            RequestError::Retry => Status::unavailable("the leader is changing; retry the request"),
+            RequestError::Stale(stamp) => {
                 let mut status = Status::unavailable("the request was sent before a retry or an election");
                 status.metadata_mut().insert(STAMP_KEY, stamp.into());
                 status
             }
-            NotDone::Full => {
+            RequestError::Full => {
                 Status::resource_exhausted("the store's disk is full; free some space or delete recordings")
             }
-            NotDone::Stopped => Status::unavailable("this replica has stopped"),
+            RequestError::Stopped => Status::unavailable("this replica has stopped"),
         }
     }
 

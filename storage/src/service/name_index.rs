@@ -217,7 +217,7 @@ pub(crate) fn state_name(state: RecordingState) -> String {
     match state {
         RecordingState::Recording => wire::RecordingState::Recording,
         RecordingState::Sealed => wire::RecordingState::Sealed,
-        RecordingState::Cut => wire::RecordingState::Cut,
+        RecordingState::Truncated => wire::RecordingState::Cut,
         RecordingState::Deleted => wire::RecordingState::Deleted,
     }
     .into()

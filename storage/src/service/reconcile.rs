@@ -4,7 +4,7 @@
 //! finally its row is removed. Every step is idempotent, so a new leader can finish what its predecessor
 //! started. A delayed step is refused if the id is in use again (see `placement`).
 
-use crate::raft::NotDone;
+use crate::raft::RequestError;
 use crate::service::{StoreService, internal};
 use crate::state::schema::{Key, OWNED_BLOCKS, OWNED_PACKS, RecordingRow};
 use heddle_proto::RecordingId;
@@ -117,7 +117,7 @@ impl StoreService {
         loop {
             match self.replica.read_index(group).await {
                 Ok(()) => return Ok(()),
-                Err(NotDone::Retry) if Instant::now() < deadline => {}
+                Err(RequestError::Retry) if Instant::now() < deadline => {}
                 Err(other) => return Err(self.error_status(other)),
             }
         }

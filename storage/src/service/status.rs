@@ -1,23 +1,23 @@
 //! Serves the `Replicas` RPC, which reports the status of this replica and its shards, and lists its peers.
 
-use crate::raft::NotDone;
+use crate::raft::RequestError;
 use crate::service::{StoreService, internal};
-use crate::state::schema::Wish;
+use crate::state::schema::DesiredState;
 use heddle_proto::{v1, wire};
 use heddle_store::wire::STAMP_KEY;
 use tonic::{Response, Status};
 
 impl StoreService {
     pub(crate) async fn handle_replicas(&self) -> Result<Response<v1::ReplicasReply>, Status> {
-        let status = self.replica.status().await.ok_or_else(|| self.error_status(NotDone::Stopped))?;
+        let status = self.replica.status().await.ok_or_else(|| self.error_status(RequestError::Stopped))?;
         let members = self.catalog.members().map_err(internal)?;
         let row = |id: u64, address: String| v1::ReplicaRow {
             id,
             address,
-            wish: match members.get(&id).map(|row| row.wish) {
-                Some(Wish::Removed) => wire::Wish::Removed,
-                Some(Wish::Drained) => wire::Wish::Drained,
-                Some(Wish::Member) | None => wire::Wish::Member,
+            wish: match members.get(&id).map(|row| row.desired_state) {
+                Some(DesiredState::Removed) => wire::Wish::Removed,
+                Some(DesiredState::Drained) => wire::Wish::Drained,
+                Some(DesiredState::Member) | None => wire::Wish::Member,
             }
             .into(),
             ..Default::default()

@@ -1,6 +1,6 @@
 //! The streaming RPCs that append chunks to a recording and read them back, both with flow control.
 
-use crate::raft::{Answer, Input, NotDone};
+use crate::raft::{Answer, Input, RequestError};
 use crate::service::metrics::METRICS;
 use crate::service::{ReplyStream, StoreService, internal, recording_id};
 use crate::state::apply::Outcome;
@@ -140,7 +140,7 @@ impl StoreService {
                 None => proposed.recv().await,
             };
             let Some((answer, permit, started)) = pending else { return };
-            let mut answer = answer.await.unwrap_or(Err(NotDone::Stopped));
+            let mut answer = answer.await.unwrap_or(Err(RequestError::Stopped));
             METRICS.appended(started);
             drop(permit);
             while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Refused(_))) {
@@ -154,7 +154,7 @@ impl StoreService {
                         next = Some((later, permit, started));
                         break;
                     }
-                    Err(oneshot::error::TryRecvError::Closed) => answer = Err(NotDone::Stopped),
+                    Err(oneshot::error::TryRecvError::Closed) => answer = Err(RequestError::Stopped),
                 }
             }
             let reply = self.outcome(answer).map(|outcome| match outcome {

@@ -10,7 +10,7 @@ use crate::journal::Location;
 use crate::state::catalog::Txn;
 use crate::state::command::{Command, Proposal};
 use crate::state::schema::{
-    Chain, ChunkRow, Key, MemberRow, OWNED_BLOCKS, OWNED_PACKS, RecordingRow, RecordingState, Wish,
+    Chain, ChunkRow, DesiredState, Key, MemberRow, OWNED_BLOCKS, OWNED_PACKS, RecordingRow, RecordingState,
     chunks_of, is_page_full,
 };
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub enum Outcome {
     /// The epoch of the coordinator that has just taken over.
     Epoch(u64),
     /// For each requested block or pack, whether it is missing from the store.
-    Wanted(Vec<bool>),
+    Missing(Vec<bool>),
     /// The shard that the recording is assigned to.
     Placed(u32),
     /// The command succeeded and has no result.
@@ -79,7 +79,7 @@ pub enum Refusal {
 /// A bug that the simulator injects to verify that its checkers detect it. Production code uses `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Planted {
+pub enum InjectedFault {
     #[default]
     None,
     AckBeforeFsync,
@@ -91,7 +91,7 @@ pub enum Planted {
 }
 
 /// The context in which one command of a committed entry is applied.
-pub struct Entry<'a, 'b> {
+pub struct ApplyContext<'a, 'b> {
     /// The Raft group that committed the entry.
     pub group: u32,
     /// The entry's index.
@@ -105,14 +105,14 @@ pub struct Entry<'a, 'b> {
     /// The catalog transaction that receives the changes.
     pub rows: &'a mut Txn<'b>,
     /// The bug to inject, which only the simulator sets.
-    pub planted: Planted,
+    pub injected_fault: InjectedFault,
 }
 
 pub(crate) fn refused(refusal: Refusal) -> Result<Outcome, Error> {
     Ok(Outcome::Refused(refusal))
 }
 
-impl Entry<'_, '_> {
+impl ApplyContext<'_, '_> {
     /// Applies the command. An error is a local failure, and must stop the replica.
     pub fn apply(mut self, proposal: Proposal) -> Result<Outcome, Error> {
         let level = proposal.command.level();
@@ -152,7 +152,7 @@ impl Entry<'_, '_> {
             Command::Archive { recording, archived, last_chunk, log } => {
                 self.archive(recording, archived, last_chunk, log)
             }
-            Command::Shelve { recording } => self.evict(recording),
+            Command::Evict { recording } => self.evict(recording),
             Command::Restore { recording } => self.restore(recording),
             Command::PutChunks { recording, first_event } => self.put_chunks(recording, first_event),
             Command::Forget { recording } => self.forget(recording),
@@ -176,7 +176,7 @@ impl Entry<'_, '_> {
                 self.rows.remove(Key::last_use(self.group, recording).0);
                 Ok(Outcome::Done)
             }
-            Command::Member { id, address, wish } => self.member(id, address, wish),
+            Command::Member { id, address, desired_state: wish } => self.member(id, address, wish),
         }
     }
 
@@ -369,7 +369,7 @@ impl Entry<'_, '_> {
             return refused(Refusal::Conflict(message));
         }
         if row.state == RecordingState::Recording {
-            row.state = if cut { RecordingState::Cut } else { RecordingState::Sealed };
+            row.state = if cut { RecordingState::Truncated } else { RecordingState::Sealed };
             self.rows.put(&Key::recording(self.group, id), &row);
         }
         Ok(Outcome::Committed { events })
@@ -494,14 +494,14 @@ impl Entry<'_, '_> {
         }
     }
 
-    fn member(&mut self, id: u64, address: String, wish: Wish) -> Result<Outcome, Error> {
+    fn member(&mut self, id: u64, address: String, wish: DesiredState) -> Result<Outcome, Error> {
         if address.len() > ADDRESS_BYTES_MAX {
             return refused(Refusal::Invalid("the replica's address is too long".into()));
         }
         let key = Key::member(id);
         let known = self.rows.get::<MemberRow>(&key)?;
-        let is_gone = known.as_ref().is_some_and(|row| row.wish == Wish::Removed);
-        if is_gone && wish != Wish::Removed {
+        let is_gone = known.as_ref().is_some_and(|row| row.desired_state == DesiredState::Removed);
+        if is_gone && wish != DesiredState::Removed {
             let message = format!("replica {id} was removed; a new replica needs a new id");
             return refused(Refusal::Invalid(message));
         }
@@ -512,7 +512,7 @@ impl Entry<'_, '_> {
             }
             _ => address,
         };
-        self.rows.put(&key, &MemberRow { address, wish });
+        self.rows.put(&key, &MemberRow { address, desired_state: wish });
         Ok(Outcome::Done)
     }
 }

@@ -16,7 +16,7 @@ use heddle_proto::{Hash, RecordingId};
 use serde::{Deserialize, Serialize};
 
 use crate::state::levels;
-use crate::state::schema::{ArchivedRow, Hint, Wish};
+use crate::state::schema::{ArchivedRow, DesiredState, Hint};
 
 /// The size, in bytes, up to which commands are batched into one entry.
 pub const ENTRY_BYTES: usize = 256 << 10;
@@ -178,7 +178,7 @@ pub enum Command {
         /// The address that the replica listens on, or an empty string to keep the current one.
         address: String,
         /// The replica's desired state.
-        wish: Wish,
+        desired_state: DesiredState,
     },
     /// Raises the group's feature level, which allows the commands of that level from here on.
     Level {
@@ -223,7 +223,7 @@ pub enum Command {
         log: Vec<(u64, u32, u32)>,
     },
     /// Evicts a recording's data in this group, so that it is read from the archive.
-    Shelve {
+    Evict {
         /// The recording to evict.
         recording: RecordingId,
     },
@@ -249,7 +249,7 @@ impl Command {
             Command::Relabel { .. } => levels::LABELS,
             Command::ArchivePacks { .. }
             | Command::Archive { .. }
-            | Command::Shelve { .. }
+            | Command::Evict { .. }
             | Command::Restore { .. }
             | Command::PutChunks { .. } => levels::ARCHIVE,
             _ => 0,
@@ -393,7 +393,7 @@ mod tests {
         let new = Proposal { command: Command::Level { level: 1 }, bulk: Bytes::new() };
         assert_eq!(encode([&old, &old])[0], 3);
         assert_eq!(encode([&old, &new])[0], 4);
-        let archive = Proposal { command: Command::Shelve { recording: ID }, bulk: Bytes::new() };
+        let archive = Proposal { command: Command::Evict { recording: ID }, bulk: Bytes::new() };
         assert_eq!(encode([&archive, &old])[0], 5);
     }
 

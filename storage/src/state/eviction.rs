@@ -7,13 +7,13 @@
 
 use crate::error::Error;
 use crate::journal::Location;
-use crate::state::apply::{Entry, Outcome, Refusal, refused};
+use crate::state::apply::{ApplyContext, Outcome, Refusal, refused};
 use crate::state::schema::{
     ArchivedRow, BlockRow, ChunkRow, Key, OWNED_PACKS, RecordingRow, RecordingState, chunks_of,
 };
 use heddle_proto::{Hash, RecordingId};
 
-impl Entry<'_, '_> {
+impl ApplyContext<'_, '_> {
     pub(crate) fn archive_packs(&mut self, packs: Vec<(Hash, u64, u32)>) -> Result<Outcome, Error> {
         for (pack, object, from) in packs {
             let row_key = Key::block(self.group, pack);
@@ -259,7 +259,7 @@ impl Entry<'_, '_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::apply::Planted;
+    use crate::state::apply::InjectedFault;
     use crate::state::catalog::Catalog;
     use crate::state::command::{Command, Proposal};
     use crate::state::rows::MemRows;
@@ -275,8 +275,16 @@ mod tests {
         let bulk = Bytes::copy_from_slice(bulk);
         let entry_at = Location { segment: index, offset: 4096, bytes: 100, crc: 0 };
         let rows = &mut catalog.begin();
-        let planted = Planted::None;
-        let entry = Entry { group: 1, index, bulk: bulk.clone(), entry_at, bulk_from: 20, rows, planted };
+        let planted = InjectedFault::None;
+        let entry = ApplyContext {
+            group: 1,
+            index,
+            bulk: bulk.clone(),
+            entry_at,
+            bulk_from: 20,
+            rows,
+            injected_fault: planted,
+        };
         entry.apply(Proposal { command, bulk }).unwrap()
     }
 
@@ -317,7 +325,7 @@ mod tests {
                         }
                     }
                     3 => {
-                        apply(&catalog, index, Command::Shelve { recording: id }, b"");
+                        apply(&catalog, index, Command::Evict { recording: id }, b"");
                         shelved.insert(owner);
                     }
                     4 => {

@@ -4,11 +4,11 @@
 //! is idempotent.
 
 use crate::error::Error;
-use crate::state::apply::{Entry, Outcome, Planted, Refusal, refused};
-use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key, OWNED_BLOCKS, OWNED_PACKS, is_hashes_full};
+use crate::state::apply::{ApplyContext, InjectedFault, Outcome, Refusal, refused};
+use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key, OWNED_BLOCKS, OWNED_PACKS, is_owner_page_full};
 use heddle_proto::{Hash, RecordingId};
 
-impl Entry<'_, '_> {
+impl ApplyContext<'_, '_> {
     /// Adds `owner` to the owners of a block or pack. Returns false if it already was an owner.
     fn add_owner(&mut self, hash: Hash, row: &BlockRow, owner: RecordingId) -> Result<bool, Error> {
         let additional = Key::owner(self.group, hash, owner);
@@ -50,7 +50,7 @@ impl Entry<'_, '_> {
         let mut page = last.as_ref().map_or(0, |(key, _)| page_of(key));
         let mut bytes = last.map(|(_, page)| page).unwrap_or_default();
         for hash in hashes {
-            if is_hashes_full(&bytes) {
+            if is_owner_page_full(&bytes) {
                 self.rows.put_raw(Key::owned(self.group, kind, owner, page).0, std::mem::take(&mut bytes));
                 page += 1;
             }
@@ -79,7 +79,7 @@ impl Entry<'_, '_> {
         if wanted.contains(&false) {
             self.record_use(owner);
         }
-        Ok(Outcome::Wanted(wanted))
+        Ok(Outcome::Missing(wanted))
     }
 
     pub(crate) fn put_blocks(
@@ -199,12 +199,12 @@ impl Entry<'_, '_> {
         if !is_first {
             self.rows.remove(Key::owner(self.group, hash, owner).0);
             self.rows.remove(Key::evicted_owner(self.group, hash, owner).0);
-            if self.planted != Planted::ReferenceDroppedEarly {
+            if self.injected_fault != InjectedFault::ReferenceDroppedEarly {
                 return Ok(false);
             }
         }
         match self.next_owner(hash)? {
-            Some((next, id)) if self.planted != Planted::ReferenceDroppedEarly => {
+            Some((next, id)) if self.injected_fault != InjectedFault::ReferenceDroppedEarly => {
                 self.rows.put(&key, &BlockRow { owner: id, ..row });
                 self.rows.remove(next);
                 // If all remaining owners are evicted, the pack can be evicted too.
@@ -233,10 +233,18 @@ mod tests {
     const ID: RecordingId = RecordingId([7; 16]);
 
     fn apply(catalog: &Catalog, group: u32, index: u64, command: Command, bulk: &'static [u8]) -> Outcome {
-        let (bulk, planted) = (Bytes::from_static(bulk), Planted::None);
+        let (bulk, planted) = (Bytes::from_static(bulk), InjectedFault::None);
         let entry_at = Location { segment: 1, offset: 4096, bytes: 100, crc: 0 };
         let rows = &mut catalog.begin();
-        let entry = Entry { group, index, bulk: bulk.clone(), entry_at, bulk_from: 20, rows, planted };
+        let entry = ApplyContext {
+            group,
+            index,
+            bulk: bulk.clone(),
+            entry_at,
+            bulk_from: 20,
+            rows,
+            injected_fault: planted,
+        };
         entry.apply(Proposal { command, bulk }).unwrap()
     }
 
@@ -265,7 +273,7 @@ mod tests {
         assert!(catalog.owns(1, hash, ID).unwrap());
         // Pinning a block that the recording already owns also protects it.
         let pin = Command::Pin { owner: ID, hashes: vec![hash] };
-        assert_eq!(apply(&catalog, 1, 15, pin, b""), Outcome::Wanted(vec![false]));
+        assert_eq!(apply(&catalog, 1, 15, pin, b""), Outcome::Missing(vec![false]));
         assert_eq!(apply(&catalog, 1, 16, drop_owner(14), b""), late());
     }
 
@@ -276,9 +284,9 @@ mod tests {
         let hash = Hash::of(b"block");
         let pin = || Command::Pin { owner: ID, hashes: vec![hash, hash] };
         let put = Command::PutBlocks { owner: ID, blocks: vec![(hash, 5, 5), (hash, 5, 5)] };
-        assert_eq!(apply(&catalog, 1, 10, pin(), b""), Outcome::Wanted(vec![true, true]));
+        assert_eq!(apply(&catalog, 1, 10, pin(), b""), Outcome::Missing(vec![true, true]));
         assert_eq!(apply(&catalog, 1, 11, put, b"blockblock"), Outcome::Done);
-        assert_eq!(apply(&catalog, 1, 12, pin(), b""), Outcome::Wanted(vec![false, false]));
+        assert_eq!(apply(&catalog, 1, 12, pin(), b""), Outcome::Missing(vec![false, false]));
         let drop_owner = Command::DropOwner { owner: ID, until: 12 };
         assert_eq!(apply(&catalog, 1, 13, drop_owner, b""), Outcome::Done);
         assert_eq!(catalog.raw(&Key::block(1, hash).0).unwrap(), None, "the block has no owner left");
@@ -300,7 +308,7 @@ mod tests {
         assert_eq!(apply(&catalog, 1, 10, put(first, &[1, 2]), b"first"), Outcome::Done);
         assert_eq!(apply(&catalog, 1, 11, put(second, &[2, 3]), b"second"), Outcome::Done);
         let pin = Command::PinPacks { owner: other, packs: vec![first, Hash::ZERO] };
-        assert_eq!(apply(&catalog, 1, 12, pin, b""), Outcome::Wanted(vec![false, true]));
+        assert_eq!(apply(&catalog, 1, 12, pin, b""), Outcome::Missing(vec![false, true]));
         assert_eq!(catalog.packs_of(1, ID).unwrap(), [first, second]);
         let found = || [1, 2, 3].map(|number| catalog.pack_for_hint(1, hint(number)).unwrap());
         assert_eq!(found(), [Some(first), Some(second), Some(second)]);

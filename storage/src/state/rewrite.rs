@@ -4,11 +4,11 @@
 //! first new chunk has the last old chunk as its predecessor, which keeps the hash chain unbroken.
 
 use crate::error::Error;
-use crate::state::apply::{Entry, Outcome, Refusal, refused};
+use crate::state::apply::{ApplyContext, Outcome, Refusal, refused};
 use crate::state::schema::{Chain, Key, RecordingState, chunks_of};
 use heddle_proto::{Hash, RecordingId};
 
-impl Entry<'_, '_> {
+impl ApplyContext<'_, '_> {
     /// Stages a new chunk. A chunk that starts at event 0 restarts the rewrite, because an earlier writer may
     /// have stopped partway.
     pub(crate) fn rewrite(&mut self, id: RecordingId, epoch: u64) -> Result<Outcome, Error> {

@@ -194,7 +194,7 @@ pub struct MemRows {
 
 impl MemRows {
     /// Simulates a power failure by discarding all changes since the last sync.
-    pub fn cut(&self) {
+    pub fn simulate_power_loss(&self) {
         *self.now.lock() = self.synced.lock().clone();
     }
 

@@ -72,7 +72,7 @@ pub enum RecordingState {
     /// The recording is complete.
     Sealed,
     /// The recording was truncated because its recorder was lost. Its committed chunks remain valid.
-    Cut,
+    Truncated,
     /// The recording was deleted. Its row remains until all of its blocks have been released.
     Deleted,
 }
@@ -228,7 +228,7 @@ pub fn is_page_full(page: &[u8]) -> bool {
 }
 
 /// Returns whether a page of an owner's hashes is full.
-pub fn is_hashes_full(page: &[u8]) -> bool {
+pub fn is_owner_page_full(page: &[u8]) -> bool {
     page.len() >= 32 * PAGE_HASHES
 }
 
@@ -248,12 +248,12 @@ pub struct MemberRow {
     /// The address that the replica listens on.
     pub address: String,
     /// The replica's desired state.
-    pub wish: Wish,
+    pub desired_state: DesiredState,
 }
 
 /// The role that the operator wants a replica to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wish {
+pub enum DesiredState {
     /// The replica votes in every group.
     Member,
     /// The replica votes, but leads no group.

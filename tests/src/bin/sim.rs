@@ -1,7 +1,7 @@
 //! Runs simulated clusters: `cargo run --release -p heddle-tests --bin sim -- --seeds 1000`.
 #![forbid(unsafe_code)]
 
-use heddle_storage::state::apply::Planted;
+use heddle_storage::state::apply::InjectedFault;
 use heddle_tests::sim::run;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,20 +11,20 @@ use std::time::Instant;
 const USAGE: &str = "sim [--seeds N] [--from SEED] [--planted ack-before-fsync|vote-not-persisted|\
 commit-of-old-term|snapshot-over-newer-log|reference-dropped-early|damage-taken-for-tail] [--threads N]";
 
-fn planted_of(name: &str) -> Option<Planted> {
+fn planted_of(name: &str) -> Option<InjectedFault> {
     Some(match name {
-        "ack-before-fsync" => Planted::AckBeforeFsync,
-        "vote-not-persisted" => Planted::VoteNotPersisted,
-        "commit-of-old-term" => Planted::CommitOfOldTerm,
-        "snapshot-over-newer-log" => Planted::SnapshotOverNewerLog,
-        "reference-dropped-early" => Planted::ReferenceDroppedEarly,
-        "damage-taken-for-tail" => Planted::DamageTakenForTail,
+        "ack-before-fsync" => InjectedFault::AckBeforeFsync,
+        "vote-not-persisted" => InjectedFault::VoteNotPersisted,
+        "commit-of-old-term" => InjectedFault::CommitOfOldTerm,
+        "snapshot-over-newer-log" => InjectedFault::SnapshotOverNewerLog,
+        "reference-dropped-early" => InjectedFault::ReferenceDroppedEarly,
+        "damage-taken-for-tail" => InjectedFault::DamageTakenForTail,
         _ => return None,
     })
 }
 
 fn main() -> std::process::ExitCode {
-    let (mut seeds, mut from, mut planted, mut threads) = (100, 0, Planted::None, 2);
+    let (mut seeds, mut from, mut planted, mut threads) = (100, 0, InjectedFault::None, 2);
     let mut arguments = std::env::args().skip(1);
     while let Some(name) = arguments.next() {
         let value = arguments.next().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Entries of an archive, and the bodies of its compacted objects.
 
-use heddle_archive::compacted::{Contents, Split, Use};
+use heddle_archive::compacted::{BlockRange, Contents, SplitPack};
 use heddle_archive::format::{Entry, LogPart, PackPart, VERSION, object_name};
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Hash, Pack, RecordingId, SnapshotPlace};
@@ -42,7 +42,7 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
 
 fn contents(byte: u8) -> Contents {
     let blocks = [vec![byte; 4096], vec![7; 100]].map(|plain| (Hash::of(&plain), Block::Plain(plain.into())));
-    Split::first(&Pack::of(blocks.iter(), &mut Slabs::default())).unwrap().contents
+    SplitPack::first(&Pack::of(blocks.iter(), &mut Slabs::default())).unwrap().contents
 }
 
 pub(super) fn check_body(bytes: &[u8]) -> bool {
@@ -50,6 +50,6 @@ pub(super) fn check_body(bytes: &[u8]) -> bool {
 }
 
 pub(super) fn body_seeds() -> Vec<Vec<u8>> {
-    let uses = [&[][..], &[Use { base: 0, first: 0, blocks: 2 }]];
+    let uses = [&[][..], &[BlockRange { base: 0, first: 0, blocks: 2 }]];
     uses.iter().map(|uses| contents(2).encode(&[&contents(1)], uses, 1).unwrap()).collect()
 }

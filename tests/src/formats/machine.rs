@@ -10,9 +10,11 @@ use heddle_replay_engine::machine::fdt;
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::ram::{PAGE, Ram};
-use heddle_replay_engine::machine::{Disk, Exit, FRAME_BYTES_MAX, Machine, MachineVersion, Nobody, RAM_BASE};
+use heddle_replay_engine::machine::{
+    Disk, Exit, FRAME_BYTES_MAX, Machine, MachineVersion, NullHost, RAM_BASE,
+};
 use heddle_replay_engine::page_patch::{self, GROUP};
-use heddle_replay_engine::state::{Rest, Snapshot, StateTree};
+use heddle_replay_engine::state::{ControlState, Snapshot, StateTree};
 use heddle_replay_engine::warp::Warp;
 
 const DEVICES: [Device; 3] = [Device::Net, Device::Rng, Device::Console];
@@ -63,7 +65,7 @@ pub(super) fn check_elf(bytes: &[u8]) -> bool {
         return false;
     };
     // Its symbols say what a store to `tohost` does.
-    while machine.run(INSTRUCTIONS, &mut Nobody) == Exit::Work {}
+    while machine.run(INSTRUCTIONS, &mut NullHost) == Exit::Work {}
     let _ = machine.instruction_at(machine.hart().pc);
     true
 }
@@ -108,7 +110,7 @@ pub(super) enum Over {
 /// A snapshot of so many harts that have hardly begun, and its blocks, the root first.
 pub(super) fn snapshot_of(harts: u32, over: Over) -> (Snapshot, Vec<Vec<u8>>) {
     let mut machine = machine(harts);
-    let rest = Rest { warp: Warp::default(), is_started: false };
+    let rest = ControlState { warp: Warp::default(), is_started: false };
     let mut tree = match over {
         Over::Loaded => StateTree::new(&mut machine),
         Over::Nothing => {
@@ -116,7 +118,7 @@ pub(super) fn snapshot_of(harts: u32, over: Over) -> (Snapshot, Vec<Vec<u8>>) {
             StateTree::new(&mut Machine::new(ram, Hart::new(RAM_BASE), 0, vec![]))
         }
     };
-    while machine.run(INSTRUCTIONS, &mut Nobody) == Exit::Work {}
+    while machine.run(INSTRUCTIONS, &mut NullHost) == Exit::Work {}
     let snapshot = tree.snapshot(&mut machine, &rest, Checks::default(), 0);
     let blocks = snapshot.blocks.iter().rev().map(|(_, block)| block.plain().unwrap().to_vec()).collect();
     (snapshot, blocks)
@@ -137,7 +139,7 @@ pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
     let Some((mut machine, restored)) = taken else { return false };
     assert!(named.is_ok(), "all blocks were there");
     // By the bytes that are in RAM now.
-    assert_eq!(StateTree::new(&mut machine).digest(&mut machine, &restored.rest), restored.digest);
+    assert_eq!(StateTree::new(&mut machine).digest(&mut machine, &restored.control), restored.digest);
     true
 }
 
@@ -152,7 +154,7 @@ fn loaded_group() -> Ram {
     let mut ram = Ram::new(GROUP as usize * PAGE);
     let file: Vec<u8> = (0..ram.len()).map(|at| (at / 8) as u8).collect();
     ram.write(0, &file).expect("it fits");
-    ram.remember(0, Bytes::from(file));
+    ram.keep_loaded_image(0, Bytes::from(file));
     ram
 }
 
@@ -210,7 +212,7 @@ fn execute(machine: &mut Machine, at: u64, register: u64, value: u64) -> u64 {
     machine.hart_mut().x[1] = register;
     machine.hart_mut().x[2] = value;
     let until = machine.icount() + 1;
-    while machine.run(until, &mut Nobody) == Exit::Work {}
+    while machine.run(until, &mut NullHost) == Exit::Work {}
     machine.hart().x[3]
 }
 
@@ -248,13 +250,13 @@ fn drive(head: &[u8; HEAD_BYTES], memory: &[u8]) -> (Machine, u64) {
 
 /// All bottom halves with what they ask for, then all completions.
 fn run_async(machine: &mut Machine) {
-    for id in 0..machine.next_async() {
+    for id in 0..machine.next_async_id() {
         machine.run_async(&AsyncEvent::BottomHalf { id });
         while let Some(bytes) = machine.entropy_wanted() {
             machine.give_entropy(&vec![7; bytes]);
         }
     }
-    for id in 0..machine.next_async() {
+    for id in 0..machine.next_async_id() {
         machine.run_async(&AsyncEvent::Block { id });
     }
 }

@@ -174,7 +174,7 @@ pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
     let parts = split(bytes);
     let Some(root) = parts.first().map(|root| Hash::of(root)) else { return false };
     let mut source = Blocks::of(&parts);
-    let Ok(named) = snapshot::blocks_of(root, &mut source) else { return false };
+    let Ok(named) = snapshot::list_blocks(root, &mut source) else { return false };
     assert!(named.contains(&root));
     true
 }
@@ -209,7 +209,7 @@ pub(super) fn check_ring(bytes: &[u8]) -> bool {
         && let Ok(more) = ring.push(b"more")
     {
         assert!(more <= 4);
-        let _ = ring.give_back(ring.taken().max(HEADER_BYTES), Position::default());
+        let _ = ring.release(ring.consumed().max(HEADER_BYTES), Position::default());
     }
     is_whole
 }
@@ -229,6 +229,6 @@ pub(super) fn ring_seeds() -> Vec<Vec<u8>> {
     };
     let empty = head(&ring);
     ring.push(&[1; 500]).unwrap();
-    ring.give_back(200, Position { icount: 5, event: 3 }).unwrap();
+    ring.release(200, Position { icount: 5, event: 3 }).unwrap();
     vec![empty, head(&ring)]
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use heddle_coordinator::work::hunt;
 use heddle_coordinator::work::job::{Job, JobKind, JobState, Span, Task, TaskState, Work};
 use heddle_node::container::{Container, Summary, Writer};
-use heddle_node::delivery::outbox::{Outbox, read_left_behind};
+use heddle_node::delivery::outbox::{Outbox, read_abandoned};
 use heddle_proto::chunk::{ChunkHeader, HEADER_BYTES, RAW_BYTES_MAX};
 use heddle_proto::compress::{SMALL_BYTES_MAX, compress, compress_block, decompress};
 use heddle_proto::event::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, KINDS, Position, Role};
@@ -407,7 +407,7 @@ fn container(manifest: &Manifest, snapshots: Vec<SnapshotPlace>, blocks: Vec<Vec
 pub(super) fn check_outbox(bytes: &[u8]) -> bool {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(bytes).unwrap();
-    let Ok(left) = read_left_behind(Path::new("outbox"), &file) else { return false };
+    let Ok(left) = read_abandoned(Path::new("outbox"), &file) else { return false };
     let held: usize = left.chunks.iter().map(|chunk| chunk.bytes.len()).sum();
     assert!(held <= bytes.len(), "no chunk is found twice");
     true

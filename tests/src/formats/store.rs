@@ -9,14 +9,14 @@ use heddle_storage::journal::{Frame, FrameKind, Journal, JournalConfig, Location
 use heddle_storage::raft::Envelope;
 use heddle_storage::raft::snapshot::{Fetch, Page, PageRow};
 use heddle_storage::server::transport;
-use heddle_storage::state::apply::{Entry, Planted};
+use heddle_storage::state::apply::{ApplyContext, InjectedFault};
 use heddle_storage::state::catalog::Catalog;
 use heddle_storage::state::checkpoint::{checkpoint_frames, decode_rows};
 use heddle_storage::state::command::{self, Command, Proposal};
 use heddle_storage::state::rows::MemRows;
 use heddle_storage::state::schema::{
-    self, BlockRow, Chain, ChunkRow, GroupRow, MemberRow, RecordingRow, RecordingState, VALUE_BYTES_MAX,
-    Wish, chunks_of, is_hashes_full, is_page_full, locations, relocated,
+    self, BlockRow, Chain, ChunkRow, DesiredState, GroupRow, MemberRow, RecordingRow, RecordingState,
+    VALUE_BYTES_MAX, chunks_of, is_owner_page_full, is_page_full, locations, relocated,
 };
 use prost::Message as _;
 use raft::eraftpb::{self, Message, MessageType};
@@ -104,10 +104,10 @@ fn journal_of(batches: u64) -> Vec<u8> {
     for index in 1..=batches {
         let data = Bytes::from(vec![index as u8; 600]);
         let entry = Frame { kind: FrameKind::Entry, group: 1, term: 3, index, data };
-        let hard_state = Frame::of_hard_state(1, (3, 2, index));
+        let hard_state = Frame::from_hard_state(1, (3, 2, index));
         journal.append(&[entry, hard_state]).expect("it has room");
     }
-    journal.mark().expect("it has room");
+    journal.write_sync_marker().expect("it has room");
     drop(journal);
     let mut names = disk.list().expect("a simulated disk");
     names.sort();
@@ -130,8 +130,16 @@ pub(super) fn check_commands(bytes: &[u8]) -> bool {
     let mut rows = catalog.begin();
     let entry_at = Location { segment: 1, offset: 4096, bytes: bytes.len() as u32, crc: 0 };
     for (proposal, bulk_from) in decoded {
-        let (bulk, planted) = (proposal.bulk.clone(), Planted::None);
-        let entry = Entry { group: 0, index: 7, bulk, entry_at, bulk_from, rows: &mut rows, planted };
+        let (bulk, planted) = (proposal.bulk.clone(), InjectedFault::None);
+        let entry = ApplyContext {
+            group: 0,
+            index: 7,
+            bulk,
+            entry_at,
+            bulk_from,
+            rows: &mut rows,
+            injected_fault: planted,
+        };
         entry.apply(proposal).expect("what is committed can't fail here alone");
     }
     true
@@ -174,7 +182,7 @@ pub(super) fn commands_seeds() -> Vec<Vec<u8>> {
         one(Command::PutPack { owner, pack: hash, hints: vec![[1; 8], [2; 8]] }, b"pack"),
         one(Command::PinPacks { owner: RecordingId([8; 16]), packs: vec![hash, Hash::ZERO] }, b""),
         one(Command::ArchivePacks { packs: vec![(hash, 7, 100)] }, b""),
-        one(Command::Shelve { recording: RecordingId([8; 16]) }, b""),
+        one(Command::Evict { recording: RecordingId([8; 16]) }, b""),
         one(Command::DropOwner { owner, until: 7 }, b""),
     ];
     let meta = [
@@ -183,7 +191,10 @@ pub(super) fn commands_seeds() -> Vec<Vec<u8>> {
             Command::MetaWrite { epoch, puts: vec![("job/a".into(), 4)], deletes: vec!["job/b".into()] },
             b"[{}]",
         ),
-        one(Command::Member { id: 4, address: "http://[::1]:1".into(), wish: Wish::Drained }, b""),
+        one(
+            Command::Member { id: 4, address: "http://[::1]:1".into(), desired_state: DesiredState::Drained },
+            b"",
+        ),
     ];
     let all = begin.iter().chain(&end);
     let encoded =
@@ -238,7 +249,7 @@ pub(super) fn check_row(bytes: &[u8]) -> bool {
             true
         }
         _ => {
-            is_hashes_full(value);
+            is_owner_page_full(value);
             true
         }
     }
@@ -272,7 +283,10 @@ pub(super) fn row_seeds() -> Vec<Vec<u8>> {
         (b'm', schema::encode(&at)),
         (b'e', schema::encode(&7u64)),
         (b'p', schema::encode(&3u32)),
-        (b'n', schema::encode(&MemberRow { address: "http://a:1".into(), wish: Wish::Member })),
+        (
+            b'n',
+            schema::encode(&MemberRow { address: "http://a:1".into(), desired_state: DesiredState::Member }),
+        ),
         (b'q', hash.0.to_vec()),
         (b'l', schema::encode(&900u64)),
         (b'd', hash.0.to_vec()),
@@ -331,7 +345,7 @@ fn fetch(group: u32, page: &Page) {
     if let Some(frames) = fetch.take(page.clone()) {
         // Places as far away as can be: a row may grow by that.
         let at = Location { segment: u64::MAX, offset: u32::MAX, bytes: u32::MAX, crc: u32::MAX };
-        if fetch.placed(&vec![at; frames.len()]).is_ok() {
+        if fetch.page_written(&vec![at; frames.len()]).is_ok() {
             fetch.finish(group);
         }
     }

@@ -8,8 +8,8 @@ use heddle_proto::compress::decompress;
 use heddle_proto::{Hash, RecordingId};
 use heddle_storage::journal::Location;
 use heddle_storage::raft::Core;
-use heddle_storage::state::apply::Planted;
-use heddle_storage::state::schema::{BlockRow, Key, RecordingRow, RecordingState, Wish, relocated};
+use heddle_storage::state::apply::InjectedFault;
+use heddle_storage::state::schema::{BlockRow, DesiredState, Key, RecordingRow, RecordingState, relocated};
 use heddle_store::placement::{block_shard, placement};
 use raft::eraftpb::{Message, MessageType};
 use raft::{StateRole, Storage as _};
@@ -81,7 +81,7 @@ impl Checks {
                 }
             }
             // A real replica would end.
-            if group.has_forgotten && world.planted == Planted::None {
+            if group.has_lost_entries && world.planted == InjectedFault::None {
                 found.push(format!(
                     "replica {} takes itself for an older copy, in group {}",
                     replica.id, group.id
@@ -158,13 +158,13 @@ impl Checks {
         // Who was removed may never have heard of it.
         let removed = |world: &World, index: usize| {
             let running = world.replicas.iter().filter_map(|replica| replica.running.as_ref());
-            running
-                .filter_map(|running| running.core.members().ok())
-                .any(|members| members.get(&(index as u64 + 1)).is_some_and(|row| row.wish == Wish::Removed))
+            running.filter_map(|running| running.core.members().ok()).any(|members| {
+                members.get(&(index as u64 + 1)).is_some_and(|row| row.desired_state == DesiredState::Removed)
+            })
         };
         for group in 0..world.groups {
             let leads = |r: &super::replica::SimReplica| {
-                r.running.as_ref().is_some_and(|r| r.core.groups()[group as usize].leads())
+                r.running.as_ref().is_some_and(|r| r.core.groups()[group as usize].is_leader())
             };
             if !world.replicas.iter().any(leads) {
                 found.push(format!("group {group} has no leader after a long peace"));
@@ -241,7 +241,7 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
     let mut holders = 0;
     let leader = world.replicas.iter().filter_map(|r| r.running.as_ref()).find(|r| {
         let group = &r.core.groups()[group as usize];
-        group.leads() && group.node.raft.raft_log.committed == commit
+        group.is_leader() && group.node.raft.raft_log.committed == commit
     })?;
     let conf = leader.core.groups()[group as usize].node.store().conf_state();
     if !conf.voters_outgoing.is_empty() {

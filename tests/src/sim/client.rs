@@ -7,7 +7,7 @@ use bytes::Bytes;
 use heddle_proto::compress::compress;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role};
 use heddle_storage::raft::Input;
-use heddle_storage::raft::{Answer, NotDone};
+use heddle_storage::raft::{Answer, RequestError};
 use heddle_storage::state::apply::{Outcome, Refusal};
 use heddle_storage::state::command::{Command, Proposal};
 use heddle_storage::state::levels;
@@ -26,7 +26,7 @@ const BLOCKS: u32 = 12;
 enum Waiting {
     Answer(oneshot::Receiver<Answer>),
     /// A read of this replica, in this life of it.
-    Read(oneshot::Receiver<Result<(), NotDone>>, usize, u64),
+    Read(oneshot::Receiver<Result<(), RequestError>>, usize, u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,7 +233,7 @@ impl SimClient {
     ) {
         let leads = |index: &usize| {
             let running = world.replicas[*index].running.as_ref();
-            running.is_some_and(|running| running.core.groups()[shard as usize].leads())
+            running.is_some_and(|running| running.core.groups()[shard as usize].is_leader())
         };
         let leaders: Vec<usize> = (0..world.replicas.len()).filter(leads).collect();
         if leaders.is_empty() {
@@ -266,7 +266,7 @@ impl SimClient {
             Waiting::Answer(mut answer) => match answer.try_recv() {
                 Ok(Ok(outcome)) => self.hear(world, asked, since, outcome),
                 // It was never taken in.
-                Ok(Err(NotDone::NotLeader(_) | NotDone::Full)) => {}
+                Ok(Err(RequestError::NotLeader(_) | RequestError::Full)) => {}
                 Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => self.unknown(world, asked, since),
                 Err(oneshot::error::TryRecvError::Empty) if is_late => self.unknown(world, asked, since),
                 Err(oneshot::error::TryRecvError::Empty) => {
@@ -364,7 +364,7 @@ impl SimClient {
                 self.step = Step::Blocks;
             }
             (Step::Blocks, outcome) => {
-                let is_wanted = matches!(&outcome, Outcome::Wanted(wanted) if wanted.contains(&true));
+                let is_wanted = matches!(&outcome, Outcome::Missing(wanted) if wanted.contains(&true));
                 if !is_wanted {
                     let number = self.blocks[self.stored];
                     world.promised.blocks.entry(self.id).or_default().insert(number);
@@ -406,6 +406,6 @@ fn progress(state: RecordingState) -> Progress {
     match state {
         RecordingState::Recording => Progress::Recording,
         RecordingState::Sealed => Progress::Sealed,
-        RecordingState::Cut | RecordingState::Deleted => Progress::Cut,
+        RecordingState::Truncated | RecordingState::Deleted => Progress::Cut,
     }
 }

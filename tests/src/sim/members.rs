@@ -6,7 +6,7 @@ use super::world::World;
 use bytes::Bytes;
 use heddle_storage::raft::Input;
 use heddle_storage::state::command::{Command, Proposal};
-use heddle_storage::state::schema::Wish;
+use heddle_storage::state::schema::DesiredState;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;
@@ -18,17 +18,17 @@ impl World {
         let (id, wish) = if self.replicas.len() == 3 {
             self.see("replicas added");
             self.add_replica(rng);
-            (4, Wish::Member)
+            (4, DesiredState::Member)
         } else if rng.gen_bool(0.5) {
-            (rng.gen_range(1..=3), Wish::Drained)
+            (rng.gen_range(1..=3), DesiredState::Drained)
         } else if rng.gen_bool(0.5) || self.rot.is_some() {
             // Where one may rot away, no other goes.
-            (4, Wish::Member)
+            (4, DesiredState::Member)
         } else {
             // Only one of the first three ever goes.
-            (2, Wish::Removed)
+            (2, DesiredState::Removed)
         };
-        if wish == Wish::Removed {
+        if wish == DesiredState::Removed {
             self.see("replicas removed");
         }
         self.propose_member(leader, id, wish, rng);
@@ -55,15 +55,15 @@ impl World {
         }
         let leading = self.replicas[leader].running.as_ref();
         let members = leading.and_then(|running| running.core.members().ok()).unwrap_or_default();
-        for (id, wish) in [(new, Wish::Member), (lost, Wish::Removed)] {
-            if members.get(&id).is_none_or(|row| row.wish != wish) {
+        for (id, wish) in [(new, DesiredState::Member), (lost, DesiredState::Removed)] {
+            if members.get(&id).is_none_or(|row| row.desired_state != wish) {
                 self.propose_member(leader, id, wish, rng);
             }
         }
     }
 
     fn leader_of_members(&self) -> Option<usize> {
-        let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[0].leads());
+        let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[0].is_leader());
         self.replicas.iter().position(leads)
     }
 
@@ -76,8 +76,8 @@ impl World {
         id
     }
 
-    fn propose_member(&mut self, leader: usize, id: u64, wish: Wish, rng: &mut ChaCha8Rng) {
-        let command = Command::Member { id, address: format!("http://replica-{id}"), wish };
+    fn propose_member(&mut self, leader: usize, id: u64, wish: DesiredState, rng: &mut ChaCha8Rng) {
+        let command = Command::Member { id, address: format!("http://replica-{id}"), desired_state: wish };
         let (reply, _) = oneshot::channel();
         self.input(leader, Input::Propose(0, Proposal { command, bulk: Bytes::new() }, reply));
         self.after(leader, rng);

@@ -6,7 +6,7 @@ use heddle_storage::journal::{Frame, Journal, JournalConfig, Location};
 use heddle_storage::raft::recover;
 use heddle_storage::raft::writer::{Waiter, Writer};
 use heddle_storage::raft::{Core, CoreConfig, Input, Output};
-use heddle_storage::state::apply::Planted;
+use heddle_storage::state::apply::InjectedFault;
 use heddle_storage::state::levels::LEVEL;
 use heddle_storage::state::maintenance::{self, Job, Sink};
 use heddle_storage::state::rows::MemRows;
@@ -81,7 +81,7 @@ impl SimReplica {
     }
 
     /// Starts it on what is on its disk.
-    pub fn start(&mut self, rng: &mut ChaCha8Rng, groups: u32, planted: Planted) -> Result<(), Error> {
+    pub fn start(&mut self, rng: &mut ChaCha8Rng, groups: u32, planted: InjectedFault) -> Result<(), Error> {
         self.life += 1;
         // The catalog may be lost, or somebody hands back an old copy.
         match rng.gen_range(0..12) {
@@ -105,7 +105,7 @@ impl SimReplica {
             retain_bytes: 48 << 10,
             cache_bytes: 24 << 10,
             message_bytes: 600,
-            planted,
+            injected_fault: planted,
             ..CoreConfig::new(self.id, rng.r#gen())
         };
         let journal = JournalConfig { segment_bytes: SEGMENT_BYTES, reserve_bytes: 0, in_background: false };
@@ -126,7 +126,7 @@ impl SimReplica {
         self.running = None;
         self.disk.cut(rng);
         if rng.gen_bool(0.5) {
-            self.rows.cut();
+            self.rows.simulate_power_loss();
         }
     }
 
@@ -136,12 +136,12 @@ impl SimReplica {
         running.is_write_due = false;
         let is_full = running.writer.journal.is_full();
         if running.writer.is_idle() {
-            running.writer.journal.mark()?;
+            running.writer.journal.write_sync_marker()?;
             running.core.take(Input::Full(is_full))?;
             return Ok(false);
         }
         match running.writer.commit() {
-            Ok(durable) => running.core.take(Input::Written(durable.marks))?,
+            Ok(durable) => running.core.take(Input::Written(durable.tokens))?,
             Err(Error::Full { .. }) => {
                 running.core.take(Input::Full(true))?;
                 return Ok(true);
@@ -172,7 +172,7 @@ impl SimReplica {
         match maintenance::run(job, &catalog, &segments, &mut Direct(&mut running.writer.journal)) {
             Ok(kept) => {
                 running.jobs.pop_front();
-                running.core.take(Input::Kept(Box::new(kept)))?;
+                running.core.take(Input::MaintenanceDone(Box::new(kept)))?;
                 Ok(false)
             }
             Err(Error::Full { .. }) => {
@@ -190,7 +190,7 @@ impl SimReplica {
         for output in running.core.work()? {
             match output {
                 Output::Write(frames, marks) => running.writer.push(frames, Waiter::Core(marks)),
-                Output::Keep(job) => running.jobs.push_back(job),
+                Output::Maintain(job) => running.jobs.push_back(job),
                 other => others.push(other),
             }
         }

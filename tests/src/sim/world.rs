@@ -6,7 +6,7 @@ use super::replica::SimReplica;
 use super::rot::Rot;
 use heddle_storage::error::Error;
 use heddle_storage::raft::{Envelope, Input, Output};
-use heddle_storage::state::apply::Planted;
+use heddle_storage::state::apply::InjectedFault;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ pub struct World {
     /// What clients were promised.
     pub promised: Promised,
     pub(super) seen: BTreeMap<&'static str, u64>,
-    pub(super) planted: Planted,
+    pub(super) planted: InjectedFault,
     violation: Option<String>,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
@@ -72,7 +72,7 @@ pub struct World {
 }
 
 /// Runs a world of this seed to its end.
-pub fn run(seed: u64, planted: Planted) -> Outcome {
+pub fn run(seed: u64, planted: InjectedFault) -> Outcome {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut world = World::new(seed, &mut rng, planted);
     let going = std::panic::AssertUnwindSafe(|| world.go(&mut rng));
@@ -87,7 +87,7 @@ pub fn run(seed: u64, planted: Planted) -> Outcome {
 }
 
 impl World {
-    fn new(seed: u64, rng: &mut ChaCha8Rng, planted: Planted) -> World {
+    fn new(seed: u64, rng: &mut ChaCha8Rng, planted: InjectedFault) -> World {
         let voters = vec![1, 2, 3];
         // A cluster that is upgraded as its replicas restart, or a new one.
         let old = if rng.gen_bool(0.3) { rng.gen_range(1..=3) } else { 0 };
@@ -171,7 +171,7 @@ impl World {
         for other in (0..self.replicas.len()).filter(|other| *other != index) {
             for (to, from) in [(index, other), (other, index)] {
                 let level = self.replicas[from].level;
-                self.input(to, Input::Reads(from as u64 + 1, level));
+                self.input(to, Input::PeerLevel(from as u64 + 1, level));
             }
         }
     }
@@ -236,7 +236,7 @@ impl World {
                         Err(error) => self.violation(format!("a page can't be read: {error}")),
                     }
                 }
-                Output::Write(..) | Output::Keep(_) => {}
+                Output::Write(..) | Output::Maintain(_) => {}
             }
         }
         let life = self.replicas[index].life;
@@ -435,7 +435,7 @@ impl World {
         }
         // A leader in the middle of something is worth most.
         if rng.gen_bool(0.3) && !clients.is_empty() {
-            let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[1].leads());
+            let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[1].is_leader());
             if let Some(leader) = self.replicas.iter().position(leads) {
                 self.crash(leader, rng);
             }

@@ -76,7 +76,7 @@ async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Kep
 async fn there_and_named(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
     let (mut named, mut entries) = (BTreeSet::new(), HashSet::new());
     for name in entries::all(bucket).await.unwrap() {
-        let entry = entries::one(bucket, &name).await.unwrap();
+        let entry = entries::read_one(bucket, &name).await.unwrap();
         entries.insert(name.recording);
         named.extend(entry.packs.into_iter().map(|part| part.object));
         named.extend(entry.log.into_iter().map(|part| part.object));
@@ -122,7 +122,7 @@ async fn recordings_are_whole_whatever_is_killed() {
         for _ in 0..3 {
             kept[random.gen_range(0..kept.len())].is_whole(&p.client.store).await;
         }
-        p.cluster.start_part(part).unwrap();
+        p.cluster.start_component(part).unwrap();
         // It may fail: the next one goes on.
         acting.await.unwrap();
         tidying.await.unwrap();
@@ -131,7 +131,7 @@ async fn recordings_are_whole_whatever_is_killed() {
     p.cluster.kill("coordinator").await.unwrap();
     let alone = p.heddle(&["archive", "push", "-l", "lot"]).await.expect(NO_QUORUM.into());
     assert!(alone.err.contains("the coordinator does not answer"), "{}", alone.err);
-    p.cluster.start_part("coordinator").unwrap();
+    p.cluster.start_component("coordinator").unwrap();
     wait_ready(&p.cluster.file(), 2, Duration::from_secs(60)).await.unwrap();
 
     p.heddle(&["archive", "push", "-l", "lot"]).await.expect(0);

@@ -20,7 +20,7 @@ fn lines(said: &Said) -> Vec<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_selection_is_replayed_as_one_batch() {
     let dir = TempDir::new().unwrap();
-    let config = LocalConfig { nodes: 2, offers_planted: true, ..three_replicas(dir.path()) };
+    let config = LocalConfig { nodes: 2, allows_fault_injection: true, ..three_replicas(dir.path()) };
     let cluster = LocalCluster::start(config).await.unwrap();
     let heddle = async |args: &[&str]| heddle(dir.path(), args).await;
     for (name, suite) in [("a", "nightly"), ("b", "nightly"), ("c", "nightly"), ("d", "weekly")] {

@@ -1,6 +1,6 @@
 //! Planted defects, every one found; and a match again and again under load.
 
-use heddle_replay_engine::schedule::Seeded;
+use heddle_replay_engine::schedule::SeededRng;
 use heddle_replay_engine::{Build, Fault};
 use heddle_tests::{Processes, count};
 use std::process::{Command, Stdio};
@@ -17,7 +17,7 @@ async fn every_planted_defect_is_found_or_shown_masked() {
     let first = std::env::var("HEDDLE_SEED").ok().and_then(|s| s.parse::<u64>().ok());
     let seeds = first.map_or(1..count(8, 100) + 1, |seed| seed..seed + 1);
     for seed in seeds {
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let fault =
             Fault { icount: 1 + rng.below(end), register: 1 + rng.below(31) as u8, bit: rng.below(64) as u8 };
         let build = Build { fault: Some(fault), ..Build::default() }.to_string();

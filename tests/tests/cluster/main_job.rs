@@ -47,12 +47,12 @@ async fn recording_survives_loss_of_leader_and_follower() {
     let follower = if leader == "replica-1" { "replica-2" } else { "replica-1" };
     p.cluster.kill(follower).await.unwrap();
     let before = p.committed(NAME, 30_000_000).await;
-    p.cluster.start_part(follower).unwrap();
+    p.cluster.start_component(follower).unwrap();
     let acknowledged = p.committed(NAME, before.committed_icount + 1).await;
     assert_eq!(acknowledged.state, "recording", "the leader must be killed while the guest is still running");
     p.cluster.kill(&leader).await.unwrap();
     let done = finished(recorder).await;
-    p.cluster.start_part(&leader).unwrap();
+    p.cluster.start_component(&leader).unwrap();
     until("the old leader to be back", async || {
         let replicas = p.client.store.replicas().await;
         let old = replicas.iter().find(|r| format!("replica-{}", r.id) == leader)?;
@@ -110,7 +110,7 @@ async fn guest_pauses_while_the_store_is_unavailable() {
     })
     .await;
     for replica in 1..=3 {
-        p.cluster.start_part(&format!("replica-{replica}")).unwrap();
+        p.cluster.start_component(&format!("replica-{replica}")).unwrap();
     }
     let done = finished(recorder).await;
     assert!(!outbox.exists(), "the outbox must be removed after the recording is committed and sealed");
@@ -136,8 +136,8 @@ async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitReques
     // The node may have finished the span before it was killed. If the task is unchanged, the node had not.
     let in_the_middle = job().await.unwrap().tasks[span.index as usize] == span;
     p.cluster.kill("coordinator").await.unwrap();
-    p.cluster.start_part("coordinator").unwrap();
-    p.cluster.start_part(&span.node).unwrap();
+    p.cluster.start_component("coordinator").unwrap();
+    p.cluster.start_component(&span.node).unwrap();
     let ended = until("the job to end", async || job().await.filter(|job| job.state != "running")).await;
     assert_eq!(ended.outcome, "match");
     assert!(ended.tasks.iter().all(|task| task.state == "done"), "{:?}", ended.tasks);

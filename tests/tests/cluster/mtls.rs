@@ -38,7 +38,7 @@ async fn a_cluster_with_mutual_tls_works_and_is_closed_to_others() {
     heddle(&[&in_dir[..], &["replay", "guest"]].concat()).await.expect(0);
     // A part that comes back is let in again, and one that is new joins.
     cluster.kill("replica-2").await.unwrap();
-    cluster.start_part("replica-2").unwrap();
+    cluster.start_component("replica-2").unwrap();
     let (_, url) = cluster.add_replica(1).unwrap();
     heddle(&[&in_dir[..], &["replica", "add", &format!("4={url}")]].concat()).await.expect(0);
 
@@ -327,7 +327,7 @@ async fn renewal(cluster: &mut LocalCluster, tls: &Path) {
     assert!(asked > 0);
     // A part that comes back is let in by the others, which were not started again.
     cluster.kill("replica-2").await.unwrap();
-    cluster.start_part("replica-2").unwrap();
+    cluster.start_component("replica-2").unwrap();
     until("all replicas", async || {
         let rows = store.replicas().await;
         rows.iter().all(|row| row.role != "unreachable").then_some(())

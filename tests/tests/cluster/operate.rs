@@ -268,7 +268,7 @@ async fn a_part_that_cannot_serve_says_why_it_is_not_ready() {
     cluster.kill("replica-3").await.unwrap();
     says(&file.replicas[0], 503, "no leader").await;
     says(&file.coordinator, 503, "waits for the store").await;
-    cluster.start_part("replica-2").unwrap();
+    cluster.start_component("replica-2").unwrap();
     says(&file.coordinator, 200, "ready").await;
     cluster.kill("coordinator").await.unwrap();
     says(node, 503, "waits for a coordinator").await;

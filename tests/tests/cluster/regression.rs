@@ -183,14 +183,14 @@ async fn a_batch_is_right_whatever_is_killed() {
         "the batch ended before anything was killed"
     );
     for part in first {
-        processes.cluster.start_part(part).unwrap();
+        processes.cluster.start_component(part).unwrap();
     }
     let mut killed = first.len();
     while !waiting.is_finished() {
         let part = parts.choose(&mut rng).unwrap();
         processes.cluster.kill(part).await.unwrap();
         tokio::time::sleep(Duration::from_millis(rng.gen_range(50..800))).await;
-        processes.cluster.start_part(part).unwrap();
+        processes.cluster.start_component(part).unwrap();
         killed += 1;
         tokio::time::sleep(Duration::from_millis(rng.gen_range(500..3000))).await;
     }
@@ -352,7 +352,7 @@ async fn a_patched_emulator_is_judged_by_the_recordings_that_notice_it() {
     let Ok(mut program) = std::fs::read(original) else {
         return skip(format_args!("{} is not there", original.display()));
     };
-    if let Err(error) = heddle_node::qemu::install::uploaded::has_rooms() {
+    if let Err(error) = heddle_node::qemu::install::uploaded::check_namespaces() {
         return skip(format_args!("{error:#}"));
     }
     // Whether a byte has an even number of ones: what x86's parity flag says. Of zero that is wrong now.

@@ -8,7 +8,7 @@
 use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::debug::RecordingOrigin;
 use heddle_proto::Manifest;
-use heddle_replay_engine::debugger::{AccessKind, Points, Session as Replay, Stop, Watchpoint};
+use heddle_replay_engine::debugger::{AccessKind, Session as Replay, Stop, StopPoints, Watchpoint};
 use heddle_replay_engine::machine::hart::Mode;
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
 use heddle_tests::gdb::{Session, icounts, values};
@@ -58,7 +58,7 @@ impl Walk {
                 walk.compare(page, before.as_ref().unwrap_or(&now), &now, icount);
                 before = Some(now);
             }
-            assert_eq!(replay.run_forward(icount + 1, &mut || false), Ok(Stop::There));
+            assert_eq!(replay.run_forward(icount + 1, &mut || false), Ok(Stop::Reached));
         }
         walk
     }
@@ -150,7 +150,7 @@ impl Plan {
 }
 
 fn arrive(replay: &mut Replay, icount: u64) {
-    assert_eq!(replay.goto(icount), Ok(Stop::There));
+    assert_eq!(replay.goto(icount), Ok(Stop::Reached));
     replay.settle();
 }
 
@@ -158,9 +158,9 @@ fn arrive(replay: &mut Replay, icount: u64) {
 fn next_access(replay: &mut Replay, word: u64, kind: AccessKind, from: u64, to: u64) -> Option<u64> {
     arrive(replay, from);
     let watchpoints = vec![Watchpoint { address: word, bytes: WORD as u64, kind }];
-    replay.points = Points { watchpoints, ..Points::default() };
+    replay.points = StopPoints { watchpoints, ..StopPoints::default() };
     let stop = replay.run_forward(to, &mut || false).unwrap();
-    replay.points = Points::default();
+    replay.points = StopPoints::default();
     matches!(stop, Stop::Found(_)).then(|| replay.icount())
 }
 

@@ -15,7 +15,7 @@ use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located};
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::MachineVersion;
 use heddle_replay_engine::machine::loader::{self, Images};
-use heddle_replay_engine::standalone::Bare;
+use heddle_replay_engine::standalone::Standalone;
 use heddle_tests::{Embedded, root, run, skip};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -116,7 +116,7 @@ impl Files {
         events
     }
 
-    fn machine(&self, shift: u32) -> Bare {
+    fn machine(&self, shift: u32) -> Standalone {
         let read = |file: &Path| -> Option<Bytes> { Some(Bytes::from(std::fs::read(file).unwrap())) };
         let images = Images {
             bios: read(&self.firmware),
@@ -127,7 +127,7 @@ impl Files {
         };
         let spec =
             MachineSpec { memory_bytes: MEMORY, shift, sleep: Sleep::Off, drives: vec![], ..guest::spec() };
-        Bare::new(loader::build(MachineVersion::NEWEST, &spec, &images).unwrap(), EPOCH_NS)
+        Standalone::new(loader::build(MachineVersion::NEWEST, &spec, &images).unwrap(), EPOCH_NS)
     }
 }
 
@@ -141,7 +141,7 @@ fn events(log: &Path) -> Vec<Located> {
 
 /// A guest of the built-in machine, whose icount is counted as QEMU counts.
 struct Twin {
-    guest: Bare,
+    guest: Standalone,
     /// What QEMU has counted and the guest did not execute: a WFI that sleeps leaves its block,
     /// of which QEMU has counted the rest. No virtual time is gained by it, since the sleep ends
     /// when it ends.

@@ -9,7 +9,7 @@ mod program;
 
 use heddle_replay_engine::machine::hart::{Hart, status};
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Exit, Machine, Nobody};
+use heddle_replay_engine::machine::{Exit, Machine, NullHost};
 use heddle_tests::{count, root, skip};
 use program::{CODE, CODE_BYTES, PAGE, Program, SCRATCH, State};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -36,7 +36,7 @@ fn on_ours(code: &[u8], before: &State) -> Result<State, String> {
     hart.mstatus |= status::FS;
     hart.mtvec = TRAPS;
     let mut machine = Machine::new(ram, hart, 0, vec![]);
-    let exit = machine.run(INSTRUCTIONS_MAX, &mut Nobody);
+    let exit = machine.run(INSTRUCTIONS_MAX, &mut NullHost);
     let hart = machine.hart();
     if exit != Exit::Idle || hart.pc != CODE + code.len() as u64 + 4 {
         let (cause, at, value) = (hart.mcause, hart.mepc, hart.mtval);

@@ -49,8 +49,10 @@ async fn check_backend(dir: &Path, record: &str) {
     let recording = Recording::open(&context, id).await.unwrap();
     let (backend, end) = (recording.backend(), recording.row.committed_icount);
 
-    let replayed =
-        recording.replay(None, Control { notes_console: true, ..Control::default() }).await.unwrap();
+    let replayed = recording
+        .replay(None, Control { collect_console_icounts: true, ..Control::default() })
+        .await
+        .unwrap();
     assert_eq!(matching(&replayed.result).instructions, end);
     let icounts = backend.console_icounts(&recording, &replayed).await.unwrap();
     assert!(!icounts.is_empty() && icounts.is_sorted());

@@ -9,7 +9,7 @@ mod wrong;
 
 use heddle_proto::{Body, CheckpointKind, ClockKind, EmulatorSpec, Event, Manifest, QemuEvent, Role, v1};
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
-use heddle_qemu::roles::{by_rule, is_pinned};
+use heddle_qemu::roles::{infer_role, is_pinned};
 use heddle_replay_engine::guest;
 use heddle_tests::{Embedded, Processes, Said, copy, count, leave_out, root, run, surface, until};
 use serde_json::Value;
@@ -321,7 +321,7 @@ async fn without_the_tap_roles_go_by_rule_when_asked() {
     let events = events_of(&p, "rule").await;
     assert!(events.len() > 100, "{} events", events.len());
     for pair in events.windows(2) {
-        assert_eq!(pair[1].role, by_rule(Some(&pair[0]), &pair[1].body), "{}", pair[1]);
+        assert_eq!(pair[1].role, infer_role(Some(&pair[0]), &pair[1].body), "{}", pair[1]);
     }
 }
 
@@ -464,7 +464,7 @@ async fn real_logs_are_decoded_without_loss_and_follow_the_rule() {
     let mut compared = 0;
     for pair in events.windows(2) {
         if is_pinned(&pair[1].body) && !matches!(pair[1].body, Body::Clock { .. }) {
-            assert_eq!(pair[1].role, by_rule(Some(&pair[0]), &pair[1].body), "{}", pair[1]);
+            assert_eq!(pair[1].role, infer_role(Some(&pair[0]), &pair[1].body), "{}", pair[1]);
             compared += 1;
         }
     }

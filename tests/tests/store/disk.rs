@@ -258,7 +258,7 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
         std::fs::write(trigger(&victim), what).unwrap();
         let (ended, why) = until("the replica to stop", async || {
             recording.append(&store).await.unwrap();
-            cluster.ended()
+            cluster.failed_component()
         })
         .await;
         assert_eq!(ended, victim, "{why}");
@@ -271,7 +271,7 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
         }
         recording.check(&store).await;
         std::fs::remove_file(trigger(&victim)).unwrap();
-        cluster.start_part(&victim).unwrap();
+        cluster.start_component(&victim).unwrap();
         recording.check_everywhere(&store).await;
         all_go_on(&mut cluster);
     }
@@ -364,7 +364,7 @@ fn faulty_disk(dir: &Path) -> PathBuf {
 }
 
 fn all_go_on(cluster: &mut LocalCluster) {
-    if let Some((_, why)) = cluster.ended() {
+    if let Some((_, why)) = cluster.failed_component() {
         panic!("{why}");
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::loader::{self, Images};
-use heddle_replay_engine::machine::{Exit, MachineVersion, Nobody};
+use heddle_replay_engine::machine::{Exit, MachineVersion, NullHost};
 use heddle_tests::formats::mutate::mutate;
 use heddle_tests::formats::{FORMATS, Format};
 use heddle_tests::{count, root};
@@ -71,7 +71,7 @@ fn examples_of_elfs_have_the_symbols_of_an_architectural_test() {
     for seed in (format.seeds)().into_iter().filter(|seed| loader::signature(seed).is_some()) {
         let images = Images { kernel: Some(Bytes::from(seed)), ..Images::default() };
         let mut machine = loader::build(MachineVersion::NEWEST, &guest::spec(), &images).unwrap();
-        while machine.run(100, &mut Nobody) == Exit::Work {}
+        while machine.run(100, &mut NullHost) == Exit::Work {}
         assert_eq!(machine.exit_code(), Some(0), "it ends by tohost");
         found += 1;
     }

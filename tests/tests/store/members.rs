@@ -79,9 +79,9 @@ async fn a_replica_comes_another_goes_and_the_bytes_are_all_there() {
     all.extend(fill(&store, 1).await);
     // It starts again without the replica by which it came in.
     p.cluster.kill("replica-4").await.unwrap();
-    p.cluster.start_part("replica-4").unwrap();
+    p.cluster.start_component("replica-4").unwrap();
     check(&url, &all).await;
-    p.cluster.start_part("replica-1").unwrap();
+    p.cluster.start_component("replica-1").unwrap();
     check(&url, &all).await;
     // An id that is gone stays gone.
     let back = p.heddle(&["replica", "add", "2=http://127.0.0.1:1"]).await.expect(1);

@@ -50,7 +50,7 @@ async fn nothing_acknowledged_is_lost_to_a_power_cut() {
             let (leader, _) = led(&how_all_stand(&store).await).unwrap();
             let name = format!("replica-{leader}");
             cluster.kill(&name).await.unwrap();
-            cluster.start_part(&name).unwrap();
+            cluster.start_component(&name).unwrap();
         }
         let before = how_all_stand(&store).await;
         let load = Load::start(&store, &ledger, round, &mut random);

@@ -1,6 +1,6 @@
 //! The simulated cluster: seeds that must find nothing, and planted faults that must be found.
 
-use heddle_storage::state::apply::Planted;
+use heddle_storage::state::apply::InjectedFault;
 use heddle_tests::count;
 use heddle_tests::sim::run;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Runs seeds on two threads until `stop` says so of an outcome; what was found, and seen.
 fn seeds(
     count: u64,
-    planted: Planted,
+    planted: InjectedFault,
     stop_at_first: bool,
 ) -> (BTreeMap<u64, String>, BTreeMap<String, u64>) {
     let next = AtomicU64::new(0);
@@ -40,7 +40,7 @@ fn seeds(
 #[test]
 fn nothing_promised_is_lost_under_any_seed() {
     let count = count(200, 4000);
-    let (found, seen) = seeds(count, Planted::None, false);
+    let (found, seen) = seeds(count, InjectedFault::None, false);
     let shown: Vec<String> =
         found.iter().take(5).map(|(seed, what)| format!("seed {seed}: {what}")).collect();
     let again = "one alone: cargo run --release -p heddle-tests --bin sim -- --seeds 1 --from SEED";
@@ -67,7 +67,7 @@ fn nothing_promised_is_lost_under_any_seed() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in 1000..1006 {
-        let (one, two) = (run(seed, Planted::None), run(seed, Planted::None));
+        let (one, two) = (run(seed, InjectedFault::None), run(seed, InjectedFault::None));
         assert_eq!(one, two, "seed {seed}");
         assert!(one.answered > 50, "seed {seed}: {} operations", one.answered);
     }
@@ -76,12 +76,12 @@ fn the_same_seed_gives_the_same_trace() {
 #[test]
 fn every_planted_fault_is_found() {
     for planted in [
-        Planted::AckBeforeFsync,
-        Planted::VoteNotPersisted,
-        Planted::CommitOfOldTerm,
-        Planted::SnapshotOverNewerLog,
-        Planted::ReferenceDroppedEarly,
-        Planted::DamageTakenForTail,
+        InjectedFault::AckBeforeFsync,
+        InjectedFault::VoteNotPersisted,
+        InjectedFault::CommitOfOldTerm,
+        InjectedFault::SnapshotOverNewerLog,
+        InjectedFault::ReferenceDroppedEarly,
+        InjectedFault::DamageTakenForTail,
     ] {
         let (found, _) = seeds(400, planted, true);
         let (seed, what) = found.first_key_value().unwrap_or_else(|| panic!("{planted:?} was not found"));

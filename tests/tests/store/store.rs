@@ -344,13 +344,13 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
         p.cluster.kill(&victim).await.unwrap();
         let before = *acked.borrow();
         until("the other two to go on", async || {
-            if let Some((_, why)) = p.cluster.ended() {
+            if let Some((_, why)) = p.cluster.failed_component() {
                 panic!("kill {kill}: {why}");
             }
             (*acked.borrow() > before || writer.is_finished()).then_some(())
         })
         .await;
-        p.cluster.start_part(&victim).unwrap();
+        p.cluster.start_component(&victim).unwrap();
     }
     let promised = *acked.borrow();
     drop(acked);
@@ -361,7 +361,7 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
         p.cluster.kill(&format!("replica-{replica}")).await.unwrap();
     }
     for replica in 1..=3 {
-        p.cluster.start_part(&format!("replica-{replica}")).unwrap();
+        p.cluster.start_component(&format!("replica-{replica}")).unwrap();
     }
     let found = until("the recording", async || store.read(id, 0, 0).await.ok()).await;
     let there = found.last().unwrap().header.end_event();
@@ -418,7 +418,7 @@ async fn a_lost_catalog_is_rebuilt_from_the_journal() {
     let old = tempfile::tempdir().unwrap();
     p.cluster.kill("replica-3").await.unwrap();
     Stores::copy(&catalog(&p, 3), old.path());
-    p.cluster.start_part("replica-3").unwrap();
+    p.cluster.start_component("replica-3").unwrap();
     // It may have led the shard.
     append(&store, opened.epoch, &all[10..]).await.unwrap();
     store.seal(id, opened.epoch, 5000, all.last().unwrap().id(), false).await.unwrap();
@@ -435,7 +435,7 @@ async fn a_lost_catalog_is_rebuilt_from_the_journal() {
     std::fs::remove_dir_all(catalog(&p, 3)).unwrap();
     Stores::copy(old.path(), &catalog(&p, 3));
     for replica in 1..=3 {
-        p.cluster.start_part(&format!("replica-{replica}")).unwrap();
+        p.cluster.start_component(&format!("replica-{replica}")).unwrap();
     }
     for address in store.addresses() {
         let alone = heddle_store::StoreClient::new(vec![address.clone()]);
@@ -525,13 +525,13 @@ async fn a_wiped_replica_never_counts_under_its_old_id() {
     p.client.store.open(new_id(), b"before", &manifest(), false).await.unwrap();
     p.cluster.kill(&others[0]).await.unwrap();
     std::fs::remove_dir_all(p.cluster.dir().join(&others[0])).unwrap();
-    p.cluster.start_part(&others[0]).unwrap();
+    p.cluster.start_component(&others[0]).unwrap();
     p.client.store.open(new_id(), b"two of three", &manifest(), false).await.unwrap();
     p.cluster.kill(&others[1]).await.unwrap();
     let store = p.client.store.with_patience(Duration::from_secs(2));
     let refused = store.open(new_id(), b"one and a wiped one", &manifest(), false).await.unwrap_err();
     assert!(matches!(refused, StoreError::Unavailable(_)), "{refused}");
-    p.cluster.start_part(&others[1]).unwrap();
+    p.cluster.start_component(&others[1]).unwrap();
     until("a majority", async || store.open(new_id(), b"after", &manifest(), false).await.ok()).await;
     p.cluster.stop().await;
 }

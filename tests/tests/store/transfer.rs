@@ -1,6 +1,6 @@
 //! Recordings in files: out of one cluster and into another, also where an import broke off.
 
-use heddle_node::delivery::heartbeat::SignsOfLife;
+use heddle_node::delivery::heartbeat::Heartbeat;
 use heddle_node::delivery::outbox::Outbox;
 use heddle_node::recovery::Recovery;
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
@@ -17,7 +17,7 @@ async fn whose_writer_shows_life_is_not_cut() {
     };
     let state = async |id| store.get(id).await.unwrap().state;
     let (id, epoch) = open().await;
-    let life = SignsOfLife::show(&p.client.coordinator, id, epoch, || {});
+    let life = Heartbeat::spawn(&p.client.coordinator, id, epoch, || {});
     // Others are opened after it and cut before it, again and again.
     for _ in 0..2 {
         let (silent, _) = open().await;
@@ -45,7 +45,7 @@ async fn who_waits_to_be_recovered_is_not_cut() {
         store.open(id, &token, b"{}", false).await.unwrap();
         left.push(id);
     }
-    let recovery = Recovery::begin(store, coordinator, dir.path()).await;
+    let recovery = Recovery::start(store, coordinator, dir.path()).await;
     for _ in 0..2 {
         let silent = new_id();
         store.open(silent, b"silent", b"{}", false).await.unwrap();
@@ -96,7 +96,7 @@ async fn an_import_that_was_cut_is_begun_anew() {
             store.open(id, b"broken off", &whole.manifest, false).await.ok()
         })
         .await;
-        let life = SignsOfLife::show(&p.client.coordinator, id, opened.epoch, || {});
+        let life = Heartbeat::spawn(&p.client.coordinator, id, opened.epoch, || {});
         append(store, opened.epoch, stored).await.unwrap();
         drop(life);
         until("it to be cut", async || store.get(id).await.ok().filter(|row| row.state == "cut")).await;

@@ -15,7 +15,7 @@ use heddle_proto::{RecordingId, v1};
 use heddle_replay_engine::io::{self, ReplayOptions};
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
-use heddle_replay_engine::standalone::{Bare, Pause};
+use heddle_replay_engine::standalone::{Standalone, StopReason};
 use heddle_replay_engine::{Build, guest};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -186,7 +186,7 @@ pub enum Milestone {
 pub fn bare(guest: &Guest, milestone: impl Fn(Milestone)) -> Result<BareRun> {
     let machine = guest.machine()?;
     machine.preallocate();
-    let mut bare = Bare::new(machine, EPOCH_NS);
+    let mut bare = Standalone::new(machine, EPOCH_NS);
     let mut console = vec![];
     milestone(Milestone::Setup);
     milestone(Milestone::PowerOn);
@@ -201,9 +201,9 @@ pub fn bare(guest: &Guest, milestone: impl Fn(Milestone)) -> Result<BareRun> {
             }
         }
         match pause {
-            Pause::Budget => {}
-            Pause::Off => break,
-            Pause::Stuck => bail!("the {} is stuck waiting for an interrupt", guest.name),
+            StopReason::IcountReached => {}
+            StopReason::PoweredOff => break,
+            StopReason::Stuck => bail!("the {} is stuck waiting for an interrupt", guest.name),
         }
     }
     let (instructions, exit_code) = (bare.machine().icount(), bare.machine().shutdown().unwrap_or(0));

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use heddle_cli::args::BenchMachine;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::{USAGE, coded};
-use heddle_cli::serve::follow_parent;
+use heddle_cli::serve::exit_with_parent;
 use heddle_proto::RecordingId;
 use heddle_proto::manifest::Sleep;
 use parking_lot::Mutex;
@@ -118,7 +118,7 @@ fn reach(milestone: Milestone) {
 
 /// Runs the workload `one`, given as `GUEST:MODE`, and reports its cost on standard output.
 pub async fn one(command: &BenchMachine, cluster: Option<&str>, one: &str) -> Result<()> {
-    follow_parent(true)?;
+    exit_with_parent(true)?;
     let (name, mode) = one.split_once(':').context("--one expects GUEST:MODE")?;
     let guests = [Some(Guest::compute(command.iterations)), Guest::linux(&command.guest)?];
     let guest = guests.into_iter().flatten().find(|guest| guest.name == name);

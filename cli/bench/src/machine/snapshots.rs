@@ -7,7 +7,7 @@ use crate::cost::lowest_quarter_mean;
 use anyhow::{Result, bail, ensure};
 use heddle_cli::commands::record::positions;
 use heddle_proto::manifest::Sleep;
-use heddle_replay_engine::machine::{Exit, Machine, Nobody};
+use heddle_replay_engine::machine::{Exit, Machine, NullHost};
 use heddle_replay_engine::{AsyncQueue, Emulator};
 use std::time::Instant;
 
@@ -78,7 +78,7 @@ fn write_all(machine: &mut Machine, pages: u64) -> Result<()> {
 
 fn run_to(machine: &mut Machine, until: u64) -> Result<()> {
     loop {
-        match machine.run(until, &mut Nobody) {
+        match machine.run(until, &mut NullHost) {
             Exit::Budget => return Ok(()),
             Exit::Work => {}
             other => bail!("the writing guest stopped unexpectedly: {other:?}"),

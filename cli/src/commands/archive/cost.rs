@@ -96,6 +96,6 @@ pub async fn show_progress(
                 left => (index, partial_bytes) = (index + 1, partial_bytes + bytes.saturating_sub(left)),
             }
         }
-        progress.at_byte(finished_bytes + partial_bytes);
+        progress.update_bytes(finished_bytes + partial_bytes);
     }
 }

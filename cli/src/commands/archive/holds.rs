@@ -1,7 +1,7 @@
 //! Updates the archive after a legal hold was set or removed, so that the change survives the loss of the cluster.
 
 use crate::archive_access::probe;
-use crate::args::Share;
+use crate::args::Scheduling;
 use crate::cluster::Cluster;
 use crate::commands::batch::{self, client};
 use crate::commands::recordings::Recording;
@@ -73,7 +73,7 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
 async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording]) -> Result<Option<String>> {
     let plan = v1::BatchPlan {
         guest: serde_json::to_vec(&ArchiveStep::Push { keeps_here: true })?.into(),
-        ..batch::plan(JobKind::Archive, "legal hold".into(), &Share { priority: i32::MAX, slots: 0 })
+        ..batch::plan(JobKind::Archive, "legal hold".into(), &Scheduling { priority: i32::MAX, slots: 0 })
     };
     let mut results = client::Following::new(&cluster.coordinator, &plan.id);
     let timed_out = format!("the nodes did not finish batch {} within {} s", plan.id, TIMEOUT.as_secs());

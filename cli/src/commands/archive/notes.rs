@@ -37,7 +37,7 @@ pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
         }
     }
     if let Some(damage) = &damage {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: the latest results and accepted findings are not restored: {damage}"
         ));
     }

@@ -12,7 +12,7 @@ use crate::output::{self, counted, plain};
 use crate::progress::Progress;
 use anyhow::{Context, Result};
 use heddle_archive::deletion_log::DeletionLog;
-use heddle_archive::format::{Described, Entry, labels_of};
+use heddle_archive::format::{Entry, ManifestSummary, labels_of};
 use heddle_archive::history::History;
 use heddle_archive::names::{EntryName, OWNERS, new_owner};
 use heddle_archive::objects::Objects;
@@ -56,7 +56,7 @@ impl Counts {
             Ok(Outcome::Deleted) => self.deleted += 1,
             Err(error) => {
                 self.failed += 1;
-                output::say(format_args!("heddle: {name} is not restored: {error:#}"));
+                output::eprint_line(format_args!("heddle: {name} is not restored: {error:#}"));
             }
         }
     }
@@ -182,7 +182,7 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     .await;
     counts.is_incomplete |= !has_notes;
     if counts.deleted > 0 {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: to restore what is left of deleted recordings, pass --include-deleted"
         ));
     }
@@ -205,7 +205,7 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
     for name in names {
         // A damaged entry cannot be matched but may be wanted. Select it, so that the restore reports the
         // damage.
-        let Ok(entry) = entries::one(bucket, &name).await else {
+        let Ok(entry) = entries::read_one(bucket, &name).await else {
             selected.push(name);
             continue;
         };
@@ -249,11 +249,11 @@ async fn restore_each(
             let history = History::read(bucket, id).await?;
             let damage = history.damage().unwrap_or("its entry is missing");
             let (name, entry) = history.current().with_context(|| damage.to_string())?;
-            description = format!("{} ({description})", plain(&Described::of(entry.manifest.as_bytes()).name));
+            description = format!("{} ({description})", plain(&ManifestSummary::from_manifest(entry.manifest.as_bytes()).name));
             let outcome = restore(&history, name, entry).await?;
             if history.damage().is_some() && matches!(outcome, Outcome::Restored) {
                 is_incomplete = true;
-                output::say(format_args!("heddle: {description} is restored from an older entry, so check its labels and legal hold: {damage}"));
+                output::eprint_line(format_args!("heddle: {description} is restored from an older entry, so check its labels and legal hold: {damage}"));
             }
             anyhow::Ok(outcome)
         }
@@ -266,7 +266,7 @@ async fn restore_each(
             (description, Err(error)) => failures.push((name.recording, description, error, counts.restored)),
             (description, outcome) => counts.add(&description, outcome),
         }
-        progress.at(number, &format!("{number} of {total}{}", progress.left(number)));
+        progress.update(number, &format!("{number} of {total}{}", progress.time_left(number)));
     }
     drop(progress);
     let restored = counts.restored;

@@ -8,11 +8,11 @@ use crate::archive_access::{GRACE_PERIOD, open_cluster};
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
 use crate::commands::recordings::{self, Recording};
-use crate::commands::rounds::rounds;
-use crate::exit::{INTERRUPTED, NOTHING, OK, code_of};
+use crate::commands::rounds::run_periodically;
+use crate::exit::{INTERRUPTED, NOTHING, OK, exit_code};
 use crate::output::{self, counted, grouped, plain};
 use anyhow::Result;
-use heddle_archive::compact::LEVEL;
+use heddle_archive::compact::DEFAULT_LEVEL;
 use heddle_archive::format::is_current;
 use heddle_archive::history::History;
 use heddle_archive::holds;
@@ -28,11 +28,11 @@ use std::time::Duration;
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
     open_cluster(cluster).await?;
     if command.keep.is_some_and(|keep| command.after.is_some_and(|after| keep < after)) {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: --keep is shorter than --after, so recordings are deleted before they are archived"
         ));
     }
-    rounds(command.every, async || apply_once(cluster, &command, format).await).await
+    run_periodically(command.every, async || apply_once(cluster, &command, format).await).await
 }
 
 async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
@@ -54,7 +54,11 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
     }
     for recording in &to_delete {
         cluster.store.delete(recording.id()).await?;
-        output::say(format_args!("deleted {} ({})", plain(&recording.manifest.name), recording.id().short()));
+        output::eprint_line(format_args!(
+            "deleted {} ({})",
+            plain(&recording.manifest.name),
+            recording.id().short()
+        ));
     }
     let swept = match to_delete.is_empty() {
         true => OK,
@@ -62,11 +66,11 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
             sweep_and_report(cluster, Options { grace_period: GRACE_PERIOD, ..Options::default() }).await?.1
         }
     };
-    let step = (ArchiveStep::Push { keeps_here: false }, &command.share);
+    let step = (ArchiveStep::Push { keeps_here: false }, &command.scheduling);
     match steps::apply_step(cluster, to_archive, command.selector.to_string(), step, format).await? {
         // Compact even if the push failed on the quota, because compaction frees space.
         code if command.compact && code != INTERRUPTED => {
-            Ok(code.max(swept).max(compact(cluster, LEVEL, None, format).await?))
+            Ok(code.max(swept).max(compact(cluster, DEFAULT_LEVEL, None, format).await?))
         }
         code => Ok(code.max(swept)),
     }
@@ -91,7 +95,7 @@ async fn without_lost_labels(
                 holds::reinstate(&catalog, row, entry).await?;
             }
         } else if history.has_other_labels(row) {
-            output::say(format_args!(
+            output::eprint_line(format_args!(
                 "heddle: {} is not deleted, because the archive has a newer entry for it; run `heddle archive restore {}`",
                 plain(&recording.manifest.name),
                 archive.settings.url
@@ -106,8 +110,8 @@ async fn without_lost_labels(
 /// Returns the recordings to archive and the recordings to delete.
 async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
     let selected = match recordings::selected(cluster, &command.selector).await {
-        Err(error) if code_of(&error) == NOTHING => {
-            output::say(format_args!("heddle: {error:#}"));
+        Err(error) if exit_code(&error) == NOTHING => {
+            output::eprint_line(format_args!("heddle: {error:#}"));
             vec![]
         }
         selected => selected?,
@@ -129,7 +133,7 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
         !row.archived.as_ref().is_some_and(|archived| archived.shelved && is_current(row))
     });
     let mut kept_local = to_archive.iter().filter(|recording| !is_older(recording, command.after)).count();
-    if let Some(capacity) = command.room {
+    if let Some(capacity) = command.max_local_size {
         let costs = Cost::measure_each(&cluster.store, to_archive.iter().rev().take(kept_local)).await?;
         kept_local = count_fitting(costs.iter().map(|cost| cost.local), capacity);
     }
@@ -138,7 +142,7 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
 }
 
 fn print_dry_run(plan: &RetentionPlanView, format: Format) -> Result<()> {
-    if output::is_for_programs(format) {
+    if output::is_machine_readable(format) {
         return output::value(format, plan);
     }
     for (names, action) in [(&plan.archive, "archived"), (&plan.delete, "deleted")] {

@@ -2,7 +2,7 @@
 
 use super::{notes, steps};
 use crate::archive_access::open;
-use crate::args::{Format, Set, Share};
+use crate::args::{Format, Scheduling, Set};
 use crate::cluster::Cluster;
 use crate::commands::recordings::Recording;
 use crate::exit::{OK, USAGE, coded};
@@ -74,7 +74,7 @@ async fn check_foreign_archive(catalog: &Catalog, archive: &Archive, force: bool
         ));
     }
     if names.is_empty() {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: {url} was another cluster's empty archive; that cluster can no longer use it"
         ));
         return Ok(());
@@ -97,7 +97,7 @@ async fn check_permissions(archive: &Archive) -> Result<()> {
     let url = &archive.settings.url;
     let can_delete = probe::permissions(&archive.bucket).await;
     if !can_delete.map_err(|error| error.context(format!("{url} cannot be used as an archive")))? {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: {url} refuses to delete objects. Pushes and restores work, but `archive sweep` and `archive \
              compact` cannot free space"
         ));
@@ -113,7 +113,7 @@ async fn replicas_can_read(catalog: &Catalog, archive: &Archive) -> Result<()> {
 
 async fn warn_unless_replicas_can_read(catalog: &Catalog, archive: &Archive) {
     if let Err(error) = replicas_can_read(catalog, archive).await {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: {error:#}. Until this is fixed, pushed recordings stay on the replicas' disks"
         ));
     }
@@ -153,7 +153,7 @@ async fn relocate(
     if !to_upload.is_empty() {
         eprintln!("uploading {} that {url} lacks", counted(to_upload.len(), "recording"));
     }
-    let step = (ArchiveStep::Verify, &Share { priority: 0, slots: 0 });
+    let step = (ArchiveStep::Verify, &Scheduling { priority: 0, slots: 0 });
     let code = steps::apply_step(cluster, to_upload, format!("move to {url}"), step, format).await?;
     if !location::is_same(&old.url, &url) {
         eprintln!(

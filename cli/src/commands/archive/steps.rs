@@ -4,7 +4,7 @@
 use super::cost::{Cost, count_fitting, show_progress};
 use super::notes;
 use crate::archive_access::{measure, open_cluster};
-use crate::args::{Archived, Format, Share};
+use crate::args::{ArchiveTargets, Format, Scheduling};
 use crate::cluster::Cluster;
 use crate::commands::batch::{self, Wanted, client::Entry};
 use crate::commands::recordings::{self, Recording};
@@ -21,25 +21,25 @@ use std::collections::BTreeSet;
 /// Applies `step` to the recordings that the command line selects.
 pub(super) async fn run(
     cluster: &Cluster,
-    target: Archived,
+    target: ArchiveTargets,
     step: ArchiveStep,
     format: Format,
 ) -> Result<u8> {
     open_cluster(cluster).await?;
-    let (mut selected, selected_by) = match &target.many.selector {
+    let (mut selected, selected_by) = match &target.batch.selector {
         Some(selector) => (recordings::selected(cluster, selector).await?, selector.to_string()),
         None => (vec![recordings::find(&cluster.store, &target.recording).await?], target.recording.clone()),
     };
-    if !matches!(step, ArchiveStep::Push { .. }) && target.many.selector.is_some() {
+    if !matches!(step, ArchiveStep::Push { .. }) && target.batch.selector.is_some() {
         selected.retain(|recording| recording.row.archived.is_some());
         if selected.is_empty() {
-            output::say(format_args!(
+            output::eprint_line(format_args!(
                 "heddle: none of the selected recordings is archived, so there is nothing to do"
             ));
         }
     }
-    if !target.many.dry_run {
-        return apply_step(cluster, selected, selected_by, (step, &target.many.share), format).await;
+    if !target.batch.dry_run {
+        return apply_step(cluster, selected, selected_by, (step, &target.batch.scheduling), format).await;
     }
     let costs = Cost::measure_each(&cluster.store, selected.iter()).await?;
     let moved = grouped(costs.iter().map(|cost| cost.moved_by(step)).sum());
@@ -48,7 +48,7 @@ pub(super) async fn run(
         ArchiveStep::Pull => "pulled from the archive",
         ArchiveStep::Verify => "verified",
     };
-    recordings::would(&selected, &format!("{action}, which transfers {moved} bytes"), format)
+    recordings::print_dry_run(&selected, &format!("{action}, which transfers {moved} bytes"), format)
 }
 
 /// Applies `step` to the recordings in `selected`, and returns an exit code. A push leaves out the recordings
@@ -57,7 +57,7 @@ pub async fn apply_step(
     cluster: &Cluster,
     mut selected: Vec<Recording>,
     selected_by: String,
-    (step, share): (ArchiveStep, &Share),
+    (step, share): (ArchiveStep, &Scheduling),
     format: Format,
 ) -> Result<u8> {
     let plan = v1::BatchPlan {
@@ -102,7 +102,7 @@ async fn within_quota(cluster: &Cluster, costs: &[Cost]) -> Result<usize> {
     let used = archive.bytes().await?;
     let fit = count_fitting(costs.iter().map(|cost| cost.unarchived), quota.saturating_sub(used));
     if fit < costs.len() {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: skipping {} because of the quota: the archive uses {} of {} bytes. Free space with `heddle archive \
              compact` or `heddle archive sweep`, or raise the quota with `heddle archive set --quota`",
             output::counted(costs.len() - fit, "recording"),

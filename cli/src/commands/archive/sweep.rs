@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, counted, grouped, plain, plural};
 use anyhow::Result;
-use heddle_archive::sweep::{Options, Swept, sweep};
+use heddle_archive::sweep::{Options, SweepReport, sweep};
 use heddle_proto::view::{KeptView, SweepView, UnreferencedView};
 
 /// The maximum number of items that a warning lists. `-o json` lists all items.
@@ -35,7 +35,7 @@ pub(super) async fn run(cluster: &Cluster, options: Options, format: Format) -> 
 }
 
 /// Sweeps the cluster's archive and prints the warnings. Returns the result and an exit code.
-pub(super) async fn sweep_and_report(cluster: &Cluster, options: Options) -> Result<(Swept, u8)> {
+pub(super) async fn sweep_and_report(cluster: &Cluster, options: Options) -> Result<(SweepReport, u8)> {
     let (catalog, archive) = (cluster.catalog(), open_cluster(cluster).await?);
     let swept = sweep(&catalog, &archive, options).await?;
     if !options.is_dry_run {
@@ -49,13 +49,13 @@ pub(super) async fn sweep_and_report(cluster: &Cluster, options: Options) -> Res
 
 /// Prints what a sweep did not delete, and why. `restore` is the command that restores unreferenced
 /// recordings, and `repair` is the advice to print for damaged data.
-pub fn warn(swept: &Swept, restore: &str, repair: &str) {
+pub fn warn(swept: &SweepReport, restore: &str, repair: &str) {
     if !swept.unreferenced_recordings.is_empty() {
         let names = swept.unreferenced_recordings.iter().map(|recording| {
             let hold = if recording.is_held { ", under legal hold" } else { "" };
             format!("{} ({}{hold})", plain(&recording.name), recording.id.short())
         });
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: kept {} that this cluster does not have and has no record of deleting: {}. To get them back, run \
              `{restore}`. To delete those that this cluster wrote and that have no legal hold, pass --remove-unreferenced",
             counted(names.len(), "recording"),
@@ -63,7 +63,7 @@ pub fn warn(swept: &Swept, restore: &str, repair: &str) {
         ));
     }
     if !swept.unreferenced_objects.is_empty() {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: kept {} ({} bytes) that no entry refers to. An interrupted upload leaves such objects, and so does \
              a lost entry. To delete them, pass --remove-unreferenced",
             counted(swept.unreferenced_objects.len(), "object"),
@@ -73,20 +73,23 @@ pub fn warn(swept: &Swept, restore: &str, repair: &str) {
     if !swept.foreign.is_empty() {
         let (count, names) =
             (counted(swept.foreign.len(), "item"), swept.foreign.iter().map(|name| plain(name)));
-        output::say(format_args!("heddle: ignored {count} that Heddle did not write: {}", first_few(names)));
+        output::eprint_line(format_args!(
+            "heddle: ignored {count} that Heddle did not write: {}",
+            first_few(names)
+        ));
     }
     if let Some(refusal) = &swept.refusal {
-        output::say(format_args!(
+        output::eprint_line(format_args!(
             "heddle: some unneeded objects remain, because deleting was refused: {refusal}"
         ));
     }
     for damage in &swept.damage {
-        output::say(format_args!("heddle: {damage}; {repair}"));
+        output::eprint_line(format_args!("heddle: {damage}; {repair}"));
     }
 }
 
 /// Returns the view of the items that a sweep did not delete.
-pub fn kept_view(swept: &Swept) -> KeptView {
+pub fn kept_view(swept: &SweepReport) -> KeptView {
     let recordings = swept.unreferenced_recordings.iter();
     KeptView {
         unreferenced_recordings: recordings

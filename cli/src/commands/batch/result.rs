@@ -2,7 +2,7 @@
 
 use crate::args::Format;
 use crate::commands::recordings::Recording;
-use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, code_of, coded};
+use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
 use crate::junit::{Case, Outcome};
 use crate::output::{self, grouped, plain};
 use anyhow::Result;
@@ -204,7 +204,7 @@ impl Done {
             Ok(What::Hunted(card)) => card.outcome == JobOutcome::Match,
             Ok(What::Indexed(_) | What::Archived(_)) => true,
             Ok(What::Ran(run)) => run.failure.is_none(),
-            Err(error) => return code_of(error),
+            Err(error) => return exit_code(error),
         };
         if is_good { OK } else { DIVERGED }
     }
@@ -293,7 +293,7 @@ impl Done {
             Err(error) => Details::Failed {
                 verdict: (),
                 error: format!("{error:#}"),
-                exit_code: code_of(error),
+                exit_code: exit_code(error),
                 seconds,
             },
         };

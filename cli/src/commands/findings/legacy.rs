@@ -29,7 +29,7 @@ pub async fn findings(
     let (baseline, stored) = match super::accepted(coordinator).await {
         Ok(accepted) => (Baseline::new(accepted), super::stored(coordinator, batch).await?),
         Err(error) if is_denied(&error) => {
-            output::say(format_args!("heddle: accepted findings are not applied: {error:#}"));
+            output::eprint_line(format_args!("heddle: accepted findings are not applied: {error:#}"));
             (Baseline::default(), None)
         }
         Err(error) => return Err(error),
@@ -37,7 +37,7 @@ pub async fn findings(
     let mut findings = match stored {
         Some(findings) => findings,
         None => {
-            output::say(
+            output::eprint_line(
                 "heddle: these findings are not saved, because the coordinator runs release 0.5.0 or older; \
                  upgrade the coordinator to use `heddle accept` and `heddle diff batch`",
             );
@@ -85,7 +85,7 @@ async fn run_hunts(
                 }
             }
             Some(Ok((_, Err(error)))) if is_denied(&error) => {
-                return output::say(format_args!("heddle: divergences are not hunted: {error:#}"));
+                return output::eprint_line(format_args!("heddle: divergences are not hunted: {error:#}"));
             }
             // A divergence whose hunt failed is still reported, with less detail.
             Some(_) => {}

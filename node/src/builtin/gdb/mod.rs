@@ -23,25 +23,25 @@ use target::Debuggee;
 type GdbConnection = Box<dyn ConnectionExt<Error = io::Error>>;
 
 /// The socket on which the server accepts gdb connections.
-pub enum Door {
+pub enum Listener {
     /// A Unix socket. File permissions control who can connect.
     Unix(UnixListener),
     /// A TCP socket, without encryption or authentication.
     Tcp(TcpListener),
 }
 
-impl Door {
+impl Listener {
     fn accept(&self) -> io::Result<GdbConnection> {
         Ok(match self {
-            Door::Unix(listener) => Box::new(listener.accept()?.0),
-            Door::Tcp(listener) => Box::new(listener.accept()?.0),
+            Listener::Unix(listener) => Box::new(listener.accept()?.0),
+            Listener::Tcp(listener) => Box::new(listener.accept()?.0),
         })
     }
 }
 
 /// Serves gdb connections one at a time until a client sends `kill`. Each connection starts at the position
 /// where the previous one stopped.
-pub fn serve(listener: &Door, session: Session) -> Result<()> {
+pub fn serve(listener: &Listener, session: Session) -> Result<()> {
     let mut debuggee = Debuggee::new(session);
     loop {
         let connection = listener.accept().context("cannot accept a connection from gdb")?;

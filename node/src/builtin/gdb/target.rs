@@ -21,7 +21,7 @@ use gdbstub::target::ext::breakpoints::{
 use gdbstub::target::ext::monitor_cmd::{ConsoleOutput, MonitorCmd, MonitorCmdOps};
 use gdbstub::target::{Target, TargetError, TargetResult};
 use heddle_proto::verdict::on_hart;
-use heddle_replay_engine::debugger::{AccessKind, Found, Points, Session, Stop, Watchpoint};
+use heddle_replay_engine::debugger::{AccessKind, Hit, Session, Stop, StopPoints, Watchpoint};
 use std::collections::BTreeSet;
 
 /// The Linux error number for a thread that does not exist. gdb uses Linux's error numbers.
@@ -77,7 +77,7 @@ impl Debuggee {
     pub(super) fn clear_stop_points(&mut self) {
         self.software.clear();
         self.hardware.clear();
-        self.session.points = Points::default();
+        self.session.points = StopPoints::default();
         self.reported_icount = None;
     }
 
@@ -88,7 +88,7 @@ impl Debuggee {
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Option<MultiThreadStopReason<u64>>, String> {
         let here = self.session.icount();
-        self.session.points.only = self.locked_hart();
+        self.session.points.only_hart = self.locked_hart();
         let stop = match (self.action, self.locked_hart()) {
             (ResumeAction::Continue, None) => self.run_all(is_interrupted)?,
             (ResumeAction::Continue, Some(hart)) => self.run_locked(hart, is_interrupted)?,
@@ -106,12 +106,12 @@ impl Debuggee {
         let log = |pos| MultiThreadStopReason::ReplayLog { tid: self.thread_id(hart), pos };
         Ok(Some(match (stop, self.action) {
             (Stop::Interrupted, _) => return Ok(None),
-            (Stop::There, ResumeAction::ReverseContinue) => log(ReplayLogPosition::Begin),
-            (Stop::There, ResumeAction::ReverseStep) if here == 0 => log(ReplayLogPosition::Begin),
-            (Stop::There, _) => self.step_done(hart),
+            (Stop::Reached, ResumeAction::ReverseContinue) => log(ReplayLogPosition::Begin),
+            (Stop::Reached, ResumeAction::ReverseStep) if here == 0 => log(ReplayLogPosition::Begin),
+            (Stop::Reached, _) => self.step_done(hart),
             (Stop::End, _) => log(ReplayLogPosition::End),
-            (Stop::Found(Found::Breakpoint), _) => self.breakpoint(hart),
-            (Stop::Found(Found::Watchpoint(watchpoint)), _) => MultiThreadStopReason::Watch {
+            (Stop::Found(Hit::Breakpoint), _) => self.breakpoint(hart),
+            (Stop::Found(Hit::Watchpoint(watchpoint)), _) => MultiThreadStopReason::Watch {
                 tid: thread(hart),
                 kind: gdb_kind(watchpoint.kind),
                 addr: watchpoint.address,
@@ -121,7 +121,7 @@ impl Debuggee {
 
     /// Reads memory through a hart's address translation. Returns the number of bytes read.
     pub(super) fn read_memory(&self, hart: usize, address: u64, out: &mut [u8]) -> TargetResult<usize, Self> {
-        let view = self.session.machine().view_of(hart).ok_or(TargetError::Errno(ESRCH))?;
+        let view = self.session.machine().hart_view(hart).ok_or(TargetError::Errno(ESRCH))?;
         match view.read(address, out) {
             0 if !out.is_empty() => Err(TargetError::Errno(EFAULT)),
             bytes => Ok(bytes),
@@ -130,7 +130,7 @@ impl Debuggee {
 
     /// Returns the thread id of `hart`, or `None` if the machine has only one hart.
     fn thread_id(&self, hart: usize) -> Option<Tid> {
-        self.session.machine().named_hart().map(|_| thread(hart))
+        self.session.machine().hart_for_report().map(|_| thread(hart))
     }
 
     /// Returns the stop reason for a completed step. It names the thread if the machine has several harts.
@@ -355,7 +355,7 @@ impl MonitorCmd for Debuggee {
                     "icount {}, event {}: pc {pc:#x}{}  {instruction}",
                     position.icount,
                     position.event,
-                    on_hart(machine.named_hart())
+                    on_hart(machine.hart_for_report())
                 );
                 if let Some(ending) = self.session.ending() {
                     outputln!(out, "{ending}");

@@ -23,7 +23,7 @@ use gdbstub::target::ext::base::multithread::{
 use gdbstub::target::ext::base::reverse_exec::{ReverseCont, ReverseContOps, ReverseStep, ReverseStepOps};
 use gdbstub::target::ext::base::singlethread::SingleThreadBase;
 use gdbstub::target::{TargetError, TargetResult};
-use heddle_replay_engine::debugger::{Found, Stop};
+use heddle_replay_engine::debugger::{Hit, Stop};
 
 /// Returns the thread id of a hart.
 pub(super) fn thread(hart: usize) -> Tid {
@@ -48,7 +48,7 @@ impl Debuggee {
     /// Returns the hart for which `stop` is reported to gdb.
     pub(super) fn stopped_hart(&self, stop: Stop) -> usize {
         match (stop, self.action) {
-            (Stop::There, ResumeAction::Step(hart)) => hart,
+            (Stop::Reached, ResumeAction::Step(hart)) => hart,
             _ => self.locked_hart().unwrap_or(self.session.machine().current_hart()),
         }
     }
@@ -56,7 +56,7 @@ impl Debuggee {
     /// Runs forward until any hart hits a breakpoint or watchpoint.
     pub(super) fn run_all(&mut self, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
         if self.has_unreported_breakpoint() {
-            return Ok(Stop::Found(Found::Breakpoint));
+            return Ok(Stop::Found(Hit::Breakpoint));
         }
         self.session.run_forward(u64::MAX, is_interrupted)
     }
@@ -72,11 +72,11 @@ impl Debuggee {
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Stop, String> {
         let stop = self.step_hart(hart, is_interrupted)?;
-        if stop != Stop::There {
+        if stop != Stop::Reached {
             return Ok(stop);
         }
         if self.is_at_breakpoint(hart) {
-            return Ok(Stop::Found(Found::Breakpoint));
+            return Ok(Stop::Found(Hit::Breakpoint));
         }
         self.session.run_forward(u64::MAX, is_interrupted)
     }
@@ -90,11 +90,11 @@ impl Debuggee {
     ) -> Result<Stop, String> {
         loop {
             if self.has_unreported_breakpoint() {
-                return Ok(Stop::Found(Found::Breakpoint));
+                return Ok(Stop::Found(Hit::Breakpoint));
             }
             let (here, next) = (self.session.icount(), self.session.machine().current_hart());
             let stop = self.session.run_forward(here + 1, is_interrupted)?;
-            if next == hart || stop != Stop::There {
+            if next == hart || stop != Stop::Reached {
                 return Ok(stop);
             }
         }

@@ -48,20 +48,20 @@ fn recovers_intact_prefix_of_truncated_outbox() {
     let all = chunks(6);
     let mut outbox = Outbox::create(dir.path(), RecordingId([3; 16]), [1; 16], 1 << 20).unwrap();
     all.iter().for_each(|chunk| outbox.push(chunk.clone()));
-    assert!(left_behind(dir.path()).is_empty(), "a locked outbox must not be recovered");
+    assert!(lock_abandoned(dir.path()).is_empty(), "a locked outbox must not be recovered");
     let path = outbox.path().to_path_buf();
     drop(outbox);
-    let found: Vec<PathBuf> = left_behind(dir.path()).into_iter().map(|(path, _)| path).collect();
+    let found: Vec<PathBuf> = lock_abandoned(dir.path()).into_iter().map(|(path, _)| path).collect();
     assert_eq!(found, vec![path.clone()]);
     let whole = std::fs::read(&path).unwrap();
     for len_kept in (40..whole.len()).step_by(37) {
         std::fs::write(&path, &whole[..len_kept]).unwrap();
-        let found = read_left_behind(&path, &File::open(&path).unwrap()).unwrap();
+        let found = read_abandoned(&path, &File::open(&path).unwrap()).unwrap();
         assert_eq!(found.token, [1; 16]);
         assert_eq!(found.chunks[..], all[..found.chunks.len()]);
     }
     std::fs::write(&path, &whole).unwrap();
-    assert_eq!(read_left_behind(&path, &File::open(&path).unwrap()).unwrap().chunks, all);
+    assert_eq!(read_abandoned(&path, &File::open(&path).unwrap()).unwrap().chunks, all);
 }
 
 #[test]
@@ -78,6 +78,6 @@ fn frees_and_skips_acknowledged_chunks() {
     let on_disk = std::os::unix::fs::MetadataExt::blocks(&file.metadata().unwrap()) * 512;
     assert!(on_disk < file.metadata().unwrap().len() / 2, "{on_disk} bytes are still on disk");
     assert!(read_past_hole(&path, &file).unwrap().len() < 2 * PUNCH_BYTES as usize);
-    let found = read_left_behind(&path, &file).unwrap().chunks;
+    let found = read_abandoned(&path, &file).unwrap().chunks;
     assert!(found.ends_with(&all[acknowledged..]), "{} chunks", found.len());
 }

@@ -53,12 +53,12 @@ pub struct QemuBuild {
     pub is_tapped: bool,
     /// Whether a user uploaded this build, in which case `program` runs it in its own namespaces.
     #[serde(rename = "is_brought")]
-    pub is_brought: bool,
+    pub is_uploaded: bool,
 }
 
 impl QemuBuild {
     /// Describes an uploaded build, which is started by the launch script `program`.
-    pub(crate) fn brought(name: &str, spec: &QemuSpec, program: PathBuf) -> Result<QemuBuild> {
+    pub(crate) fn from_upload(name: &str, spec: &QemuSpec, program: PathBuf) -> Result<QemuBuild> {
         let arch = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
         let binary = PathBuf::from(&spec.program);
         Ok(QemuBuild {
@@ -73,12 +73,16 @@ impl QemuBuild {
             arch: arch.with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
             version: spec.version.clone(),
             is_tapped: spec.roles == RoleSource::Tap,
-            is_brought: true,
+            is_uploaded: true,
         })
     }
 
     /// Returns the settings for recording with this build, with no console input or output.
-    pub fn recording<'a>(&'a self, spec: &'a QemuSpec, scratch: &'a Scratch) -> Result<Launch<'a>> {
+    pub fn launch_for_recording<'a>(
+        &'a self,
+        spec: &'a QemuSpec,
+        scratch: &'a Scratch,
+    ) -> Result<Launch<'a>> {
         Ok(Launch {
             program: &self.program,
             arguments: scratch.arguments(spec)?,
@@ -86,7 +90,7 @@ impl QemuBuild {
             mode: Mode::Record,
             log: scratch.path().join("log"),
             snapshot: None,
-            is_saved: spec.state.is_some(),
+            loads_vm_state: spec.state.is_some(),
             vm_state: scratch.vm_state(),
             scratch: scratch.path(),
             ring: scratch.path().join("ring"),
@@ -97,7 +101,7 @@ impl QemuBuild {
             is_pinned: false,
             is_stopped: false,
             holds: None,
-            room: None,
+            sandbox: None,
             is_tapped: self.is_tapped,
         })
     }
@@ -154,7 +158,7 @@ impl QemuBuild {
             arch,
             version: version.to_string(),
             is_tapped,
-            is_brought: false,
+            is_uploaded: false,
         };
         build.name = build.name_with_hash(build.hash);
         Ok(build)
@@ -171,7 +175,7 @@ impl QemuBuild {
     }
 
     /// Returns whether `name` is the current name or a former name of this build.
-    pub fn is_called(&self, name: &str) -> bool {
+    pub fn has_name(&self, name: &str) -> bool {
         self.name == name || self.former_names.iter().any(|former| former == name)
     }
 
@@ -182,7 +186,7 @@ impl QemuBuild {
 
     /// Returns the format of this build's logs.
     pub fn dialect(&self) -> Result<Dialect> {
-        dialect_of(&self.version)
+        dialect_for_version(&self.version)
     }
 
     /// Resolves a machine type alias to its versioned name. An empty `name` selects the default machine type.
@@ -204,8 +208,8 @@ impl QemuBuild {
 }
 
 /// Returns the log format of a QEMU version.
-pub(crate) fn dialect_of(version: &str) -> Result<Dialect> {
-    Dialect::of_version(version).with_context(|| {
+pub(crate) fn dialect_for_version(version: &str) -> Result<Dialect> {
+    Dialect::from_version(version).with_context(|| {
         format!(
             "the log format of QEMU {version} is not supported; use a version from 7.0 to 11.1 (7.2 and \
              10.0 are tested)"

@@ -49,7 +49,7 @@ pub fn files_in(directories: &[PathBuf]) -> Vec<PathBuf> {
 
 /// Returns the name and contents of each firmware file that `build` opens while creating the machine in
 /// `spec`. `scratch` must hold the machine's files. The guest is not started.
-pub fn taken(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result<Vec<(String, Bytes)>> {
+pub fn find_loaded(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result<Vec<(String, Bytes)>> {
     // Watch private copies of the files, because other QEMU processes on this host may open the originals.
     let mut files: BTreeMap<String, Bytes> = BTreeMap::new();
     for path in files_in(&build.firmware) {
@@ -67,11 +67,15 @@ pub fn taken(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result
     add_watch(&watch, &dir, WatchFlags::OPEN).context("cannot watch the firmware")?;
     let make_machine = |program, ring| {
         let ring = scratch.path().join(ring);
-        let mut process =
-            Process::start(Launch { program, ring, is_stopped: true, ..build.recording(spec, &scratch)? })?;
+        let mut process = Process::start(Launch {
+            program,
+            ring,
+            is_stopped: true,
+            ..build.launch_for_recording(spec, &scratch)?
+        })?;
         // QEMU answers from its main loop, which starts only after the machine has been created.
         let Err(error) = process.qmp().and_then(|mut qmp| qmp.status()) else { return Ok(()) };
-        match (process.end_in_silence()?, process.read_stderr()) {
+        match (process.wait_after_monitor_failure()?, process.read_stderr()) {
             (None, _) => Err(error),
             (_, stderr) if stderr.contains("for 'smp'") => {
                 bail!("this board has several CPUs, but QEMU can record only one; choose another board")

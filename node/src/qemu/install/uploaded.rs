@@ -13,7 +13,7 @@ use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
 use crate::qemu::install::builds::{QemuBuild, loaded_by};
 use crate::qemu::install::modules;
-use crate::qemu::process::namespace::write_start;
+use crate::qemu::process::namespace::write_launch_script;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
 use heddle_link::clock::unix_ms;
@@ -145,8 +145,12 @@ impl Packed {
 /// Stores the build `name` if it is among `builds` and the store lacks it, or lacks one of its modules. Returns the
 /// stored copies that a replay needs.
 #[boxed]
-pub async fn keep(store: &StoreClient, builds: &[QemuBuild], name: &str) -> Result<Vec<RecordingId>> {
-    let build = builds.iter().find(|build| build.is_called(name));
+pub async fn ensure_stored(
+    store: &StoreClient,
+    builds: &[QemuBuild],
+    name: &str,
+) -> Result<Vec<RecordingId>> {
+    let build = builds.iter().find(|build| build.has_name(name));
     let label = format!("{BROUGHT}{}", build.map_or(name, |build| &build.name));
     let mut copies = without_redundant(stored_copies(store, &label).await?);
     if let Some(build) = build {
@@ -204,7 +208,7 @@ async fn stored_copies(store: &StoreClient, name: &str) -> Result<Vec<Manifest>>
 }
 
 /// Checks that the kernel allows the namespaces in which uploaded emulators run.
-pub fn has_rooms() -> Result<()> {
+pub fn check_namespaces() -> Result<()> {
     let arguments =
         ["--user", "--map-root-user", "--mount", "--pid", "--ipc", "--uts", "--net", "--fork", "true"];
     let output = Command::new("unshare")
@@ -222,7 +226,7 @@ pub fn has_rooms() -> Result<()> {
 
 /// A node's cache of unpacked emulators that users have uploaded.
 #[derive(Clone)]
-pub struct Brought {
+pub struct UploadedEmulators {
     /// The label selector for the emulators that this node may run. `None` allows no uploaded emulators.
     allowed: Option<Selector>,
     /// Keyed by the stored copies that were unpacked, so that a copy which is added later takes effect.
@@ -235,10 +239,10 @@ struct Unpacked {
     _dir: Temporary,
 }
 
-impl Brought {
+impl UploadedEmulators {
     /// Creates an empty cache that accepts the emulators matching `allowed`.
-    pub fn new(allowed: Option<Selector>) -> Brought {
-        Brought { allowed, unpacked: Arc::default() }
+    pub fn new(allowed: Option<Selector>) -> UploadedEmulators {
+        UploadedEmulators { allowed, unpacked: Arc::default() }
     }
 
     /// Returns the emulator called `name`, fetching and unpacking it if necessary.
@@ -303,8 +307,8 @@ fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[
         claimed.len() >= 12 && hash.starts_with(claimed),
         "the executable of emulator {name} does not match the hash in its name"
     );
-    let start = write_start(dir.path(), &spec.program, module_dir)?;
-    let build = QemuBuild::brought(name, spec, start)?;
+    let start = write_launch_script(dir.path(), &spec.program, module_dir)?;
+    let build = QemuBuild::from_upload(name, spec, start)?;
     Ok(Unpacked { build, at: Instant::now(), _dir: dir })
 }
 

@@ -6,14 +6,14 @@ use anyhow::{Context, Result};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Body, Event, Position, QemuEvent, Role};
 use heddle_qemu::log::{Decoder, HEADER_BYTES, Located};
-use heddle_qemu::roles::{Marks, by_rule};
+use heddle_qemu::roles::{ThreadOffsets, infer_role};
 use std::collections::VecDeque;
 use std::path::Path;
 
 /// Turns the bytes in the ring into events.
-pub(crate) struct Pump {
+pub(crate) struct EventReader {
     decoder: Decoder,
-    marks: Marks,
+    marks: ThreadOffsets,
     read: u64,
     /// Trailing async events, which are held back because a chunk must not end with an async event.
     group: Vec<Event>,
@@ -29,11 +29,11 @@ pub(crate) struct Pump {
     roles: RoleSource,
 }
 
-impl Pump {
-    pub(crate) fn new(decoder: Decoder, from: u64, position: Position, roles: RoleSource) -> Pump {
-        Pump {
+impl EventReader {
+    pub(crate) fn new(decoder: Decoder, from: u64, position: Position, roles: RoleSource) -> EventReader {
+        EventReader {
             decoder,
-            marks: Marks::default(),
+            marks: ThreadOffsets::default(),
             read: from,
             group: vec![],
             events: position.event,
@@ -51,7 +51,7 @@ impl Pump {
             RoleSource::Tap => {
                 self.marks.at(located.start).and_then(|thread| thread.role()).unwrap_or(default_role)
             }
-            RoleSource::ByRule => by_rule(self.previous.as_ref(), &located.body),
+            RoleSource::ByRule => infer_role(self.previous.as_ref(), &located.body),
         };
         let event = Event { icount: located.icount, role, body: located.body };
         if self.roles == RoleSource::ByRule {
@@ -120,7 +120,7 @@ impl Pump {
 
     /// Releases the first `written` events of the recording. Returns the offset and position after the last
     /// event released by this call.
-    pub(crate) fn written(&mut self, written: u64) -> Option<(u64, Position)> {
+    pub(crate) fn release(&mut self, written: u64) -> Option<(u64, Position)> {
         let mut last = None;
         while self.ends.front().is_some_and(|(_, position)| position.event <= written) {
             last = self.ends.pop_front();
@@ -130,13 +130,13 @@ impl Pump {
 }
 
 /// Returns the complete events that a crashed node left in its ring file, starting at event index `from`.
-pub(crate) fn left_in_ring(path: &Path, from: u64) -> Result<Vec<Event>> {
+pub(crate) fn recover_events(path: &Path, from: u64) -> Result<Vec<Event>> {
     let mut ring = Ring::open(path)?;
-    let (offset, position) = (ring.taken(), ring.position()?);
+    let (offset, position) = (ring.consumed(), ring.position()?);
     // If nothing has been released yet, the events start after the log's header.
     let offset = offset.max(HEADER_BYTES);
     let decoder = Decoder::new(ring.dialect()?, offset, position.icount);
-    let mut reader = Pump::new(decoder, offset, position, ring.roles()?);
+    let mut reader = EventReader::new(decoder, offset, position, ring.roles()?);
     for (offset, thread) in ring.all_marks()? {
         reader.marks.push(offset, thread);
     }

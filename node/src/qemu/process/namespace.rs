@@ -31,7 +31,7 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
 
 /// Writes the launch script for `program` into `dir`, along with the files that the script reads. Returns the
 /// script's path.
-pub(crate) fn write_start(dir: &Path, program: &str, module_dir: Option<&Path>) -> Result<PathBuf> {
+pub(crate) fn write_launch_script(dir: &Path, program: &str, module_dir: Option<&Path>) -> Result<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
     let write = |name: &str, text: &[u8]| -> Result<PathBuf> {
         let path = dir.join(name);

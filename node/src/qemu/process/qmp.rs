@@ -17,7 +17,7 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(300);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(900);
 /// The response timeout after a stop has been requested. It is short because a guest in a trap loop blocks
 /// the monitor forever.
-pub(crate) const HURRIED: Duration = Duration::from_secs(4);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// The socket's read timeout, which determines how often the response timeouts are checked.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 const CONNECT_POLL: Duration = Duration::from_millis(2);
@@ -25,7 +25,7 @@ const CONNECT_POLL: Duration = Duration::from_millis(2);
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// A callback that returns whether a stop has been requested.
-pub type Hurry = Box<dyn Fn() -> bool + Send>;
+pub type StopRequested = Box<dyn Fn() -> bool + Send>;
 
 /// A connection to QEMU's monitor.
 pub struct Qmp {
@@ -36,7 +36,7 @@ pub struct Qmp {
     /// The current response timeout.
     timeout: Duration,
     /// The callback that shortens the timeout once a stop has been requested.
-    is_stop_requested: Option<Hurry>,
+    is_stop_requested: Option<StopRequested>,
     /// The id of the last command sent.
     last_id: u64,
     /// The time at which [`Qmp::poll_status`] sent a query that is still unanswered.
@@ -80,13 +80,13 @@ impl Qmp {
     }
 
     /// Shortens the response timeout whenever `is_stop_requested` returns true.
-    pub fn hurry_while(&mut self, is_stop_requested: Hurry) {
+    pub fn set_stop_check(&mut self, is_stop_requested: StopRequested) {
         self.is_stop_requested = Some(is_stop_requested);
     }
 
     /// Extends the response timeout, because a guest that is being recorded can block the monitor for
     /// minutes.
-    pub fn be_patient(&mut self) {
+    pub fn use_recording_timeout(&mut self) {
         self.timeout = RECORDING_TIMEOUT;
     }
 
@@ -122,7 +122,7 @@ impl Qmp {
                 stop_requested_at.get_or_insert_with(Instant::now);
             }
             let is_timed_out = start_time.elapsed() > self.timeout;
-            if is_timed_out || stop_requested_at.is_some_and(|since| since.elapsed() > HURRIED) {
+            if is_timed_out || stop_requested_at.is_some_and(|since| since.elapsed() > STOP_TIMEOUT) {
                 bail!("QEMU's monitor does not answer");
             }
         }
@@ -156,7 +156,7 @@ impl Qmp {
     }
 
     /// Runs a human monitor (HMP) command and returns its output.
-    pub fn human(&mut self, command: &str) -> Result<String> {
+    pub fn hmp(&mut self, command: &str) -> Result<String> {
         let response = self.command("human-monitor-command", json!({ "command-line": command }))?;
         Ok(response.as_str().unwrap_or_default().trim().to_string())
     }
@@ -212,7 +212,7 @@ impl Qmp {
     /// Returns the run state if QEMU responds promptly. Otherwise returns `None` and leaves the query pending
     /// for the next call.
     pub fn poll_status(&mut self) -> Result<Option<String>> {
-        if !self.is_late() {
+        if !self.has_pending_poll() {
             self.send("query-status", json!({}))?;
             self.polled_at = Some(Instant::now());
         }
@@ -230,7 +230,7 @@ impl Qmp {
     }
 
     /// Returns whether a query from [`Qmp::poll_status`] is still pending.
-    pub fn is_late(&self) -> bool {
+    pub fn has_pending_poll(&self) -> bool {
         self.polled_at.is_some()
     }
 
@@ -238,7 +238,7 @@ impl Qmp {
     pub fn try_save(&mut self, name: &str) -> Result<bool> {
         // QEMU may write and flush gigabytes before it responds.
         let timeout = std::mem::replace(&mut self.timeout, SAVE_TIMEOUT);
-        let output = self.human(&format!("savevm {name}"));
+        let output = self.hmp(&format!("savevm {name}"));
         self.timeout = timeout;
         match output?.as_str() {
             "" => Ok(true),

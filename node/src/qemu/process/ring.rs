@@ -61,7 +61,7 @@ pub enum Mode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// The tap has not been loaded. A static or set-uid program never loads it.
-    Nothing = 0,
+    NotLoaded = 0,
     /// QEMU has loaded the tap.
     Loaded = 1,
     /// QEMU has opened the log.
@@ -75,7 +75,7 @@ pub enum Stage {
 pub struct Ring {
     file: File,
     path: PathBuf,
-    taken: u64,
+    consumed: u64,
     marks_consumed: u64,
 }
 
@@ -104,7 +104,7 @@ impl Ring {
         file.write_all_at(&head, 0).with_context(context)?;
         let number = DIALECTS[dialect as usize];
         file.write_all_at(&number.to_ne_bytes(), DIALECT).with_context(context)?;
-        Ok(Ring { file, path: path.into(), taken: 0, marks_consumed: 0 })
+        Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0 })
     }
 
     /// Opens a ring file that a crashed node left behind.
@@ -115,8 +115,8 @@ impl Ring {
         file.read_exact_at(&mut head, 0).with_context(context)?;
         let version = u32::from_ne_bytes(head[4..].try_into().expect("4 bytes"));
         ensure!(&head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
-        let mut ring = Ring { file, path: path.into(), taken: 0, marks_consumed: 0 };
-        (ring.taken, ring.marks_consumed) = (ring.read_u64(CONSUMED)?, ring.read_u64(MARKS_CONSUMED)?);
+        let mut ring = Ring { file, path: path.into(), consumed: 0, marks_consumed: 0 };
+        (ring.consumed, ring.marks_consumed) = (ring.read_u64(CONSUMED)?, ring.read_u64(MARKS_CONSUMED)?);
         let (bytes, marks) = (ring.read_u64(BYTE_CAPACITY_FIELD)?, ring.read_u64(MARK_CAPACITY_FIELD)?);
         ensure!(bytes == BYTES && marks == MARKS, "{} has an unexpected ring capacity", path.display());
         Ok(ring)
@@ -145,7 +145,7 @@ impl Ring {
         let mut bytes = [0; 4];
         self.file.read_exact_at(&mut bytes, STAGE).context("cannot read the ring")?;
         Ok(match u32::from_ne_bytes(bytes) {
-            0 => Stage::Nothing,
+            0 => Stage::NotLoaded,
             1 => Stage::Loaded,
             2 => Stage::Open,
             _ => Stage::Closed,
@@ -167,18 +167,18 @@ impl Ring {
     }
 
     /// Returns the log offset up to which the node has consumed the bytes.
-    pub fn taken(&self) -> u64 {
-        self.taken
+    pub fn consumed(&self) -> u64 {
+        self.consumed
     }
 
     /// Returns the log bytes from offset `from` onwards, excluding any that have already been released.
     pub fn read(&mut self, from: u64) -> Result<Vec<u8>> {
-        if self.taken == 0 {
+        if self.consumed == 0 {
             // The tap may have advanced the consumed offset past the log's header, which is not in the ring.
-            self.taken = self.read_u64(CONSUMED)?;
+            self.consumed = self.read_u64(CONSUMED)?;
         }
-        let (from, end) = (from.max(self.taken), self.offset()?);
-        ensure!(end.saturating_sub(self.taken) <= BYTES, "{} is damaged", self.path.display());
+        let (from, end) = (from.max(self.consumed), self.offset()?);
+        ensure!(end.saturating_sub(self.consumed) <= BYTES, "{} is damaged", self.path.display());
         let mut bytes = vec![0; end.saturating_sub(from) as usize];
         let mut done = 0;
         while done < bytes.len() {
@@ -196,7 +196,7 @@ impl Ring {
     /// ring.
     pub fn push(&mut self, bytes: &[u8]) -> Result<usize> {
         let written = self.offset()?.max(HEADER_BYTES);
-        let used = written.checked_sub(self.taken.max(HEADER_BYTES)).filter(|used| *used <= BYTES);
+        let used = written.checked_sub(self.consumed.max(HEADER_BYTES)).filter(|used| *used <= BYTES);
         // No real log is long enough to overflow its offsets, so an overflow means that the file is damaged.
         let used = used.filter(|_| written.checked_add(BYTES).is_some());
         let free = BYTES - used.with_context(|| format!("{} is damaged", self.path.display()))?;
@@ -213,7 +213,7 @@ impl Ring {
     }
 
     /// Freezes or unfreezes QEMU's monotonic clock.
-    pub fn stop_clock(&self, is_frozen: bool) -> Result<()> {
+    pub fn freeze_clock(&self, is_frozen: bool) -> Result<()> {
         if is_frozen {
             self.set(FROZEN_AT, 0)?;
         }
@@ -222,7 +222,7 @@ impl Ring {
 
     /// Returns the time at which the clock is frozen, in nanoseconds, or `None` if QEMU has not read the
     /// clock since the freeze.
-    pub fn clock_limit(&self) -> Result<Option<u64>> {
+    pub fn frozen_at(&self) -> Result<Option<u64>> {
         Ok(Some(self.read_u64(FROZEN_AT)?).filter(|limit| *limit != 0))
     }
 
@@ -233,12 +233,12 @@ impl Ring {
 
     /// Clears the node's pid in the header, because the tap cannot see the node from another PID namespace.
     /// The creator of the namespace must then kill QEMU when the node exits.
-    pub fn forget_node(&self) -> Result<()> {
+    pub fn clear_node_pid(&self) -> Result<()> {
         self.file.write_all_at(&0u64.to_le_bytes(), NODE_PID).context("cannot write the ring")
     }
 
     /// Records that there will be no marks, so that roles must be inferred from the log.
-    pub fn set_by_rule(&self) -> Result<()> {
+    pub fn set_inferred_roles(&self) -> Result<()> {
         self.set(INFERS_ROLES, 1)
     }
 
@@ -255,8 +255,8 @@ impl Ring {
 
     /// Frees the ring's space before log offset `offset`, whose bytes must already be stored elsewhere.
     /// `position` is the log position at that offset.
-    pub fn give_back(&mut self, offset: u64, position: Position) -> Result<()> {
-        self.taken = offset;
+    pub fn release(&mut self, offset: u64, position: Position) -> Result<()> {
+        self.consumed = offset;
         // Use a single write, so that crash recovery sees either all of the new values or none.
         let numbers = [offset, self.marks_consumed, position.icount, position.event];
         let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect();
@@ -310,7 +310,7 @@ impl Ring {
             self.file.read_exact_at(&mut bytes, base + slot * 8).context("cannot read the ring")?;
             marks.extend(bytes.chunks_exact(8).map(|mark| {
                 let mark = u64::from_ne_bytes(mark.try_into().expect("8 bytes"));
-                (mark >> 8, Thread::of_code(mark as u8))
+                (mark >> 8, Thread::from_code(mark as u8))
             }));
             at += len;
         }
@@ -331,7 +331,7 @@ mod tests {
             [(u64::MAX - BYTES, true), (u64::MAX - BYTES + 1, false), (u64::MAX, false)]
         {
             ring.set(WRITTEN, written)?;
-            ring.give_back(written, Position::default())?;
+            ring.release(written, Position::default())?;
             let pushed = Ring::open(&path)?.push(b"warp").map_err(|error| error.to_string());
             let expected = if is_valid { Ok(4) } else { Err(format!("{} is damaged", path.display())) };
             assert_eq!(pushed, expected, "{written:#x}");

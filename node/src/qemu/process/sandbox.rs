@@ -46,7 +46,7 @@ const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/urandom", "/dev/rand
 
 /// The paths that a sandboxed QEMU may access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct SandboxPolicy {
     /// The paths that QEMU may read and execute, in addition to the system's programs and libraries.
     pub readable: Vec<PathBuf>,
     /// The paths that QEMU may also write.
@@ -74,7 +74,7 @@ impl Drop for Starter {
 }
 
 /// Starts `command` in a sandbox, using as many of the restrictions as this kernel supports.
-pub fn start(mut command: Command, policy: Room) -> Result<(Child, Starter)> {
+pub fn start(mut command: Command, policy: SandboxPolicy) -> Result<(Child, Starter)> {
     let (release, released) = mpsc::channel::<()>();
     let (sender, started) = mpsc::channel();
     let body = move || {
@@ -96,15 +96,15 @@ pub fn start(mut command: Command, policy: Room) -> Result<(Child, Starter)> {
 }
 
 /// Returns a description of each sandbox feature that this kernel lacks, and of the resulting risk.
-pub fn missing() -> Vec<String> {
-    let policy = Room { scratch: std::env::temp_dir(), ..Room::default() };
+pub fn missing_features() -> Vec<String> {
+    let policy = SandboxPolicy { scratch: std::env::temp_dir(), ..SandboxPolicy::default() };
     let entered = thread::spawn(move || enter(&policy)).join();
     entered.unwrap_or_else(|_| vec!["the sandbox check panicked".into()])
 }
 
 /// Permanently sandboxes the current thread and its future children. Returns a description of each
 /// restriction that could not be applied.
-fn enter(policy: &Room) -> Vec<String> {
+fn enter(policy: &SandboxPolicy) -> Vec<String> {
     let mut missing = vec![];
     let status = if policy.has_own_files { Ok(RulesetStatus::FullyEnforced) } else { restrict_files(policy) };
     match status {
@@ -127,7 +127,7 @@ fn enter(policy: &Room) -> Vec<String> {
     missing
 }
 
-fn restrict_files(policy: &Room) -> Result<RulesetStatus, RulesetError> {
+fn restrict_files(policy: &SandboxPolicy) -> Result<RulesetStatus, RulesetError> {
     let (read, all) = (AccessFs::from_read(RIGHTS), AccessFs::from_all(RIGHTS));
     let system = SYSTEM.iter().map(Path::new);
     let readable = system.chain(policy.readable.iter().map(PathBuf::as_path));
@@ -170,7 +170,7 @@ mod tests {
     fn run_sandboxed(dir: &Path, script: &str) -> String {
         let mut command = Command::new("/bin/bash");
         command.args(["-c", script]).current_dir(dir).stdout(Stdio::piped()).stderr(Stdio::null());
-        let policy = Room { scratch: dir.to_path_buf(), ..Room::default() };
+        let policy = SandboxPolicy { scratch: dir.to_path_buf(), ..SandboxPolicy::default() };
         let (mut child, _starter) = start(command, policy).unwrap();
         let mut output = String::new();
         child.stdout.take().unwrap().read_to_string(&mut output).unwrap();
@@ -180,8 +180,8 @@ mod tests {
 
     #[test]
     fn allows_only_the_scratch_directory_and_blocks_the_network() {
-        if !missing().is_empty() {
-            let reason = missing().join("; ");
+        if !missing_features().is_empty() {
+            let reason = missing_features().join("; ");
             assert!(std::env::var_os("HEDDLE_REQUIRE").is_none(), "HEDDLE_REQUIRE is set, but {reason}");
             return println!("skipped: {reason}");
         }

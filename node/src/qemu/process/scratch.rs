@@ -67,7 +67,7 @@ impl Scratch {
     }
 
     /// Creates the directory for a recording, with symbolic links to the user's files and disks.
-    pub fn of_user(
+    pub fn for_recording(
         spec: &QemuSpec,
         files: Vec<PathBuf>,
         bases: Vec<PathBuf>,
@@ -84,7 +84,7 @@ impl Scratch {
 
     /// Creates the directory for a replay from stored contents. If `root` is given, restores that snapshot as
     /// well.
-    pub fn of_store(
+    pub fn for_replay(
         spec: &QemuSpec,
         contents: &Contents,
         root: Option<(&Root, &mut dyn BlockSource)>,

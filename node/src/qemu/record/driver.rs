@@ -5,14 +5,14 @@
 //! crash cannot lose them.
 
 use crate::console::Watermarks;
-use crate::delivery::writer::Out;
+use crate::delivery::writer::SeriesWriter;
 use crate::metrics::METRICS;
 use crate::qemu::process::Process;
-use crate::qemu::process::event_reader::Pump;
-use crate::qemu::process::qmp::{HURRIED, Qmp};
+use crate::qemu::process::event_reader::EventReader;
+use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::scratch::Scratch;
-use crate::qemu::record::input::Taken;
+use crate::qemu::record::input::InputProgress;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::qemu::RoleSource;
@@ -37,25 +37,25 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const NO_STOP: u16 = u16::MAX;
 
 /// The result of a finished recording.
-pub(super) struct Done {
+pub(super) struct Finished {
     pub(super) end: Position,
     pub(super) digest: Option<Hash>,
     pub(super) exit_code: u16,
-    pub(super) is_cut: bool,
+    pub(super) is_truncated: bool,
     pub(super) snapshots: u64,
     pub(super) cpu_seconds: f64,
 }
 
 /// The settings and outputs of the recording loop.
 pub(super) struct Driver {
-    pub(super) out: Out,
+    pub(super) out: SeriesWriter,
     pub(super) watermarks: Watermarks,
     pub(super) stop: Arc<AtomicU16>,
     pub(super) snapshot_every: u64,
     pub(super) last_snapshot: bool,
     pub(super) has_fixed_shift: bool,
     pub(super) roles: RoleSource,
-    pub(super) taken: Taken,
+    pub(super) input_progress: InputProgress,
 }
 
 /// A snapshot that a background thread is splitting into blocks. Meanwhile no ring space is released, because
@@ -66,17 +66,17 @@ struct Capturing {
 
 /// The reasons why a recording can fail before the guest has run.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NeverRan {
+pub(super) enum StartError {
     #[error("QEMU exited before starting the guest ({0}): {1}")]
     Ended(ExitStatus, String),
     /// Periodic snapshots were requested, but QEMU cannot save this machine's state.
     #[error("cannot use --snapshot-every because QEMU cannot save this machine's state: {0}")]
-    Unsaved(String),
+    CannotSave(String),
 }
 
 /// The mutable state of a recording in progress.
 struct Session {
-    reader: Pump,
+    reader: EventReader,
     /// The page tracker, or `None` while the capture thread owns it.
     tracker: Option<Tracker>,
     capturing: Option<Capturing>,
@@ -96,10 +96,10 @@ struct Session {
 
 impl Driver {
     /// Records until QEMU exits or a stop is requested.
-    pub(super) fn run(&self, process: &mut Process, scratch: &Scratch) -> Result<Done> {
+    pub(super) fn run(&self, process: &mut Process, scratch: &Scratch) -> Result<Finished> {
         let decoder = Decoder::new(process.ring.dialect()?, HEADER_BYTES, 0);
         let mut session = Session {
-            reader: Pump::new(decoder, HEADER_BYTES, Position::default(), self.roles),
+            reader: EventReader::new(decoder, HEADER_BYTES, Position::default(), self.roles),
             tracker: Some(Tracker::default()),
             capturing: None,
             next_snapshot: self.snapshot_after(0),
@@ -120,7 +120,7 @@ impl Driver {
                 let has_run = session.reader.position().icount > 0 || session.stop_code.is_some();
                 // QEMU failed to start, and its standard error explains why.
                 if !has_run && !ended.success() {
-                    return Err(NeverRan::Ended(ended, process.read_stderr()).into());
+                    return Err(StartError::Ended(ended, process.read_stderr()).into());
                 }
                 ended
             }
@@ -135,7 +135,7 @@ impl Driver {
             return Ok(());
         }
         if self.snapshot_every > 0 {
-            return Err(NeverRan::Unsaved(reasons.join("; ")).into());
+            return Err(StartError::CannotSave(reasons.join("; ")).into());
         }
         tracing::warn!(
             "the recording will have no snapshots because QEMU cannot save this machine's state: {}",
@@ -149,7 +149,7 @@ impl Driver {
     /// meanwhile, because QEMU does not respond while the ring is full.
     fn connect(&self, session: &mut Session, process: &mut Process) -> Result<Result<Qmp, ExitStatus>> {
         let is_alive = Arc::new(AtomicBool::new(true));
-        let mut connecting = Some(process.connecting(is_alive.clone()));
+        let mut connecting = Some(process.connect_in_background(is_alive.clone()));
         let mut stop_requested_at = None;
         loop {
             self.read_events(&mut session.reader, process, false)?;
@@ -163,7 +163,7 @@ impl Driver {
                     Ok(qmp) => return Ok(Ok(qmp)),
                     // Retry, because the guest may be blocking the monitor only temporarily. If QEMU has
                     // exited, the check below detects that.
-                    Err(_) => connecting = Some(process.connecting(is_alive.clone())),
+                    Err(_) => connecting = Some(process.connect_in_background(is_alive.clone())),
                 }
             }
             if let Some(status) = process.try_wait()? {
@@ -171,7 +171,7 @@ impl Driver {
                 return Ok(Err(status));
             }
             // A stop was requested, but QEMU still has not accepted the connection.
-            if stop_requested_at.is_some_and(|at| at.elapsed() > HURRIED) {
+            if stop_requested_at.is_some_and(|at| at.elapsed() > STOP_TIMEOUT) {
                 is_alive.store(false, Ordering::Relaxed);
                 return self.kill(session, process).map(Err);
             }
@@ -196,13 +196,13 @@ impl Driver {
         scratch: &Scratch,
     ) -> Result<ExitStatus> {
         let stop = self.stop.clone();
-        qmp.hurry_while(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
+        qmp.set_stop_check(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
         match qmp.blocked_reasons() {
             Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
             // If the guest kept QEMU from answering, any problem shows up when a snapshot is saved.
             reasons => self.check_snapshot_support(session, &reasons.unwrap_or_default())?,
         }
-        qmp.be_patient();
+        qmp.use_recording_timeout();
         loop {
             match self.step(session, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
@@ -210,7 +210,7 @@ impl Driver {
                 // A stop was requested, but the guest keeps QEMU from responding.
                 Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
                 // If the monitor failed because QEMU was killed, keep the events that were logged.
-                Err(error) => return process.end_in_silence()?.ok_or(error),
+                Err(error) => return process.wait_after_monitor_failure()?.ok_or(error),
             }
         }
     }
@@ -270,7 +270,10 @@ impl Driver {
         let wants_final = has_stopped || requested_code != NO_STOP;
         let is_due =
             wants_final || session.reader.icount >= session.next_snapshot || self.out.wants_snapshot();
-        if is_due && session.capturing.is_none() && (wants_final || !(session.is_paused || qmp.is_late())) {
+        if is_due
+            && session.capturing.is_none()
+            && (wants_final || !(session.is_paused || qmp.has_pending_poll()))
+        {
             self.save(session, qmp, process, scratch, wants_final)?;
         }
         session.reader.has_shutdown |= has_stopped && !session.is_ending;
@@ -288,7 +291,7 @@ impl Driver {
         // Pause the guest first and let its disk requests complete, because QEMU refuses to save while a
         // request is queued.
         process.stop_guest(qmp)?;
-        process.settle();
+        process.wait_for_disk_io();
         let name = format!("heddle-{}", session.saved);
         let is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable;
         let is_saved = is_wanted && qmp.try_save(&name).context("cannot save the guest's state")?;
@@ -338,7 +341,7 @@ impl Driver {
         }
     }
 
-    fn finish(&self, mut session: Session, process: &mut Process, status: ExitStatus) -> Result<Done> {
+    fn finish(&self, mut session: Session, process: &mut Process, status: ExitStatus) -> Result<Finished> {
         self.drain(&mut session, process)?;
         if session.capturing.is_some() {
             // QEMU may have been killed while it was saving the snapshot.
@@ -353,11 +356,11 @@ impl Driver {
             (Some(code), _) => code as u16,
             (None, signal) => 128 + signal.unwrap_or(0) as u16,
         };
-        Ok(Done {
+        Ok(Finished {
             end,
             digest: session.digest.filter(|_| session.is_ending),
             exit_code: session.stop_code.unwrap_or(exit_code),
-            is_cut: process.ring.stage()? != Stage::Closed,
+            is_truncated: process.ring.stage()? != Stage::Closed,
             snapshots: session.snapshots,
             cpu_seconds: session.cpu_seconds,
         })
@@ -366,24 +369,29 @@ impl Driver {
     /// Reads the rest of the log after QEMU has exited.
     fn drain(&self, session: &mut Session, process: &mut Process) -> Result<()> {
         self.read_events(&mut session.reader, process, session.capturing.is_some())?;
-        while process.has_tail()? {
+        while process.has_unread_log()? {
             self.read_events(&mut session.reader, process, false)?;
             std::thread::sleep(READ_INTERVAL);
         }
         Ok(())
     }
 
-    fn read_events(&self, reader: &mut Pump, process: &mut Process, keep_positions: bool) -> Result<()> {
+    fn read_events(
+        &self,
+        reader: &mut EventReader,
+        process: &mut Process,
+        keep_positions: bool,
+    ) -> Result<()> {
         process.tail()?;
         let events = reader.take(&mut process.ring)?;
         if !events.is_empty() {
             self.watermarks.recorded.fetch_add(events.len() as u64, Ordering::Relaxed);
             self.watermarks.icount.store(reader.icount, Ordering::Relaxed);
-            self.taken.bytes.store(reader.char_bytes, Ordering::Relaxed);
+            self.input_progress.bytes.store(reader.char_bytes, Ordering::Relaxed);
             self.out.events(events);
         }
-        if !keep_positions && let Some((offset, position)) = reader.written(self.out.written()) {
-            process.ring.give_back(offset, position)?;
+        if !keep_positions && let Some((offset, position)) = reader.release(self.out.written()) {
+            process.ring.release(offset, position)?;
         }
         Ok(())
     }
@@ -398,7 +406,7 @@ impl Driver {
             }
             *is_paused = is_full;
             self.watermarks.paused.store(is_full, Ordering::Relaxed);
-            METRICS.pauses(is_full);
+            METRICS.set_paused(is_full);
         }
         Ok(())
     }

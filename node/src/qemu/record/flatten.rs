@@ -19,7 +19,7 @@ fn needs_flattening(disk: &Disk) -> Result<bool> {
     if is_directory(&disk.path) {
         return Ok(true);
     }
-    input_file::finite(&disk.path)?;
+    input_file::check_finite(&disk.path)?;
     let file = File::open(&disk.path).with_context(|| format!("cannot read {}", disk.path.display()))?;
     let is_raw = disk.format.as_deref() == Some("raw");
     // A file that is not valid qcow2 is rejected later, when it is stored.

@@ -3,33 +3,33 @@
 use crate::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
-use heddle_qemu::command::{Begin, Disk, Manner, Plan, Refusals, Refused};
-use heddle_qemu::saved_state::of_saved;
+use heddle_qemu::command::{Disk, Plan, PlanMode, Refusals, Refused, StateSource};
+use heddle_qemu::saved_state::reset_icount;
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Returns the VM state from which `plan` starts, or `None` if it starts at power-on.
-pub(crate) fn saved(plan: &Plan, mode: Manner) -> Result<Option<Vec<u8>>, Refusals> {
-    let Some(begin) = &plan.begin else { return Ok(None) };
+pub(crate) fn load(plan: &Plan, mode: PlanMode) -> Result<Option<Vec<u8>>, Refusals> {
+    let Some(begin) = &plan.start_state else { return Ok(None) };
     let (what, state) = match begin {
-        Begin::Snapshot(name) => (format!("-loadvm {name}"), read_from_disks(name, &plan.disks)),
-        Begin::File(path) => {
+        StateSource::Snapshot(name) => (format!("-loadvm {name}"), read_from_disks(name, &plan.disks)),
+        StateSource::File(path) => {
             let state = input_file::read(path).map_err(Into::into);
             (format!("-incoming file:{}", path.display()), state)
         }
-        Begin::Output(command) => (format!("-incoming exec:{command}"), run_command(command)),
+        StateSource::Command(command) => (format!("-incoming exec:{command}"), run_command(command)),
     };
     let state = state.and_then(|state| match mode {
         // The existing log continues from the state's own icount, so the state must stay unchanged.
-        Manner::Recorded => Ok(state),
-        Manner::Adapted | Manner::Strict => Ok(of_saved(state, shift_of(&plan.icount))?),
+        PlanMode::ExistingLog => Ok(state),
+        PlanMode::Adaptive | PlanMode::Strict => Ok(reset_icount(state, fixed_shift(&plan.icount))?),
     });
-    state.map(Some).map_err(|error| Refused { what, why: format!("{error:#}") }.into())
+    state.map(Some).map_err(|error| Refused { option: what, reason: format!("{error:#}") }.into())
 }
 
 /// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
-pub(super) fn shift_of(icount: &str) -> Option<u32> {
+pub(super) fn fixed_shift(icount: &str) -> Option<u32> {
     icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }
 

@@ -19,7 +19,7 @@ const POLL: Duration = Duration::from_millis(2);
 
 /// The guest's progress, according to the log.
 #[derive(Clone, Default)]
-pub(crate) struct Taken {
+pub(crate) struct InputProgress {
     /// The number of input bytes delivered to the guest's character devices.
     pub(crate) bytes: Arc<AtomicU64>,
     /// The guest's current icount.
@@ -27,7 +27,7 @@ pub(crate) struct Taken {
 }
 
 /// Forwards `input` to QEMU until the channel is closed or QEMU exits.
-pub(crate) fn type_all(input: &Receiver<Vec<u8>>, mut stdin: ChildStdin, progress: &Taken) {
+pub(crate) fn forward_input(input: &Receiver<Vec<u8>>, mut stdin: ChildStdin, progress: &InputProgress) {
     let mut written = 0;
     // The delivered byte count at the last timeout. Waiting is skipped until the guest accepts more input.
     let mut stalled_at = None;

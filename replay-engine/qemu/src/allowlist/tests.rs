@@ -1,7 +1,7 @@
 //! Tests that the allowlist accepts exactly the command lines that `plan` produces.
 
 use super::*;
-use crate::command::{Manner, Target, plan};
+use crate::command::{PlanMode, Target, plan};
 use crate::log::Dialect;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -168,7 +168,7 @@ proptest! {
         if check(&line).is_err() {
             return Ok(());
         }
-        let target = Target { arch: "riscv64", dialect: Dialect::Qemu7, manner: Manner::Adapted };
+        let target = Target { arch: "riscv64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive };
         let plan = plan(&user_arguments(name, &value), target);
         let plan = plan.unwrap_or_else(|refused| panic!("-{name} {value}: plan failed: {refused}"));
         let is_written = plan.arguments.windows(2).any(|pair| {

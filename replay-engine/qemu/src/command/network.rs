@@ -1,7 +1,7 @@
 //! Plans networks. Each network gets a `filter-replay`, which logs the incoming packets. Connections to the
 //! host exist only while recording.
 
-use super::{Manner, Planner, Refused, absolute, join, options, pairs, refuse, take};
+use super::{PlanMode, Planner, Refused, absolute, join, options, pairs, refuse, take};
 use crate::log::Dialect;
 
 /// The properties of `-netdev user` that give access to the host.
@@ -159,7 +159,7 @@ impl Planner<'_> {
 
     /// Returns whether virtio-net devices should default to `tx=timer`, and adds a note for the user if so.
     pub(super) fn wants_tx_timer(&mut self) -> bool {
-        let wants = self.target.dialect == Dialect::Qemu7 && self.target.manner != Manner::Recorded;
+        let wants = self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog;
         if wants {
             self.plan
                 .notes

@@ -5,7 +5,7 @@ use crate::allowlist::check;
 use crate::recorded::{arguments, isolated};
 use heddle_proto::QemuSpec;
 
-const X86: Target<'static> = Target { arch: "x86_64", dialect: Dialect::Qemu7, manner: Manner::Adapted };
+const X86: Target<'static> = Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive };
 
 fn plan_x86(line: &str) -> Result<Plan, Refusals> {
     plan(&line.split_whitespace().map(String::from).collect::<Vec<_>>(), X86)
@@ -66,8 +66,8 @@ fn rejects_unreplayable_options_by_name() {
     ] {
         let refused = plan_x86(line).unwrap_err();
         assert_eq!(refused.0.len(), 1, "{line}: {refused}");
-        assert!(refused.0[0].what.contains(name), "{line}: {refused}");
-        assert!(refused.0[0].why.len() > 10, "{line}: {refused}");
+        assert!(refused.0[0].option.contains(name), "{line}: {refused}");
+        assert!(refused.0[0].reason.len() > 10, "{line}: {refused}");
     }
 }
 
@@ -77,13 +77,13 @@ fn reports_all_rejected_options_at_once() {
     let refused =
         plan_x86("-no-such-flag -kernel k -nor-this 3 -incoming tcp:0:1 -s -m 64 -gdb tcp::1 -append")
             .unwrap_err();
-    let options: Vec<&str> = refused.0.iter().map(|one| one.what.as_str()).collect();
+    let options: Vec<&str> = refused.0.iter().map(|one| one.option.as_str()).collect();
     assert_eq!(options, ["-no-such-flag", "-nor-this 3", "-incoming tcp:0:1", "-s", "-gdb", "-append"]);
     assert_eq!(refused.to_string().lines().count(), 6);
     // These errors are detected only after the whole command line has been read.
     let late = plan_x86("-s -net nic -net nic -boot splash=f -k ../k").unwrap_err();
     assert!(
-        late.0.iter().map(|one| one.what.as_str()).eq(["-s", "-net", "-boot splash=f", "-k ../k"]),
+        late.0.iter().map(|one| one.option.as_str()).eq(["-s", "-net", "-boot splash=f", "-k ../k"]),
         "{late}"
     );
 }
@@ -101,7 +101,7 @@ fn creates_devices_in_qemu_order() {
     assert_eq!(devices("-drive file=d,if=virtio"), ["rtl8139", "virtio-blk-pci"]);
     // A guest that starts from a saved state keeps QEMU's default card, which that state contains.
     let saved = plan_x86("-loadvm booted -drive file=d,if=virtio").unwrap();
-    assert_eq!(saved.begin, Some(Begin::Snapshot("booted".into())));
+    assert_eq!(saved.start_state, Some(StateSource::Snapshot("booted".into())));
     assert_eq!(devices("-loadvm booted -drive file=d,if=virtio"), ["e1000", "virtio-blk-pci"]);
     let forwarded = plan_x86("-kernel k -nic user,hostfwd=tcp::1-:2").unwrap();
     let live = forwarded.live_arguments();
@@ -129,7 +129,7 @@ fn changed_options_are_noted_or_rejected_in_strict_mode() {
         let option = line.split(' ').next().unwrap().replace("-M", "-machine");
         assert!(plan.notes.iter().any(|note| note.starts_with(&option)), "{line}: {:?}", plan.notes);
         let words: Vec<String> = line.split(' ').map(String::from).collect();
-        let strict = super::plan(&words, Target { manner: Manner::Strict, ..X86 });
+        let strict = super::plan(&words, Target { mode: PlanMode::Strict, ..X86 });
         assert_eq!(strict.unwrap_err().0.len(), 1, "{line}");
     }
 }
@@ -278,7 +278,7 @@ fn warns_about_devices_that_stop_replay() {
 fn existing_log_allows_dropping_only_host_options() {
     let recorded = |line: &str| {
         let words: Vec<String> = line.split_whitespace().map(String::from).collect();
-        plan(&words, Target { manner: Manner::Recorded, ..X86 })
+        plan(&words, Target { mode: PlanMode::ExistingLog, ..X86 })
     };
     let planned = recorded("-snapshot -no-shutdown -display gtk -monitor stdio").unwrap();
     assert_eq!(planned.notes.len(), 4, "{:?}", planned.notes);
@@ -321,10 +321,16 @@ fn expands_placeholders_and_isolates_networks() {
 fn pseries_has_usb_only_on_request() {
     let is_off = |line: &str, manner| {
         let line = Vec::from_iter(line.split(' ').map(String::from));
-        plan(&line, Target { arch: "ppc64", manner, ..X86 }).unwrap().arguments.contains(&"usb=off".into())
+        plan(&line, Target { arch: "ppc64", mode: manner, ..X86 })
+            .unwrap()
+            .arguments
+            .contains(&"usb=off".into())
     };
-    assert!(is_off("-nographic", Manner::Adapted) && is_off("-M pseries-7.2 -append nousb", Manner::Adapted));
-    assert!(!is_off("-nographic", Manner::Recorded));
+    assert!(
+        is_off("-nographic", PlanMode::Adaptive)
+            && is_off("-M pseries-7.2 -append nousb", PlanMode::Adaptive)
+    );
+    assert!(!is_off("-nographic", PlanMode::ExistingLog));
     for line in [
         "-usb",
         "-M pseries,usb=on",
@@ -334,6 +340,6 @@ fn pseries_has_usb_only_on_request() {
         "-vga none",
         "-M mac99",
     ] {
-        assert!(!is_off(line, Manner::Adapted), "{line}");
+        assert!(!is_off(line, PlanMode::Adaptive), "{line}");
     }
 }

@@ -135,6 +135,6 @@ fn maps_release_versions_to_dialects() {
         ("6.2.0", None),
         ("eleven", None),
     ] {
-        assert_eq!(Dialect::of_version(version), dialect, "{version}");
+        assert_eq!(Dialect::from_version(version), dialect, "{version}");
     }
 }

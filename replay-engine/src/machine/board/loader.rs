@@ -41,7 +41,7 @@ pub struct Images {
 pub enum LoadError {
     /// Neither firmware nor a kernel was given.
     #[error("nothing to run: specify a kernel, firmware, or both")]
-    Nothing,
+    NoImage,
     /// An image does not fit into guest RAM.
     #[error(
         "{image} does not fit: it needs {from:#x}..{to:#x}, but RAM is {RAM_BASE:#x}..{end:#x}; {}",
@@ -79,20 +79,20 @@ pub enum LoadError {
     },
     /// The host cannot allocate this many bytes of guest RAM.
     #[error("cannot allocate {0} bytes of memory for the guest's RAM")]
-    Memory(u64),
+    OutOfMemory(u64),
     /// A raw kernel image was given without firmware to start it.
     #[error("without firmware the kernel must be an ELF file; use --bios to boot a raw image")]
     RawWithoutFirmware,
     /// The user-supplied device tree is invalid.
     #[error("--dtb: not a valid device tree: {0}")]
-    BadFdt(fdt::InvalidFdt),
+    InvalidFdt(fdt::InvalidFdt),
     /// Generating the device tree failed.
     #[error("cannot build the device tree: {0}")]
     Fdt(#[from] vm_fdt::Error),
 }
 
 fn allocate_ram(spec: &MachineSpec) -> Result<Ram, LoadError> {
-    Ram::allocate(spec.memory_bytes as usize).ok_or(LoadError::Memory(spec.memory_bytes))
+    Ram::allocate(spec.memory_bytes as usize).ok_or(LoadError::OutOfMemory(spec.memory_bytes))
 }
 
 /// Builds a machine of the given version in its power-on state.
@@ -105,7 +105,7 @@ pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Re
     layout.load_raw("device tree", fdt_address, &Bytes::from(fdt))?;
 
     let disks = images.drives.iter().map(|base| Disk::new(base.clone())).collect();
-    let mut machine = Machine::of_version(version, layout.ram, Hart::new(ROM), spec.shift, disks);
+    let mut machine = Machine::with_version(version, layout.ram, Hart::new(ROM), spec.shift, disks);
     (1..spec.harts).for_each(|_| machine.add_hart(Hart::new(ROM)));
     machine.rom = Rom::new(entry, fdt_address, kernel_entry);
     spec.devices.iter().for_each(|device| machine.plug(*device));
@@ -123,7 +123,7 @@ pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Re
         }
         // Semihosting is only for bare-metal programs, because firmware that detects it stops using the UART.
         if version.is_at_least(2) {
-            machine.serve_host_calls(&spec.append);
+            machine.enable_semihosting(&spec.append);
         }
     }
     Ok(machine)
@@ -147,7 +147,7 @@ fn select_device_tree(
     initrd: Option<(u64, u64)>,
 ) -> Result<Vec<u8>, LoadError> {
     match &images.dtb {
-        Some(dtb) => Ok(fdt::check(dtb).map_err(LoadError::BadFdt)?.to_vec()),
+        Some(dtb) => Ok(fdt::check(dtb).map_err(LoadError::InvalidFdt)?.to_vec()),
         None => Ok(fdt::build(version, spec.harts, spec.memory_bytes, &spec.append, initrd, spec.seed)?),
     }
 }
@@ -242,7 +242,7 @@ struct Layout {
 impl Layout {
     fn place_images(&mut self, spec: &MachineSpec, images: &Images) -> Result<Placement, LoadError> {
         let (entry, kernel_entry) = match (&images.bios, &images.kernel) {
-            (None, None) => return Err(LoadError::Nothing),
+            (None, None) => return Err(LoadError::NoImage),
             (None, Some(kernel)) if !is_elf(kernel) => return Err(LoadError::RawWithoutFirmware),
             (None, Some(kernel)) => (self.place_elf("kernel", kernel)?.entry, 0),
             (Some(bios), None) => (self.place("firmware", bios, RAM_BASE)?.0, 0),
@@ -326,7 +326,7 @@ impl Layout {
             self.write_ram(image, at, data)?;
             let from = (segment.p_offset + below) as usize;
             if !data.is_empty() {
-                self.ram.remember(at - RAM_BASE, kept.slice(from..from + data.len()));
+                self.ram.keep_loaded_image(at - RAM_BASE, kept.slice(from..from + data.len()));
             }
             lowest = lowest.min(at);
             top = top.max(to);
@@ -350,7 +350,7 @@ impl Layout {
     fn load_raw(&mut self, image: &'static str, at: u64, bytes: &Bytes) -> Result<(), LoadError> {
         self.reserve(image, at, at.saturating_add(bytes.len() as u64))?;
         self.write_ram(image, at, bytes)?;
-        self.ram.remember(at - RAM_BASE, bytes.clone());
+        self.ram.keep_loaded_image(at - RAM_BASE, bytes.clone());
         Ok(())
     }
 

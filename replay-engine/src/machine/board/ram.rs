@@ -218,12 +218,12 @@ impl Ram {
 
     /// Keeps the original bytes of an image loaded at offset `at`, for [`Ram::loaded_page`]. The image must
     /// not overlap an earlier one.
-    pub fn remember(&mut self, at: u64, bytes: Bytes) {
+    pub fn keep_loaded_image(&mut self, at: u64, bytes: Bytes) {
         self.loaded.insert(at as usize, bytes);
     }
 
     /// Frees the original bytes of the loaded images. Only snapshots need them.
-    pub(crate) fn forget_files(&mut self) {
+    pub(crate) fn drop_loaded_images(&mut self) {
         self.loaded.clear();
     }
 
@@ -266,7 +266,7 @@ impl Ram {
     }
 
     /// Returns the pages that have ever been written. All other pages are zero.
-    pub(crate) fn used(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn used_pages(&self) -> impl Iterator<Item = u32> {
         (0u32..).zip(&self.flags).filter(|(_, flags)| **flags & USED != 0).map(|(page, _)| page)
     }
 

@@ -155,7 +155,7 @@ impl FastTlb {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::Seeded;
+    use crate::schedule::SeededRng;
 
     /// The sets whose entries are derived from the architectural TLB.
     const TRANSLATED: [MmuIndex; 3] = [MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum];
@@ -168,7 +168,7 @@ mod tests {
 
     /// Inserts `count` random entries, flushes, and checks that none remains. If `invalidate_first` is set,
     /// each slot is invalidated before it is filled.
-    fn fill_and_flush(fast: &mut FastTlb, random: &mut Seeded, count: usize, invalidate_first: bool) {
+    fn fill_and_flush(fast: &mut FastTlb, random: &mut SeededRng, count: usize, invalidate_first: bool) {
         let mut inserted = vec![];
         for n in 0..count {
             let mmu_index = TRANSLATED[random.below(3) as usize];
@@ -202,7 +202,7 @@ mod tests {
     /// Covers both ways of flushing: using the list of filled indices, and clearing the whole table.
     #[test]
     fn flush_removes_all_entries() {
-        let mut random = Seeded::new(1);
+        let mut random = SeededRng::new(1);
         let mut fast = FastTlb::new();
         let half = ENTRIES / 2;
         for count in [0, 1, 100, half - 1, half, half + 1, ENTRIES - 1, ENTRIES, ENTRIES + 1, 3 * ENTRIES] {

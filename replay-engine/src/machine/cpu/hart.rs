@@ -488,7 +488,7 @@ impl Hart {
     }
 
     /// Returns a 64-bit checksum of pc and the registers, which replays use as a cheap divergence check.
-    pub fn fold(&self) -> u64 {
+    pub fn checksum(&self) -> u64 {
         let mut sum = self.pc.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         for value in self.x[1..SINK as usize].iter().chain(self.enabled_float_registers()) {
             sum = (sum.rotate_left(5) ^ value).wrapping_mul(0x517c_c1b7_2722_0a95);

@@ -10,7 +10,7 @@ use crate::machine::mode::Mode;
 use crate::machine::page_table::{Access, Leaf, NO_PAGE, pte};
 use crate::machine::pmp::Regions;
 use crate::machine::ram::PAGE;
-use crate::machine::{Machine, Outside, RAM_BASE};
+use crate::machine::{HostInterface, Machine, RAM_BASE};
 
 impl Machine {
     /// Recomputes how data accesses are translated. Call this after `mstatus`, `satp` or the privilege mode
@@ -151,7 +151,7 @@ impl Machine {
     pub(in crate::machine) fn load<const N: usize>(
         &mut self,
         va: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<u64, Trap> {
         if let Some(value) = self.load_fast::<N>(va) {
             return Ok(value);
@@ -160,7 +160,7 @@ impl Machine {
     }
 
     #[inline(never)]
-    fn load_slow<const N: usize>(&mut self, va: u64, host: &mut dyn Outside) -> Result<u64, Trap> {
+    fn load_slow<const N: usize>(&mut self, va: u64, host: &mut dyn HostInterface) -> Result<u64, Trap> {
         if va as usize & (N - 1) != 0 && (va as usize & 0xfff) + N > 4096 {
             return self.load_across_pages(va, N);
         }
@@ -180,7 +180,7 @@ impl Machine {
         &mut self,
         va: u64,
         value: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<(), Trap> {
         if self.store_fast::<N>(va, value) {
             return Ok(());
@@ -193,7 +193,7 @@ impl Machine {
         &mut self,
         va: u64,
         value: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<(), Trap> {
         if va as usize & (N - 1) != 0 && (va as usize & 0xfff) + N > 4096 {
             return self.store_across_pages(va, value, N);

@@ -53,12 +53,12 @@ pub(in crate::machine) struct Scheduler {
 /// The running hart and the icount at which its time slice ends. This is guest state if the machine has
 /// several harts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Turn {
+pub(crate) struct TimeSlice {
     hart: usize,
     end: u64,
 }
 
-stored!(Turn { hart, end });
+stored!(TimeSlice { hart, end });
 
 /// A restored time slice that does not fit the machine's harts or icount.
 #[derive(Debug, thiserror::Error)]
@@ -106,7 +106,7 @@ impl Machine {
     }
 
     /// Returns the running hart's number for use in reports, or `None` if the machine has only one hart.
-    pub fn named_hart(&self) -> Option<u32> {
+    pub fn hart_for_report(&self) -> Option<u32> {
         (self.hart_count() > 1).then_some(self.scheduler.current as u32)
     }
 
@@ -203,14 +203,14 @@ impl Machine {
     }
 
     /// Returns the current time slice, or `None` if the machine has only one hart.
-    pub(crate) fn turn(&self) -> Option<Turn> {
+    pub(crate) fn time_slice(&self) -> Option<TimeSlice> {
         let Scheduler { current, slice_end, .. } = self.scheduler;
-        (self.hart_count() > 1).then_some(Turn { hart: current, end: slice_end })
+        (self.hart_count() > 1).then_some(TimeSlice { hart: current, end: slice_end })
     }
 
     /// Validates and restores a time slice from a snapshot. The icount and the harts must be restored first.
-    pub(crate) fn restore_time_slice(&mut self, slice: Turn) -> Result<(), InvalidTimeSlice> {
-        let Turn { hart, end } = slice;
+    pub(crate) fn restore_time_slice(&mut self, slice: TimeSlice) -> Result<(), InvalidTimeSlice> {
+        let TimeSlice { hart, end } = slice;
         let remaining = end.checked_sub(self.icount);
         if hart >= self.hart_count() || remaining.is_none_or(|remaining| remaining > QUANTUM) {
             let (count, icount) = (self.hart_count(), self.icount);

@@ -6,7 +6,7 @@ use crate::machine::clint::{ClintWrite, TICK_NS};
 use crate::machine::hart::{Hart, Trap, irq};
 use crate::machine::page_table::Access;
 use crate::machine::rtc::{AlarmTimer, Rtc};
-use crate::machine::{Machine, Outside, virtio_block};
+use crate::machine::{HostInterface, Machine, virtio_block};
 use crate::role;
 use crate::timer::{TimerClock, TimerId};
 use heddle_proto::{AsyncEvent, ClockKind, Role};
@@ -42,7 +42,7 @@ impl Machine {
         va: u64,
         pa: u64,
         size: usize,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<u64, Trap> {
         let value = match pa {
             map::CLINT..=0x200_ffff => self.clint.load(pa - map::CLINT, size, self.mtime()),
@@ -76,7 +76,7 @@ impl Machine {
         pa: u64,
         size: usize,
         value: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<(), Trap> {
         let done = match pa {
             map::CLINT..=0x200_ffff => self.store_clint(pa - map::CLINT, size, value),
@@ -184,7 +184,7 @@ impl Machine {
         }
     }
 
-    fn store_rtc(&mut self, offset: u64, value: u32, host: &mut dyn Outside) {
+    fn store_rtc(&mut self, offset: u64, value: u32, host: &mut dyn HostInterface) {
         let now = if Rtc::store_reads_clock(offset) { self.read_host_clock(host) } else { 0 };
         let timer = self.rtc.store(offset, value, now);
         match timer {
@@ -198,7 +198,7 @@ impl Machine {
         self.update_lines();
     }
 
-    fn read_host_clock(&mut self, host: &mut dyn Outside) -> i64 {
+    fn read_host_clock(&mut self, host: &mut dyn HostInterface) -> i64 {
         // Return to the caller after this instruction, because the clock read may have ended a replay.
         self.request_work_exit();
         host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart)
@@ -255,7 +255,7 @@ impl Machine {
 
     /// Returns whether the machine can run an async event. A bottom half or block completion must match a
     /// pending one, while console input is always accepted.
-    pub fn expects(&self, event: &AsyncEvent) -> bool {
+    pub fn can_run_async(&self, event: &AsyncEvent) -> bool {
         match event {
             AsyncEvent::BottomHalf { id } => self.bottom_halves.iter().any(|half| half.id == *id),
             AsyncEvent::Block { id } => {
@@ -303,7 +303,7 @@ impl Machine {
                         hart.stimecmp_passed = true;
                     }
                 }
-                TimerId::Htif => self.take_rest(),
+                TimerId::Htif => self.flush_htif_request(),
                 TimerId::RtcAlarm | TimerId::Warp => {}
             }
         }

@@ -66,7 +66,7 @@ impl Clint {
     }
 
     /// Returns whether the CLINT has registers for exactly `harts` harts. Used to validate snapshots.
-    pub fn is_whole(&self, harts: usize) -> bool {
+    pub fn is_valid(&self, harts: usize) -> bool {
         self.harts.len() == harts
     }
 
@@ -182,7 +182,7 @@ mod tests {
             assert_eq!(clint.load(0x4000 + 8 * hart, 8, 0), Some(1000 + hart));
             assert_eq!(clint.compare(hart as usize), 1000 + hart);
         }
-        assert!(clint.is_whole(3) && !clint.is_whole(2));
+        assert!(clint.is_valid(3) && !clint.is_valid(2));
         for (offset, size) in [(12, 4), (0x4018, 8), (0x4018, 4), (0x3ffc, 4), (0xbff0, 8)] {
             assert_eq!(clint.store(offset, size, u64::MAX, 0), Some(ClintWrite::Ignored), "{offset:#x}");
             assert_eq!(clint.load(offset, size, 0), Some(0), "{offset:#x}");

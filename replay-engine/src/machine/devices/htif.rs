@@ -70,7 +70,7 @@ impl Machine {
     }
 
     /// Returns and clears the error message if an invalid HTIF request powered off the machine.
-    pub fn take_complaint(&mut self) -> Option<String> {
+    pub fn take_htif_error(&mut self) -> Option<String> {
         self.htif.as_mut()?.error.take()
     }
 
@@ -106,7 +106,7 @@ impl Machine {
     ///
     /// This is called when the poll timer expires. Callers also use it if the timer can never expire, because
     /// the guest will not run again or is in a trap loop, which consumes no virtual time.
-    pub fn take_rest(&mut self) {
+    pub fn flush_htif_request(&mut self) {
         let request = self.htif.as_ref().and_then(|htif| self.ram.load::<WORD>(htif.tohost));
         self.handle_htif_request(request.unwrap_or(0));
     }

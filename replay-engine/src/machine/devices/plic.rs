@@ -72,7 +72,7 @@ impl Plic {
 
     /// Returns whether the PLIC has the right number of sources and contexts for `harts` harts. Used to
     /// validate snapshots.
-    pub fn is_whole(&self, harts: usize) -> bool {
+    pub fn is_valid(&self, harts: usize) -> bool {
         self.priority.len() == SOURCES && self.contexts.len() == CONTEXTS_PER_HART * harts
     }
 
@@ -251,7 +251,7 @@ mod tests {
             assert_eq!(words, [low, 0x100 + low + 1, 0x200 + low + 1, 0]);
             assert_eq!(plic.load(threshold(context)), context as u32);
         }
-        assert!(plic.is_whole(3) && !plic.is_whole(1));
+        assert!(plic.is_valid(3) && !plic.is_valid(1));
         for offset in [enable(6), threshold(6), threshold(6) + 4, 0x1f_fffc, 0x5f_fffc, threshold(0) + 8] {
             plic.store(offset, u32::MAX);
             assert_eq!(plic.load(offset), 0, "{offset:#x}");

@@ -13,7 +13,7 @@
 //! input arrives.
 
 use crate::machine::hart::Mode;
-use crate::machine::{Machine, Outside, RAM_BASE};
+use crate::machine::{HostInterface, Machine, RAM_BASE};
 use heddle_proto::ClockKind;
 
 const ENTRY_NOP: u32 = 0x01f0_1013;
@@ -64,7 +64,7 @@ pub(in crate::machine) struct Semihosting {
 
 impl Machine {
     /// Enables semihosting. The guest can read `command_line` with `SYS_GET_CMDLINE`.
-    pub fn serve_host_calls(&mut self, command_line: &str) {
+    pub fn enable_semihosting(&mut self, command_line: &str) {
         self.semihosting = Some(Semihosting { command_line: command_line.into(), exit: None });
     }
 
@@ -75,7 +75,7 @@ impl Machine {
     /// Returns whether the `ebreak` at `pc` is a semihosting call. In U-mode it never is, because the guest's
     /// kernel handles the trap.
     pub(in crate::machine) fn is_semihosting_call(&self, pc: u64) -> bool {
-        let has_instruction = |at: u64, bits: u32| self.view().bits(at) == Some(bits);
+        let has_instruction = |at: u64, bits: u32| self.view().instruction_bits(at) == Some(bits);
         self.semihosting.is_some()
             && self.hart.mode != Mode::User
             && has_instruction(pc, EBREAK)
@@ -85,7 +85,7 @@ impl Machine {
 
     /// Handles a semihosting call and returns the new pc. The pc is unchanged if the call is waiting for
     /// input.
-    pub(in crate::machine) fn handle_semihosting_call(&mut self, host: &mut dyn Outside) -> u64 {
+    pub(in crate::machine) fn handle_semihosting_call(&mut self, host: &mut dyn HostInterface) -> u64 {
         let (pc, operation, argument) = (self.hart.pc, self.x(10), self.x(11));
         self.check_requested = true;
         match self.run_semihosting_operation(operation, argument, host) {
@@ -102,7 +102,7 @@ impl Machine {
         &mut self,
         operation: u64,
         argument: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Option<u64> {
         let word = |machine: &Machine, n: u64| machine.read_guest_word(argument.wrapping_add(8 * n));
         let [first, second, third] = [0, 1, 2].map(|n| word(self, n));
@@ -222,7 +222,7 @@ impl Machine {
     /// Writes bytes at a guest virtual address. Bytes that do not map to RAM are skipped.
     fn write_guest_bytes(&mut self, va: u64, bytes: &[u8]) {
         for (n, byte) in (0..).zip(bytes) {
-            if let Some(at) = self.view().address(va.wrapping_add(n)) {
+            if let Some(at) = self.view().translate(va.wrapping_add(n)) {
                 let _ = self.ram.write(at.wrapping_sub(RAM_BASE), &[*byte]);
             }
         }

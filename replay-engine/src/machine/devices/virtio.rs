@@ -89,7 +89,7 @@ impl Transport {
 
     /// Returns whether the number and sizes of the queues are valid for the device type. Used to validate
     /// snapshots.
-    pub fn is_whole(&self, identity: &Identity) -> bool {
+    pub fn is_valid(&self, identity: &Identity) -> bool {
         self.queues.len() == identity.queues && self.queues.iter().all(|queue| queue.size <= QUEUE_MAX)
     }
 

@@ -80,8 +80,8 @@ impl VirtioBlock {
     }
 
     /// Returns whether the device has exactly one queue of a valid size. Used to validate snapshots.
-    pub fn is_whole(&self) -> bool {
-        self.transport.is_whole(&MACHINE_1_IDENTITY)
+    pub fn is_valid(&self) -> bool {
+        self.transport.is_valid(&MACHINE_1_IDENTITY)
     }
 
     /// Drops the requests in flight after the driver has reset the device.

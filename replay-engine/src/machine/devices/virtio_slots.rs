@@ -14,14 +14,14 @@ use crate::machine::virtio_rng::VirtioRng;
 use crate::machine::{
     BottomHalf, Machine, MachineVersion, virtio_block, virtio_console, virtio_net, virtio_rng,
 };
-use crate::queue::{CONSOLE_NUMBER, Port, Room, TYPED_BYTES_MAX};
+use crate::queue::{CONSOLE_INPUT_BYTES_MAX, CONSOLE_NUMBER, InputCapacity, Port};
 use crate::stored::Stored;
 use heddle_proto::QemuEvent;
 use heddle_proto::manifest::{Device, VIRTIO_SLOTS};
 
 /// A virtio device other than a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Card {
+pub(crate) enum VirtioDevice {
     /// A network device.
     Net(VirtioNet),
     /// An entropy device.
@@ -30,93 +30,93 @@ pub(crate) enum Card {
     Console(VirtioConsole),
 }
 
-impl Stored for Card {
+impl Stored for VirtioDevice {
     fn put(&self, machine: MachineVersion, out: &mut Vec<u8>) {
         match self {
-            Card::Net(net) => {
+            VirtioDevice::Net(net) => {
                 0u32.put(machine, out);
                 net.put(machine, out);
             }
-            Card::Rng(rng) => {
+            VirtioDevice::Rng(rng) => {
                 1u32.put(machine, out);
                 rng.put(machine, out);
             }
-            Card::Console(console) => {
+            VirtioDevice::Console(console) => {
                 2u32.put(machine, out);
                 console.put(machine, out);
             }
         }
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Card, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<VirtioDevice, postcard::Error> {
         Ok(match u32::take(machine, bytes)? {
-            0 => Card::Net(Stored::take(machine, bytes)?),
-            1 => Card::Rng(Stored::take(machine, bytes)?),
-            2 => Card::Console(Stored::take(machine, bytes)?),
+            0 => VirtioDevice::Net(Stored::take(machine, bytes)?),
+            1 => VirtioDevice::Rng(Stored::take(machine, bytes)?),
+            2 => VirtioDevice::Console(Stored::take(machine, bytes)?),
             _ => return Err(postcard::Error::DeserializeBadEnum),
         })
     }
 }
 
-impl Card {
+impl VirtioDevice {
     /// Creates a device of the given type in its reset state.
-    fn new(device: Device) -> Card {
+    fn new(device: Device) -> VirtioDevice {
         match device {
-            Device::Net => Card::Net(VirtioNet::new()),
-            Device::Rng => Card::Rng(VirtioRng::new()),
-            Device::Console => Card::Console(VirtioConsole::new()),
+            Device::Net => VirtioDevice::Net(VirtioNet::new()),
+            Device::Rng => VirtioDevice::Rng(VirtioRng::new()),
+            Device::Console => VirtioDevice::Console(VirtioConsole::new()),
         }
     }
 
     /// Returns the name under which snapshots and state digests store this device.
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Card::Net(_) => "virtio-net",
-            Card::Rng(_) => "virtio-rng",
-            Card::Console(_) => "virtio-console",
+            VirtioDevice::Net(_) => "virtio-net",
+            VirtioDevice::Rng(_) => "virtio-rng",
+            VirtioDevice::Console(_) => "virtio-console",
         }
     }
 
     /// Returns whether this device has the same type as `other` and has valid queues. Used to validate
     /// snapshots.
-    pub(crate) fn is_like(&self, other: &Card) -> bool {
-        self.name() == other.name() && self.transport().is_whole(self.identity())
+    pub(crate) fn is_compatible_with(&self, other: &VirtioDevice) -> bool {
+        self.name() == other.name() && self.transport().is_valid(self.identity())
     }
 
     /// Returns the device's output checksum, or `None` if the device produces no output.
     fn output(&self) -> Option<OutputChecksum> {
         match self {
-            Card::Net(net) => Some(net.output),
-            Card::Rng(_) => None,
-            Card::Console(console) => Some(console.output),
+            VirtioDevice::Net(net) => Some(net.output),
+            VirtioDevice::Rng(_) => None,
+            VirtioDevice::Console(console) => Some(console.output),
         }
     }
 
     fn identity(&self) -> &'static Identity {
         match self {
-            Card::Net(_) => &virtio_net::IDENTITY,
-            Card::Rng(_) => &virtio_rng::IDENTITY,
-            Card::Console(_) => &virtio_console::IDENTITY,
+            VirtioDevice::Net(_) => &virtio_net::IDENTITY,
+            VirtioDevice::Rng(_) => &virtio_rng::IDENTITY,
+            VirtioDevice::Console(_) => &virtio_console::IDENTITY,
         }
     }
 
     fn config(&self) -> u128 {
-        if matches!(self, Card::Net(_)) { virtio_net::MAC.into() } else { 0 }
+        if matches!(self, VirtioDevice::Net(_)) { virtio_net::MAC.into() } else { 0 }
     }
 
     fn transport(&self) -> &Transport {
         match self {
-            Card::Net(net) => &net.transport,
-            Card::Rng(rng) => &rng.transport,
-            Card::Console(console) => &console.transport,
+            VirtioDevice::Net(net) => &net.transport,
+            VirtioDevice::Rng(rng) => &rng.transport,
+            VirtioDevice::Console(console) => &console.transport,
         }
     }
 
     fn transport_mut(&mut self) -> &mut Transport {
         match self {
-            Card::Net(net) => &mut net.transport,
-            Card::Rng(rng) => &mut rng.transport,
-            Card::Console(console) => &mut console.transport,
+            VirtioDevice::Net(net) => &mut net.transport,
+            VirtioDevice::Rng(rng) => &mut rng.transport,
+            VirtioDevice::Console(console) => &mut console.transport,
         }
     }
 }
@@ -134,15 +134,18 @@ const EMPTY: Identity = Identity { id: 0, features: 0, required: 0, queues: 0 };
 impl Machine {
     /// Adds a device in the highest free slot. Must be called before the first instruction executes.
     pub fn plug(&mut self, device: Device) {
-        assert!(self.drives.len() + self.cards.len() < VIRTIO_SLOTS, "all virtio-mmio slots are in use");
-        self.cards.push(Card::new(device));
+        assert!(
+            self.drives.len() + self.virtio_devices.len() < VIRTIO_SLOTS,
+            "all virtio-mmio slots are in use"
+        );
+        self.virtio_devices.push(VirtioDevice::new(device));
     }
 
     fn slot(&self, slot: usize) -> Option<Slot> {
         let device = (VIRTIO_SLOTS - 1).checked_sub(slot)?;
         if slot < self.drives.len() {
             Some(Slot::Drive(slot))
-        } else if device < self.cards.len() {
+        } else if device < self.virtio_devices.len() {
             Some(Slot::Device(device))
         } else {
             None
@@ -154,7 +157,7 @@ impl Machine {
         let identity = match self.slot(half.slot) {
             None => return false,
             Some(Slot::Drive(_)) => virtio_block::identity(self.version),
-            Some(Slot::Device(device)) => self.cards[device].identity(),
+            Some(Slot::Device(device)) => self.virtio_devices[device].identity(),
         };
         usize::from(half.queue) < identity.queues
     }
@@ -169,7 +172,7 @@ impl Machine {
                 (&drive.controller.transport, virtio_block::identity(self.version), config)
             }
             Some(Slot::Device(device)) => {
-                let device = &self.cards[device];
+                let device = &self.virtio_devices[device];
                 (device.transport(), device.identity(), device.config())
             }
         };
@@ -192,7 +195,7 @@ impl Machine {
                 controller.transport.store(register, value, virtio_block::identity(self.version))
             }
             Some(Slot::Device(device)) => {
-                let device = &mut self.cards[device];
+                let device = &mut self.virtio_devices[device];
                 let identity = device.identity();
                 device.transport_mut().store(register, value, identity)
             }
@@ -210,12 +213,12 @@ impl Machine {
 
     fn notify(&mut self, slot: usize, queue: u16) {
         let device = match self.slot(slot) {
-            Some(Slot::Device(device)) => Some(&self.cards[device]),
+            Some(Slot::Device(device)) => Some(&self.virtio_devices[device]),
             _ => None,
         };
         // New network receive buffers need no bottom half. The run only has to return, so that the host can
         // deliver waiting frames.
-        if !(matches!(device, Some(Card::Net(_))) && queue == virtio_net::RECEIVE) {
+        if !(matches!(device, Some(VirtioDevice::Net(_))) && queue == virtio_net::RECEIVE) {
             self.bottom_halves.push(BottomHalf { id: self.next_bottom_half, slot, queue });
             self.next_bottom_half = self.next_bottom_half.wrapping_add(1);
         }
@@ -228,7 +231,7 @@ impl Machine {
             Some(Slot::Device(device)) => {
                 // Only the entropy device has requests to drop. Buffered console input belongs to the
                 // terminal and survives a reset.
-                if let Card::Rng(rng) = &mut self.cards[device] {
+                if let VirtioDevice::Rng(rng) = &mut self.virtio_devices[device] {
                     rng.reset();
                 }
             }
@@ -242,7 +245,7 @@ impl Machine {
         for (slot, drive) in self.drives.iter().enumerate() {
             lines[slot] = drive.controller.transport.line();
         }
-        for (device, line) in self.cards.iter().zip(lines.iter_mut().rev()) {
+        for (device, line) in self.virtio_devices.iter().zip(lines.iter_mut().rev()) {
             *line = device.transport().line();
         }
         lines
@@ -259,14 +262,16 @@ impl Machine {
             }
             Some(Slot::Device(device)) => {
                 let ram = &mut self.ram;
-                match &mut self.cards[device] {
-                    Card::Net(net) if half.queue != virtio_net::RECEIVE => {
+                match &mut self.virtio_devices[device] {
+                    VirtioDevice::Net(net) if half.queue != virtio_net::RECEIVE => {
                         self.frames.append(&mut net.transmit(ram));
                     }
-                    Card::Net(_) => {}
-                    Card::Rng(rng) => rng.pop_requests(ram),
-                    Card::Console(console) if half.queue == virtio_console::RECEIVE => console.fill(ram),
-                    Card::Console(console) => {
+                    VirtioDevice::Net(_) => {}
+                    VirtioDevice::Rng(rng) => rng.pop_requests(ram),
+                    VirtioDevice::Console(console) if half.queue == virtio_console::RECEIVE => {
+                        console.fill(ram)
+                    }
+                    VirtioDevice::Console(console) => {
                         let sent = console.transmit(ram);
                         self.write_console(&sent);
                     }
@@ -279,17 +284,17 @@ impl Machine {
     /// such device.
     pub fn receive(&mut self, event: &QemuEvent) -> bool {
         let ram = &mut self.ram;
-        let mut cards = self.cards.iter_mut();
+        let mut devices = self.virtio_devices.iter_mut();
         let is_delivered = match event {
-            QemuEvent::Net { data, .. } => cards.any(|device| match device {
-                Card::Net(net) => {
+            QemuEvent::Net { data, .. } => devices.any(|device| match device {
+                VirtioDevice::Net(net) => {
                     net.receive(ram, data);
                     true
                 }
                 _ => false,
             }),
-            QemuEvent::CharRead { device: CONSOLE_NUMBER, data } => cards.any(|device| match device {
-                Card::Console(console) => {
+            QemuEvent::CharRead { device: CONSOLE_NUMBER, data } => devices.any(|device| match device {
+                VirtioDevice::Console(console) => {
                     console.receive(ram, data);
                     true
                 }
@@ -304,13 +309,15 @@ impl Machine {
     /// Returns the number of random bytes that the oldest pending entropy request needs. The caller must
     /// complete all such requests before the guest continues.
     pub fn entropy_wanted(&self) -> Option<usize> {
-        self.cards.iter().find_map(|device| if let Card::Rng(rng) = device { rng.wanted() } else { None })
+        self.virtio_devices
+            .iter()
+            .find_map(|device| if let VirtioDevice::Rng(rng) = device { rng.wanted() } else { None })
     }
 
     /// Completes the request reported by [`Machine::entropy_wanted`].
     pub fn give_entropy(&mut self, entropy: &[u8]) {
-        for device in &mut self.cards {
-            if let Card::Rng(rng) = device {
+        for device in &mut self.virtio_devices {
+            if let VirtioDevice::Rng(rng) = device {
                 rng.answer(&mut self.ram, entropy);
             }
         }
@@ -319,25 +326,25 @@ impl Machine {
 
     /// Returns the kinds of input that the guest can accept now. Console input goes to the virtio console if
     /// there is one, and otherwise to the UART.
-    pub(crate) fn room(&self) -> Room {
-        let mut capacity = Room { typed: None, frames: false };
+    pub(crate) fn input_capacity(&self) -> InputCapacity {
+        let mut capacity = InputCapacity { console: None, frames: false };
         let mut backlog = (Port::Uart, self.uart.backlog());
-        for device in &self.cards {
+        for device in &self.virtio_devices {
             match device {
-                Card::Net(net) => capacity.frames = net.has_receive_buffer(&self.ram),
-                Card::Rng(_) => {}
-                Card::Console(console) => backlog = (Port::Virtio, console.backlog()),
+                VirtioDevice::Net(net) => capacity.frames = net.has_receive_buffer(&self.ram),
+                VirtioDevice::Rng(_) => {}
+                VirtioDevice::Console(console) => backlog = (Port::Virtio, console.backlog()),
             }
         }
         let (port, bytes) = backlog;
-        capacity.typed = (bytes < TYPED_BYTES_MAX).then_some(port);
+        capacity.console = (bytes < CONSOLE_INPUT_BYTES_MAX).then_some(port);
         capacity
     }
 
     /// Returns the combined checksum of all device output so far. It equals the UART's checksum if no other
     /// device can produce output.
-    pub(crate) fn output(&self) -> u64 {
-        let others = self.cards.iter().filter_map(Card::output);
+    pub(crate) fn output_checksum(&self) -> u64 {
+        let others = self.virtio_devices.iter().filter_map(VirtioDevice::output);
         others.fold(self.uart.output, OutputChecksum::combine).fold
     }
 

@@ -4,7 +4,7 @@ use crate::machine::hart::{Trap, status};
 use crate::machine::mode::Mode;
 use crate::machine::op::{Code, Op};
 use crate::machine::page_table::{Access, NO_PAGE};
-use crate::machine::{Machine, Outside, RAM_BASE};
+use crate::machine::{HostInterface, Machine, RAM_BASE};
 
 const ILLEGAL: u64 = 2;
 const BREAKPOINT: u64 = 3;
@@ -27,7 +27,7 @@ impl Machine {
         &mut self,
         op: Op,
         next: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<u64, Trap> {
         use Code::*;
         let pc = self.hart.pc;
@@ -59,7 +59,13 @@ impl Machine {
 
     /// Executes the rare or slow instructions: atomics, CSR accesses and privileged instructions.
     #[inline(never)]
-    fn execute_rare(&mut self, op: Op, pc: u64, next: u64, host: &mut dyn Outside) -> Result<u64, Trap> {
+    fn execute_rare(
+        &mut self,
+        op: Op,
+        pc: u64,
+        next: u64,
+        host: &mut dyn HostInterface,
+    ) -> Result<u64, Trap> {
         use Code::*;
         let code = op.code as u8;
         match op.code {
@@ -189,7 +195,7 @@ impl Machine {
         Ok(())
     }
 
-    fn atomic<const N: usize>(&mut self, op: Op, host: &mut dyn Outside) -> Result<(), Trap> {
+    fn atomic<const N: usize>(&mut self, op: Op, host: &mut dyn HostInterface) -> Result<(), Trap> {
         use Code::*;
         let va = self.x(op.rs1);
         if va as usize % N != 0 {

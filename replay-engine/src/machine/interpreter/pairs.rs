@@ -110,8 +110,8 @@ mod tests {
     use crate::machine::op::{SINK, unfused_handler};
     use crate::machine::ram::Ram;
     use crate::machine::threaded::run_block;
-    use crate::machine::{Machine, Nobody, RAM_BASE};
-    use crate::schedule::Seeded;
+    use crate::machine::{Machine, NullHost, RAM_BASE};
+    use crate::schedule::SeededRng;
 
     /// The RAM page that holds the test data.
     const DATA_PAGE: u32 = 16;
@@ -120,13 +120,13 @@ mod tests {
     const REMAINING: u64 = 1000;
 
     /// Generates a random operation. It uses only five registers, so that two operations often share one.
-    fn operation(code: Code, next: u16, random: &mut Seeded) -> Op {
+    fn operation(code: Code, next: u16, random: &mut SeededRng) -> Op {
         let mut register = || random.below(5) as u8;
         let (rd, rs1, rs2) = (register(), register(), register());
         let imm = match random.below(3) {
             0 => random.below(64) as i32 * 8,
             1 => random.below(64) as i32 - 32,
-            _ => random.draw() as i32,
+            _ => random.next_u64() as i32,
         };
         Op {
             code,
@@ -140,9 +140,9 @@ mod tests {
         }
     }
 
-    fn value(random: &mut Seeded) -> u64 {
+    fn value(random: &mut SeededRng) -> u64 {
         match random.below(4) {
-            0 => random.draw(),
+            0 => random.next_u64(),
             1 => random.below(5).wrapping_sub(2),
             _ => DATA + 512 + random.below(64) * 8,
         }
@@ -163,11 +163,12 @@ mod tests {
 
     #[test]
     fn fused_pairs_match_unfused_execution() {
-        let mut random = Seeded::new(1);
+        let mut random = SeededRng::new(1);
         let mut machine = Machine::new(Ram::new(1 << 20), Hart::new(RAM_BASE), 0, vec![]);
         // Access the data page once to put it in the fast TLB.
         assert!(
-            machine.store::<8>(DATA, 0, &mut Nobody).is_ok() && machine.load::<8>(DATA, &mut Nobody).is_ok()
+            machine.store::<8>(DATA, 0, &mut NullHost).is_ok()
+                && machine.load::<8>(DATA, &mut NullHost).is_ok()
         );
         let mut counts = [0; PAIRS.len()];
         for round in 0..200 * PAIRS.len() {

@@ -11,7 +11,7 @@ use crate::machine::hart::Trap;
 use crate::machine::op::Op;
 use crate::machine::page_table::NO_PAGE;
 use crate::machine::threaded::{self, CHAIN_MAX};
-use crate::machine::{Exit, Machine, Outside, RAM_BASE};
+use crate::machine::{Exit, HostInterface, Machine, RAM_BASE};
 
 /// The number of instructions between polls for a stop request from the host, which is a fraction of a
 /// millisecond. Each poll costs as much as a few hundred instructions, because its code is not in the CPU's
@@ -35,7 +35,7 @@ impl Machine {
     pub(in crate::machine) fn run_loop<const TRACE: bool>(
         &mut self,
         bounds: Bounds,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Exit {
         // Move the code cache out of `self`, so that its blocks can be borrowed while the machine is
         // modified.
@@ -50,7 +50,7 @@ impl Machine {
         &mut self,
         cache: &mut CodeCache,
         Bounds { until, target }: Bounds,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Exit {
         // `bound` is the icount at which the run or the time slice ends. The current icount is
         // `bound - budget`. The icount and pc are kept in locals, and are written back before calling any

@@ -4,11 +4,11 @@ use super::Blocks;
 use super::guest::{READS_CLOCK, weaving};
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{Event, Hash, Position};
-use heddle_replay_engine::debugger::{Found, Origin, Session, Stop};
+use heddle_replay_engine::debugger::{Hit, Origin, Session, Stop};
 use heddle_replay_engine::lockstep::{Pair, first_difference};
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::page_tree::BlockSource;
-use heddle_replay_engine::schedule::{self, Seeded};
+use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, Fault, LogEnd, Replayer, Snapshot};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
@@ -107,7 +107,7 @@ fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
 fn snapshots_anywhere_change_nothing_and_start_a_replay() {
     for seed in 0..6 {
         let mut recorded = record(seed);
-        let mut rng = Seeded::new(seed);
+        let mut rng = SeededRng::new(seed);
         let mut places: Vec<u64> = (0..12).map(|_| 1 + rng.below(recorded.end - 1)).collect();
         places.sort_unstable();
         places.dedup();
@@ -176,7 +176,7 @@ fn stops(session: &mut Session, end: u64, is_backward: bool) -> Vec<(u64, usize)
         } else {
             session.run_forward(end, &mut || false)
         };
-        if stop.unwrap() != Stop::Found(Found::Breakpoint) {
+        if stop.unwrap() != Stop::Found(Hit::Breakpoint) {
             return stops;
         }
         assert_eq!(session.machine().hart().pc, READS_CLOCK);
@@ -198,7 +198,7 @@ fn a_breakpoint_is_hit_on_every_hart_forwards_and_backwards() {
     backward.reverse();
     assert_eq!(backward, forward);
     for hart in [0, HARTS - 1] {
-        session.points.only = Some(hart);
+        session.points.only_hart = Some(hart);
         let mut own = forward.clone();
         own.retain(|stop| stop.1 == hart);
         assert_eq!(stops(&mut session, end, false), own, "of hart {hart} alone");
@@ -216,14 +216,14 @@ fn a_breakpoint_is_hit_on_every_hart_forwards_and_backwards() {
         let value = &values[&format!("hart-{number}")];
         assert_eq!(value["pc"], format!("{:#x}", hart.pc));
         assert_eq!(value["x"][10], format!("{:#x}", hart.x[10]));
-        assert_eq!(machine.view_of(number).unwrap().hart().pc, hart.pc);
+        assert_eq!(machine.hart_view(number).unwrap().hart().pc, hart.pc);
     }
 }
 
 #[test]
 fn a_planted_fault_is_found_at_its_instruction_and_its_hart_is_named() {
     let recorded = record(9);
-    let mut rng = Seeded::new(7);
+    let mut rng = SeededRng::new(7);
     let mut harts = HashSet::new();
     for _ in 0..12 {
         let icount = 1 + rng.below(recorded.end - 1);

@@ -1,6 +1,6 @@
 //! The supervisor's own timer: `stimecmp`.
 
-use super::{Machine, Nobody, RAM_BASE, csr, machine, step};
+use super::{Machine, NullHost, RAM_BASE, csr, machine, step};
 use heddle_proto::Position;
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_replay_engine::machine::Exit;
@@ -36,7 +36,7 @@ fn waiting(due: u64, shift: u32) -> Machine {
 }
 
 fn run_to(m: &mut Machine, icount: u64) {
-    while m.run(icount, &mut Nobody) == Exit::Work {}
+    while m.run(icount, &mut NullHost) == Exit::Work {}
     assert_eq!(m.icount(), icount);
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::settings::tests::archive;
-use crate::write::{entry_of, own_entry};
+use crate::write::{build_entry, own_entry};
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Pack, RecordingId, v1};
 
@@ -39,7 +39,7 @@ async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) 
         rewritten_from: zero,
         ..Default::default()
     };
-    let entry = entry_of(&row, number.into(), [shared, &parts].concat(), vec![]).unwrap();
+    let entry = build_entry(&row, number.into(), [shared, &parts].concat(), vec![]).unwrap();
     archive.bucket.create_sealed(&own_entry(archive, id, 1).into(), &entry.encode()).await.unwrap();
     parts
 }
@@ -63,10 +63,10 @@ async fn later_runs_use_only_the_first_run_as_their_base() {
     // This reader caches the plain form before the compaction, as a replica's reader would.
     let objects = Objects::new(archive.bucket.clone());
     objects.pack(&first[0]).await.unwrap();
-    assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 2);
+    assert_eq!(compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap().objects, 2);
     objects.pack(&second[0]).await.unwrap();
     let third = add(&archive, 3, &first[..1], &[pack(1, 3)]).await;
-    let later = compact(&archive, LEVEL, |_| {}).await.unwrap();
+    let later = compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
     assert!(later.objects == 1 && later.bytes_after * 10 < later.bytes_before, "{later:?}");
     assert_eq!(archive.bucket.list(DATA).await.unwrap(), []);
     check(&archive, &[first, second, third].concat()).await;
@@ -83,7 +83,7 @@ async fn a_leftover_is_replaced_and_a_damaged_object_is_left_alone() {
     let mut corrupt = pack(2, 0).to_vec();
     corrupt[9000] ^= 1;
     add(&archive, 2, &[], &[pack(1, 0), corrupt.into()]).await;
-    let done = compact(&archive, LEVEL, |_| {}).await.unwrap();
+    let done = compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
     assert_eq!((done.objects, done.damaged), (1, vec![object_name(2)]));
     assert!(archive.bucket.has(&Name::Data(2)).await.unwrap());
     check(&archive, &first).await;
@@ -93,7 +93,7 @@ async fn a_leftover_is_replaced_and_a_damaged_object_is_left_alone() {
 async fn detects_a_corrupt_compacted_object() {
     let (archive, dir) = archive().await;
     let parts = add(&archive, 1, &[], &[pack(0, 0)]).await;
-    compact(&archive, LEVEL, |_| {}).await.unwrap();
+    compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
     let path = dir.path().join(Name::Compacted(1).to_string());
     let whole = std::fs::read(&path).unwrap();
     for at in (0..14).chain([100, 1000, whole.len() / 2, whole.len() - 1]) {
@@ -114,7 +114,7 @@ async fn compacts_an_undeleted_base_without_losing_data() {
         let first = add(&archive, 1, &[], &[pack(0, 0), pack(0, 1)]).await;
         let second = add(&archive, 2, &first, &[pack(0, 2)]).await;
         let (all, plain) = ([first, second].concat(), std::fs::read(path(Name::Data(1))).unwrap());
-        compact(&archive, LEVEL, |_| {}).await.unwrap();
+        compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
         std::fs::write(path(Name::Data(1)), plain).unwrap();
         match compacted_form {
             "corrupt" => std::fs::write(path(Name::Compacted(1)), "corrupt").unwrap(),
@@ -122,7 +122,7 @@ async fn compacts_an_undeleted_base_without_losing_data() {
             _ => {}
         }
         check(&archive, &all).await;
-        assert_eq!(compact(&archive, LEVEL, |_| {}).await.unwrap().objects, 1, "{compacted_form}");
+        assert_eq!(compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap().objects, 1, "{compacted_form}");
         assert_eq!(archive.bucket.list(DATA).await.unwrap(), [], "{compacted_form}");
         check(&archive, &all).await;
     }
@@ -132,10 +132,10 @@ async fn compacts_an_undeleted_base_without_losing_data() {
 async fn truncated_plain_object_does_not_replace_an_intact_compacted_one() {
     let (archive, dir) = archive().await;
     let parts = add(&archive, 1, &[], &[pack(0, 0), pack(1, 0)]).await;
-    compact(&archive, LEVEL, |_| {}).await.unwrap();
+    compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
     std::fs::write(dir.path().join(Name::Data(1).to_string()), pack(0, 0)).unwrap();
     check(&archive, &parts).await;
-    compact(&archive, LEVEL, |_| {}).await.unwrap();
+    compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
     assert_eq!(archive.bucket.list(DATA).await.unwrap(), []);
     check(&archive, &parts).await;
 }

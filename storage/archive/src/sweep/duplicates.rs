@@ -5,8 +5,8 @@
 
 use super::Sweep;
 use super::retire::Entries;
-use crate::bucket::Listed;
-use crate::compacted::Split;
+use crate::bucket::ListedObject;
+use crate::compacted::SplitPack;
 use crate::format::PackPart;
 use crate::names::Name;
 use crate::objects::Objects;
@@ -31,8 +31,13 @@ enum Contents {
 
 impl Sweep<'_> {
     /// Returns the orphans whose contents are all stored, intact, in other objects.
-    pub(super) async fn duplicates(&self, orphans: &[&Listed], entries: &Entries) -> Result<HashSet<Name>> {
-        let chosen: Vec<&&Listed> = orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
+    pub(super) async fn duplicates(
+        &self,
+        orphans: &[&ListedObject],
+        entries: &Entries,
+    ) -> Result<HashSet<Name>> {
+        let chosen: Vec<&&ListedObject> =
+            orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
         let (bucket, mut examined) = (&self.archive.bucket, vec![]);
         for orphan in chosen {
             // An object that cannot be read is simply not known to be a duplicate.
@@ -109,7 +114,7 @@ impl Sweep<'_> {
 fn packs_in(mut bytes: Bytes) -> Option<Contents> {
     let mut names = vec![];
     while !bytes.is_empty() {
-        let pack = Split::first(&bytes)?;
+        let pack = SplitPack::first(&bytes)?;
         bytes = bytes.slice(pack.bytes as usize..);
         names.push(pack.name);
     }

@@ -1,12 +1,12 @@
 //! Decides which entries a sweep deletes.
 
-use super::{Options, Sweep, Swept, Target, Unreferenced};
-use crate::bucket::Listed;
+use super::{Options, Sweep, SweepReport, Target, Unreferenced};
+use crate::bucket::ListedObject;
 use crate::catalog::Catalog;
 use crate::delete::Evidence;
 use crate::deletion_log::DeletionLog;
 use crate::entries;
-use crate::format::{Described, Entry, object_number};
+use crate::format::{Entry, ManifestSummary, object_number};
 use crate::history::History;
 use crate::names::{EntryName, Name};
 use crate::objects::Objects;
@@ -49,8 +49,8 @@ pub(super) struct Entries {
 }
 
 impl Summary {
-    fn of(entry: &Entry) -> Summary {
-        let Described { name, labels } = Described::of(entry.manifest.as_bytes());
+    fn from_entry(entry: &Entry) -> Summary {
+        let ManifestSummary { name, labels } = ManifestSummary::from_manifest(entry.manifest.as_bytes());
         Summary {
             name,
             archived_unix_ms: entry.archived_unix_ms,
@@ -91,7 +91,7 @@ pub async fn is_deleted(
     let stored = |(name, entry): (&EntryName, &Entry)| Stored {
         name: name.clone(),
         is_eligible: true,
-        summary: Ok(Summary::of(entry)),
+        summary: Ok(Summary::from_entry(entry)),
     };
     Ok(sweep.evidence_of_deletion(&Vec::from_iter(history.intact().map(stored)), log).await?.is_some())
 }
@@ -100,19 +100,21 @@ impl Sweep<'_> {
     /// Reads all entries and decides for each whether it stays. `present` are the data objects that exist.
     pub(super) async fn sort_entries(
         &self,
-        listed: &[Listed],
+        listed: &[ListedObject],
         present: &HashSet<u64>,
         log: &DeletionLog,
-        swept: &mut Swept,
+        swept: &mut SweepReport,
     ) -> Result<Entries> {
         // A backup drops the entries of deleted recordings at once, so that a restore does not bring them back.
         let is_eligible =
-            |entry: &&Listed| self.target == Target::Backup || entry.age >= self.options.grace_period;
+            |entry: &&ListedObject| self.target == Target::Backup || entry.age >= self.options.grace_period;
         let eligible: HashSet<&Name> = listed.iter().filter(is_eligible).map(|entry| &entry.name).collect();
         let mut recordings: BTreeMap<RecordingId, Vec<Stored>> = BTreeMap::new();
         entries::read(&self.archive.bucket, entries::names(listed), |name, entry| {
-            let (is_eligible, summary) =
-                (eligible.contains(&Name::Entry(name.clone())), entry.map(|entry| Summary::of(&entry)));
+            let (is_eligible, summary) = (
+                eligible.contains(&Name::Entry(name.clone())),
+                entry.map(|entry| Summary::from_entry(&entry)),
+            );
             recordings.entry(name.recording).or_default().push(Stored { name, is_eligible, summary });
         })
         .await?;
@@ -197,12 +199,12 @@ impl Sweep<'_> {
         &self,
         rows: &HashMap<RecordingId, v1::RecordingRow>,
         listed: &BTreeMap<RecordingId, Vec<Stored>>,
-        swept: &mut Swept,
+        swept: &mut SweepReport,
     ) -> Result<()> {
         for (id, row) in rows.iter().filter(|(id, row)| row.archived.is_some() && !listed.contains_key(id)) {
             // A push may have finished after the listing.
-            if entries::of_recording(&self.archive.bucket, *id).await?.is_empty() {
-                let name = Described::of(&row.manifest).name;
+            if entries::list_for_recording(&self.archive.bucket, *id).await?.is_empty() {
+                let name = ManifestSummary::from_manifest(&row.manifest).name;
                 swept
                     .damage
                     .push(format!("recording {name:?} ({}) is damaged: its entry is missing", id.short()));
@@ -217,7 +219,7 @@ impl Sweep<'_> {
         generations: &[Stored],
         row: &v1::RecordingRow,
         present: &HashSet<u64>,
-        swept: &mut Swept,
+        swept: &mut SweepReport,
     ) -> Result<usize> {
         let is_current = |entry: &Stored| {
             let is_known = |archived: &v1::ArchivedRow| archived.generation == entry.name.generation;
@@ -256,7 +258,7 @@ impl Sweep<'_> {
     /// Reads and checks the parts of an entry that are in these objects.
     async fn read_parts(&self, name: &EntryName, objects: &HashSet<u64>) -> Result<()> {
         let bucket = &self.archive.bucket;
-        let (entry, reader) = (entries::one(bucket, name).await?, Objects::new(bucket.clone()));
+        let (entry, reader) = (entries::read_one(bucket, name).await?, Objects::new(bucket.clone()));
         let is_wanted = |object: &str| object_number(object).is_some_and(|number| objects.contains(&number));
         if entry.log.iter().any(|part| is_wanted(&part.object)) {
             reader.check_log(&entry).await?;

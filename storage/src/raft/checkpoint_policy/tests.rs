@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::journal::disk::{Directory, Disk, DiskFile};
 use crate::journal::{Frame, Journal, JournalConfig, Location};
 use crate::raft::writer::{Waiter, Writer};
-use crate::raft::{Answer, Core, CoreConfig, Input, NotDone, Output, ShutdownRequest, recover};
+use crate::raft::{Answer, Core, CoreConfig, Input, Output, RequestError, ShutdownRequest, recover};
 use crate::state::command::{Command, Proposal};
 use crate::state::maintenance::{self, Sink};
 use crate::state::rows::MemRows;
@@ -93,12 +93,12 @@ impl Replica {
                 let input = match output {
                     Output::Write(frames, marks) => {
                         self.writer.push(frames, Waiter::Core(marks));
-                        Input::Written(self.writer.commit().unwrap().marks)
+                        Input::Written(self.writer.commit().unwrap().tokens)
                     }
-                    Output::Keep(job) => {
+                    Output::Maintain(job) => {
                         let (segments, sink) =
                             (self.writer.journal.segments(), &mut Direct(&mut self.writer.journal));
-                        Input::Kept(Box::new(
+                        Input::MaintenanceDone(Box::new(
                             maintenance::run(&job, self.core.catalog(), &segments, sink).unwrap(),
                         ))
                     }
@@ -114,7 +114,7 @@ impl Replica {
             self.core.take(Input::Tick).unwrap();
             self.settle();
         }
-        self.writer.journal.mark().unwrap();
+        self.writer.journal.write_sync_marker().unwrap();
     }
 
     fn wait_a_minute(&mut self) {
@@ -140,7 +140,7 @@ impl Replica {
 
     /// Stores blocks until the disk is full, and returns their count.
     fn fill(&mut self) -> u8 {
-        (0..=u8::MAX).find(|number| self.put(*number) == Err(NotDone::Full)).unwrap()
+        (0..=u8::MAX).find(|number| self.put(*number) == Err(RequestError::Full)).unwrap()
     }
 
     fn delete(&mut self, number: u8) {

@@ -90,7 +90,7 @@ impl Recording {
     pub async fn read_from_bucket(&self, bucket: &Bucket, objects: &Objects) -> Result<Entry, String> {
         let names = entries::newest(bucket).await.map_err(text)?;
         let name = names.iter().find(|name| name.recording == self.id).ok_or("it has no entry")?;
-        let entry = entries::one(bucket, name).await.map_err(text)?;
+        let entry = entries::read_one(bucket, name).await.map_err(text)?;
         let (mut log, mut chunks, mut blocks) = (objects.log(&entry), vec![], HashSet::new());
         while let Some(more) = log.next().await.map_err(text)? {
             chunks.extend(more);

@@ -166,7 +166,7 @@ async fn hunting_survives_a_coordinator_restart() {
 
     processes.cluster.kill("coordinator").await.unwrap();
     for component in ["coordinator", "node-1"] {
-        processes.cluster.start_part(component).unwrap();
+        processes.cluster.start_component(component).unwrap();
     }
     assert_eq!(ended(&processes, "b").await.diverged, 3);
     assert_all_hunted(&stored(&processes, "b").await);

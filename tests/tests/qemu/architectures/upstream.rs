@@ -126,8 +126,11 @@ fn found((name, shift, more, guest): Case, judge: impl Fn(&Embedded, &Path) -> R
             None
         }
         Counter(before) => {
-            std::fs::write(dir.path().join("guest"), [before, &SelfTest::of(arch).unwrap().image].concat())
-                .unwrap();
+            std::fs::write(
+                dir.path().join("guest"),
+                [before, &SelfTest::for_arch(arch).unwrap().image].concat(),
+            )
+            .unwrap();
             None
         }
     };

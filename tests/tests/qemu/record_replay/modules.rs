@@ -4,7 +4,7 @@ use super::{Files, X86};
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_node::qemu::install::builds::QemuBuild;
-use heddle_node::qemu::install::uploaded::{has_rooms, keep, pack};
+use heddle_node::qemu::install::uploaded::{check_namespaces, ensure_stored, pack};
 use heddle_proto::{Manifest, v1};
 use heddle_tests::{program, run, skip, three_replicas};
 use std::path::Path;
@@ -36,7 +36,7 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     if let Some(module) = VIRTIO_GPU.iter().chain(&QXL).find(|module| !installed.join(module).exists()) {
         return skip(format_args!("QEMU's module {module} is not installed"));
     }
-    if let Err(error) = has_rooms() {
+    if let Err(error) = check_namespaces() {
         return skip(format_args!("{error:#}"));
     }
     let (dir, files) = (tempfile::tempdir().unwrap(), Files::new());
@@ -64,7 +64,7 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
 
     install(&prefix, &VIRTIO_GPU);
     let builds = [QemuBuild::probe(&binary).unwrap()];
-    let keep = async || keep(&store, &builds, &builds[0].name).await.unwrap();
+    let keep = async || ensure_stored(&store, &builds, &builds[0].name).await.unwrap();
     let first = keep().await;
     let set = [("team".to_string(), "display".to_string())].into();
     store.label(v1::LabelRequest { recording: first[0].to_vec().into(), set, remove: vec![] }).await.unwrap();

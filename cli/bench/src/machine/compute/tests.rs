@@ -2,7 +2,7 @@
 
 use super::super::engine::{Guest, bare};
 use super::checksum;
-use heddle_replay_engine::standalone::{Bare, Pause};
+use heddle_replay_engine::standalone::{Standalone, StopReason};
 
 const TEXT: usize = 4096;
 const SIDE: usize = 16;
@@ -190,8 +190,8 @@ fn guest_checksum_matches_rust_model() {
 
 #[test]
 fn each_sleep_takes_one_second_and_few_instructions() {
-    let mut sleeper = Bare::new(Guest::idle(60).machine().unwrap(), 0);
-    assert_eq!(sleeper.run(200_000), Pause::Off);
+    let mut sleeper = Standalone::new(Guest::idle(60).machine().unwrap(), 0);
+    assert_eq!(sleeper.run(200_000), StopReason::PoweredOff);
     let slept = sleeper.machine().virtual_now();
     assert!((60_000_000_000..61_000_000_000).contains(&slept), "{slept} ns");
 }

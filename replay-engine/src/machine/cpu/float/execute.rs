@@ -5,7 +5,7 @@ use super::decode::DYNAMIC;
 use super::{Double, Environment, Format, Rounding, Single, arithmetic, compare, convert, flag};
 use crate::machine::hart::{Trap, status};
 use crate::machine::op::{Code, Op};
-use crate::machine::{Machine, Outside};
+use crate::machine::{HostInterface, Machine};
 
 /// The upper 32 bits of a register, which are all ones in a NaN-boxed single-precision value.
 const NAN_BOX: u64 = 0xffff_ffff << 32;
@@ -46,7 +46,7 @@ impl Machine {
         op: Op,
         pc: u64,
         next: u64,
-        host: &mut dyn Outside,
+        host: &mut dyn HostInterface,
     ) -> Result<u64, Trap> {
         if self.hart.mstatus & status::FS == 0 {
             return Err(self.illegal(pc));

@@ -4,8 +4,8 @@ use crate::machine::hart::Hart;
 use crate::machine::ram::Ram;
 use crate::machine::run::POLL_INTERVAL;
 use crate::machine::scheduler::QUANTUM;
-use crate::machine::{Exit, Machine, Nobody, Outside, RAM_BASE};
-use crate::schedule::Seeded;
+use crate::machine::{Exit, HostInterface, Machine, NullHost, RAM_BASE};
+use crate::schedule::SeededRng;
 use heddle_proto::ClockKind;
 
 /// The RAM offset of the guest's data.
@@ -38,7 +38,7 @@ fn jump_back(words: usize) -> u32 {
 /// Generates a loop that spans two pages. It has short and long runs of straight-line code, each followed by
 /// a branch over one instruction. Every 32nd iteration executes `pause`, so time slices end both by yielding
 /// and by expiring.
-fn program(random: &mut Seeded) -> Vec<u32> {
+fn program(random: &mut SeededRng) -> Vec<u32> {
     let mut code = vec![];
     for length in [1, 2, 150, 3, 63, 64, 20, 62, 700, 5, 130] {
         for _ in 0..length {
@@ -64,13 +64,13 @@ fn program(random: &mut Seeded) -> Vec<u32> {
 }
 
 fn run_to(machine: &mut Machine, icount: u64) {
-    while machine.run(icount, &mut Nobody) == Exit::Work {}
+    while machine.run(icount, &mut NullHost) == Exit::Work {}
     assert_eq!(machine.icount(), icount);
 }
 
 fn assert_same(a: &Machine, b: &Machine) {
     let icount = a.icount();
-    assert_eq!((icount, a.turn()), (b.icount(), b.turn()));
+    assert_eq!((icount, a.time_slice()), (b.icount(), b.time_slice()));
     for (number, (one, other)) in a.all_harts().zip(b.all_harts()).enumerate() {
         assert_eq!(one.pc, other.pc, "hart {number} at icount {icount}");
         assert_eq!(one.x[..32], other.x[..32], "hart {number} at icount {icount}");
@@ -83,7 +83,7 @@ fn assert_same(a: &Machine, b: &Machine) {
 #[test]
 fn approximate_run_stops_near_target_and_matches_exact_run() {
     for harts in [1, 3] {
-        let mut random = Seeded::new(harts);
+        let mut random = SeededRng::new(harts);
         let code = program(&mut random);
         let (mut approximate, mut exact) = (machine(&code, harts), machine(&code, harts));
         let mut overshoots = 0;
@@ -97,7 +97,7 @@ fn approximate_run_stops_near_target_and_matches_exact_run() {
                 1 => ahead(target, OVERSHOOT_MAX) - 1,
                 _ => target + 100_000,
             };
-            while approximate.run_about(target, until, &mut Nobody) == Exit::Work {}
+            while approximate.run_approximately(target, until, &mut NullHost) == Exit::Work {}
             let (least, most) = (target.min(until), until.min(target + OVERSHOOT_MAX));
             let icount = approximate.icount();
             assert!((least..=most).contains(&icount), "{icount} is not in {least}..={most}");
@@ -119,7 +119,7 @@ struct StopsAt {
     at: u64,
 }
 
-impl Outside for StopsAt {
+impl HostInterface for StopsAt {
     fn read_clock(&mut self, _: ClockKind, _: i64, icount: u64, _: &Hart) -> i64 {
         icount as i64
     }
@@ -143,7 +143,7 @@ fn stop_request_is_polled_in_time_at_a_block_boundary() {
         for at in 2..7 {
             let mut m = machine(&code, harts);
             let mut host = StopsAt { polls: 0, at };
-            assert_eq!(m.run_about(12 * POLL_INTERVAL, 18 * POLL_INTERVAL, &mut host), Exit::Stopped);
+            assert_eq!(m.run_approximately(12 * POLL_INTERVAL, 18 * POLL_INTERVAL, &mut host), Exit::Stopped);
             assert_eq!(host.polls, at);
             // The first poll happens before the first instruction.
             let icount = m.icount();
@@ -171,7 +171,7 @@ fn stop_request_is_polled_in_time_while_guest_keeps_trapping() {
     for at in 2..5 {
         let mut m = machine(&[auipc_x6, csrw_mtvec_x6, ecall], 1);
         let mut host = StopsAt { polls: 0, at };
-        assert_eq!(m.run_about(12 * POLL_INTERVAL, 18 * POLL_INTERVAL, &mut host), Exit::Stopped);
+        assert_eq!(m.run_approximately(12 * POLL_INTERVAL, 18 * POLL_INTERVAL, &mut host), Exit::Stopped);
         let icount = m.icount();
         assert!(
             (at - 1) * POLL_INTERVAL <= icount && icount <= (at - 1) * (POLL_INTERVAL + OVERSHOOT_MAX),
