@@ -30,10 +30,3 @@ pub enum SessionError {
     #[error("cannot thin the snapshot cache: {0}")]
     Cache(String),
 }
-
-// TEMPORARY: for callers that still return `Result<_, String>`.
-impl From<SessionError> for String {
-    fn from(error: SessionError) -> String {
-        error.to_string()
-    }
-}

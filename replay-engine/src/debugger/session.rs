@@ -156,26 +156,28 @@ impl Session {
     ///
     /// If the very next instruction accesses watched memory, the session does not move. To get past a
     /// reported access, the caller must step one instruction with that watchpoint removed.
-    // TEMPORARY: returns `String` until the gdb stub accepts `SessionError`.
-    pub fn run_forward(&mut self, to: u64, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
+    pub fn run_forward(
+        &mut self,
+        to: u64,
+        is_interrupted: &mut dyn FnMut() -> bool,
+    ) -> Result<Stop, SessionError> {
         if !self.points.is_empty() {
             self.start_search(Search::First(self.icount()));
         }
         let stop = self.advance(to, is_interrupted);
         self.end_search();
         self.settle();
-        Ok(stop?)
+        stop
     }
 
     /// Runs backwards to icount `to`, and leaves the session settled. Stops early at the last breakpoint
     /// before the current icount, or just after the last access to watched memory. This mirrors
     /// [`Session::run_forward`].
-    // TEMPORARY: returns `String` to match `run_forward`.
     pub fn run_backward(
         &mut self,
         to: u64,
         is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, String> {
+    ) -> Result<Stop, SessionError> {
         let to = to.max(self.first_icount);
         // Everything from `end` onwards has been searched without a hit. The search window doubles in each
         // iteration, because each iteration costs a restore.

@@ -21,6 +21,7 @@ use gdbstub::target::ext::breakpoints::{
 use gdbstub::target::ext::monitor_cmd::{ConsoleOutput, MonitorCmd, MonitorCmdOps};
 use gdbstub::target::{Target, TargetError, TargetResult};
 use heddle_proto::verdict::on_hart;
+use heddle_replay_engine::debugger::SessionError;
 use heddle_replay_engine::debugger::{AccessKind, Hit, Session, Stop, StopPoints, Watchpoint};
 use std::collections::BTreeSet;
 
@@ -86,7 +87,7 @@ impl Debuggee {
     pub(super) fn run_action(
         &mut self,
         is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Option<MultiThreadStopReason<u64>>, String> {
+    ) -> Result<Option<MultiThreadStopReason<u64>>, SessionError> {
         let here = self.session.icount();
         self.session.points.only_hart = self.locked_hart();
         let stop = match (self.action, self.locked_hart()) {
@@ -188,9 +189,9 @@ fn watchpoint(address: u64, bytes: u64, kind: WatchKind) -> Watchpoint {
 
 impl Target for Debuggee {
     type Arch = Riscv64;
-    type Error = String;
+    type Error = SessionError;
 
-    fn base_ops(&mut self) -> BaseOps<'_, Riscv64, String> {
+    fn base_ops(&mut self) -> BaseOps<'_, Riscv64, SessionError> {
         if self.session.machine().hart_count() == 1 {
             BaseOps::SingleThread(self)
         } else {
@@ -233,7 +234,7 @@ impl SingleThreadBase for Debuggee {
 
 /// Signals from gdb are ignored, because the log determines everything that happens in a replay.
 impl SingleThreadResume for Debuggee {
-    fn resume(&mut self, _: Option<Signal>) -> Result<(), String> {
+    fn resume(&mut self, _: Option<Signal>) -> Result<(), SessionError> {
         self.action = ResumeAction::Continue;
         Ok(())
     }
@@ -252,21 +253,21 @@ impl SingleThreadResume for Debuggee {
 }
 
 impl SingleThreadSingleStep for Debuggee {
-    fn step(&mut self, _: Option<Signal>) -> Result<(), String> {
+    fn step(&mut self, _: Option<Signal>) -> Result<(), SessionError> {
         self.action = ResumeAction::Step(0);
         Ok(())
     }
 }
 
 impl ReverseStep<()> for Debuggee {
-    fn reverse_step(&mut self, _: ()) -> Result<(), String> {
+    fn reverse_step(&mut self, _: ()) -> Result<(), SessionError> {
         self.action = ResumeAction::ReverseStep;
         Ok(())
     }
 }
 
 impl ReverseCont<()> for Debuggee {
-    fn reverse_cont(&mut self) -> Result<(), String> {
+    fn reverse_cont(&mut self) -> Result<(), SessionError> {
         self.action = ResumeAction::ReverseContinue;
         Ok(())
     }
@@ -342,7 +343,7 @@ impl HwWatchpoint for Debuggee {
 }
 
 impl MonitorCmd for Debuggee {
-    fn handle_monitor_cmd(&mut self, command: &[u8], mut out: ConsoleOutput<'_>) -> Result<(), String> {
+    fn handle_monitor_cmd(&mut self, command: &[u8], mut out: ConsoleOutput<'_>) -> Result<(), SessionError> {
         let position = self.session.position();
         match command {
             b"icount" => outputln!(out, "icount {}", position.icount),

@@ -23,6 +23,7 @@ use gdbstub::target::ext::base::multithread::{
 use gdbstub::target::ext::base::reverse_exec::{ReverseCont, ReverseContOps, ReverseStep, ReverseStepOps};
 use gdbstub::target::ext::base::singlethread::SingleThreadBase;
 use gdbstub::target::{TargetError, TargetResult};
+use heddle_replay_engine::debugger::SessionError;
 use heddle_replay_engine::debugger::{Hit, Stop};
 
 /// Returns the thread id of a hart.
@@ -54,7 +55,7 @@ impl Debuggee {
     }
 
     /// Runs forward until any hart hits a breakpoint or watchpoint.
-    pub(super) fn run_all(&mut self, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, String> {
+    pub(super) fn run_all(&mut self, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, SessionError> {
         if self.has_unreported_breakpoint() {
             return Ok(Stop::Found(Hit::Breakpoint));
         }
@@ -70,7 +71,7 @@ impl Debuggee {
         &mut self,
         hart: usize,
         is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, String> {
+    ) -> Result<Stop, SessionError> {
         let stop = self.step_hart(hart, is_interrupted)?;
         if stop != Stop::Reached {
             return Ok(stop);
@@ -87,7 +88,7 @@ impl Debuggee {
         &mut self,
         hart: usize,
         is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, String> {
+    ) -> Result<Stop, SessionError> {
         loop {
             if self.has_unreported_breakpoint() {
                 return Ok(Stop::Found(Hit::Breakpoint));
@@ -134,7 +135,7 @@ impl MultiThreadBase for Debuggee {
         SingleThreadBase::write_addrs(self, address, bytes)
     }
 
-    fn list_active_threads(&mut self, thread_is_active: &mut dyn FnMut(Tid)) -> Result<(), String> {
+    fn list_active_threads(&mut self, thread_is_active: &mut dyn FnMut(Tid)) -> Result<(), SessionError> {
         (0..self.session.machine().hart_count()).for_each(|hart| thread_is_active(thread(hart)));
         Ok(())
     }
@@ -145,17 +146,17 @@ impl MultiThreadBase for Debuggee {
 }
 
 impl MultiThreadResume for Debuggee {
-    fn resume(&mut self) -> Result<(), String> {
+    fn resume(&mut self) -> Result<(), SessionError> {
         Ok(())
     }
 
-    fn clear_resume_actions(&mut self) -> Result<(), String> {
+    fn clear_resume_actions(&mut self) -> Result<(), SessionError> {
         self.action = ResumeAction::Continue;
         (self.continued_hart, self.is_scheduler_locked) = (None, false);
         Ok(())
     }
 
-    fn set_resume_action_continue(&mut self, tid: Tid, _: Option<Signal>) -> Result<(), String> {
+    fn set_resume_action_continue(&mut self, tid: Tid, _: Option<Signal>) -> Result<(), SessionError> {
         self.continued_hart = Some(hart(tid));
         Ok(())
     }
@@ -178,7 +179,7 @@ impl MultiThreadResume for Debuggee {
 }
 
 impl MultiThreadSingleStep for Debuggee {
-    fn set_resume_action_step(&mut self, tid: Tid, _: Option<Signal>) -> Result<(), String> {
+    fn set_resume_action_step(&mut self, tid: Tid, _: Option<Signal>) -> Result<(), SessionError> {
         self.action = ResumeAction::Step(hart(tid));
         Ok(())
     }
@@ -189,7 +190,7 @@ impl MultiThreadSingleStep for Debuggee {
 /// A replay cannot hold the other harts back, so their stops are suppressed instead. gdb aborts with an
 /// internal error if another thread stops while it is stepping one thread.
 impl MultiThreadSchedulerLocking for Debuggee {
-    fn set_resume_action_scheduler_lock(&mut self) -> Result<(), String> {
+    fn set_resume_action_scheduler_lock(&mut self) -> Result<(), SessionError> {
         self.is_scheduler_locked = true;
         Ok(())
     }
@@ -197,14 +198,14 @@ impl MultiThreadSchedulerLocking for Debuggee {
 
 /// Steps back one instruction, whichever hart executed it, because gdb's request does not specify a thread.
 impl ReverseStep<Tid> for Debuggee {
-    fn reverse_step(&mut self, _: Tid) -> Result<(), String> {
+    fn reverse_step(&mut self, _: Tid) -> Result<(), SessionError> {
         self.action = ResumeAction::ReverseStep;
         Ok(())
     }
 }
 
 impl ReverseCont<Tid> for Debuggee {
-    fn reverse_cont(&mut self) -> Result<(), String> {
+    fn reverse_cont(&mut self) -> Result<(), SessionError> {
         self.action = ResumeAction::ReverseContinue;
         Ok(())
     }
