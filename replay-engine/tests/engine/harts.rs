@@ -212,7 +212,7 @@ fn a_snapshot_of_other_harts_or_of_an_impossible_turn_is_refused() {
     restore(&mut make(3), snapshot.root, &mut blocks).unwrap();
     for harts in [1, 2, 4] {
         let error = restore(&mut make(harts), snapshot.root, &mut blocks).unwrap_err();
-        assert_eq!(error, format!("harts of the snapshot: 3; of the manifest's machine: {harts}"));
+        assert_eq!(error, format!("the snapshot's hart count is 3, but the manifest's is {harts}"));
     }
     // The leaf is the hart, in one byte, and the turn's end, in three, of seven bits each.
     let root = snapshot.blocks.last().unwrap().1.plain().unwrap();
@@ -223,7 +223,7 @@ fn a_snapshot_of_other_harts_or_of_an_impossible_turn_is_refused() {
         let hash = Hash::of(&changed);
         blocks.insert(hash, Block::Plain(changed.into()));
         let error = restore(&mut make(3), hash, &mut blocks).unwrap_err();
-        assert!(error.starts_with("a turn of hart "), "{error}");
+        assert!(error.starts_with("invalid time slice: hart "), "{error}");
     }
 }
 

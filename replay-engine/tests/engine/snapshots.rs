@@ -146,7 +146,7 @@ fn a_snapshot_over_other_files_is_refused() {
     run_to(&mut guest, 2);
     let snapshot = snapshot(&mut tree, &mut guest, &mut blocks);
     let error = restore(&mut machine(8), snapshot.root, &mut blocks).err().unwrap();
-    assert!(error.starts_with("the snapshot lies over what was not loaded here: "), "{error}");
+    assert!(error.starts_with("the snapshot is based on different initial RAM contents: "), "{error}");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_snapshot_goes_only_into_a_machine_that_has_not_run() {
             tree.digest(&mut other, &rest());
         }
         let error = tree.restore(&mut other, at_power_on.root, &mut blocks).err().unwrap();
-        assert_eq!(error, "the machine has run since it was loaded: a snapshot goes into a new one");
+        assert_eq!(error, "cannot restore a snapshot into a machine that has already run");
     }
 }
 
@@ -228,7 +228,8 @@ fn one_with_all_of_ram_is_read() {
     let (old, loaded) = root.split_at(root.len() - 64);
     assert!(loaded.iter().all(|byte| *byte == 0), "it lies over nothing");
     let with_version = |version: u8| [&[version], &old[1..]].concat();
-    for (version, says) in [(5, None), (4, Some("snapshot has version 4; this build reads 5 to 7"))] {
+    for (version, says) in [(5, None), (4, Some("snapshot has version 4; this build reads versions 5 to 7"))]
+    {
         let root = with_version(version);
         let hash = Hash::of(&root);
         blocks.insert(hash, Block::Plain(root.into()));

@@ -112,7 +112,7 @@ async fn a_store_without_descriptors_says_so_and_waits() {
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
     assert!(store.stop().await.success());
     let said = store.said();
-    assert!(said.contains("Too many open files") && !said.contains("no room"), "{said}");
+    assert!(said.contains("Too many open files") && !said.contains("disk space"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,8 +172,8 @@ fn mistakes_on_serve_are_refused_with_the_reason() {
     let coordinator = ["coordinator", "--listen", "127.0.0.1:0", "--replica"];
     for (arguments, last, expected) in [
         (&storage[..], "1=http://127.0.0.1:7401", "--peer 2=URL is missing"),
-        (&storage[..], "2=127.0.0.1:7402", "is no address of a part"),
-        (&coordinator[..], "127.0.0.1:7401", "is no address of a part"),
+        (&storage[..], "2=127.0.0.1:7402", "invalid address"),
+        (&coordinator[..], "127.0.0.1:7401", "invalid address"),
     ] {
         let said = run(Command::new(program()).arg("serve").args(arguments).arg(last), b"");
         assert!(said.code == 2 && said.err.contains(expected), "{arguments:?} {last}: {}", said.err);

@@ -239,10 +239,7 @@ async fn each_hart_has_its_state(p: &Processes) {
         assert_eq!(state(p, 1000, &code).await["memory"]["bytes"], "9302000093821200");
         let table = p.heddle(&["state", NAME, "--at", "1000", "--hart", &number]).await.expect(0).out;
         assert!(table.contains(&format!(", machine mode on hart {hart}\n")), "{table}");
-        assert!(
-            table.contains(&format!("  hart {turn}  pc ")) && table.contains(", has the turn"),
-            "{table}"
-        );
+        assert!(table.contains(&format!("  hart {turn}  pc ")) && table.contains(", current"), "{table}");
     }
     let refused = p.heddle(&["state", NAME, "--at", "1000", "--hart", "3"]).await.expect(2).err;
     assert!(refused.contains("--hart 3: the recording's machine has 3 harts, numbers 0 to 2"), "{refused}");

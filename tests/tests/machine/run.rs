@@ -62,13 +62,33 @@ fn the_exit_code_is_the_guests() {
     let cases = [
         ("pass", finisher(0x5555), 0, ""),
         ("fail", finisher(0x2a_3333), 42, ""),
-        ("large", finisher(0x1234_3333), 0x34, "exit code is 4660; ours is 52"),
+        (
+            "large",
+            finisher(0x1234_3333),
+            0x34,
+            "exit code is 4660, which does not fit in a process exit code; exiting with 52",
+        ),
         ("reset", finisher(0x7777), 0, "reset"),
         ("tohost-pass", htif(1), 0, ""),
         ("tohost-fail", htif(5 << 1 | 1), 5, ""),
-        ("tohost-large", htif(300 << 1 | 1), 44, "exit code is 300; ours is 44"),
-        ("tohost-no-low-byte", htif(256 << 1 | 1), 1, "exit code is 256; ours is 1"),
-        ("tohost-larger", htif(70_000 << 1 | 1), 255, "exit code is 70000; ours is 255"),
+        (
+            "tohost-large",
+            htif(300 << 1 | 1),
+            44,
+            "exit code is 300, which does not fit in a process exit code; exiting with 44",
+        ),
+        (
+            "tohost-no-low-byte",
+            htif(256 << 1 | 1),
+            1,
+            "exit code is 256, which does not fit in a process exit code; exiting with 1",
+        ),
+        (
+            "tohost-larger",
+            htif(70_000 << 1 | 1),
+            255,
+            "exit code is 70000, which does not fit in a process exit code; exiting with 255",
+        ),
         ("tohost-halves", halves, 3, ""),
         ("tohost-lower-half", lower, 4, ""),
         ("entry", entry, 0, ""),
@@ -197,7 +217,7 @@ fn what_the_guest_prints_is_on_standard_output() {
 fn a_timer_wakes_an_idle_guest_and_nothing_else_does() {
     let Some(assembler) = Assembler::new() else { return };
     let forever = heddle(&assembler.elf("idle", BASE, "wfi\nj ."), &[], b"").expect(1);
-    assert!(forever.err.contains("waits for ever"), "{}", forever.err);
+    assert!(forever.err.contains("is waiting forever"), "{}", forever.err);
     // An hour from now, by the CLINT: idle time is jumped over.
     let timer = "li t0, 0x2004000\nli t1, 36000000000\nsd t1, 0(t0)\nli t1, 128\ncsrw mie, t1\nwfi
         li t0, 0x100000\nli t1, 0x5555\nsw t1, 0(t0)\nj .";
@@ -366,8 +386,8 @@ fn what_cannot_run_is_refused_with_what_and_where() {
     std::fs::write(&text, "hello").unwrap();
     refused(&text, "begins with 68 65 6c 6c");
     refused(&assembler.file("absent"), "No such file");
-    refused(&std::env::current_exe().unwrap(), "its machine, at offset 18, is ");
+    refused(&std::env::current_exe().unwrap(), "its e_machine (offset 18) is ");
     let low = assembler.elf("low", 0x1_0000, "j .");
     refused(&low, "does not fit: it needs 0x10000");
-    refused(&low, "link it to begin there");
+    refused(&low, "link it so that all its segments are in RAM");
 }

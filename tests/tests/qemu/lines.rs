@@ -367,7 +367,7 @@ fn what_cannot_work_is_refused_at_the_start() {
     }
     let said = guests
         .run(&format!("record qemu --snapshot-every 1M -- {X86} -kernel tick.elf -device nvme,serial=1"));
-    assert!(said.code == 1 && said.err.contains("can't save"), "{}: {}", said.code, said.err);
+    assert!(said.code == 1 && said.err.contains("cannot save"), "{}: {}", said.code, said.err);
     let said = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
     assert!(said.err.contains("several CPUs"), "{}", said.err);
     assert_eq!(guests.run("get recordings -o name").out.trim(), "");
@@ -440,7 +440,8 @@ async fn a_snapshot_that_fails_spoils_no_log() {
     // QEMU goes on saving to the file, and nobody can read it.
     let dirs = std::fs::read_dir(guests.dir.path()).unwrap().flatten();
     assert_eq!(dirs.filter(|dir| std::fs::remove_file(dir.path().join("vm-state")).is_ok()).count(), 1);
-    let lost = || std::fs::read_to_string(guests.path("said")).unwrap().matches("a snapshot is lost").count();
+    let lost =
+        || std::fs::read_to_string(guests.path("said")).unwrap().matches("cannot capture a snapshot").count();
     until("snapshots to be lost", async || (lost() >= 2).then_some(())).await;
     recorder.stop().await;
     let said = guests.run("replay guest --timeout 60").expect(0).out;
@@ -500,6 +501,6 @@ fn a_qemu_whose_timers_cannot_be_held_says_so() {
         let line =
             format!("record qemu --snapshot-every 1M -- {qemu} -m 16 -kernel tick.elf -icount shift={shift}");
         let said = guests.run(&line).expect(0).err;
-        assert_eq!(said.contains("give a fixed shift"), warns, "{line}: {said}");
+        assert_eq!(said.contains("use a fixed shift"), warns, "{line}: {said}");
     }
 }

@@ -183,7 +183,7 @@ async fn killed_in_the_middle_the_durable_prefix_replays() {
     child.wait().unwrap();
     until("QEMU to die with its node", async || qemus(&dir).is_empty().then_some(())).await;
     let said = record(&p, "next", &[], &files.tick(), b"").await.expect(0);
-    assert!(said.err.contains("sealed as cut") || said.err.contains("is kept"), "{}", said.err);
+    assert!(said.err.contains("sealed as truncated") || said.err.contains("is kept"), "{}", said.err);
     until("the recording to be cut", async || p.row("left").await.filter(|row| row.state == "cut")).await;
     let value = replay(&p, "left", &[]).await;
     assert_eq!(value["verdict"], "match", "{value}");
@@ -310,7 +310,7 @@ async fn without_the_tap_roles_go_by_rule_when_asked() {
     );
     let line: Vec<String> = line.split(' ').map(String::from).collect();
     let refused = record(&p, "refused", &[], &line, b"").await.expect(6);
-    assert!(refused.err.contains("--roles by-rule"), "{}", refused.err);
+    assert!(refused.err.contains("--roles infer"), "{}", refused.err);
     // Ended in its middle: at its own end this guest makes QEMU leave without a last state.
     record(&p, "rule", &["--roles", "by-rule", "--until", "..."], &line, b"").await.expect(0);
     let value = replay(&p, "rule", &[]).await;

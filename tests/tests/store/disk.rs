@@ -176,7 +176,7 @@ async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
     heddle(&format!("delete recording {}", old["id"].as_str().unwrap())).expect(0);
     assert_eq!(store.list().await.unwrap().len(), 1);
     assert!(replica.stop().await.success());
-    assert!(replica.said().contains("no room for the catalog"));
+    assert!(replica.said().contains("no disk space for the catalog"));
 }
 
 /// What overwrites a file lies elsewhere on btrfs, but for files that say otherwise.
@@ -306,7 +306,7 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
     until("it to start again", async || has_started_again(&replica)).await;
     recording.append(&store).await.unwrap();
     assert!(replica.stop().await.success());
-    assert!(replica.said().contains("it is in memory until the next start"));
+    assert!(replica.said().contains("keeping it in memory until the next start"));
     replica = start();
     // A replica whose catalog fails so soon blames the disk, and ends.
     for kind in ["write", "range", "sync"] {

@@ -85,7 +85,7 @@ async fn a_replica_comes_another_goes_and_the_bytes_are_all_there() {
     check(&url, &all).await;
     // An id that is gone stays gone.
     let back = p.heddle(&["replica", "add", "2=http://127.0.0.1:1"]).await.expect(1);
-    assert!(back.err.contains("a new one takes a new id"), "{}", back.err);
+    assert!(back.err.contains("a new replica needs a new id"), "{}", back.err);
     p.cluster.stop().await;
 }
 

@@ -129,10 +129,10 @@ async fn bad_packs_are_refused() {
     let zeros: Vec<(Hash, Block)> = zeros.map(|bytes| (Hash::of(&bytes), bytes.into())).collect();
     let mut client = store.leader(Route::Shard(1)).unwrap();
     for (pack, shift, why) in [
-        (good.clone(), 1, "is not of shard"),
-        (good.slice(..good.len() - 1), 0, "are no pack"),
-        (of(&[(Hash::of(b"one"), block(b"two"))]), 0, "has other bytes"),
-        (of(&zeros), 0, "more than 8388608 bytes, decompressed"),
+        (good.clone(), 1, "does not belong to shard"),
+        (good.slice(..good.len() - 1), 0, "invalid pack"),
+        (of(&[(Hash::of(b"one"), block(b"two"))]), 0, "does not match its hash"),
+        (of(&zeros), 0, "to more than 8388608 bytes"),
         (vec![0; (8 << 20) + 1].into(), 0, "at most 8388608"),
     ] {
         let shard = (block_shard(Hash::of(&pack), shards) - 1 + shift) % shards + 1;
@@ -144,7 +144,7 @@ async fn bad_packs_are_refused() {
         let hashes = vec![0; hashes].into();
         let request = v1::FindRequest { owner: owner.clone(), hashes, ..Default::default() };
         let status = client.find_blocks(request).await.unwrap_err();
-        assert!(status.message().contains("they are 1 to 32768 of 32 bytes"), "{status}");
+        assert!(status.message().contains("expected 1 to 32768 hashes of 32 bytes"), "{status}");
     }
 }
 

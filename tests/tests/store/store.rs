@@ -76,7 +76,7 @@ async fn epochs_duplicates_gaps_and_conflicts() {
         Ok(reply) => reply.into_inner().message().await.unwrap_err(),
         Err(status) => status,
     };
-    assert!(status.message().contains("payload does not have the hash"), "{status}");
+    assert!(status.message().contains("payload does not match the hash"), "{status}");
     p.cluster.stop().await;
 }
 
@@ -271,17 +271,29 @@ async fn blocks_are_stored_once_and_checked() {
         data: data_of_one.repeat(9).into(),
     };
     for (bad, why) in [
-        (good.clone(), "has other bytes"),
-        (v1::PutBlocksRequest { hashes: hashes[0].0[1..].to_vec().into(), ..good.clone() }, "are no hashes"),
-        (v1::PutBlocksRequest { hashes: bytes::Bytes::new(), ..good.clone() }, "another build"),
-        (v1::PutBlocksRequest { shard: shard % shards + 1, ..good.clone() }, "is not of shard"),
-        (v1::PutBlocksRequest { lengths: vec![], ..good.clone() }, "1 hashes and 0 lengths"),
-        (v1::PutBlocksRequest { lengths: vec![u32::MAX], ..good.clone() }, "ends behind the data"),
+        (good.clone(), "does not match its hash"),
+        (
+            v1::PutBlocksRequest { hashes: hashes[0].0[1..].to_vec().into(), ..good.clone() },
+            "invalid hash list",
+        ),
+        (v1::PutBlocksRequest { hashes: bytes::Bytes::new(), ..good.clone() }, "incompatible release"),
+        (v1::PutBlocksRequest { shard: shard % shards + 1, ..good.clone() }, "does not belong to shard"),
+        (
+            v1::PutBlocksRequest { lengths: vec![], ..good.clone() },
+            "hashes (1) differs from the number of lengths (0)",
+        ),
+        (
+            v1::PutBlocksRequest { lengths: vec![u32::MAX], ..good.clone() },
+            "extends past the end of the data",
+        ),
         (v1::PutBlocksRequest { lengths: vec![1], ..good.clone() }, "does not decompress"),
-        (v1::PutBlocksRequest { data: cut, ..good.clone() }, "ends behind the data"),
-        (v1::PutBlocksRequest { lengths: whole, data: longer, ..good.clone() }, "1 bytes behind the last"),
-        (v1::PutBlocksRequest { hashes: many, ..good.clone() }, "4097 hashes; at most 4096"),
-        (bomb, "more than 8388608 bytes, decompressed"),
+        (v1::PutBlocksRequest { data: cut, ..good.clone() }, "extends past the end of the data"),
+        (
+            v1::PutBlocksRequest { lengths: whole, data: longer, ..good.clone() },
+            "after the last block (length 1)",
+        ),
+        (v1::PutBlocksRequest { hashes: many, ..good.clone() }, "too many hashes: 4097; the limit is 4096"),
+        (bomb, "to more than 8388608 bytes"),
     ] {
         let mut client = store.leader(Route::Shard(shard)).unwrap();
         let status = client.put_blocks(bad).await.unwrap_err();
@@ -289,7 +301,7 @@ async fn blocks_are_stored_once_and_checked() {
     }
     let mut client = store.leader(Route::Shard(shard)).unwrap();
     let status = client.get_blocks(v1::BlockHashes::default()).await.unwrap_err();
-    assert!(status.message().contains("another build"), "{status}");
+    assert!(status.message().contains("incompatible release"), "{status}");
     assert!(matches!(store.get_blocks(&[Hash([9; 32])]).await, Err(StoreError::NotFound(_))));
     p.cluster.stop().await;
 }

@@ -108,7 +108,7 @@ async fn an_import_that_was_cut_is_begun_anew() {
             let value = p.heddle(&["replay", "copy", "-o", "json"]).await.expect(0).json();
             assert_eq!(value["verdict"], "match", "{value}");
         } else {
-            assert!(said.expect(1).err.contains("another recording of this id"));
+            assert!(said.expect(1).err.contains("a different recording with id"));
         }
     }
     p.cluster.stop().await;
@@ -147,7 +147,7 @@ async fn an_exported_recording_replays_elsewhere_and_a_changed_file_is_refused_w
 
     to.heddle(&["import", name]).await.expect(0);
     let again = to.heddle(&["import", name]).await.expect(0);
-    assert!(again.err.contains("there already"), "{}", again.err);
+    assert!(again.err.contains("already in the store"), "{}", again.err);
     for spans in ["1", "4"] {
         let value = to.heddle(&["replay", "loom", "--spans", spans, "-o", "json"]).await.expect(0).json();
         assert_eq!(value["verdict"], "match", "{value}");

@@ -33,7 +33,10 @@ fn headers_and_notes_of_an_elf_need_not_lie_in_ram() {
     // Data that would be missing is another matter.
     let options = [text, "-Wl,-Tdata=0x10000", "-Wl,--build-id=none"];
     let said = heddle(&assembler.link("data", &options, &source), &LIMIT, b"").expect(2).err;
-    assert!(said.contains("does not fit") && said.contains("link it to begin there"), "{said}");
+    assert!(
+        said.contains("does not fit") && said.contains("link it so that all its segments are in RAM"),
+        "{said}"
+    );
 }
 
 /// Where an ELF's segments begin, physically.
@@ -154,7 +157,7 @@ fn a_guest_without_a_trap_handler_is_told_what_it_did() {
     ];
     for (name, code, text) in cases {
         let said = heddle(&assembler.elf(name, BASE, &code), &LIMIT, b"").expect(1).err;
-        assert!(said.contains("traps for ever") && said.contains(text), "{name}: {said}");
+        assert!(said.contains("stuck in a trap loop") && said.contains(text), "{name}: {said}");
     }
     // One that has a handler may trap as often as it likes, and another mode may jump there.
     let code = format!(

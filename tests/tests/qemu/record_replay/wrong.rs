@@ -93,7 +93,7 @@ async fn wrong_input_ends_in_the_right_verdict() {
     copy(store, &other, &name, &events, |e| e).await;
     let said = p.heddle(&["replay", "path"]).await.expect(1);
     assert!(
-        said.err.contains("/etc/shadow") && said.err.contains("none that a recording can have"),
+        said.err.contains("/etc/shadow") && said.err.contains("not allowed in a recording"),
         "{}",
         said.err
     );
