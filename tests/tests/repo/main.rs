@@ -1,5 +1,6 @@
 //! Checks of the repository itself: its structure and its manual.
 #![allow(clippy::unwrap_used)]
 
+mod layers;
 mod manual;
 mod tidy;

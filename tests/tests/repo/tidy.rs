@@ -1,4 +1,4 @@
-//! The repository tests itself: arrows between crates, names, leftovers, sizes.
+//! Checks the dependencies between crates, the source files, and the generated files in the repository.
 
 use heddle_tests::{root, skip};
 use prost::Message;
@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What a crate must not know, through all of its dependencies.
-const ABSENT: [(&str, &[&str]); 7] = [
+/// The packages that each crate must not depend on, directly or indirectly.
+const FORBIDDEN: [(&str, &[&str]); 8] = [
     ("heddle-proto", &["sled", "raft", "rustix"]),
     ("heddle-qemu", &["sled", "raft", "rustix", "heddle-replay-engine"]),
     ("heddle-replay-engine", &["sled", "raft", "rustix", "heddle-qemu"]),
     ("heddle-store", &["sled", "raft", "protobuf"]),
     ("heddle-coordinator", &["sled", "raft", "protobuf", "heddle-replay-engine"]),
+    ("heddle-coordinator-client", &["sled", "raft", "protobuf", "clap", "heddle-coordinator"]),
     ("heddle-node", &["sled", "raft", "protobuf"]),
     ("heddle-cli", &["heddle-bench"]),
 ];
 
-/// What the packages of this workspace depend on, by name: what each names itself, and all below that.
-/// Tests' and build scripts' own are none of the program's.
+/// The dependency graph of the workspace, without development and build dependencies.
 struct Dependencies {
-    named: BTreeMap<String, BTreeSet<String>>,
+    direct: BTreeMap<String, BTreeSet<String>>,
     members: BTreeSet<String>,
 }
 
@@ -47,13 +47,16 @@ impl Dependencies {
             (names[&text(&node["id"])].clone(), below.map(|dep| names[&text(&dep["pkg"])].clone()).collect())
         });
         let members = metadata["workspace_members"].as_array().unwrap().iter();
-        Dependencies { named: named.collect(), members: members.map(|id| names[&text(id)].clone()).collect() }
+        Dependencies {
+            direct: named.collect(),
+            members: members.map(|id| names[&text(id)].clone()).collect(),
+        }
     }
 
-    fn all_below(&self, name: &str) -> BTreeSet<String> {
+    fn transitive(&self, name: &str) -> BTreeSet<String> {
         let (mut all, mut next) = (BTreeSet::new(), vec![name.to_string()]);
         while let Some(name) = next.pop() {
-            let new = self.named[&name].iter().filter(|below| !all.contains(*below)).cloned();
+            let new = self.direct[&name].iter().filter(|below| !all.contains(*below)).cloned();
             let new: Vec<String> = new.collect();
             all.extend(new.iter().cloned());
             next.extend(new);
@@ -61,13 +64,13 @@ impl Dependencies {
         all
     }
 
-    /// A line for each crate, what it is built on behind an arrow, the lowest first.
-    fn drawn(&self) -> String {
+    /// Returns the diagram for the architecture page: one line for each crate with its dependencies, lowest first.
+    fn diagram(&self) -> String {
         let ours = |name: &str| -> Vec<&str> {
-            let named = self.named[name].iter().filter(|below| self.members.contains(*below));
+            let named = self.direct[name].iter().filter(|below| self.members.contains(*below));
             named.map(|name| name.trim_start_matches("heddle-")).collect()
         };
-        let height = |name: &String| self.all_below(name).intersection(&self.members).count();
+        let height = |name: &String| self.transitive(name).intersection(&self.members).count();
         let mut members: Vec<&String> = self.members.iter().collect();
         members.sort_by_key(|name| (height(name), name.to_string()));
         let line = |name: &&String| {
@@ -78,47 +81,49 @@ impl Dependencies {
     }
 }
 
-/// A new arrow is a change of the design: it goes into the page, with its reason into the commit.
+/// A new dependency between crates changes the design, so the architecture page must change with it.
 #[test]
-fn crates_depend_on_each_other_as_the_architecture_page_draws_it() {
+fn crate_dependencies_match_the_architecture_page() {
     let dependencies = Dependencies::read();
     let page = std::fs::read_to_string(root().join("docs/architecture.md")).unwrap();
-    let drawn = dependencies.drawn();
-    assert!(page.contains(&drawn), "docs/architecture.md draws other arrows than these:\n{drawn}");
-    for (name, absent) in ABSENT {
-        let below = dependencies.all_below(name);
-        assert!(below.len() > 3, "{name} has no dependencies?");
-        for package in absent {
-            assert!(!below.contains(*package), "{name} may not know {package}");
+    let diagram = dependencies.diagram();
+    assert!(page.contains(&diagram), "docs/architecture.md must contain this diagram:\n{diagram}");
+    for (name, forbidden) in FORBIDDEN {
+        let below = dependencies.transitive(name);
+        assert!(below.len() > 3, "{name} has suspiciously few dependencies");
+        for package in forbidden {
+            assert!(!below.contains(*package), "{name} must not depend on {package}");
         }
     }
 }
 
-fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
+/// Returns all Rust files below `dir`, except build output and hidden directories.
+pub fn find_sources(dir: &Path) -> Vec<PathBuf> {
+    let mut sources = vec![];
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         if path.is_dir() && name != "target" && !name.starts_with('.') {
-            sources(&path, into);
+            sources.extend(find_sources(&path));
         } else if path.extension().is_some_and(|e| e == "rs") {
-            into.push(path);
+            sources.push(path);
         }
     }
+    sources
 }
 
 #[test]
-fn every_file_says_what_it_is_and_leaves_nothing_open() {
-    let mut files = vec![];
-    sources(&root(), &mut files);
+fn source_files_are_documented_short_and_finished() {
+    let files = find_sources(&root());
     assert!(files.len() > 50, "the sources were not found");
-    let open = ["todo", "unimplemented", "dbg"].map(|word| format!("{word}!("));
+    let unfinished = ["todo", "unimplemented", "dbg"].map(|word| format!("{word}!("));
     for path in files {
         let text = std::fs::read_to_string(&path).unwrap();
         let name = path.strip_prefix(root()).unwrap().display().to_string();
         assert!(text.starts_with("//!"), "{name} does not begin with a //! line");
         let lines = text.lines().count();
-        assert!(lines <= 620, "{name} has {lines} lines: which second noun hides in it?");
-        for word in &open {
+        assert!(lines <= 620, "{name} has {lines} lines; split it");
+        for word in &unfinished {
             assert!(!text.contains(word), "{name} contains {word}");
         }
     }
@@ -142,29 +147,29 @@ fn with_default_bodies(mut code: String) -> String {
     code
 }
 
-/// `HEDDLE_UPDATE=1` puts what the `.proto` files make in the place of what is kept.
+/// With `HEDDLE_UPDATE=1`, this test updates the generated files instead of failing.
 #[test]
-fn the_grpc_code_is_what_the_proto_files_make() {
-    let (source, kept, made) =
+fn generated_grpc_code_is_current() {
+    let (source, checked_in, fresh) =
         (root().join("proto/proto"), root().join("proto/generated"), tempfile::tempdir().unwrap());
     let files = ["store", "raft", "coordinator", "node"].map(|name| format!("heddle/v1/{name}.proto"));
     let descriptors = protox::compile(files, [&source]).unwrap();
-    std::fs::write(made.path().join("heddle.fds"), descriptors.encode_to_vec()).unwrap();
-    tonic_prost_build::configure().bytes(".").out_dir(made.path()).compile_fds(descriptors).unwrap();
-    let code = made.path().join("heddle.v1.rs");
+    std::fs::write(fresh.path().join("heddle.fds"), descriptors.encode_to_vec()).unwrap();
+    tonic_prost_build::configure().bytes(".").out_dir(fresh.path()).compile_fds(descriptors).unwrap();
+    let code = fresh.path().join("heddle.v1.rs");
     std::fs::write(&code, with_default_bodies(std::fs::read_to_string(&code).unwrap())).unwrap();
     for (new, old) in [("heddle.fds", "heddle.fds"), ("heddle.v1.rs", "heddle.v1.inc")] {
-        let (new, old) = (made.path().join(new), kept.join(old));
+        let (new, old) = (fresh.path().join(new), checked_in.join(old));
         if std::env::var_os("HEDDLE_UPDATE").is_some() {
             std::fs::copy(&new, &old).unwrap();
         }
         let is_same = std::fs::read(new).unwrap() == std::fs::read(&old).unwrap();
-        assert!(is_same, "{} is old: HEDDLE_UPDATE=1 makes it anew", old.display());
+        assert!(is_same, "{} is out of date; run HEDDLE_UPDATE=1 ./test grpc_code", old.display());
     }
 }
 
 #[test]
-fn the_bundled_guests_rebuild_to_the_same_bytes() {
+fn bundled_guests_are_reproducible() {
     if Command::new("riscv64-unknown-elf-gcc").arg("--version").output().is_err() {
         return skip("riscv64-unknown-elf-gcc is not installed");
     }
@@ -180,6 +185,6 @@ fn the_bundled_guests_rebuild_to_the_same_bytes() {
     }
     for name in ["loom.elf", "tick.elf", "tick-riscv.elf", "tick-arm64.elf", "tick-arm.elf", "bench.bin"] {
         let same = std::fs::read(dir.path().join(name)).unwrap() == std::fs::read(guest.join(name)).unwrap();
-        assert!(same, "guest/{name} is not what its script makes");
+        assert!(same, "guest/{name} differs from the output of its build script");
     }
 }
