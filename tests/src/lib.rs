@@ -15,14 +15,14 @@ pub mod gdb;
 pub mod google;
 pub mod http;
 pub mod lan;
-pub mod linear;
+pub mod linearizability;
 pub mod network;
 pub mod objects;
 pub mod recording_model;
 pub mod sim;
 pub mod stores;
 pub mod surface;
-pub mod witness;
+pub mod workload;
 
 use bytes::Bytes;
 use heddle_cli::cluster::Cluster;

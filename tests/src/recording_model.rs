@@ -1,11 +1,11 @@
 //! One recording of the log store, one operation after the other: what apply decides,
 //! said a second time and without rows.
 //!
-//! For [`crate::linear::check`]; an append is an operation a chunk. An operation must have
+//! For [`crate::linearizability::check`]; an append is an operation a chunk. An operation must have
 //! been sent once: a client that tries again by itself makes two of one. Not modelled:
 //! chunks written anew, snapshots, icounts that run backwards, malformed requests.
 
-use crate::linear::{Model, Op};
+use crate::linearizability::{Model, Op};
 use heddle_proto::{Chunk, Hash};
 use heddle_store::StoreError;
 use std::sync::Arc;
@@ -282,7 +282,7 @@ impl Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::linear::check;
+    use crate::linearizability::check;
 
     fn open(token: u8, fence: bool) -> Input {
         Input::Open { token: vec![token], fence }

@@ -2,7 +2,7 @@
 
 use super::client::block;
 use super::world::World;
-use crate::linear::check;
+use crate::linearizability::check;
 use crate::recording_model::RecordingModel;
 use heddle_proto::compress::decompress;
 use heddle_proto::{Hash, RecordingId};

@@ -1,7 +1,7 @@
 //! Simulated clients: writers of recordings with blocks, rivals that fence them, readers.
 
 use super::world::World;
-use crate::linear::Op;
+use crate::linearizability::Op;
 use crate::recording_model::{Input as Asked, Output as Said, Progress, RecordingOp, Refusal as Refused};
 use bytes::Bytes;
 use heddle_proto::compress::compress;

@@ -10,7 +10,7 @@ pub(crate) mod disk;
 pub mod fleet;
 mod members;
 mod replica;
-mod rot;
+mod bit_rot;
 mod world;
 
 pub use world::{Outcome, run};

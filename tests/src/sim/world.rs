@@ -3,7 +3,7 @@
 use super::checks::Checks;
 use super::client::{Promised, SimClient};
 use super::replica::SimReplica;
-use super::rot::Rot;
+use super::bit_rot::Rot;
 use heddle_storage::error::Error;
 use heddle_storage::raft::{Envelope, Input, Output};
 use heddle_storage::state::apply::InjectedFault;

@@ -1,11 +1,11 @@
 //! Witnesses: clients that write one recording and look at it, all at the same time, and
 //! note what they ask and what they are told. Some order must explain all of it: see
-//! [`crate::linear`].
+//! [`crate::linearizability`].
 //!
 //! One of them writes; now and then another takes over. Whoever gets no answer asks another
 //! replica next. Each question is sent once, as [`crate::recording_model`] wants it.
 
-use crate::linear::check;
+use crate::linearizability::check;
 use crate::recording_model::{Input, Output, Progress, RecordingModel, RecordingOp};
 use crate::{append_once, until};
 use bytes::Bytes;
