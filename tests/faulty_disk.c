@@ -1,10 +1,12 @@
 /*
- * A disk that fails when told to, for LD_PRELOAD: as soon as the file FAULTY_DISK_TRIGGER is
- * there, syncs of files below FAULTY_DISK_DIR whose names end in .seg fail with EIO, and
- * writes too unless the trigger says "sync". If it says "catalog write", "catalog range" or
- * "catalog sync", one call of that kind on the catalog fails instead, and the trigger goes. As
- * Linux tells a lost write to each who has the file open, sled's own fsync leaves it there.
- * "catalog full" is a write that fails with ENOSPC. Sees libc's functions, no raw system calls.
+ * An LD_PRELOAD library that injects I/O errors into files under the directory FAULTY_DISK_DIR.
+ * It is active while the file FAULTY_DISK_TRIGGER exists. That file's contents select the fault:
+ * - "catalog write", "catalog range", "catalog sync": one such call on the catalog fails with
+ *   EIO, and the trigger is deleted. A failed fsync, which sled itself calls, keeps the trigger,
+ *   because Linux reports a lost write to every open descriptor of the file.
+ * - "catalog full": like "catalog write", but with ENOSPC.
+ * - "sync": syncs of .seg files fail with EIO. With any other text, their writes fail too.
+ * The library intercepts libc functions, not raw system calls.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -17,7 +19,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* Whether a call on this file is to fail; errno is set then, and left alone otherwise. */
+/* Returns whether this call must fail. Sets errno if so, and preserves errno otherwise. */
 static int fails(int fd, const char *kind, const char *name)
 {
 	const char *dir = getenv("FAULTY_DISK_DIR"), *trigger = getenv("FAULTY_DISK_TRIGGER");
@@ -38,7 +40,7 @@ static int fails(int fd, const char *kind, const char *name)
 		what[0] = 0;
 	close(file);
 	errno = saved;
-	/* It is being written. */
+	/* An empty trigger file is still being written. */
 	if (!what[0])
 		return 0;
 	is_catalog = !strncmp(what, "catalog ", 8);
@@ -62,7 +64,7 @@ static int fails(int fd, const char *kind, const char *name)
 	return 1;
 }
 
-/* A function that fails when it should, and is libc's otherwise. */
+/* Defines a wrapper that either injects the fault or calls the libc function. */
 #define FAULTY(type, name, kind, parameters, arguments)              \
 	type name parameters                                         \
 	{                                                            \

@@ -1,12 +1,13 @@
-# A guest with a race that it loses once in some 300 boots. A timer interrupt and the main program add one to the same
-# number; the main program reads it, takes its time, and writes it back. When the interrupt comes depends on the clock
-# on the wall. What was lost is printed, and nothing else tells: it switches the machine off as ever.
+# A guest with a race that it loses about once in 300 boots. A timer interrupt and the main program both
+# increment the same counter. The main program reads it, waits, and writes it back. The time of the interrupt
+# depends on the wall clock. A lost update shows only in the console output; the guest powers off normally
+# either way.
     .equ uart, 0x10000000
     .equ power, 0x100000
     .equ rtc, 0x101000
     .equ mtime, 0x200bff8
     .equ mtimecmp, 0x2004000
-    .equ spread, 2400       # of the interrupt, in ticks of 100 ns
+    .equ spread, 2400       # range of the interrupt's delay, in ticks of 100 ns
 
     .globl _start
     .type _start, @function
@@ -25,7 +26,7 @@ _start:
     addi t1, t1, 20
     li t0, mtimecmp
     sd t1, 0(t0)
-    li t0, 0x80             # the timer's interrupt
+    li t0, 0x80             # timer interrupt
     csrs mie, t0
     csrsi mstatus, 8
     li a0, 3700
@@ -33,7 +34,7 @@ _start:
     call count
     li a0, 11000
     call work
-    # Until the interrupt has come.
+    # Loop until the interrupt has arrived.
 1:  la t0, seen
     ld t0, 0(t0)
     beqz t0, 1b

@@ -1,6 +1,6 @@
-# The least firmware that Linux boots on: it probes nothing, so that it does the same on harts
-# that differ in what M-mode has. The kernel lies 2 MiB up. Its trap handler lies where the
-# device tree, which must be of a machine of 248 MiB, says that no memory is.
+# Minimal firmware for booting Linux. It probes no features, so it behaves the same on harts with different
+# M-mode features. The kernel is 2 MiB above the start of RAM. The trap handler is outside the memory that the
+# device tree declares, so the device tree must describe a machine with 248 MiB.
     .equ kernel, 0x80200000
     .equ handler, 0x8f800000
     .equ scratch, 0x8f801000
@@ -20,11 +20,11 @@ _start:
     bltu t1, t2, 1b
     li t0, handler
     csrw mtvec, t0
-    li t0, -1               # all memory is everybody's
+    li t0, -1               # allow all modes to access all memory
     csrw pmpaddr0, t0
     li t0, 0x1f
     csrw pmpcfg0, t0
-    li t0, 0xb109           # all exceptions are Linux's but its own calls
+    li t0, 0xb109           # delegate all exceptions to Linux except its SBI calls
     csrw medeleg, t0
     li t0, 0x222
     csrw mideleg, t0
@@ -33,7 +33,7 @@ _start:
     li t0, 1                # menvcfg.STCE
     slli t0, t0, 63
     csrs 0x30a, t0
-    li t0, 0x1800           # to S-mode
+    li t0, 0x1800           # return to S-mode
     csrc mstatus, t0
     li t0, 0x0800
     csrs mstatus, t0
@@ -44,8 +44,7 @@ _start:
     csrw mscratch, t0
     mret
 
-# SBI's base extension says version 1.0 and that there is no other; every other call is not
-# supported.
+# The SBI base extension reports version 1.0 and no other extensions. All other calls return "not supported".
     .align 4
 trap:
     csrrw t6, mscratch, t6
@@ -67,7 +66,7 @@ trap:
 3:  ld t0, 0(t6)
     csrrw t6, mscratch, t6
     mret
-bad:                        # off, with exit code 1
+bad:                        # power off with exit code 1
     li t0, 0x100000
     li t1, 0x13333
     sw t1, 0(t0)

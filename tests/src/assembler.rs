@@ -1,15 +1,16 @@
-//! Small RISC-V guests, from their assembly.
+//! Builds small RISC-V guests from assembly source.
 
 use crate::{run, skip};
 use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Assembles programs, where the assembler is.
+/// A RISC-V assembler and linker with a temporary output directory.
 pub struct Assembler(TempDir);
 
 impl Assembler {
-    /// `None`, and the test is skipped, where it is not.
+    /// Creates an assembler. If the cross compiler is not installed, reports the test as skipped and returns
+    /// `None`.
     pub fn new() -> Option<Assembler> {
         if Command::new("riscv64-unknown-elf-gcc").arg("--version").output().is_err() {
             skip("riscv64-unknown-elf-gcc is not installed");
@@ -18,12 +19,12 @@ impl Assembler {
         Some(Assembler(TempDir::new().unwrap()))
     }
 
-    /// A file in its directory.
+    /// Returns the path of a file in the output directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// An ELF of `code` from `_start` on, its text at `at`.
+    /// Builds an ELF file whose `_start` runs `code`, with the text section at address `at`.
     pub fn elf(&self, name: &str, at: u64, code: &str) -> PathBuf {
         let sections = ".text : { *(.text) } .data : { *(.data) } .tohost : { *(.tohost) }";
         let script = self.script(&format!("{name}.ld"), &format!("SECTIONS {{ . = {at:#x}; {sections} }}"));
@@ -31,7 +32,7 @@ impl Assembler {
         self.link(name, &["-Wl,--build-id=none", &script], &source)
     }
 
-    /// An ELF of all of this source, linked with these options.
+    /// Builds an ELF file from a complete source file, with extra compiler options.
     pub fn link(&self, name: &str, options: &[&str], source: &str) -> PathBuf {
         let (file, elf) = (self.file(&format!("{name}.S")), self.file(name));
         std::fs::write(&file, source).unwrap();
@@ -41,7 +42,7 @@ impl Assembler {
         elf
     }
 
-    /// The option that links by this script.
+    /// Writes a linker script and returns the compiler option that selects it.
     pub fn script(&self, name: &str, script: &str) -> String {
         let file = self.file(name);
         std::fs::write(&file, script).unwrap();

@@ -1,10 +1,11 @@
-//! A PC's guest in 512 bytes: it works with the disk that it was booted from, and ends by itself.
+//! A 512-byte PC guest that exercises its boot disk and then exits.
 
 use crate::run;
 use std::path::Path;
 use std::process::Command;
 
-/// Reads and writes 32 sectors of the disk that it was booted from, says so, and resets the machine.
+/// A boot sector that reads and writes 32 sectors of its boot disk, prints the result, and resets the
+/// machine.
 const BOOT_SECTOR: &str = r#"
 .code16
 .globl _start
@@ -58,7 +59,7 @@ bad: .asciz "disk: failed\n"
     .word 0xaa55
 "#;
 
-/// Writes such a disk, `disk.img`.
+/// Writes `disk.img`, a disk image with the boot sector, to `dir`.
 pub fn write(dir: &Path) {
     let object = dir.join("boot.o");
     let mut assembler = Command::new("as");

@@ -1,5 +1,5 @@
-//! A disk that a test may fill up, cut off and copy: an ext4 or btrfs in a file, mounted over a
-//! loop device. Takes root.
+//! A disk for tests of full disks and power loss: an ext4 or btrfs image, mounted through a loop device.
+//! Requires root.
 
 use crate::{leave_out, run};
 use std::fs::File;
@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Whether tests may mount. `HEDDLE_NO_MOUNT` leaves out those that must, and that is said.
+/// Returns whether tests may mount file systems. If `HEDDLE_NO_MOUNT` is set, reports the test as skipped and
+/// returns `false`.
 pub fn may_mount() -> bool {
     let may = std::env::var_os("HEDDLE_NO_MOUNT").is_none();
     if !may {
@@ -17,15 +18,15 @@ pub fn may_mount() -> bool {
     may
 }
 
-/// A mounted device. It is unmounted and gone when dropped, also by a panic: declare it
-/// before what runs on it.
+/// A mounted disk image. Dropping it unmounts and deletes the image, even during a panic. Declare it before
+/// the processes that use it, so that they are dropped first.
 pub struct Device {
     image: PathBuf,
     path: PathBuf,
 }
 
 impl Device {
-    /// The same with a btrfs.
+    /// Creates an empty btrfs file system of the given size and mounts it at `dir/name`.
     pub fn btrfs(dir: &Path, name: &str, bytes: u64) -> Device {
         let image = dir.join(format!("{name}.img"));
         File::create(&image).unwrap().set_len(bytes).unwrap();
@@ -33,14 +34,15 @@ impl Device {
         Device::mount(image, &dir.join(name))
     }
 
-    /// An empty one of so many bytes, mounted at `name` in `dir`.
+    /// Creates an empty ext4 file system of the given size and mounts it at `dir/name`.
     pub fn new(dir: &Path, name: &str, bytes: u64) -> Device {
         let image = dir.join(format!("{name}.img"));
         File::create(&image).unwrap().set_len(bytes).unwrap();
         let mut command = Command::new("mkfs.ext4");
-        // Few inodes, and nothing kept for root.
+        // Create few inodes, and reserve no blocks for root.
         command.args(["-q", "-F", "-T", "largefile", "-m", "0"]);
-        // The kernel has nothing to finish later, beneath a copy.
+        // Disable lazy initialization, so that the kernel does not write in the background while the image is
+        // copied.
         command.args(["-E", "lazy_itable_init=0,lazy_journal_init=0"]);
         run(command.arg(&image), b"").expect(0);
         Device::mount(image, &dir.join(name))
@@ -50,53 +52,57 @@ impl Device {
         std::fs::create_dir_all(path).unwrap();
         let mut command = Command::new("mount");
         command.args(["-o", "loop,noatime"]).arg(&image).arg(path);
-        let said = run(&mut command, b"");
+        let output = run(&mut command, b"");
         assert!(
-            said.code == 0,
-            "can't mount {}: {}\nThis test needs root and loop devices; HEDDLE_NO_MOUNT=1 leaves it out.",
+            output.code == 0,
+            "cannot mount {}: {}\nThis test needs root and loop devices; HEDDLE_NO_MOUNT=1 skips it.",
             image.display(),
-            said.err.trim()
+            output.err.trim()
         );
         Device { image, path: path.canonicalize().unwrap() }
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Another device, with what has reached this one. What only the kernel's memory has is
-    /// lost, as in a power cut. Who writes has been stopped before.
+    /// Simulates a power loss by copying the image and mounting the copy. The copy lacks all data that is
+    /// only in the page cache. The caller must first stop the processes that write to the device.
     pub fn copy(&self, dir: &Path, name: &str) -> Device {
         let image = dir.join(format!("{name}.img"));
-        let limit = Instant::now() + Duration::from_secs(120);
+        let deadline = Instant::now() + Duration::from_secs(120);
         loop {
             let before = self.writes();
             if before.in_flight == 0 {
                 let mut command = Command::new("cp");
                 run(command.arg("--sparse=always").arg(&self.image).arg(&image), b"").expect(0);
-                // With the kernel still writing it would be a copy of no one moment.
+                // The copy is consistent only if the kernel wrote nothing while it was made.
                 if self.writes() == before {
                     return Device::mount(image, &dir.join(name));
                 }
             }
-            assert!(Instant::now() < limit, "{} never comes to rest", self.image.display());
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for writes to {} to stop",
+                self.image.display()
+            );
             sleep(Duration::from_millis(2));
         }
     }
 
-    /// Takes so many bytes away from others.
+    /// Reduces the free space by allocating a file of the given size.
     pub fn fill(&self, bytes: u64) {
         let file = File::create(self.path.join("ballast")).unwrap();
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes).unwrap();
     }
 
-    /// Gives them back.
+    /// Frees the space that [`Device::fill`] allocated.
     pub fn release(&self) {
         std::fs::remove_file(self.path.join("ballast")).unwrap();
     }
 
-    /// Bytes that are free.
+    /// Returns the free space in bytes.
     pub fn free_bytes(&self) -> u64 {
         let stat = rustix::fs::statvfs(&self.path).unwrap();
         stat.f_bavail * stat.f_frsize
@@ -114,7 +120,7 @@ impl Device {
     }
 }
 
-/// What a loop device has been asked: Linux's `Documentation/block/stat.rst` has the columns.
+/// The I/O counters of a loop device. Linux's `Documentation/block/stat.rst` describes the columns.
 #[derive(PartialEq, Eq)]
 struct Writes {
     done: u64,
@@ -129,10 +135,10 @@ impl Drop for Device {
             let done = command.args(lazily).arg(&self.path).stderr(Stdio::null()).status();
             done.is_ok_and(|status| status.success())
         };
-        // Processes that were killed may still be on their way out.
-        let limit = Instant::now() + Duration::from_secs(5);
+        // Killed processes may keep the file system busy until they have exited.
+        let deadline = Instant::now() + Duration::from_secs(5);
         while !unmount(&[]) {
-            if Instant::now() > limit {
+            if Instant::now() > deadline {
                 unmount(&["--lazy"]);
                 break;
             }

@@ -1,11 +1,12 @@
-//! Every format that is read from a disk or a network: examples made by the real encoders,
-//! and what must hold of any bytes at all. `tests/formats.rs` runs seeded mutations, `fuzz/`
-//! the same checks under libFuzzer.
+//! Fuzz checks and seed inputs for every format that Heddle reads from a disk or a network.
 //!
-//! A check gives the bytes to the product's own decoder. It must not panic, and not take
-//! memory for lengths that are only claimed; what it takes must come out the same when it is
-//! encoded and decoded again. Behind checksums, a check tries the bytes also with the
-//! checksums made good, since no mutation would get past them.
+//! The seeds come from the real encoders. The test suite runs the checks on seeded mutations of them, and
+//! `tests/fuzz` runs the same checks under libFuzzer.
+//!
+//! A check passes arbitrary bytes to the product's decoder. The decoder must not panic, and must not allocate
+//! memory for a length that the input only claims. Accepted input must survive a round trip through the
+//! encoder. If a format has checksums, the check also tries the input with recomputed checksums, because no
+//! mutation would get past them otherwise.
 
 mod archive;
 mod elf;
@@ -15,20 +16,22 @@ mod qemu;
 mod recording;
 mod store;
 
-/// A format.
+/// A format with its fuzz check and seed inputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Format {
-    /// Its name, and its fuzz target's.
+    /// The name of the format and of its fuzz target.
     pub name: &'static str,
-    /// Decodes bytes; whether they were taken, as they are. Panics if something is wrong.
+    /// Decodes the input and returns whether the decoder accepted it unmodified. Panics if an invariant is
+    /// violated.
     pub check: fn(&[u8]) -> bool,
-    /// Valid examples.
+    /// Returns valid example inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// What a check costs, about, in units of the cheapest: so many times fewer are run.
+    /// The approximate cost of one check, relative to the cheapest format. The number of runs is divided by
+    /// it.
     pub cost: u64,
 }
 
-/// All of them.
+/// All formats.
 pub const FORMATS: &[Format] = &[
     Format { name: "id", check: recording::check_id, seeds: recording::id_seeds, cost: 1 },
     Format { name: "chunk", check: recording::check_chunk, seeds: recording::chunk_seeds, cost: 1 },
@@ -69,13 +72,13 @@ pub const FORMATS: &[Format] = &[
     Format { name: "ring", check: qemu::check_ring, seeds: qemu::ring_seeds, cost: 10 },
 ];
 
-/// Checks bytes as the format of this name: what a fuzz target does.
+/// Runs the check of the named format on `bytes`. This is the entry point of the fuzz targets.
 pub fn check(name: &str, bytes: &[u8]) {
-    let format = FORMATS.iter().find(|format| format.name == name).expect("a format of this name");
+    let format = FORMATS.iter().find(|format| format.name == name).expect("unknown format name");
     (format.check)(bytes);
 }
 
-/// Parts one behind the other, each behind its length: an input that stands for several.
+/// Combines several byte strings into one input by prefixing each with its length.
 fn join<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = vec![];
     for part in parts {
@@ -85,7 +88,7 @@ fn join<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     out
 }
 
-/// The parts of such an input; the last may be cut.
+/// Splits an input that [`join`] produced. The last part may be truncated.
 fn split(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut parts = vec![];
     while let Some((length, rest)) = bytes.split_first_chunk::<4>() {
@@ -96,11 +99,11 @@ fn split(mut bytes: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-/// Blocks by their hashes, as a store has them.
+/// An in-memory block source, keyed by hash.
 struct Blocks(std::collections::HashMap<heddle_proto::Hash, Vec<u8>>);
 
 impl Blocks {
-    fn of(parts: &[&[u8]]) -> Blocks {
+    fn new(parts: &[&[u8]]) -> Blocks {
         Blocks(parts.iter().map(|part| (heddle_proto::Hash::of(part), part.to_vec())).collect())
     }
 }
@@ -108,7 +111,7 @@ impl Blocks {
 impl heddle_replay_engine::BlockSource for Blocks {
     fn blocks(&mut self, hashes: &[heddle_proto::Hash]) -> Result<Vec<Vec<u8>>, String> {
         let one = |hash: &heddle_proto::Hash| {
-            self.0.get(hash).cloned().ok_or_else(|| format!("block {hash} is not there"))
+            self.0.get(hash).cloned().ok_or_else(|| format!("block {hash} is missing"))
         };
         hashes.iter().map(one).collect()
     }

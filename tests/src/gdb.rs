@@ -1,40 +1,43 @@
-//! A real gdb on what `heddle debug` serves.
+//! Runs a real gdb against `heddle debug`.
 
 use crate::run;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-/// A gdb that breaks down says so and ends. It asks nobody, and leaves no core.
+/// Settings that make gdb exit on an internal error, without prompting and without writing a core file.
 const SETTINGS: [&str; 2] = ["maint set internal-error quit yes", "maint set internal-error corefile no"];
 
-/// `heddle debug`, which ends with this.
+/// A running `heddle debug` process. Dropping the session kills it.
 pub struct Session {
     child: Child,
-    /// What it has said of where it stands.
+    /// The JSON that `heddle debug` printed at startup, with the position and the socket.
     pub said: Value,
 }
 
 impl Session {
-    /// Debugs a recording from an icount on, by a `heddle` that has no arguments but its
-    /// cluster's.
+    /// Starts debugging a recording at icount `at`. The `heddle` command must have no arguments yet except
+    /// those that select the cluster.
     pub fn start(mut heddle: Command, recording: &str, at: u64, more: &[&str]) -> Session {
         heddle.args(["debug", recording, "--at", &at.to_string(), "-o", "json"]).args(more);
         let mut child = heddle.stdout(Stdio::piped()).stdin(Stdio::null()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut text = String::new();
         while !text.trim_end().ends_with('}') {
-            text.push_str(&lines.next().expect("heddle debug says where it stands").unwrap());
+            text.push_str(
+                &lines.next().expect("`heddle debug` exited without printing its position").unwrap(),
+            );
         }
         Session { child, said: serde_json::from_str(&text).unwrap() }
     }
 
-    /// What a gdb prints that is told to do this, one after the other, and does not break down.
+    /// Runs the commands in a RISC-V gdb and returns its output. Panics if gdb fails.
     pub async fn gdb(&self, steps: &[&str]) -> String {
         tokio::task::block_in_place(|| self.gdb_after(&["set architecture riscv:rv64"], steps))
     }
 
-    /// The same for any target. gdb is told this first, and connects as `heddle debug` has said.
+    /// Like [`Session::gdb`], but for any architecture. Runs the commands in `first`, connects as `heddle
+    /// debug` instructed, and then runs `steps`.
     pub fn gdb_after(&self, first: &[&str], steps: &[&str]) -> String {
         let connect =
             Vec::from_iter(self.said["gdb_commands"].as_array().unwrap().iter().filter_map(Value::as_str));
@@ -42,7 +45,7 @@ impl Session {
             connect.contains(&format!("target remote {}", self.said["socket"].as_str().unwrap()).as_str())
         );
         let mut gdb = Command::new("timeout");
-        // A step that QEMU never ends fails its test.
+        // The timeout fails the test if QEMU never completes a command.
         gdb.args(["--foreground", "-sKILL", "300", "gdb-multiarch", "-batch", "-nx"]);
         for setting in SETTINGS {
             gdb.args(["-iex", setting]);
@@ -50,15 +53,16 @@ impl Session {
         for step in first.iter().chain(&connect).chain(steps).chain(&["detach"]) {
             gdb.args(["-ex", step]);
         }
-        let said = run(&mut gdb, b"");
-        let text = format!("{}\n{}", said.out, said.err);
-        // Its exit code is the last step's: a step before that may fail, and its message is seen.
-        let is_sound = said.code == 0 && !text.contains("internal-error");
-        assert!(is_sound, "gdb ended with exit code {} (137: too late):\n{text}", said.code);
+        let output = run(&mut gdb, b"");
+        let text = format!("{}\n{}", output.out, output.err);
+        // gdb exits with the status of its last command. Earlier commands may fail, and their messages are
+        // part of the output.
+        let succeeded = output.code == 0 && !text.contains("internal-error");
+        assert!(succeeded, "gdb failed with exit code {} (137 means timeout):\n{text}", output.code);
         text
     }
 
-    /// The pc that it has said.
+    /// Returns the initial pc in hexadecimal.
     pub fn pc(&self) -> String {
         format!("{:#x}", self.said["pc"].as_u64().unwrap())
     }
@@ -71,13 +75,13 @@ impl Drop for Session {
     }
 }
 
-/// The values that gdb has printed by `p/x`.
-pub fn values(said: &str) -> Vec<&str> {
-    let printed = said.lines().filter(|line| line.starts_with('$'));
+/// Returns the values that gdb printed for `p/x` commands.
+pub fn values(output: &str) -> Vec<&str> {
+    let printed = output.lines().filter(|line| line.starts_with('$'));
     printed.filter_map(|line| line.split(" = ").nth(1)).collect()
 }
 
-/// What `monitor icount` has printed.
-pub fn icounts(said: &str) -> Vec<u64> {
-    said.lines().filter_map(|line| line.strip_prefix("icount ")?.parse().ok()).collect()
+/// Returns the values that gdb printed for `monitor icount` commands.
+pub fn icounts(output: &str) -> Vec<u64> {
+    output.lines().filter_map(|line| line.strip_prefix("icount ")?.parse().ok()).collect()
 }

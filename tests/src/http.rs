@@ -6,11 +6,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// A request.
+/// An HTTP request.
 pub(crate) struct Request {
     pub method: String,
     pub target: String,
-    /// Each with its line's end.
+    /// The header lines, including their line endings.
     headers: Vec<String>,
     pub body: Vec<u8>,
 }
@@ -47,7 +47,8 @@ pub(crate) fn answer(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-/// Answers one request on each connection; nothing at all, where there is no answer.
+/// Starts a server on a loopback port that handles one request per connection. If the handler returns `None`,
+/// the server closes the connection without a response.
 pub(crate) fn serve(
     answers: impl Fn(Request, &TcpStream) -> Option<Vec<u8>> + Send + Sync + 'static,
 ) -> SocketAddr {
@@ -65,64 +66,64 @@ pub(crate) fn serve(
     address
 }
 
-/// What happens to requests.
+/// The faults that the proxy injects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Weather {
-    /// Nothing.
+    /// No faults.
     #[default]
     Fine,
-    /// A third of them ends in a fault that passes.
+    /// A third of the requests fail with a transient fault.
     Rough,
-    /// The next request for data with this method is done, and its answer stops: before it begins, or in its middle.
+    /// The next data request with this method takes effect, but its response stalls at the given point.
     Hanging(&'static str, Hang),
-    /// Uploads of data are done, and none is answered.
+    /// Data uploads take effect, but get no response.
     Mute,
-    /// All are refused, with this status and code.
+    /// All requests are rejected with this HTTP status and error code.
     Refusing(&'static str, &'static str),
 }
 
-/// Where an answer stops, on a connection that stays open.
+/// The point at which a response stalls. The connection stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hang {
-    /// Before its first byte.
+    /// Before the first byte of the response.
     AtOnce,
-    /// In the middle of its body.
+    /// In the middle of the response body.
     Halfway,
 }
 
-/// The fault of a request that was done, and nobody hears of it.
+/// The number of the fault in which a request takes effect but its response is lost.
 const UNANSWERED: i32 = 2;
 
-/// Stands before a real service on this machine.
+/// A fault-injecting proxy in front of a local object store.
 pub struct Between {
-    /// Where it listens.
+    /// The address that the proxy listens on.
     pub address: SocketAddr,
-    weather: Arc<Mutex<(Weather, u32)>>,
+    mode: Arc<Mutex<(Weather, u32)>>,
 }
 
 impl Between {
-    /// In front of the service at `behind`.
-    pub fn start(behind: &str, seed: u64) -> Between {
-        let weather = Arc::new(Mutex::new((Weather::default(), 0)));
-        let (now, behind) = (weather.clone(), behind.to_string());
+    /// Starts a proxy for the service at `upstream`.
+    pub fn start(upstream: &str, seed: u64) -> Between {
+        let mode = Arc::new(Mutex::new((Weather::default(), 0)));
+        let (current, upstream) = (mode.clone(), upstream.to_string());
         let random = Mutex::new(StdRng::seed_from_u64(seed));
         let address = serve(move |request, mut stream| {
             let fault = {
-                let mut now = now.lock().unwrap();
-                match &now.0 {
+                let mut current = current.lock().unwrap();
+                match &current.0 {
                     &Weather::Hanging(method, hang)
                         if request.method == method && request.target.contains("/data/") =>
                     {
-                        *now = (Weather::Fine, now.1 + 1);
-                        drop(now);
-                        let answer = forward(&behind, &request)?;
+                        *current = (Weather::Fine, current.1 + 1);
+                        drop(current);
+                        let answer = forward(&upstream, &request)?;
                         let sent = if hang == Hang::Halfway { halfway(&answer)? } else { 0 };
                         stream.write_all(&answer[..sent]).ok()?;
                         let _given_up = stream.read(&mut [0]);
                         return None;
                     }
                     Weather::Mute if request.method == "PUT" && request.target.contains("/data/") => {
-                        now.1 += 1;
+                        current.1 += 1;
                         Some(UNANSWERED)
                     }
                     Weather::Fine | Weather::Hanging(..) | Weather::Mute => None,
@@ -131,9 +132,9 @@ impl Between {
                         return Some(answer(status, "", body.as_bytes()));
                     }
                     Weather::Rough => {
-                        let drawn = random.lock().unwrap().gen_range(0..15);
-                        now.1 += u32::from(drawn < 5);
-                        Some(drawn)
+                        let fault_number = random.lock().unwrap().gen_range(0..15);
+                        current.1 += u32::from(fault_number < 5);
+                        Some(fault_number)
                     }
                 }
             };
@@ -148,7 +149,7 @@ impl Between {
                 Some(1) => return Some(answer("503 Slow Down", "", b"<Error><Code>SlowDown</Code></Error>")),
                 _ => {}
             }
-            let mut answer = forward(&behind, &request)?;
+            let mut answer = forward(&upstream, &request)?;
             let half = halfway(&answer)?;
             let is_data = request.method == "GET" && !request.target.contains('?');
             match fault {
@@ -159,25 +160,25 @@ impl Between {
             }
             Some(answer)
         });
-        Between { address, weather }
+        Between { address, mode }
     }
 
-    /// Changes what happens from now on; how many faults there were.
-    pub fn set(&self, weather: Weather) -> u32 {
-        let mut now = self.weather.lock().unwrap();
-        now.0 = weather;
-        now.1
+    /// Sets the fault mode for later requests, and returns the number of faults injected so far.
+    pub fn set(&self, mode: Weather) -> u32 {
+        let mut current = self.mode.lock().unwrap();
+        current.0 = mode;
+        current.1
     }
 }
 
-/// The middle of an answer's body.
+/// Returns the offset of the middle of a response's body.
 fn halfway(answer: &[u8]) -> Option<usize> {
     let head = answer.windows(4).position(|end| end == b"\r\n\r\n")? + 4;
     Some(head.midpoint(answer.len()))
 }
 
-fn forward(behind: &str, request: &Request) -> Option<Vec<u8>> {
-    let mut stream = TcpStream::connect(behind).ok()?;
+fn forward(upstream: &str, request: &Request) -> Option<Vec<u8>> {
+    let mut stream = TcpStream::connect(upstream).ok()?;
     let head = format!(
         "{} {} HTTP/1.1\r\nConnection: close\r\n{}\r\n",
         request.method,

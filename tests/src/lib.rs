@@ -1,8 +1,11 @@
-//! The cluster in a box: what the tests of real processes share.
+//! Support code for the integration tests: local clusters, mocks, fault injection and simulations.
 //!
-//! `HEDDLE_FULL=1` asks for the large counts; without it a seeded sample runs.
-//! `HEDDLE_REQUIRE=1` makes a test fail that is otherwise skipped for want of
-//! what `./test` installs.
+//! Run tests with `./test NAME` (see `./test --help`). These environment variables apply:
+//!
+//! - `HEDDLE_FULL=1`, which `./test --full` sets, runs more seeds and repetitions.
+//! - `HEDDLE_SEED=N` sets the seed of randomized tests.
+//! - `HEDDLE_REQUIRE=1` fails a test instead of skipping it when a dependency that `./test` installs is
+//!   missing.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]
 
@@ -42,7 +45,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// The `heddle` binary beside the test's own.
+/// Returns the path of the `heddle` binary that was built together with the test.
 pub fn program() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let program = test.parent().unwrap().parent().unwrap().join("heddle");
@@ -50,25 +53,26 @@ pub fn program() -> PathBuf {
     program
 }
 
-/// `sample`, or `full` when the large counts are asked for.
+/// Returns `full` if `HEDDLE_FULL` is set, and `sample` otherwise.
 pub fn count(sample: u64, full: u64) -> u64 {
     if std::env::var_os("HEDDLE_FULL").is_some() { full } else { sample }
 }
 
-/// Says that a test is skipped, as something is not there that `./test` installs; fails where
-/// `HEDDLE_REQUIRE` is set. `./test` counts what is said.
+/// Reports that a test is skipped because a dependency that `./test` installs is missing. `./test` counts
+/// these reports. Panics if `HEDDLE_REQUIRE` is set.
 pub fn skip(why: impl Display) {
     assert!(std::env::var_os("HEDDLE_REQUIRE").is_none(), "HEDDLE_REQUIRE is set, but {why}");
     leave_out(why);
 }
 
-/// Says that a test is skipped by somebody's wish, or as this machine forbids what it does.
+/// Reports that a test is skipped because the user disabled it or the host does not permit it. Unlike
+/// [`skip`], this never panics.
 pub fn leave_out(why: impl Display) {
     println!("skipped: {why}");
 }
 
-/// What a test's random choices come from: `HEDDLE_SEED`; or the same each time, but for the large counts.
-/// It is printed.
+/// Prints and returns the seed for a randomized test. The seed is `HEDDLE_SEED` if that is set, random if
+/// `HEDDLE_FULL` is set, and 1 otherwise.
 pub fn seed() -> u64 {
     let given = std::env::var("HEDDLE_SEED").ok();
     let seed = given.map_or(count(1, rand::random()), |seed| seed.parse().unwrap());
@@ -76,7 +80,7 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Runs `heddle` with an embedded cluster in a directory of its own.
+/// Runs `heddle` with an embedded cluster in a temporary directory.
 pub struct Embedded {
     dir: TempDir,
 }
@@ -87,7 +91,7 @@ impl Default for Embedded {
     }
 }
 
-/// Makes the kernel `k.elf` of a PC's assembly, which begins with a multiboot header.
+/// Assembles x86 source that starts with a multiboot header into the kernel `dir/k.elf`.
 pub fn multiboot(dir: &Path, source: &str) {
     std::fs::write(dir.join("k.s"), source).unwrap();
     for line in [
@@ -100,9 +104,9 @@ pub fn multiboot(dir: &Path, source: &str) {
     }
 }
 
-/// What a finished `heddle` said.
+/// The exit code and output of a finished command.
 pub struct Said {
-    /// Its exit code.
+    /// The exit code, or -1 if a signal killed the process.
     pub code: i32,
     /// Standard output.
     pub out: String,
@@ -111,7 +115,7 @@ pub struct Said {
 }
 
 impl Said {
-    fn of(output: Output) -> Said {
+    fn new(output: Output) -> Said {
         Said {
             code: output.status.code().unwrap_or(-1),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -119,38 +123,38 @@ impl Said {
         }
     }
 
-    /// Its output as JSON.
+    /// Parses standard output as JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|e| panic!("{e}: {} {}", self.out, self.err))
     }
 
-    /// Itself, if it ended with `code`.
+    /// Asserts that the command exited with `code`, and returns `self`.
     pub fn expect(self, code: i32) -> Said {
         assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.out, self.err);
         self
     }
 }
 
-/// Runs a command with `input` typed.
+/// Runs a command to completion with `input` on its standard input.
 pub fn run(command: &mut Command, input: &[u8]) -> Said {
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
-    // A child that does not read its input closes the pipe.
+    // The write fails if the child exits without reading its input.
     let _ = stdin.write_all(input);
     drop(stdin);
-    Said::of(child.wait_with_output().unwrap())
+    Said::new(child.wait_with_output().unwrap())
 }
 
 impl Embedded {
-    /// The command, without arguments.
+    /// Returns a `heddle` command for this cluster, without arguments.
     pub fn command(&self) -> Command {
         let mut command = Command::new(program());
         command.env("XDG_DATA_HOME", self.dir.path()).env_remove("HEDDLE_CLUSTER");
         command
     }
 
-    /// The same, which finds this QEMU before the installed ones.
+    /// Like [`Embedded::command`], but puts the directory of `qemu` first in `PATH`.
     pub fn finding(&self, qemu: &Path) -> Command {
         let first = qemu.parent().filter(|dir| dir.is_absolute()).unwrap_or(Path::new("/usr/bin"));
         let mut command = self.command();
@@ -163,13 +167,14 @@ impl Embedded {
         run(self.command().args(args), b"")
     }
 
-    /// Where its data is.
+    /// Returns the data directory.
     pub fn path(&self) -> PathBuf {
         self.dir.path().join("heddle")
     }
 }
 
-/// Three replicas and a coordinator in `dir`, no nodes; no recording is cut for silence.
+/// Returns the configuration of a cluster in `dir` with three replicas, a coordinator and no worker nodes.
+/// Leases last an hour, so no recording is truncated because of missed heartbeats.
 pub fn three_replicas(dir: &Path) -> LocalConfig {
     LocalConfig {
         program: program(),
@@ -187,28 +192,30 @@ pub fn three_replicas(dir: &Path) -> LocalConfig {
     }
 }
 
-/// A cluster of real processes in a directory of its own.
+/// A cluster of real processes in a temporary directory.
 pub struct Processes {
-    /// The processes.
+    /// The cluster's processes.
     pub cluster: LocalCluster,
-    /// A client.
+    /// A client of the cluster.
     pub client: Cluster,
     _dir: TempDir,
 }
 
 impl Processes {
-    /// Three replicas, a coordinator, `nodes` nodes, short leases.
+    /// Starts three replicas, a coordinator and `nodes` worker nodes, and waits until all replicas are up.
     pub async fn start(nodes: u64, lease_ms: u64) -> Processes {
         Processes::offering(nodes, lease_ms, vec![]).await
     }
 
-    /// The same, with nodes that offer these QEMUs alone; none: those that are installed.
+    /// Like [`Processes::start`], but the worker nodes offer only the given QEMU binaries. An empty list
+    /// means the installed ones.
     pub async fn offering(nodes: u64, lease_ms: u64, qemu: Vec<PathBuf>) -> Processes {
         let dir = TempDir::new().unwrap();
         let config = LocalConfig { nodes, lease_ms, qemu, ..three_replicas(dir.path()) };
         let cluster = LocalCluster::start(config).await.unwrap();
         let client = Cluster::in_dir(dir.path()).unwrap();
-        // The cluster is up with a majority: a test may begin by killing one of that.
+        // The cluster is ready as soon as a majority is up. Wait for all replicas, because a test may start
+        // by killing one.
         until("all replicas to be up", async || {
             let rows = client.store.replicas().await;
             let up = rows.iter().filter(|row| row.role != "unreachable" && row.applied > 0);
@@ -218,33 +225,33 @@ impl Processes {
         Processes { cluster, client, _dir: dir }
     }
 
-    /// The same, whose parts have these variables in their environment.
+    /// Starts a cluster whose replicas and worker nodes have additional environment variables.
     pub async fn with_environment(nodes: u64, variables: &[(String, String)]) -> Processes {
         let dir = TempDir::new().unwrap();
         let replicas = (1..=3).map(|number| format!("replica-{number}"));
-        let parts = replicas.chain((1..=nodes).map(|number| format!("node-{number}")));
-        let environment = parts.map(|part| (part, variables.to_vec())).collect();
+        let components = replicas.chain((1..=nodes).map(|number| format!("node-{number}")));
+        let environment = components.map(|component| (component, variables.to_vec())).collect();
         let config = LocalConfig { nodes, lease_ms: 3000, environment, ..three_replicas(dir.path()) };
         let cluster = LocalCluster::start(config).await.unwrap();
         let client = Cluster::in_dir(dir.path()).unwrap();
         Processes { cluster, client, _dir: dir }
     }
 
-    /// `heddle` with this cluster.
+    /// Returns a `heddle` command for this cluster.
     pub fn command(&self) -> Command {
         let mut command = Command::new(program());
         command.arg("--cluster").arg(self.cluster.dir());
         command
     }
 
-    /// Runs `heddle` with `args` and `input` typed, off the runtime's threads.
+    /// Runs `heddle` with `args` on a blocking thread.
     pub async fn heddle(&self, args: &[&str]) -> Said {
         let mut command = self.command();
         command.args(args);
         tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
     }
 
-    /// The name of the leading replica.
+    /// Waits for a leader and returns the name of that replica.
     pub async fn leader(&self) -> String {
         until("a leader", async || {
             let replicas = self.client.store.replicas().await;
@@ -253,17 +260,17 @@ impl Processes {
         .await
     }
 
-    /// The row of the recording of this name.
+    /// Returns the catalog row of the recording with this name.
     pub async fn row(&self, name: &str) -> Option<v1::RecordingRow> {
         let rows = self.client.store.list().await.ok()?;
         rows.into_iter().find(|row| Manifest::decode(&row.manifest).is_ok_and(|m| m.name == name))
     }
 
-    /// Waits until the recording has so many instructions committed.
+    /// Waits until at least `icount` instructions of the recording are committed.
     pub async fn committed(&self, name: &str, icount: u64) -> v1::RecordingRow {
         let row = until("the recording to be opened", async || self.row(name).await).await;
         let id = RecordingId::from_slice(&row.recording).unwrap();
-        // Of its own shard alone: another one may be without a leader for a while.
+        // Query only the recording's own shard, because other shards may temporarily have no leader.
         until("instructions to be committed", async || {
             self.client.store.get(id).await.ok().filter(|row| row.committed_icount >= icount)
         })
@@ -271,31 +278,33 @@ impl Processes {
     }
 }
 
-/// What a page of a part's port says, with its status; with a certificate, if one is given.
+/// Fetches a URL and returns the HTTP status and the body. `certificate` is a directory with a client
+/// certificate and its key.
 pub async fn page(url: &str, certificate: Option<&Path>) -> (u16, String) {
     let mut command = Command::new("curl");
     command.args(["-sk", "-w", "\n%{http_code}", url]);
     if let Some(dir) = certificate {
         command.arg("--cert").arg(dir.join("cert.pem")).arg("--key").arg(dir.join("key.pem"));
     }
-    let said = tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap();
-    let (text, status) = said.out.rsplit_once('\n').unwrap();
+    let output = tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap();
+    let (text, status) = output.out.rsplit_once('\n').unwrap();
     (status.parse().unwrap(), text.to_string())
 }
 
-/// Waits for a condition, and says what it waited for if it never holds.
-pub async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
-    let limit = Instant::now() + Duration::from_secs(60);
+/// Polls `condition` until it returns a value. Panics after 60 seconds with a message that includes
+/// `description`.
+pub async fn until<T>(description: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(value) = condition().await {
             return value;
         }
-        assert!(Instant::now() < limit, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Pages of a guest: half of each is zeros.
+/// Returns `count` guest pages with their hashes. Each page is half random bytes and half zeros.
 pub fn pages(seed: u64, count: usize) -> Vec<(Hash, Bytes)> {
     let mut random = StdRng::seed_from_u64(seed);
     let page = |_| {
@@ -306,7 +315,8 @@ pub fn pages(seed: u64, count: usize) -> Vec<(Hash, Bytes)> {
     (0..count).map(page).collect()
 }
 
-/// The chunks of `events`, as a recorder would make them.
+/// Splits `events` into chunks of about `each` events. Like a recorder, it never ends a chunk right before an
+/// asynchronous event.
 pub fn chunks(id: RecordingId, events: &[Event], each: usize) -> Vec<Chunk> {
     let mut builder = ChunkBuilder::new(id);
     let mut chunks = vec![];
@@ -321,8 +331,8 @@ pub fn chunks(id: RecordingId, events: &[Event], each: usize) -> Vec<Chunk> {
     chunks
 }
 
-/// Stores a copy of a recording with other events, all hashes made good again.
-/// `shift` moves an old event index to where that event is in the copy.
+/// Stores a copy of a recording with different events and valid hashes. `shift` maps an event index of the
+/// original to the index of that event in the copy.
 pub async fn copy(
     store: &StoreClient,
     row: &v1::RecordingRow,
@@ -353,12 +363,12 @@ pub async fn copy(
     id
 }
 
-/// Appends chunks and waits for all acknowledgements, also of another leader than was known;
-/// the committed watermark.
+/// Appends chunks, following leader changes, and waits until all are acknowledged. Returns the number of
+/// committed events.
 pub async fn append(store: &StoreClient, epoch: u64, chunks: &[Chunk]) -> Result<u64, tonic::Status> {
     let Some(first) = chunks.first() else { return Ok(0) };
     let id = first.header.recording;
-    until("a leader to take chunks", async || {
+    until("a leader to accept chunks", async || {
         let tried = store.tried(id);
         match append_once(store, epoch, chunks).await {
             Err(status) if is_transient(&status) => {
@@ -371,7 +381,7 @@ pub async fn append(store: &StoreClient, epoch: u64, chunks: &[Chunk]) -> Result
     .await
 }
 
-/// The same, asking once whom the client takes for the leader.
+/// Like [`append`], but makes a single attempt at the replica that the client believes to be the leader.
 pub async fn append_once(store: &StoreClient, epoch: u64, chunks: &[Chunk]) -> Result<u64, tonic::Status> {
     let requests: Vec<v1::AppendRequest> = chunks
         .iter()
@@ -396,12 +406,12 @@ pub async fn append_once(store: &StoreClient, epoch: u64, chunks: &[Chunk]) -> R
     Ok(committed)
 }
 
-/// A recording id that nobody else has.
+/// Returns a new random recording id.
 pub fn new_id() -> RecordingId {
     RecordingId(rand::random())
 }
 
-/// The workspace's root.
+/// Returns the root directory of the workspace.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
 }

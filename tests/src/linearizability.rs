@@ -1,52 +1,56 @@
-//! Whether a history of concurrent operations is linearizable: each seems to take effect
-//! at one moment between its call and its return.
+//! Checks whether a history of concurrent operations is linearizable, which means that each operation appears
+//! to take effect at one instant between its call and its return.
 //!
-//! Wing and Gong's search as Lowe made it fast: take the first operation that fits, begin
-//! again at the front, and step back at a return whose operation was not taken. The same
-//! operations taken with the same state behind them are never looked at twice.
-//! One history is of one key: taking a history apart by key is the caller's.
+//! This is the algorithm of Wing and Gong with Lowe's memoization. The search linearizes the first operation
+//! that the model allows and restarts from the front. It backtracks when it reaches the return of an
+//! operation that is not linearized yet. It visits each combination of linearized operations and state only
+//! once.
+//!
+//! A history must concern a single key. The caller splits histories by key.
 
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What is right when one operation follows the other.
+/// The sequential specification of an object.
 pub trait Model {
-    /// All that later outputs depend on.
+    /// The state that determines all later outputs.
     type State: Clone + Eq + Hash;
-    /// What was asked.
+    /// A request.
     type Input;
-    /// What was answered. One of its values stands for an answer that nobody got.
+    /// A response. One value must represent an unknown outcome.
     type Output;
 
-    /// The state before the first operation.
+    /// Returns the state before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// The state behind the operation; `None` if it can't have had this output in `state`.
+    /// Returns the state after the operation, or `None` if the operation cannot produce `output` in `state`.
     fn step(&self, state: &Self::State, input: &Self::Input, output: &Self::Output) -> Option<Self::State>;
 }
 
-/// An operation of a history.
+/// One operation in a history.
 #[derive(Clone, Debug)]
 pub struct Op<I, O> {
-    /// What was asked.
+    /// The request.
     pub input: I,
-    /// What was answered.
+    /// The response.
     pub output: O,
-    /// When it was called, on a clock that all operations share.
+    /// The time of the call, on a clock that all operations share.
     pub called: u64,
-    /// When its answer came. `None`: none came, so it took effect at any time after its
-    /// call, or will later, or never; the output is then the model's for "unknown".
+    /// The time of the response, or `None` if none arrived. An operation without a response may take effect
+    /// at any time after its call, or never, and its output must be the model's "unknown" value.
     pub returned: Option<u64>,
 }
 
-/// Whether some order of the operations is right and keeps to their times. If there is
-/// none: those that were to come next, and none of which could, where the search got furthest.
+/// Checks that some order of the operations satisfies both the model and their real-time order.
+///
+/// On failure, returns the indices of the completed operations that were candidates at the furthest point
+/// that the search reached.
 pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(), Vec<usize>> {
     let is_known = |op: usize| ops[op].returned.is_some();
-    let mut timeline = Timeline::of(ops);
+    let mut timeline = Timeline::new(ops);
     let mut taken = Taken(vec![0; ops.len().div_ceil(64)]);
     let mut state = model.initial();
-    // Who was taken, each with the state before it.
+    // The linearized operations, each with the state before it.
     let mut path: Vec<(usize, M::State)> = vec![];
     let mut seen = HashSet::new();
     let mut left = ops.iter().filter(|op| op.returned.is_some()).count();
@@ -55,7 +59,8 @@ pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(),
     while left > 0 {
         if let Some(op) = called_at(at) {
             let next = model.step(&state, &ops[op].input, &ops[op].output);
-            // An unknown one that changes nothing may as well never have happened.
+            // Skip an operation with an unknown outcome that changes nothing, because it may never have
+            // happened.
             if let Some(next) = next.filter(|next| is_known(op) || *next != state) {
                 taken.flip(op);
                 if seen.insert((taken.clone(), next.clone())) {
@@ -69,7 +74,7 @@ pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(),
             }
             at = timeline.after[at];
         } else {
-            // An operation returned here that nothing allowed to be taken.
+            // This node is the return of an operation that could not be linearized, so backtrack.
             if left < furthest.0 {
                 let calls = timeline.calls_before(at);
                 furthest = (left, calls.into_iter().filter(|op| is_known(*op)).collect());
@@ -85,7 +90,7 @@ pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(),
     Ok(())
 }
 
-/// A set of operations, a bit each.
+/// A bit set of the linearized operations.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Taken(Vec<u64>);
 
@@ -95,8 +100,8 @@ impl Taken {
     }
 }
 
-/// Calls and returns in the order of time: a ring of nodes through [`END`], which stands
-/// before the first and behind the last. The return of an unknown operation is not in it.
+/// The calls and returns in time order, as a circular doubly linked list with the sentinel [`END`]. An
+/// operation with an unknown outcome has no return node in the list.
 struct Timeline {
     after: Vec<usize>,
     before: Vec<usize>,
@@ -112,16 +117,16 @@ fn return_of(op: usize) -> usize {
     2 + 2 * op
 }
 
-/// The operation whose call this node is.
+/// Returns the index of the operation if `node` is a call node.
 fn called_at(node: usize) -> Option<usize> {
     (node % 2 == 1).then_some(node / 2)
 }
 
 impl Timeline {
-    fn of<I, O>(ops: &[Op<I, O>]) -> Timeline {
+    fn new<I, O>(ops: &[Op<I, O>]) -> Timeline {
         let mut nodes = vec![];
         for (i, op) in ops.iter().enumerate() {
-            // At the same time calls come first: who may overlap, does.
+            // At equal times, calls sort before returns, so that the operations count as overlapping.
             nodes.push((op.called, false, call_of(i)));
             if let Some(returned) = op.returned {
                 assert!(op.called <= returned, "operation {i} returned before it was called");
@@ -129,7 +134,7 @@ impl Timeline {
             }
         }
         nodes.sort_unstable();
-        // Nodes that are not in the ring are rings of their own: to take them out changes nothing.
+        // A node outside the list links to itself, so removing it has no effect.
         let alone: Vec<usize> = (0..=2 * ops.len()).collect();
         let mut timeline = Timeline { after: alone.clone(), before: alone };
         let mut last = END;
@@ -157,8 +162,8 @@ impl Timeline {
         }
     }
 
-    /// Undoes the last [`Timeline::take`] that is not undone: a node that was taken out
-    /// still knows its neighbours.
+    /// Undoes the most recent [`Timeline::take`] that is still in effect. This works because a removed node
+    /// keeps its links.
     fn put_back(&mut self, op: usize) {
         for node in [return_of(op), call_of(op)] {
             let (before, after) = (self.before[node], self.after[node]);
@@ -179,49 +184,49 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    /// A number, zero at first.
+    /// A register that holds a number, initially zero.
     struct Register;
 
     #[derive(Clone, Copy, Debug)]
-    enum Asked {
+    enum Request {
         Write(u64),
         Read,
     }
 
-    /// A read's value; `None`: nobody knows, or it was no read.
-    type Said = Option<u64>;
+    /// The value that a read returned. It is `None` for a write or an unknown outcome.
+    type Response = Option<u64>;
 
     impl Model for Register {
         type State = u64;
-        type Input = Asked;
-        type Output = Said;
+        type Input = Request;
+        type Output = Response;
 
         fn initial(&self) -> u64 {
             0
         }
 
-        fn step(&self, state: &u64, input: &Asked, output: &Said) -> Option<u64> {
+        fn step(&self, state: &u64, input: &Request, output: &Response) -> Option<u64> {
             match input {
-                Asked::Write(value) => Some(*value),
-                Asked::Read => output.is_none_or(|value| value == *state).then_some(*state),
+                Request::Write(value) => Some(*value),
+                Request::Read => output.is_none_or(|value| value == *state).then_some(*state),
             }
         }
     }
 
-    fn write(value: u64, called: u64, returned: u64) -> Op<Asked, Said> {
-        Op { input: Asked::Write(value), output: None, called, returned: Some(returned) }
+    fn write(value: u64, called: u64, returned: u64) -> Op<Request, Response> {
+        Op { input: Request::Write(value), output: None, called, returned: Some(returned) }
     }
 
-    fn lost_write(value: u64, called: u64) -> Op<Asked, Said> {
+    fn lost_write(value: u64, called: u64) -> Op<Request, Response> {
         Op { returned: None, ..write(value, called, called) }
     }
 
-    fn read(value: u64, called: u64, returned: u64) -> Op<Asked, Said> {
-        Op { input: Asked::Read, output: Some(value), called, returned: Some(returned) }
+    fn read(value: u64, called: u64, returned: u64) -> Op<Request, Response> {
+        Op { input: Request::Read, output: Some(value), called, returned: Some(returned) }
     }
 
     #[test]
-    fn a_stale_read_is_refused() {
+    fn rejects_stale_read() {
         assert_eq!(check(&Register, &[]), Ok(()));
         assert_eq!(check(&Register, &[read(0, 0, 1), write(1, 2, 3), read(1, 4, 5)]), Ok(()));
         assert_eq!(check(&Register, &[write(1, 0, 10), read(0, 20, 30)]), Err(vec![1]));
@@ -230,16 +235,16 @@ mod tests {
     }
 
     #[test]
-    fn a_read_during_a_write_sees_either_but_never_goes_back() {
+    fn concurrent_reads_may_not_return_to_the_old_value() {
         assert_eq!(check(&Register, &[write(1, 0, 30), read(0, 5, 10), read(1, 12, 20)]), Ok(()));
         assert_eq!(check(&Register, &[write(1, 0, 30), read(1, 5, 10), read(0, 12, 20)]), Err(vec![2]));
-        // Calls and returns at the same time overlap.
+        // A call and a return at the same time count as overlapping.
         assert_eq!(check(&Register, &[write(1, 0, 10), read(0, 10, 20)]), Ok(()));
     }
 
     #[test]
-    fn an_unknown_write_counts_once_or_never() {
-        // Seen late, seen by nobody, and gone for good once another has taken its place.
+    fn unknown_write_takes_effect_at_most_once() {
+        // The write may take effect late or never, but it cannot reappear after it was overwritten.
         assert_eq!(check(&Register, &[lost_write(1, 0), read(0, 5, 10), read(1, 20, 30)]), Ok(()));
         assert_eq!(check(&Register, &[lost_write(1, 0), read(0, 5, 10), read(0, 20, 30)]), Ok(()));
         let twice = [lost_write(1, 0), read(1, 5, 10), write(2, 11, 12), read(2, 13, 14), read(1, 15, 16)];
@@ -250,15 +255,15 @@ mod tests {
     }
 
     #[test]
-    fn no_set_is_searched_twice() {
-        // Without the memory: 12! orders.
+    fn memoization_avoids_factorial_search() {
+        // Without memoization, the search would try 12! orders.
         let mut ops: Vec<_> = (1..=12).map(|value| write(value, 0, 100)).collect();
         ops.push(read(99, 200, 201));
         assert_eq!(check(&Register, &ops), Err(vec![12]));
     }
 
-    /// All orders, one by one.
-    fn is_right(ops: &[Op<Asked, Said>], taken: &mut Vec<usize>, state: u64) -> bool {
+    /// Checks linearizability by trying every order.
+    fn brute_force(ops: &[Op<Request, Response>], taken: &mut Vec<usize>, state: u64) -> bool {
         let left: Vec<usize> = (0..ops.len()).filter(|op| !taken.contains(op)).collect();
         left.iter().all(|op| ops[*op].returned.is_none())
             || left.iter().any(|op| {
@@ -267,7 +272,7 @@ mod tests {
                 let next = Register.step(&state, &ops[*op].input, &ops[*op].output);
                 next.filter(|_| may_be_next).is_some_and(|next| {
                     taken.push(*op);
-                    let found = is_right(ops, taken, next);
+                    let found = brute_force(ops, taken, next);
                     taken.pop();
                     found
                 })
@@ -275,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn all_orders_tried_say_the_same() {
+    fn agrees_with_brute_force() {
         let mut random = StdRng::seed_from_u64(1);
         let (mut right, mut wrong) = (0, 0);
         for history in 0..20_000 {
@@ -290,7 +295,7 @@ mod tests {
                     }
                 })
                 .collect();
-            let expected = is_right(&ops, &mut vec![], 0);
+            let expected = brute_force(&ops, &mut vec![], 0);
             *if expected { &mut right } else { &mut wrong } += 1;
             assert_eq!(check(&Register, &ops).is_ok(), expected, "history {history}: {ops:?}");
         }

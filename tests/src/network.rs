@@ -1,5 +1,5 @@
-//! A network that a test may cut: hosts are Linux network namespaces, joined by a bridge in
-//! one more, the hub. No interface of this machine's own is touched. Takes root.
+//! A virtual network for partition tests. Each host is a Linux network namespace, and a bridge in one more
+//! namespace, the hub, connects them. The machine's own interfaces are not changed. Requires root.
 //!
 //! ```text
 //!   hub: the test -- br0 -+- port1 === eth0 : host 1, 10.77.0.1
@@ -7,11 +7,10 @@
 //!                         +- ...
 //! ```
 //!
-//! Nobody answers for a host that is cut off: packets vanish, nothing is refused or reset.
-//! Whom a host reaches is said by its table of neighbours, which is fixed. A packet to be
-//! dropped goes to a hardware address that nobody has: the bridge shows it to all, and all
-//! throw it away. (A kernel without `tc`'s actions can do this too, and a blackhole route
-//! would tell the sender.)
+//! A partition drops packets silently, so connections time out instead of being refused or reset. Each host
+//! has a static neighbour table. To drop the packets for a destination, its entry is pointed at an unused MAC
+//! address. The bridge floods these packets and every host discards them. This method works on kernels
+//! without `tc` actions and, unlike a blackhole route, reports no error to the sender.
 
 use crate::{Said, leave_out, run};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -21,34 +20,34 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The hub's number among the hosts.
+/// The host number of the hub.
 const HUB: u64 = 100;
-/// Nobody's number.
-const NOBODY: u64 = 255;
+/// A host number that is never assigned.
+const UNUSED_HOST: u64 = 255;
 
-/// Hosts, from 1, and the hub. All is gone when this is dropped, also by a panic; a process
-/// that runs on a host keeps the host until it ends, without the name.
+/// A hub and its hosts, which are numbered from 1. Dropping the network deletes the namespaces, even during a
+/// panic. A namespace in which a process still runs loses its name, but exists until that process exits.
 pub struct Network {
-    /// What its namespaces are called, but for their numbers.
+    /// The common prefix of the namespace names.
     name: String,
     hosts: u64,
 }
 
 impl Network {
-    /// So many hosts that all reach each other. `None`, and that is said, where this process
-    /// may not make namespaces.
+    /// Creates a fully connected network. If this process may not create namespaces, reports the test as
+    /// skipped and returns `None`.
     pub fn new(hosts: u64) -> Option<Network> {
         assert!(hosts < HUB, "the hub's number is {HUB}");
         static MADE: AtomicU64 = AtomicU64::new(0);
         let name = format!("heddle-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let network = Network { name, hosts };
-        let said = ip(&["netns", "add", &network.namespace(HUB)], "");
+        let output = ip(&["netns", "add", &network.namespace(HUB)], "");
         let forbidden = ["Operation not permitted", "Permission denied"];
-        if said.code != 0 && forbidden.iter().any(|why| said.err.contains(why)) {
-            leave_out(format_args!("network namespaces are not permitted here ({})", said.err.trim()));
+        if output.code != 0 && forbidden.iter().any(|why| output.err.contains(why)) {
+            leave_out(format_args!("network namespaces are not permitted here ({})", output.err.trim()));
             return None;
         }
-        said.expect(0);
+        output.expect(0);
         let (address, mac) = (address(HUB), mac(HUB));
         network.set(
             HUB,
@@ -87,24 +86,27 @@ impl Network {
         );
     }
 
-    /// A host's address.
+    /// Returns the IP address of a host.
     pub fn address(&self, host: u64) -> String {
         address(host)
     }
 
-    /// The command that runs `program` on a host. It is the program's own process.
+    /// Returns a command that runs `program` on a host. `ip` execs the program, so the child process is the
+    /// program itself.
     pub fn command(&self, host: u64, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(host)]).arg(program);
         command
     }
 
-    /// Runs `work` on a thread in the hub: it, and all that it spawns, reach the hosts.
+    /// Runs `work` on a thread in the hub's namespace, from which it and the processes that it spawns can
+    /// reach the hosts.
     pub fn block_on<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> T {
         let enter_and_run = || {
             let namespace = File::open(Path::new("/var/run/netns").join(self.namespace(HUB))).unwrap();
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            // One thread: sockets are made in the namespace of the thread that asks.
+            // Use a single-threaded runtime, because a socket belongs to the namespace of the thread that
+            // creates it.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(work())
         };
@@ -112,23 +114,23 @@ impl Network {
         ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// A host reaches nobody, and nobody reaches it, the hub neither.
+    /// Isolates a host from all other hosts and from the hub.
     pub fn cut(&self, host: u64) {
         self.set(HUB, &format!("link set port{host} down\n"));
     }
 
-    /// Two hosts don't reach each other.
+    /// Drops all packets between two hosts.
     pub fn cut_between(&self, a: u64, b: u64) {
         self.cut_one_way(a, b);
         self.cut_one_way(b, a);
     }
 
-    /// What `from` sends to `to` is lost; what `to` sends arrives.
+    /// Drops the packets from `from` to `to`. Packets in the other direction still arrive.
     pub fn cut_one_way(&self, from: u64, to: u64) {
-        self.set(from, &neighbour(to, NOBODY));
+        self.set(from, &neighbour(to, UNUSED_HOST));
     }
 
-    /// Everybody reaches everybody.
+    /// Removes all partitions.
     pub fn heal(&self) {
         for host in 1..=self.hosts {
             self.set(HUB, &format!("link set port{host} up\n"));
@@ -142,7 +144,7 @@ impl Network {
         format!("{}-{host}", self.name)
     }
 
-    /// Has `ip` do this in a host's namespace, a line at a time.
+    /// Runs `ip` commands, one per line, in a host's namespace.
     fn set(&self, host: u64, lines: &str) {
         ip(&["-n", &self.namespace(host), "-batch", "-"], lines).expect(0);
     }
@@ -169,7 +171,7 @@ fn mac(host: u64) -> String {
     format!("02:00:00:00:00:{host:02x}")
 }
 
-/// A line for `ip` on a host: what goes to `other` is sent to the interface of `receiver`.
+/// Returns an `ip` command that sends the packets for `other` to the MAC address of `receiver`.
 fn neighbour(other: u64, receiver: u64) -> String {
     let (address, mac) = (address(other), mac(receiver));
     format!("neighbour replace {address} lladdr {mac} dev eth0 nud permanent\n")

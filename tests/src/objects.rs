@@ -1,4 +1,5 @@
-//! Real object stores on this machine, as `tests/object-stores` installs them. They listen on loopback alone.
+//! Starts local object stores for archive tests. `tests/object-stores` installs them. They listen only on
+//! loopback.
 
 use crate::google::Google;
 use crate::http::Between;
@@ -8,21 +9,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// The key that every Azurite has, in hexadecimal digits.
+/// Azurite's well-known default account key, in hexadecimal.
 const AZURE_KEY: &str = "11bcbcbdd334db134e72a165a94c093cb96612d9420d7275394cc54f9d2e49167a205b2e16ad94544ac2cf823ab6afca\
                          d526453d33adaff2811c17a4b2818c1b";
-/// The ports of the services, and the bucket's name.
+/// The ports of the services, and the name of the bucket.
 const S3_PORT: u16 = 18333;
 const AZURE_PORT: u16 = 10000;
 const BUCKET: &str = "heddle";
 
-/// A place for an archive. Its service ends with it.
+/// An object store for an archive. Dropping it stops the service.
 pub struct ObjectStore {
-    /// Where an archive may be.
+    /// The URL to use for an archive.
     pub url: String,
-    /// What its clients need to know.
+    /// The environment variables that clients need, such as the endpoint and credentials.
     pub environment: Vec<(String, String)>,
-    /// Its files.
+    /// The directory with the service's files.
     pub dir: TempDir,
     process: Option<Child>,
 }
@@ -45,7 +46,7 @@ fn variables(all: &[(&str, &str)]) -> Vec<(String, String)> {
     all.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
-/// What a request came to: its status.
+/// Runs `curl` and returns the HTTP status code.
 fn request(arguments: &[&str]) -> String {
     let mut command = Command::new("curl");
     command.args(["-s", "-o", "/dev/null", "-w", "%{http_code}"]).args(arguments);
@@ -58,14 +59,14 @@ fn start(command: &mut Command, dir: &TempDir) -> Child {
 }
 
 impl ObjectStore {
-    /// A directory.
+    /// Creates an object store that is a local directory.
     pub fn directory() -> ObjectStore {
         let dir = TempDir::new().unwrap();
         let url = format!("file:{}", dir.path().join("archive").display());
         ObjectStore { url, environment: vec![], dir, process: None }
     }
 
-    /// SeaweedFS, which speaks S3; none, if it is not installed.
+    /// Starts SeaweedFS as an S3 service. Returns `None` if it is not installed.
     pub async fn s3() -> Option<ObjectStore> {
         let program = installed("seaweedfs/bin/weed")?;
         let dir = TempDir::new().unwrap();
@@ -101,19 +102,19 @@ impl ObjectStore {
         Some(ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, process })
     }
 
-    /// SeaweedFS with somebody between it and its clients.
+    /// Like [`ObjectStore::s3`], but clients connect through a fault-injecting proxy.
     pub async fn s3_behind(seed: u64) -> Option<(ObjectStore, Between)> {
         let mut objects = ObjectStore::s3().await?;
-        let between = Between::start(&format!("127.0.0.1:{S3_PORT}"), seed);
+        let proxy = Between::start(&format!("127.0.0.1:{S3_PORT}"), seed);
         for (name, value) in &mut objects.environment {
             if name == "AWS_ENDPOINT" {
-                *value = format!("http://{}", between.address);
+                *value = format!("http://{}", proxy.address);
             }
         }
-        Some((objects, between))
+        Some((objects, proxy))
     }
 
-    /// A mock of Google Cloud Storage, and the handle that controls it.
+    /// Starts a mock of Google Cloud Storage, and also returns the handle that controls it.
     pub fn google() -> (ObjectStore, Google) {
         let (dir, google) = (TempDir::new().unwrap(), Google::start());
         let account = format!(
@@ -127,7 +128,7 @@ impl ObjectStore {
         (ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, process: None }, google)
     }
 
-    /// Azurite; none, if it is not installed.
+    /// Starts Azurite as an Azure Blob service. Returns `None` if it is not installed.
     pub async fn azure() -> Option<ObjectStore> {
         let program = installed("azurite/node_modules/.bin/azurite-blob")?;
         let dir = TempDir::new().unwrap();
@@ -142,7 +143,7 @@ impl ObjectStore {
         Some(ObjectStore { url: format!("az://{BUCKET}/archive"), environment, dir, process })
     }
 
-    /// `heddle` with the service's credentials.
+    /// Runs `heddle` with the service's credentials.
     pub fn heddle(&self, cluster: &Path, arguments: &[&str]) -> Said {
         let mut command = Command::new(crate::program());
         command.arg("--cluster").arg(cluster).args(arguments).envs(self.environment.iter().cloned());
@@ -150,7 +151,7 @@ impl ObjectStore {
     }
 }
 
-/// Asks for a container as Azure wants it: signed.
+/// Sends Azurite a signed request to create the container, and returns the HTTP status code.
 fn make_container() -> String {
     const ACCOUNT: &str = "devstoreaccount1";
     let mut date = Command::new("date");

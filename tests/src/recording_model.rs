@@ -1,63 +1,62 @@
-//! One recording of the log store, one operation after the other: what apply decides,
-//! said a second time and without rows.
+//! A sequential model of one recording in the log store, for [`crate::linearizability::check`].
 //!
-//! For [`crate::linearizability::check`]; an append is an operation a chunk. An operation must have
-//! been sent once: a client that tries again by itself makes two of one. Not modelled:
-//! chunks written anew, snapshots, icounts that run backwards, malformed requests.
+//! The model is an independent implementation of the rules by which the store applies commands. Each appended
+//! chunk is one operation. A client must send each operation only once, because a retry counts as a second
+//! operation. The model does not cover rewritten chunks, snapshots, decreasing icounts or malformed requests.
 
 use crate::linearizability::{Model, Op};
 use heddle_proto::{Chunk, Hash};
 use heddle_store::StoreError;
 use std::sync::Arc;
 
-/// The rules.
+/// The sequential specification of a recording.
 pub struct RecordingModel;
 
 /// An operation on one recording.
 pub type RecordingOp = Op<Input, Output>;
 
-/// What is asked.
+/// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Opens it, or fences its writer.
+    /// Opens the recording, or fences its current writer.
     Open {
-        /// The writer.
+        /// The token that identifies the writer.
         token: Vec<u8>,
-        /// Take over from another token.
+        /// Whether to take over from a writer with a different token.
         fence: bool,
     },
     /// Appends a chunk.
     Append {
         /// The writer's epoch.
         epoch: u64,
-        /// Index of the chunk's first event.
+        /// The index of the chunk's first event.
         first_event: u64,
-        /// Number of its events.
+        /// The number of events in the chunk.
         events: u64,
-        /// Its id.
+        /// The id of the chunk.
         id: Hash,
-        /// The chunk that it names as the one before.
+        /// The id of the preceding chunk.
         previous: Hash,
     },
-    /// Fixes the end.
+    /// Ends the recording.
     Seal {
         /// The writer's epoch.
         epoch: u64,
-        /// Events in all.
+        /// The total number of events.
         events: u64,
-        /// The last chunk.
+        /// The id of the last chunk.
         last_chunk: Hash,
-        /// The recorder was lost.
+        /// Whether the recording is truncated because its recorder was lost.
         cut: bool,
     },
-    /// Removes it.
+    /// Deletes the recording.
     Delete,
-    /// Looks at it.
+    /// Reads the state of the recording.
     Get,
 }
 
 impl Input {
-    /// The append of `chunk`.
+    /// Returns the request that appends `chunk`.
     pub fn append(epoch: u64, chunk: &Chunk) -> Input {
         Input::Append {
             epoch,
@@ -69,33 +68,33 @@ impl Input {
     }
 }
 
-/// What is answered.
+/// A response from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Opened: the writer's epoch, and where to go on.
+    /// The recording was opened.
     Opened {
-        /// The epoch.
+        /// The writer's epoch.
         epoch: u64,
-        /// The committed watermark.
+        /// The number of committed events, after which the writer resumes.
         events: u64,
     },
-    /// Appended, sealed: the committed watermark.
+    /// An append or a seal succeeded.
     Committed {
-        /// Events committed.
+        /// The number of committed events.
         events: u64,
     },
-    /// Deleted.
+    /// The recording was deleted.
     Done,
-    /// How far it is, and its committed watermark, if it is there.
+    /// The state and the number of committed events, or `None` if the recording does not exist.
     Found(Option<(Progress, u64)>),
-    /// Refused.
+    /// The store rejected the request.
     Refused(Refusal),
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown,
 }
 
 impl From<&StoreError> for Output {
-    /// What an error says of the outcome. A leader that could not be reached says nothing.
+    /// Maps an error to a response. Errors such as an unreachable leader leave the outcome unknown.
     fn from(error: &StoreError) -> Output {
         Output::Refused(match error {
             StoreError::Fenced(_) => Refusal::Fenced,
@@ -108,47 +107,47 @@ impl From<&StoreError> for Output {
     }
 }
 
-/// Why nothing changed.
+/// The reason why the store rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// A newer writer has taken over.
     Fenced,
-    /// Something else is committed.
+    /// The request conflicts with committed data.
     Conflict,
     /// Chunks are missing before this one.
     Gap {
-        /// The committed watermark.
+        /// The number of committed events.
         events: u64,
     },
-    /// It has ended.
+    /// The recording is sealed.
     Sealed,
-    /// It is not there.
+    /// The recording does not exist.
     NotFound,
 }
 
-/// How far a recording is.
+/// The lifecycle state of a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Progress {
-    /// It may grow.
+    /// The recording accepts more chunks.
     Recording,
-    /// Complete.
+    /// The recording is complete.
     Sealed,
-    /// Ended by the loss of its recorder.
+    /// The recording was truncated because its recorder was lost.
     Cut,
 }
 
-/// A recording, or none.
+/// The state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum State {
-    /// Never opened.
+    /// The recording was never opened.
     Absent,
-    /// There.
+    /// The recording exists.
     There(Row),
-    /// Deleted; it can be opened as if it had never been.
+    /// The recording was deleted. It can be opened again like a new one.
     Deleted,
 }
 
-/// A recording that is there.
+/// The state of an existing recording.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Row {
     progress: Progress,
@@ -169,22 +168,22 @@ impl Model for RecordingModel {
     }
 
     fn step(&self, state: &State, input: &Input, output: &Output) -> Option<State> {
-        let (next, right) = state.apply(input);
-        let is_right = match (input, output) {
+        let (next, expected) = state.apply(input);
+        let is_allowed = match (input, output) {
             (_, Output::Unknown) => true,
-            // The client says so too of one that was gone already.
+            // The client also reports success for a recording that was already deleted.
             (Input::Delete, Output::Done) => {
-                matches!(right, Output::Done | Output::Refused(Refusal::NotFound))
+                matches!(expected, Output::Done | Output::Refused(Refusal::NotFound))
             }
-            (Input::Get, Output::Refused(Refusal::NotFound)) => right == Output::Found(None),
-            _ => *output == right,
+            (Input::Get, Output::Refused(Refusal::NotFound)) => expected == Output::Found(None),
+            _ => *output == expected,
         };
-        is_right.then_some(next)
+        is_allowed.then_some(next)
     }
 }
 
 impl State {
-    /// The state behind the operation, and its answer.
+    /// Returns the state after the operation, and the expected response.
     fn apply(&self, input: &Input) -> (State, Output) {
         let State::There(row) = self else {
             return match input {
@@ -219,7 +218,7 @@ impl State {
 
 impl Row {
     fn open(&mut self, token: &[u8], fence: bool) -> Output {
-        // A retry gets the same answer, even after the end.
+        // A retry gets the same response, even after the recording was sealed.
         if self.token != token {
             if self.progress != Progress::Recording {
                 return Output::Refused(Refusal::Sealed);
@@ -237,7 +236,7 @@ impl Row {
         if epoch != self.epoch {
             return Output::Refused(Refusal::Fenced);
         }
-        // A duplicate is acknowledged, even after the end.
+        // A duplicate chunk is acknowledged, even after the recording was sealed.
         if first_event < self.events {
             return match self.chunks.contains(&(first_event, id)) {
                 true => Output::Committed { events: self.events },
@@ -288,7 +287,8 @@ mod tests {
         Input::Open { token: vec![token], fence }
     }
 
-    /// The chunk of ten events with this name, behind the chunk of that name; zero: none.
+    /// Returns an append of ten events. `name` and `previous` determine the ids of the chunk and its
+    /// predecessor, and zero means no predecessor.
     fn append(epoch: u64, first_event: u64, name: u8, previous: u8) -> Input {
         Input::Append { epoch, first_event, events: 10, id: Hash([name; 32]), previous: Hash([previous; 32]) }
     }
@@ -305,9 +305,9 @@ mod tests {
         Output::Committed { events }
     }
 
-    /// Each operation called when the one before has returned.
-    fn one_by_one(said: Vec<(Input, Output)>) -> Vec<RecordingOp> {
-        let numbered = said.into_iter().enumerate();
+    /// Builds a history in which each operation starts after the previous one has returned.
+    fn sequential(steps: Vec<(Input, Output)>) -> Vec<RecordingOp> {
+        let numbered = steps.into_iter().enumerate();
         numbered
             .map(|(i, (input, output))| {
                 let called = 10 * i as u64;
@@ -317,10 +317,10 @@ mod tests {
     }
 
     #[test]
-    fn it_decides_as_apply_does() {
+    fn model_follows_the_rules_of_the_store() {
         use Output::{Done, Found, Refused};
         use Refusal::{Conflict, Fenced, Gap, NotFound, Sealed};
-        let said = vec![
+        let steps = vec![
             (Input::Get, Found(None)),
             (Input::Get, Refused(NotFound)),
             (append(1, 0, 1, 0), Refused(NotFound)),
@@ -344,7 +344,7 @@ mod tests {
             (seal(2, 10, 1, true), Refused(Conflict)),
             (seal(2, 20, 1, true), Refused(Conflict)),
             (seal(2, 20, 2, true), committed(20)),
-            // The first end stands.
+            // A second seal does not change the state that the first one set.
             (seal(2, 20, 2, false), committed(20)),
             (Input::Get, Found(Some((Progress::Cut, 20)))),
             (append(2, 10, 2, 1), committed(20)),
@@ -356,9 +356,9 @@ mod tests {
             (Input::Delete, Done),
             (open(3, false), opened(1, 0)),
         ];
-        let ops = one_by_one(said);
+        let ops = sequential(steps);
         assert_eq!(check(&RecordingModel, &ops), Ok(()));
-        // Any other answer is wrong, wherever it stands.
+        // The check must detect a wrong response at every position.
         for wrong in 0..ops.len() {
             let mut ops = ops.clone();
             ops[wrong].output = committed(999);
@@ -367,8 +367,8 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_chunk_that_is_lost_is_found() {
-        let lost = one_by_one(vec![
+    fn detects_loss_of_an_acknowledged_chunk() {
+        let lost = sequential(vec![
             (open(1, false), opened(1, 0)),
             (append(1, 0, 1, 0), committed(10)),
             (Input::Get, Output::Found(Some((Progress::Recording, 0)))),
@@ -377,8 +377,8 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_append_may_come_before_a_fence_and_never_behind_it() {
-        let mut ops = one_by_one(vec![
+    fn unknown_append_may_take_effect_only_before_a_fence() {
+        let mut ops = sequential(vec![
             (open(1, false), opened(1, 0)),
             (append(1, 0, 1, 0), Output::Unknown),
             (open(2, true), opened(2, 0)),
@@ -387,12 +387,12 @@ mod tests {
         ]);
         ops[1].returned = None;
         assert_eq!(check(&RecordingModel, &ops), Ok(()));
-        // It was committed first, so the second writer has to be told.
+        // If the append was committed before the fence, the second writer's append must conflict with it.
         ops[2].output = opened(2, 10);
         assert_eq!(check(&RecordingModel, &ops), Err(vec![3]));
         ops[3].output = Output::Refused(Refusal::Conflict);
         assert_eq!(check(&RecordingModel, &ops), Ok(()));
-        // Behind the fence it would have made twenty.
+        // Twenty events would mean that the append took effect after the fence.
         ops[4].output = Output::Found(Some((Progress::Recording, 20)));
         assert_eq!(check(&RecordingModel, &ops), Err(vec![4]));
     }

@@ -1,4 +1,5 @@
-//! Replicas as an operator starts them, one by one, each in a directory and at a port of the test's.
+//! Starts storage replicas as individual processes, each with its own directory and port, as an operator
+//! would.
 
 use crate::{program, until};
 use heddle_store::StoreClient;
@@ -11,8 +12,8 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
-/// A port that nobody has. It lies below those that Linux gives to connections, one of which could take it before
-/// its server has started, or between two starts.
+/// Returns an unused port below Linux's ephemeral range. An outgoing connection could take an ephemeral port
+/// before the server starts, or between two starts.
 pub fn free_port() -> u16 {
     const PORTS: Range<u16> = 24_000..32_000;
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(rand::random()));
@@ -20,20 +21,20 @@ pub fn free_port() -> u16 {
     PORTS.map(|_| next()).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
 
-/// A replica's process, which ends with its name here.
+/// A replica process. Dropping it kills the process.
 pub struct Store {
-    /// It.
+    /// The child process.
     pub child: Child,
 }
 
 impl Store {
-    /// Replica `id` of those at these ports. `before`: a program that starts it, with its arguments;
-    /// `more`: further arguments of `heddle serve storage`.
+    /// Starts replica `id` of a cluster that listens on `ports`. `before` is an optional wrapper program with
+    /// its arguments, and `more` holds extra arguments for `heddle serve storage`.
     pub fn start(dir: &Path, id: usize, ports: &[u16], before: &[&str], more: &[&str]) -> Store {
         Store::of(&program(), dir, id, ports, before, more)
     }
 
-    /// The same of another release's program.
+    /// Like [`Store::start`], but runs the given binary, such as an older release.
     pub fn of(program: &Path, dir: &Path, id: usize, ports: &[u16], before: &[&str], more: &[&str]) -> Store {
         let address = format!("127.0.0.1:{}", ports[id - 1]);
         let mut words: Vec<String> = before.iter().map(ToString::to_string).collect();
@@ -47,22 +48,22 @@ impl Store {
         Store { child: command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap() }
     }
 
-    /// Asks it to stop, and waits for its end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self) -> ExitStatus {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         self.ended().await
     }
 
-    /// Its end.
+    /// Waits for the process to exit.
     pub async fn ended(&mut self) -> ExitStatus {
-        until("the replica to end", async || self.child.try_wait().unwrap()).await
+        until("the replica to exit", async || self.child.try_wait().unwrap()).await
     }
 
-    /// What it has said, once it has ended.
+    /// Returns the standard error output. Blocks until the process has exited.
     pub fn said(&mut self) -> String {
-        let mut said = String::new();
-        std::io::Read::read_to_string(&mut self.child.stderr.take().unwrap(), &mut said).unwrap();
-        said
+        let mut text = String::new();
+        std::io::Read::read_to_string(&mut self.child.stderr.take().unwrap(), &mut text).unwrap();
+        text
     }
 }
 
@@ -73,26 +74,26 @@ impl Drop for Store {
     }
 }
 
-/// Replicas of one cluster.
+/// The replica processes of one cluster.
 pub struct Stores {
     dir: TempDir,
-    /// Where each listens.
+    /// The port of each replica.
     pub ports: Vec<u16>,
     running: Vec<Option<Store>>,
 }
 
 impl Stores {
-    /// So many, started.
+    /// Starts `count` replicas.
     pub fn new(count: usize) -> Stores {
         Stores::with(count, &[])
     }
 
-    /// So many, started with further arguments.
+    /// Starts `count` replicas with extra arguments.
     pub fn with(count: usize, more: &[&str]) -> Stores {
         Stores::of(&program(), count, more)
     }
 
-    /// The same of another release's program.
+    /// Starts `count` replicas of the given binary, such as an older release.
     pub fn of(program: &Path, count: usize, more: &[&str]) -> Stores {
         let ports = (0..count).map(|_| free_port()).collect();
         let mut stores = Stores { dir: TempDir::new().unwrap(), ports, running: vec![] };
@@ -101,44 +102,44 @@ impl Stores {
         stores
     }
 
-    /// A replica's directory.
+    /// Returns a replica's data directory.
     pub fn dir(&self, id: usize) -> PathBuf {
         self.dir.path().join(format!("replica-{id}"))
     }
 
-    /// Starts a replica, with further arguments.
+    /// Starts a replica with extra arguments.
     pub fn start(&mut self, id: usize, more: &[&str]) {
         self.start_of(&program(), id, more);
     }
 
-    /// The same of another release's program.
+    /// Like [`Stores::start`], but runs the given binary, such as an older release.
     pub fn start_of(&mut self, program: &Path, id: usize, more: &[&str]) {
         self.running[id - 1] = Some(Store::of(program, &self.dir(id), id, &self.ports, &[], more));
     }
 
-    /// A running replica.
+    /// Returns a running replica.
     pub fn one(&mut self, id: usize) -> &mut Store {
         self.running[id - 1].as_mut().unwrap()
     }
 
-    /// Stops a replica in order.
+    /// Stops a replica gracefully and asserts that it exits successfully.
     pub async fn stop(&mut self, id: usize) {
         let status = self.one(id).stop().await;
         assert!(status.success(), "{status}: {}", self.one(id).said());
         self.running[id - 1] = None;
     }
 
-    /// kill -9.
+    /// Kills a replica with SIGKILL.
     pub fn kill(&mut self, id: usize) {
         self.running[id - 1] = None;
     }
 
-    /// A client of all.
+    /// Returns a client that knows all replicas.
     pub fn client(&self) -> StoreClient {
         StoreClient::new(self.ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect())
     }
 
-    /// Copies a directory as people do.
+    /// Replaces `to` with a copy of the directory `from`, using `cp -a` as an operator would.
     pub fn copy(from: &Path, to: &Path) {
         let _ = std::fs::remove_dir_all(to);
         let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to).status().unwrap();

@@ -1,9 +1,8 @@
-//! Witnesses: clients that write one recording and look at it, all at the same time, and
-//! note what they ask and what they are told. Some order must explain all of it: see
-//! [`crate::linearizability`].
+//! A workload for linearizability tests on real replicas. Several clients concurrently write and read one
+//! recording and log their requests and responses. [`crate::linearizability`] then checks the history.
 //!
-//! One of them writes; now and then another takes over. Whoever gets no answer asks another
-//! replica next. Each question is sent once, as [`crate::recording_model`] wants it.
+//! One client writes at a time, and another occasionally fences it. A client that gets no response tries
+//! another replica next. Each request is sent only once, as [`crate::recording_model`] requires.
 
 use crate::linearizability::check;
 use crate::recording_model::{Input, Output, Progress, RecordingModel, RecordingOp};
@@ -20,107 +19,107 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-/// Witnesses of a recording: more of them take longer to judge, and see little more.
-const WITNESSES: u64 = 2;
-/// How long a witness waits for an answer; then nobody knows the outcome.
-const ATTEMPT: Duration = Duration::from_millis(700);
-/// Between two questions: a history is not to grow for ever while another waits for a leader.
+/// The number of clients per recording. More clients slow down the check and find little more.
+const CLIENTS: u64 = 2;
+/// How long a client waits for a response before it treats the outcome as unknown.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
+/// The pause between requests. It limits the growth of the history while another recording waits for a
+/// leader.
 const PAUSE: Duration = Duration::from_millis(10);
 const MANIFEST: &[u8] = b"{}";
 
-/// A recording that is written and looked at by witnesses until it is ended.
+/// A running workload on one recording.
 pub struct Watched {
-    /// The recording.
+    /// The id of the recording.
     pub id: RecordingId,
     shared: Arc<Shared>,
-    witnesses: Vec<JoinHandle<Witness>>,
+    clients: Vec<JoinHandle<Client>>,
 }
 
-/// What its witnesses share.
+/// The state that the clients share.
 #[derive(Default)]
 struct Shared {
-    is_over: AtomicBool,
+    is_stopping: AtomicBool,
     acked: AtomicU64,
     lost: AtomicU64,
 }
 
 impl Watched {
-    /// Sets witnesses to work. They know the replicas at these addresses, each by connections
-    /// of its own.
+    /// Starts the clients. Each client opens its own connections to the replicas at `addresses`.
     pub fn start(id: RecordingId, addresses: &[String], random: &mut StdRng) -> Watched {
-        let (shared, began) = (Arc::<Shared>::default(), Instant::now());
-        let witness = |number: u64| Witness {
+        let (shared, started) = (Arc::<Shared>::default(), Instant::now());
+        let client = |number: u64| Client {
             id,
             store: StoreClient::new(addresses.to_vec()),
-            token: format!("witness {number}").into_bytes(),
+            token: format!("client {number}").into_bytes(),
             shared: shared.clone(),
-            began,
+            started,
             random: StdRng::seed_from_u64(random.next_u64()),
-            place: None,
+            writer: None,
             is_fenced: false,
             ops: vec![],
             acked: vec![],
         };
-        let witnesses: Vec<Witness> = (0..WITNESSES).map(witness).collect();
-        let witnesses = witnesses.into_iter().map(|witness| tokio::spawn(witness.run())).collect();
-        Watched { id, shared, witnesses }
+        let clients: Vec<Client> = (0..CLIENTS).map(client).collect();
+        let clients = clients.into_iter().map(|client| tokio::spawn(client.run())).collect();
+        Watched { id, shared, clients }
     }
 
-    /// How many chunks were acknowledged.
+    /// Returns the number of acknowledged chunks.
     pub fn acked(&self) -> u64 {
         self.shared.acked.load(Ordering::Relaxed)
     }
 
-    /// How many questions got no answer.
+    /// Returns the number of requests whose outcome is unknown.
     pub fn lost(&self) -> u64 {
         self.shared.lost.load(Ordering::Relaxed)
     }
 
-    /// Seals the recording, and judges all that was seen of it: panics if no order explains
-    /// it. The chunks that were acknowledged.
+    /// Stops the clients, seals the recording, and returns the acknowledged chunks. Panics if the history is
+    /// not linearizable.
     pub async fn end(self) -> Vec<Chunk> {
-        self.shared.is_over.store(true, Ordering::Relaxed);
-        let mut witnesses = vec![];
-        for witness in self.witnesses {
-            witnesses.push(witness.await.unwrap());
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+        let mut clients = vec![];
+        for client in self.clients {
+            clients.push(client.await.unwrap());
         }
-        witnesses[0].seal().await;
-        let ops: Vec<RecordingOp> = witnesses.iter_mut().flat_map(|w| std::mem::take(&mut w.ops)).collect();
+        clients[0].seal().await;
+        let ops: Vec<RecordingOp> = clients.iter_mut().flat_map(|w| std::mem::take(&mut w.ops)).collect();
         if let Err(stuck) = check(&RecordingModel, &ops) {
             let stuck: Vec<String> = stuck.iter().map(|op| format!("{:?}", ops[*op])).collect();
-            panic!("no order explains what clients of {} saw: {}", self.id, stuck.join("; "));
+            panic!("the history of recording {} is not linearizable: {}", self.id, stuck.join("; "));
         }
-        witnesses.into_iter().flat_map(|witness| witness.acked).collect()
+        clients.into_iter().flat_map(|client| client.acked).collect()
     }
 }
 
-struct Witness {
+struct Client {
     id: RecordingId,
     store: StoreClient,
     token: Vec<u8>,
     shared: Arc<Shared>,
-    /// Where the clock of all witnesses began.
-    began: Instant,
+    /// The common time origin of all clients.
+    started: Instant,
     random: StdRng,
-    /// Where it writes, if it is the writer.
-    place: Option<Place>,
-    /// Somebody else has opened the recording.
+    /// The write position, if this client is the writer.
+    writer: Option<WriterState>,
+    /// Whether another client has opened the recording.
     is_fenced: bool,
     ops: Vec<RecordingOp>,
     acked: Vec<Chunk>,
 }
 
-/// Where a writer is.
-struct Place {
+/// A writer's position and its next chunk.
+struct WriterState {
     epoch: u64,
     events: u64,
     last_chunk: Hash,
     next: Chunk,
 }
 
-impl Witness {
-    async fn run(mut self) -> Witness {
-        while !self.shared.is_over.load(Ordering::Relaxed) {
+impl Client {
+    async fn run(mut self) -> Client {
+        while !self.shared.is_stopping.load(Ordering::Relaxed) {
             let input = self.next_input();
             self.perform(input).await;
             tokio::time::sleep(PAUSE).await;
@@ -132,21 +131,21 @@ impl Witness {
         if self.random.gen_bool(0.3) {
             return Input::Get;
         }
-        if let Some(place) = &self.place {
-            return Input::append(place.epoch, &place.next);
+        if let Some(writer) = &self.writer {
+            return Input::append(writer.epoch, &writer.next);
         }
-        // Somebody else writes, and goes on for a while.
+        // Let the current writer continue for a while before fencing it.
         if self.is_fenced && self.random.gen_bool(0.95) {
             return Input::Get;
         }
         Input::Open { token: self.token.clone(), fence: self.is_fenced }
     }
 
-    /// Ends the recording, whoever wrote it.
+    /// Seals the recording, fencing the current writer if necessary.
     async fn seal(&mut self) {
         until("the recording to be sealed", async || {
-            let input = match &self.place {
-                Some(Place { epoch, events, last_chunk, .. }) => {
+            let input = match &self.writer {
+                Some(WriterState { epoch, events, last_chunk, .. }) => {
                     Input::Seal { epoch: *epoch, events: *events, last_chunk: *last_chunk, cut: false }
                 }
                 None => Input::Open { token: self.token.clone(), fence: true },
@@ -156,10 +155,10 @@ impl Witness {
         .await;
     }
 
-    /// Asks, and notes the answer.
+    /// Sends a request and adds it to the history with its response.
     async fn perform(&mut self, input: Input) -> Output {
         let (called, tried) = (self.now(), self.store.tried(self.id));
-        let output = match tokio::time::timeout(ATTEMPT, self.attempt(&input)).await {
+        let output = match tokio::time::timeout(REQUEST_TIMEOUT, self.attempt(&input)).await {
             Ok(Ok(output)) => output,
             Ok(Err(status)) => self.failed(&input, tried, &status),
             Err(_) => self.failed(&input, tried, &Status::deadline_exceeded("no answer in time")),
@@ -167,14 +166,14 @@ impl Witness {
         let returned = (output != Output::Unknown).then(|| self.now());
         match (&input, &output) {
             (Input::Get, _) => {}
-            (Input::Append { .. }, Output::Committed { .. }) => self.keep(),
+            (Input::Append { .. }, Output::Committed { .. }) => self.handle_ack(),
             (_, Output::Refused(_)) => {
-                self.place = None;
+                self.writer = None;
                 self.is_fenced = true;
             }
             _ => {}
         }
-        // A look that saw nothing tells nothing.
+        // A read without a response does not constrain the history.
         if returned.is_some() || input != Input::Get {
             self.ops.push(RecordingOp { input, output: output.clone(), called, returned });
         }
@@ -182,7 +181,7 @@ impl Witness {
     }
 
     fn now(&self) -> u64 {
-        self.began.elapsed().as_nanos() as u64
+        self.started.elapsed().as_nanos() as u64
     }
 
     async fn attempt(&mut self, input: &Input) -> Result<Output, Status> {
@@ -194,11 +193,11 @@ impl Witness {
                 let request = v1::OpenRequest { recording, token, manifest, fence: *fence };
                 let reply = leader.open(request).await?.into_inner();
                 let (epoch, events) = (reply.epoch, reply.committed_events);
-                self.go_on(epoch, events, Hash::from_slice(&reply.last_chunk).unwrap());
+                self.resume_at(epoch, events, Hash::from_slice(&reply.last_chunk).unwrap());
                 Output::Opened { epoch, events }
             }
             Input::Append { epoch, .. } => {
-                let next = self.place.as_ref().unwrap().next.clone();
+                let next = self.writer.as_ref().unwrap().next.clone();
                 Output::Committed { events: append_once(&self.store, *epoch, &[next]).await? }
             }
             Input::Seal { epoch, events, last_chunk, cut } => {
@@ -207,25 +206,25 @@ impl Witness {
                 Output::Committed { events: leader.seal(request).await?.into_inner().committed_events }
             }
             Input::Get => {
-                // Whichever is asked must know all that was acknowledged before.
+                // Any replica must return all previously acknowledged writes.
                 let address = self.store.addresses().choose(&mut self.random).unwrap().clone();
                 let mut replica = self.store.at(&address).unwrap();
                 let row = replica.get(v1::GetRequest { recording }).await?.into_inner();
                 Output::Found(Some((progress(&row.state), row.committed_events)))
             }
-            Input::Delete => unreachable!("a witness deletes nothing"),
+            Input::Delete => unreachable!("the workload never deletes"),
         })
     }
 
-    /// The outcome, as far as a failure tells it.
+    /// Maps a failed request to a response, which may be unknown.
     fn failed(&self, input: &Input, tried: usize, status: &Status) -> Output {
         let error = StoreError::from(status.clone());
         let is_wrong = matches!(error, StoreError::Invalid(_) | StoreError::Corrupt(_) | StoreError::Full(_));
-        assert!(!is_wrong, "the store refuses what it should take: {error}");
+        assert!(!is_wrong, "the store rejected a valid request: {error}");
         let output = Output::from(&error);
         if output == Output::Unknown {
             self.shared.lost.fetch_add(1, Ordering::Relaxed);
-            // A look goes to anyone, and says nothing of who leads.
+            // Reads go to a random replica, so a failed read reveals nothing about the leader.
             if *input != Input::Get {
                 self.store.redirect(self.id, tried, status);
             }
@@ -233,23 +232,23 @@ impl Witness {
         output
     }
 
-    /// The chunk that was next is acknowledged.
-    fn keep(&mut self) {
-        let Place { epoch, next, .. } = self.place.take().unwrap();
-        self.go_on(epoch, next.header.end_event(), next.id());
+    /// Records that the pending chunk was acknowledged, and prepares the next one.
+    fn handle_ack(&mut self) {
+        let WriterState { epoch, next, .. } = self.writer.take().unwrap();
+        self.resume_at(epoch, next.header.end_event(), next.id());
         self.acked.push(next);
         self.shared.acked.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It is the writer, behind so many events.
-    fn go_on(&mut self, epoch: u64, events: u64, last_chunk: Hash) {
+    /// Makes this client the writer, positioned after `events` events, and generates its next chunk.
+    fn resume_at(&mut self, epoch: u64, events: u64, last_chunk: Hash) {
         let mut builder = ChunkBuilder::resume(self.id, events, last_chunk);
         for output in events..events + self.random.gen_range(1..40u64) {
             let body = Body::Check { value: self.random.next_u64(), output };
             builder.push(&Event { icount: output * 10, role: Role::Vcpu, body });
         }
         let next = builder.take().unwrap();
-        self.place = Some(Place { epoch, events, last_chunk, next });
+        self.writer = Some(WriterState { epoch, events, last_chunk, next });
     }
 }
 

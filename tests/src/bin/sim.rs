@@ -11,7 +11,7 @@ use std::time::Instant;
 const USAGE: &str = "sim [--seeds N] [--from SEED] [--planted ack-before-fsync|vote-not-persisted|\
 commit-of-old-term|snapshot-over-newer-log|reference-dropped-early|damage-taken-for-tail] [--threads N]";
 
-fn planted_of(name: &str) -> Option<InjectedFault> {
+fn parse_fault(name: &str) -> Option<InjectedFault> {
     Some(match name {
         "ack-before-fsync" => InjectedFault::AckBeforeFsync,
         "vote-not-persisted" => InjectedFault::VoteNotPersisted,
@@ -24,7 +24,7 @@ fn planted_of(name: &str) -> Option<InjectedFault> {
 }
 
 fn main() -> std::process::ExitCode {
-    let (mut seeds, mut from, mut planted, mut threads) = (100, 0, InjectedFault::None, 2);
+    let (mut seeds, mut from, mut fault, mut threads) = (100, 0, InjectedFault::None, 2);
     let mut arguments = std::env::args().skip(1);
     while let Some(name) = arguments.next() {
         let value = arguments.next().unwrap_or_default();
@@ -33,8 +33,8 @@ fn main() -> std::process::ExitCode {
             ("--seeds", Ok(n)) => seeds = n,
             ("--from", Ok(n)) => from = n,
             ("--threads", Ok(n)) => threads = n.clamp(1, 64),
-            ("--planted", _) if planted_of(&value).is_some() => {
-                planted = planted_of(&value).unwrap_or_default();
+            ("--planted", _) if parse_fault(&value).is_some() => {
+                fault = parse_fault(&value).unwrap_or_default();
             }
             _ => {
                 eprintln!("{USAGE}");
@@ -42,11 +42,11 @@ fn main() -> std::process::ExitCode {
             }
         }
     }
-    // A panic is reported with its seed, as what was found.
+    // `run` catches panics and reports them as violations with their seed, so silence the default hook.
     if seeds > 1 {
         std::panic::set_hook(Box::new(|_| {}));
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let next = AtomicU64::new(from);
     let (answered, failed) = (AtomicU64::new(0), Mutex::new(vec![]));
     let seen: Mutex<BTreeMap<&str, u64>> = Mutex::default();
@@ -58,13 +58,13 @@ fn main() -> std::process::ExitCode {
                     if seed >= from + seeds {
                         return;
                     }
-                    let outcome = run(seed, planted);
+                    let outcome = run(seed, fault);
                     answered.fetch_add(outcome.answered, Ordering::Relaxed);
                     if let Ok(mut seen) = seen.lock() {
-                        outcome.seen.iter().for_each(|(what, n)| *seen.entry(what).or_default() += n);
+                        outcome.seen.iter().for_each(|(name, n)| *seen.entry(name).or_default() += n);
                     }
-                    if let Some(what) = outcome.violation {
-                        println!("seed {seed}: {what}");
+                    if let Some(violation) = outcome.violation {
+                        println!("seed {seed}: {violation}");
                         if let Ok(mut failed) = failed.lock() {
                             failed.push(seed);
                         }
@@ -78,10 +78,10 @@ fn main() -> std::process::ExitCode {
         "{seeds} seeds, {} operations answered, {} failed, {:.1} s",
         answered.into_inner(),
         failed.len(),
-        began.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
-    for (what, n) in seen.into_inner().unwrap_or_default() {
-        println!("  {n} {what}");
+    for (name, n) in seen.into_inner().unwrap_or_default() {
+        println!("  {n} {name}");
     }
     std::process::ExitCode::from(u8::from(!failed.is_empty()))
 }

@@ -1,4 +1,4 @@
-//! Entries of an archive, and the bodies of its compacted objects.
+//! Fuzz checks for archive entries and the bodies of compacted objects.
 
 use heddle_archive::compacted::{BlockRange, Contents, SplitPack};
 use heddle_archive::format::{Entry, LogPart, PackPart, VERSION, object_name};

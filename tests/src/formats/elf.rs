@@ -1,41 +1,41 @@
-//! A small ELF, written field by field: an architectural test, with the symbols by which it
-//! ends and says where its results lie. The bundled guest has no symbols.
+//! Builds a minimal RISC-V architectural test as an ELF file, field by field. Unlike the bundled guest, it
+//! has the symbols that locate `tohost` and the test signature.
 
 const HEAD_BYTES: u64 = 64;
 const SEGMENT_BYTES: u64 = 56;
 const SYMBOL_BYTES: u64 = 24;
 const SECTION_BYTES: u64 = 64;
 
-/// Ends well: stores 1 to `tohost`.
+/// A program that reports success by storing 1 to `tohost`.
 const CODE: [u32; 4] = [
     0x0000_1297, // auipc t0, 1
     0x0010_0313, // li    t1, 1
     0x0062_b023, // sd    t1, 0(t0)
     0x0000_006f, // j     .
 ];
-/// How far behind the code's beginning they are.
+/// The symbols and their offsets from the start of the code.
 const SYMBOLS: [(&str, u64); 4] =
     [("tohost", 0x1000), ("fromhost", 0x1040), ("begin_signature", 0x1080), ("end_signature", 0x10a0)];
-/// What its segment takes in memory; the file has the code alone.
+/// The size of the segment in memory. The file contains only the code.
 const MEMORY_BYTES: u64 = 0x2000;
 
-/// Numbers, each in so many bytes.
+/// Encodes `(value, size in bytes)` pairs in little-endian order.
 fn fields(numbers: &[(u64, usize)]) -> Vec<u8> {
     numbers.iter().flat_map(|(number, bytes)| number.to_le_bytes()[..*bytes].to_vec()).collect()
 }
 
 fn section(kind: u64, at: u64, bytes: usize, link: u64, entry_bytes: u64) -> Vec<u8> {
     let place: [(u64, usize); 6] = [(0, 4), (kind, 4), (0, 8), (0, 8), (at, 8), (bytes as u64, 8)];
-    // One symbol is local: the first, which is none.
+    // The null symbol at index 0 is the only local symbol.
     fields(&[&place[..], &[(link, 4), (u64::from(link != 0), 4), (8, 8), (entry_bytes, 8)]].concat())
 }
 
-/// The test, to be loaded at `at`.
+/// Returns the ELF file, linked at address `at`.
 pub(super) fn test_at(at: u64) -> Vec<u8> {
     let code: Vec<u8> = CODE.iter().flat_map(|word| word.to_le_bytes()).collect();
     let (mut symbols, mut names) = (vec![0_u8; SYMBOL_BYTES as usize], vec![0_u8]);
     for (name, offset) in SYMBOLS {
-        // Global, an object, and absolute.
+        // A global object symbol with an absolute address.
         let symbol = [(names.len() as u64, 4), (0x11, 1), (0, 1), (0xfff1, 2), (at + offset, 8), (0, 8)];
         symbols.extend(fields(&symbol));
         names.extend_from_slice(name.as_bytes());

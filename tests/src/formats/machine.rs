@@ -1,4 +1,4 @@
-//! What the built-in machine is loaded and restored from.
+//! Fuzz checks for the inputs of the built-in machine: ELF files, device trees, snapshots and virtqueues.
 
 use super::{Blocks, elf, join, split};
 use bytes::Bytes;
@@ -19,15 +19,15 @@ use heddle_replay_engine::warp::Warp;
 
 const DEVICES: [Device; 3] = [Device::Net, Device::Rng, Device::Console];
 
-/// The bundled guest without its disk, with all other devices.
+/// Returns the machine specification of the bundled guest, with every device except the disk.
 fn spec() -> MachineSpec {
     MachineSpec { drives: vec![], devices: DEVICES.to_vec(), ..guest::spec() }
 }
 
-/// Machines that a snapshot may be of.
+/// The hart counts of the machines that snapshots are restored into.
 const HARTS: [u32; 2] = [1, 3];
 
-/// The bundled guest at power-on, on so many harts.
+/// Returns a machine at power-on with the bundled guest loaded.
 fn machine(harts: u32) -> Machine {
     let spec = MachineSpec { harts, ..spec() };
     loader::build(MachineVersion::NEWEST, &spec, &images(guest::LOOM_ELF)).expect("the bundled guest fits")
@@ -37,9 +37,10 @@ fn images(kernel: &[u8]) -> Images {
     Images { kernel: Some(Bytes::copy_from_slice(kernel)), ..Images::default() }
 }
 
-/// A file as a recording names it, with its blocks: the bytes, their list, the list of lists.
+/// Returns the image descriptor of a small file and its three blocks: the data, the hash list and the
+/// top-level index.
 pub(super) fn image_of(name: &str, bytes: &[u8]) -> (Image, Vec<Vec<u8>>) {
-    assert!(bytes.len() <= 64 << 10, "it is one block");
+    assert!(bytes.len() <= 64 << 10, "the file must fit in one block");
     let list = Hash::of(bytes).to_vec();
     let top = Hash::of(&list).to_vec();
     let index = Hash::of(&top);
@@ -47,43 +48,45 @@ pub(super) fn image_of(name: &str, bytes: &[u8]) -> (Image, Vec<Vec<u8>>) {
     (image, vec![bytes.to_vec(), list, top])
 }
 
-/// Firmware to put a kernel behind: it goes nowhere.
+/// Minimal firmware, an endless loop, for loading a kernel after it.
 const FIRMWARE: &[u8] = &0x0000_006f_u32.to_le_bytes();
-/// More than the reset vector and the small example have.
+/// The instruction budget. It exceeds the length of the reset vector and the small example together.
 const INSTRUCTIONS: u64 = 100;
 
 pub(super) fn check_elf(bytes: &[u8]) -> bool {
     let file = Bytes::copy_from_slice(bytes);
-    // As firmware, a file that is no ELF is raw; behind it lies a kernel.
+    // Load the input as firmware, followed by a kernel. A file that is not ELF is loaded as a raw image.
     let firmware = Images { bios: Some(file.clone()), ..images(guest::LOOM_ELF) };
     let _ = loader::build(MachineVersion::NEWEST, &spec(), &firmware);
-    // As a kernel behind firmware, its entry says where an initial RAM disk lies: any bytes are one.
+    // Load the input as a kernel after firmware, and also as the initrd, whose address depends on the
+    // kernel's entry point.
     let kernel = Images { bios: Some(Bytes::from(FIRMWARE)), initrd: Some(file), ..images(bytes) };
     let _ = loader::build(MachineVersion::NEWEST, &spec(), &kernel);
     assert!(loader::signature(bytes).is_none_or(|results| results.start <= results.end));
     let Ok(mut machine) = loader::build(MachineVersion::NEWEST, &spec(), &images(bytes)) else {
         return false;
     };
-    // Its symbols say what a store to `tohost` does.
+    // Run the guest, because its symbols decide which stores count as `tohost` commands.
     while machine.run(INSTRUCTIONS, &mut NullHost) == Exit::Work {}
     let _ = machine.instruction_at(machine.hart().pc);
     true
 }
 
 pub(super) fn elf_seeds() -> Vec<Vec<u8>> {
-    // The last one leaves room for firmware.
+    // The last seed leaves space for firmware.
     vec![guest::LOOM_ELF.to_vec(), elf::test_at(RAM_BASE), elf::test_at(RAM_BASE + (2 << 20))]
 }
 
-/// A guest gets the device tree as it is: the machine reads nothing but its head.
+/// Checks a device tree file. The machine validates only the header and passes the tree to the guest
+/// unchanged.
 pub(super) fn check_device_tree(bytes: &[u8]) -> bool {
     let images = Images { dtb: Some(Bytes::copy_from_slice(bytes)), ..images(guest::LOOM_ELF) };
     let built = loader::build(MachineVersion::NEWEST, &spec(), &images);
     let Ok(tree) = loader::device_tree(MachineVersion::NEWEST, &spec(), &images) else {
-        assert!(built.is_err(), "there is one rule");
+        assert!(built.is_err(), "`build` accepted a device tree that `device_tree` rejected");
         return false;
     };
-    // What follows it in the file is left out.
+    // Bytes after the end of the tree are dropped.
     assert!(bytes.starts_with(&tree));
     assert_eq!(fdt::check(&tree), Ok(&tree[..]));
     built.is_ok()
@@ -98,16 +101,16 @@ pub(super) fn device_tree_seeds() -> Vec<Vec<u8>> {
     vec![tree(1, "", None), [tree(3, "console=ttyS0", Some(7)), vec![0; 64]].concat()]
 }
 
-/// What a snapshot lies over.
+/// The base that a snapshot is relative to.
 #[derive(Clone, Copy)]
 pub(super) enum Over {
-    /// All of RAM is in it.
+    /// No base: the snapshot contains all of RAM.
     Nothing,
-    /// Only what has been written since is in it.
+    /// The loaded images: the snapshot contains only the pages written since power-on.
     Loaded,
 }
 
-/// A snapshot of so many harts that have hardly begun, and its blocks, the root first.
+/// Runs a few instructions and returns a snapshot and its blocks, root first.
 pub(super) fn snapshot_of(harts: u32, over: Over) -> (Snapshot, Vec<Vec<u8>>) {
     let mut machine = machine(harts);
     let rest = ControlState { warp: Warp::default(), is_started: false };
@@ -124,11 +127,11 @@ pub(super) fn snapshot_of(harts: u32, over: Over) -> (Snapshot, Vec<Vec<u8>>) {
     (snapshot, blocks)
 }
 
-/// An input is a snapshot's blocks, the root first.
+/// Checks a snapshot. The input is a list of blocks, root first.
 pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
     let parts = split(bytes);
     let Some(root) = parts.first().map(|root| Hash::of(root)) else { return false };
-    let mut source = Blocks::of(&parts);
+    let mut source = Blocks::new(&parts);
     let named = heddle_replay_engine::snapshot_blocks(root, &mut source);
     let taken = HARTS.into_iter().find_map(|harts| {
         let mut machine = machine(harts);
@@ -137,8 +140,8 @@ pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
         Some((machine, restored))
     });
     let Some((mut machine, restored)) = taken else { return false };
-    assert!(named.is_ok(), "all blocks were there");
-    // By the bytes that are in RAM now.
+    assert!(named.is_ok(), "the snapshot was restored, but its blocks cannot be listed");
+    // Recompute the digest from the restored RAM.
     assert_eq!(StateTree::new(&mut machine).digest(&mut machine, &restored.control), restored.digest);
     true
 }
@@ -149,21 +152,21 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     blocks.iter().map(|blocks| join(blocks.iter().map(Vec::as_slice))).collect()
 }
 
-/// A group of pages with a file in them, whose bytes count up.
+/// Returns one page group of RAM, loaded with a file of ascending bytes.
 fn loaded_group() -> Ram {
     let mut ram = Ram::new(GROUP as usize * PAGE);
     let file: Vec<u8> = (0..ram.len()).map(|at| (at / 8) as u8).collect();
-    ram.write(0, &file).expect("it fits");
+    ram.write(0, &file).expect("the file fits in RAM");
     ram.keep_loaded_image(0, Bytes::from(file));
     ram
 }
 
-/// An input is how a group of pages differs from a file.
+/// Checks page patches. The input encodes how a page group differs from the loaded file.
 pub(super) fn check_patches(bytes: &[u8]) -> bool {
     let mut ram = loaded_group();
     let Ok(pages) = page_patch::apply(&mut ram, 0, bytes) else { return false };
     let (mut again, mut patches) = (loaded_group(), vec![]);
-    // Those of which most differs are stored whole.
+    // Pages that differ in most of their bytes are stored whole, not as patches.
     let patched: Vec<u32> =
         pages.into_iter().filter(|page| page_patch::add(&ram, *page, &mut patches)).collect();
     assert_eq!(page_patch::apply(&mut again, 0, &patches).as_ref(), Ok(&patched));
@@ -175,7 +178,8 @@ pub(super) fn patches_seeds() -> Vec<Vec<u8>> {
     let changed = |changed: &[(u32, usize)]| {
         let (mut ram, mut patches) = (loaded_group(), vec![]);
         for (page, words) in changed {
-            ram.write(u64::from(*page) * PAGE as u64 + 80, &vec![0xee; words * 8]).expect("it fits");
+            ram.write(u64::from(*page) * PAGE as u64 + 80, &vec![0xee; words * 8])
+                .expect("the write is within RAM");
             assert!(page_patch::add(&ram, *page, &mut patches));
         }
         patches
@@ -183,30 +187,32 @@ pub(super) fn patches_seeds() -> Vec<Vec<u8>> {
     vec![changed(&[(0, 1)]), changed(&[(3, 2), (4, 70), (GROUP - 1, 256)])]
 }
 
-/// RAM of a machine that is driven by an input, and where the input's memory lies in it.
+/// The RAM size of the machine for virtio checks, and the offset at which the input is copied into RAM.
 const RAM_BYTES: usize = 2 << 20;
 const MEMORY: usize = 0x1_0000;
-/// A device's number, then for each of two queues its size (u16) and where its descriptors,
-/// available and used ring lie behind [`MEMORY`] (u32 each).
+/// The size of the input's header. The header holds a device number and, for each of two queues, the queue
+/// size (u16) and the offsets of the descriptor table, available ring and used ring from [`MEMORY`] (u32
+/// each).
 const HEAD_BYTES: usize = 1 + 2 * 14;
-/// The registers of disk, network card, entropy device and console.
+/// The MMIO base addresses of the disk, network card, entropy device and console.
 const REGISTERS: [u64; 4] = [0x1000_1000, 0x1000_8000, 0x1000_7000, 0x1000_6000];
 const DRIVER_OK: u64 = 15;
 
-/// An input is what a driver writes: a device's queues, and the memory where they lie.
+/// Checks a virtio device against an arbitrary driver. The input is the queue configuration, followed by the
+/// memory that holds the queues.
 pub(super) fn check_virtio(bytes: &[u8]) -> bool {
     let Some((head, memory)) = bytes.split_first_chunk() else { return false };
     let (mut machine, status) = drive(head, memory);
     let (mut again, status_again) = drive(head, memory);
     let same_ram = machine.ram().slice(0, RAM_BYTES) == again.ram().slice(0, RAM_BYTES);
-    assert!(same_ram && status == status_again, "devices have no will of their own");
+    assert!(same_ram && status == status_again, "the device is not deterministic");
     let frames = machine.take_frames();
     assert!(frames.iter().all(|frame| frame.len() <= FRAME_BYTES_MAX));
     assert_eq!((frames, machine.take_console()), (again.take_frames(), again.take_console()));
     status == DRIVER_OK
 }
 
-/// Executes the store or the load that the machine's code consists of.
+/// Executes one instruction: the store at offset 0 or the load at offset 4. Returns the last loaded value.
 fn execute(machine: &mut Machine, at: u64, register: u64, value: u64) -> u64 {
     machine.hart_mut().pc = RAM_BASE + at;
     machine.hart_mut().x[1] = register;
@@ -216,14 +222,14 @@ fn execute(machine: &mut Machine, at: u64, register: u64, value: u64) -> u64 {
     machine.hart().x[3]
 }
 
-/// A machine with all devices, of which one was brought up, notified, and given input;
-/// and that device's status.
+/// Builds a machine with all devices, then initializes one device, notifies it and gives it input. Returns
+/// the machine and that device's status register.
 fn drive(head: &[u8; HEAD_BYTES], memory: &[u8]) -> (Machine, u64) {
     let mut ram = Ram::new(RAM_BYTES);
     // sw x2, 0(x1); lw x3, 0(x1)
-    ram.write(0, &[0x23, 0xa0, 0x20, 0x00, 0x83, 0xa1, 0x00, 0x00]).expect("RAM is larger");
+    ram.write(0, &[0x23, 0xa0, 0x20, 0x00, 0x83, 0xa1, 0x00, 0x00]).expect("the code fits in RAM");
     let memory = &memory[..memory.len().min(RAM_BYTES - MEMORY)];
-    ram.write(MEMORY as u64, memory).expect("it was cut");
+    ram.write(MEMORY as u64, memory).expect("the input was truncated to fit");
     let mut machine = Machine::new(ram, Hart::new(RAM_BASE), 0, vec![Disk::new(Bytes::from(vec![5; 4096]))]);
     DEVICES.into_iter().for_each(|device| machine.plug(device));
     let device = REGISTERS[usize::from(head[0]) % REGISTERS.len()];
@@ -248,7 +254,8 @@ fn drive(head: &[u8; HEAD_BYTES], memory: &[u8]) -> (Machine, u64) {
     (machine, status)
 }
 
-/// All bottom halves with what they ask for, then all completions.
+/// Runs all pending bottom halves, supplies the entropy that they request, and then runs all block
+/// completions.
 fn run_async(machine: &mut Machine) {
     for id in 0..machine.next_async_id() {
         machine.run_async(&AsyncEvent::BottomHalf { id });
@@ -261,8 +268,8 @@ fn run_async(machine: &mut Machine) {
     }
 }
 
-/// Rings of eight entries with one chain in each queue; each buffer by its length and
-/// whether the device writes it.
+/// Returns an input with two queues of eight entries and one descriptor chain each. A chain lists each
+/// buffer's length and whether the device may write to it.
 fn virtio_seed(device: u8, chains: [&[(u32, bool)]; 2]) -> Vec<u8> {
     const BUFFERS: usize = 0x400;
     let (mut head, mut memory) = (vec![device], vec![0; BUFFERS]);

@@ -1,16 +1,16 @@
-//! Valid bytes made less so, in ways that decoders are known to stumble over.
+//! Mutates valid inputs in ways that commonly expose decoder bugs.
 
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
 
-/// Longest mutated input.
+/// The maximum length of a mutated input.
 const BYTES_MAX: usize = 4 << 20;
-/// Values at which arithmetic turns over.
+/// Boundary values that tend to cause overflows, and JSON delimiters.
 const BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xfe, 0xff, b'"', b'{'];
 const NUMBERS: [u64; 10] =
     [0, 1, 0x7f, 0xffff, i32::MAX as u64, u32::MAX as u64, 1 << 32, i64::MAX as u64, u64::MAX - 1, u64::MAX];
 
-/// One of the seeds, changed in one to four places.
+/// Returns a random seed with one to four mutations.
 pub fn mutate(rng: &mut ChaCha8Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = seeds[rng.gen_range(0..seeds.len())].clone();
     for _ in 0..rng.gen_range(1..=4) {
@@ -21,7 +21,7 @@ pub fn mutate(rng: &mut ChaCha8Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn change(rng: &mut ChaCha8Rng, bytes: &mut Vec<u8>, seeds: &[Vec<u8>]) {
-    let at = place(rng, bytes);
+    let at = random_offset(rng, bytes);
     match rng.gen_range(0..10) {
         0 | 1 if !bytes.is_empty() => bytes[at] ^= 1u8 << rng.gen_range(0..8u32),
         2 if !bytes.is_empty() => bytes[at] = BYTES[rng.gen_range(0..BYTES.len())],
@@ -36,14 +36,14 @@ fn change(rng: &mut ChaCha8Rng, bytes: &mut Vec<u8>, seeds: &[Vec<u8>]) {
         }
         6 => {
             let other = &seeds[rng.gen_range(0..seeds.len())];
-            let from = place(rng, other);
+            let from = random_offset(rng, other);
             bytes.truncate(at);
             bytes.extend_from_slice(&other[from..]);
         }
         7 => {
             let end = (at + rng.gen_range(1..200)).min(bytes.len());
             let copy = bytes[at..end].to_vec();
-            let to = place(rng, bytes);
+            let to = random_offset(rng, bytes);
             bytes.splice(to..to, copy);
         }
         8 => {
@@ -54,7 +54,8 @@ fn change(rng: &mut ChaCha8Rng, bytes: &mut Vec<u8>, seeds: &[Vec<u8>]) {
     }
 }
 
-/// A length or a count, as one of the sizes and orders that numbers have.
+/// Overwrites the bytes at `at` with a boundary value or the input's length, in a random width and byte
+/// order.
 fn put_number(rng: &mut ChaCha8Rng, bytes: &mut [u8], at: usize) {
     let number = match rng.gen_range(0..NUMBERS.len() + 1) {
         i if i < NUMBERS.len() => NUMBERS[i],
@@ -68,8 +69,8 @@ fn put_number(rng: &mut ChaCha8Rng, bytes: &mut [u8], at: usize) {
     }
 }
 
-/// Somewhere in the bytes: anywhere, near the beginning, or where they are not zero.
-fn place(rng: &mut ChaCha8Rng, bytes: &[u8]) -> usize {
+/// Returns a random offset: anywhere, near the start, or at a non-zero byte.
+fn random_offset(rng: &mut ChaCha8Rng, bytes: &[u8]) -> usize {
     if bytes.is_empty() {
         return 0;
     }

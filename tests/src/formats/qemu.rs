@@ -1,4 +1,4 @@
-//! What a real QEMU writes: its log, its VM state, its disks, and the tap's ring.
+//! Fuzz checks for the data that QEMU writes: replay logs, VM state, qcow2 disks and the tap's ring.
 
 use super::{Blocks, join, split};
 use bytes::Bytes;
@@ -12,9 +12,9 @@ use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// The name of the snapshots here.
+/// The name of the snapshot in the qcow2 files.
 const NAME: &str = "s";
-/// Pages that a check puts together again, at most.
+/// The maximum number of pages in a VM state that a check reassembles.
 const PAGES_MAX: usize = 4096;
 
 pub(super) fn check_log(bytes: &[u8]) -> bool {
@@ -31,7 +31,7 @@ pub(super) fn check_log(bytes: &[u8]) -> bool {
         let event = |l: log::Located| Event { icount: l.icount, role: Role::Vcpu, body: l.body };
         let events: Vec<Event> = located.into_iter().map(event).collect();
         let mut again = vec![];
-        log::encode(&mut again, &mut 0, &events).expect("all of it stood in a log");
+        log::encode(&mut again, &mut 0, &events).expect("events decoded from a log can be encoded");
         assert_eq!(again, bytes, "{dialect:?}");
     }
     is_known
@@ -55,7 +55,7 @@ pub(super) fn log_seeds() -> Vec<Vec<u8>> {
     vec![records.concat(), records[..3].concat(), records[5..].concat()]
 }
 
-/// A state of two RAM blocks and two devices, as QEMU writes it.
+/// Returns a VM state in QEMU's format, with two RAM blocks and two devices.
 fn vm_state() -> Vec<u8> {
     let name = |out: &mut Vec<u8>, name: &str| {
         out.push(name.len() as u8);
@@ -92,7 +92,7 @@ fn vm_state() -> Vec<u8> {
     let ram = [("pc.ram".to_string(), 3 * PAGE as u64), ("pc.rom".to_string(), PAGE as u64)];
     let mut out = vec![];
     let page = |block: usize, index: usize| (block == 0 && index == 2).then_some(&page[..]);
-    vmstate::assemble(&mut out, &parts, &ram, page).expect("it has RAM's header");
+    vmstate::assemble(&mut out, &parts, &ram, page).expect("the state has a RAM header");
     out
 }
 
@@ -111,8 +111,9 @@ pub(super) fn check_vm_state(bytes: &[u8]) -> bool {
     let _ = vmstate::digest(roots, &leaves);
     let mut again = vec![];
     let page = |block: usize, page: usize| state.page(block, page);
-    vmstate::assemble(&mut again, &state.without_ram(), &ram, page).expect("it has RAM's header");
-    // Put together in the usual order, it may be refused, but it is no other state.
+    vmstate::assemble(&mut again, &state.without_ram(), &ram, page).expect("the state has a RAM header");
+    // Reassembly uses the standard section order. The parser may reject the result, but must not read a
+    // different state from it.
     if let Ok(again) = VmState::parse(&again) {
         assert_eq!(again.leaves(), leaves);
     }
@@ -121,16 +122,17 @@ pub(super) fn check_vm_state(bytes: &[u8]) -> bool {
 
 pub(super) fn vm_state_seeds() -> Vec<Vec<u8>> {
     let plain = vm_state();
-    // QEMU 10 puts a command behind RAM's first part.
+    // QEMU 10 writes a command after the first RAM section.
     let end = [0, 0, 0, 0, 0, 0, 0, 0x10, 0x7e, 0, 0, 0, 1];
-    let at = plain.windows(end.len()).position(|window| window == end).expect("RAM has an end");
+    let at =
+        plain.windows(end.len()).position(|window| window == end).expect("the RAM section has an end marker");
     let mut with_command = plain.clone();
     with_command.splice(at + end.len()..at + end.len(), [0x08, 0, 0x0b, 0, 2, 7, 7]);
     vec![plain, with_command]
 }
 
-/// A qcow2 file with one snapshot, in a directory that goes with it.
-fn qcow2_of(clusters: Vec<(u64, Option<&[u8]>)>, vm_state: &[u8]) -> (TempDir, PathBuf) {
+/// Writes a qcow2 file with one snapshot to a new temporary directory.
+fn temp_qcow2(clusters: Vec<(u64, Option<&[u8]>)>, vm_state: &[u8]) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x.qcow2");
     let snapshot = NewSnapshot { name: NAME, icount: 77, clusters, vm_state };
@@ -140,7 +142,7 @@ fn qcow2_of(clusters: Vec<(u64, Option<&[u8]>)>, vm_state: &[u8]) -> (TempDir, P
 }
 
 pub(super) fn check_qcow2(bytes: &[u8]) -> bool {
-    let file = file_of(bytes, bytes.len() as u64);
+    let file = temp_file(bytes, bytes.len() as u64);
     let Ok(image) = Qcow2::open(&file) else { return false };
     let Ok(found) = image.snapshot(NAME) else { return false };
     let Ok(clusters) = image.clusters(&found) else { return false };
@@ -156,12 +158,12 @@ pub(super) fn check_qcow2(bytes: &[u8]) -> bool {
 
 pub(super) fn qcow2_seeds() -> Vec<Vec<u8>> {
     let data = vec![1; CLUSTER];
-    let (_dir, path) = qcow2_of(vec![(3, Some(&data[..])), (5, None)], &vm_state());
+    let (_dir, path) = temp_qcow2(vec![(3, Some(&data[..])), (5, None)], &vm_state());
     vec![std::fs::read(path).unwrap()]
 }
 
-/// A file of `len` bytes that begins with these.
-fn file_of(bytes: &[u8], len: u64) -> File {
+/// Returns a temporary file of `len` bytes that starts with `bytes`.
+fn temp_file(bytes: &[u8], len: u64) -> File {
     use std::io::Write;
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(bytes).unwrap();
@@ -169,11 +171,11 @@ fn file_of(bytes: &[u8], len: u64) -> File {
     file
 }
 
-/// An input is a snapshot's blocks, the root first.
+/// Checks a snapshot. The input is a list of blocks, root first.
 pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
     let parts = split(bytes);
     let Some(root) = parts.first().map(|root| Hash::of(root)) else { return false };
-    let mut source = Blocks::of(&parts);
+    let mut source = Blocks::new(&parts);
     let Ok(named) = snapshot::list_blocks(root, &mut source) else { return false };
     assert!(named.contains(&root));
     true
@@ -181,16 +183,17 @@ pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
 
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     let data = vec![1; CLUSTER];
-    let (_dir, state) = qcow2_of(vec![], &vm_state());
-    let (_disk_dir, disk) = qcow2_of(vec![(3, Some(&data[..])), (5, None)], &[]);
+    let (_dir, state) = temp_qcow2(vec![], &vm_state());
+    let (_disk_dir, disk) = temp_qcow2(vec![(3, Some(&data[..])), (5, None)], &[]);
     let captured = snapshot::capture(&mut Tracker::default(), NAME, &state, &[disk]).unwrap();
     let taken = captured.finish(4);
-    // The root is the last; the disk's data is only named.
+    // Reverse the blocks to put the root first. Omit the disk's data clusters, because the check only lists
+    // their hashes.
     let blocks: Vec<Bytes> = taken.blocks.iter().rev().map(|(_, block)| block.plain().unwrap()).collect();
     vec![join(blocks.iter().map(|block| &block[..]).filter(|block| block.len() < CLUSTER))]
 }
 
-/// Length of a ring's first page, of which an input is the beginning.
+/// The size of a ring's header page. The input overwrites the start of this page.
 const HEAD_BYTES: usize = 4096;
 
 pub(super) fn check_ring(bytes: &[u8]) -> bool {

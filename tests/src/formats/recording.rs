@@ -1,4 +1,4 @@
-//! What a recording is made of, what is said of it, and the files it travels in.
+//! Fuzz checks for chunks, blocks, manifests, results and jobs, and for the files that carry recordings.
 
 use super::machine::{Over, image_of, snapshot_of};
 use bytes::Bytes;
@@ -33,14 +33,14 @@ pub(super) fn check_id(bytes: &[u8]) -> bool {
     let _ = (Hash::from_slice(bytes), RecordingId::from_slice(bytes));
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let (hash, id) = (text.parse::<Hash>(), text.parse::<RecordingId>());
-    let said = [hash.as_ref().ok().map(Hash::to_string), id.as_ref().ok().map(RecordingId::to_string)];
-    for said in said.iter().flatten() {
-        assert_eq!(*said, text.to_lowercase());
+    let printed = [hash.as_ref().ok().map(Hash::to_string), id.as_ref().ok().map(RecordingId::to_string)];
+    for printed in printed.iter().flatten() {
+        assert_eq!(*printed, text.to_lowercase());
     }
     hash.is_ok() || id.is_ok()
 }
 
-/// A block as it is compressed for the store.
+/// Checks a block in the store's compressed form.
 pub(super) fn check_block(bytes: &[u8]) -> bool {
     let Some(raw) = decompress(bytes, BLOCK_BYTES_MAX) else { return false };
     assert!(raw.len() <= BLOCK_BYTES_MAX);
@@ -58,7 +58,7 @@ pub(super) fn block_seeds() -> Vec<Vec<u8>> {
     let bytes: Vec<u8> = (0..SMALL_BYTES_MAX as u32 + 1).map(|i| ((i * i) >> 7) as u8).collect();
     let mut seeds =
         [0, 1, 700, 4096, 20_000, bytes.len()].map(|length| compressed(&bytes[..length])).to_vec();
-    // A page as a kernel writes it.
+    // A typical kernel page: some data, followed by zeros.
     seeds.push(compressed(&[&bytes[..800], &[0; 4096 - 800]].concat()));
     seeds
 }
@@ -68,7 +68,7 @@ pub(super) fn id_seeds() -> Vec<Vec<u8>> {
     vec![hash.to_uppercase().into(), hash.into(), ID.to_string().into()]
 }
 
-/// An event of nearly every kind.
+/// Returns events of nearly every kind.
 fn events() -> Vec<Event> {
     let data = b"typed".to_vec();
     let bodies = [
@@ -95,20 +95,20 @@ fn events() -> Vec<Event> {
 }
 
 pub(super) fn check_chunk(bytes: &[u8]) -> bool {
-    let is_taken = take_chunk(bytes);
-    // What the header says of the payload is made good.
+    let is_accepted = try_chunk(bytes);
+    // Try again with the payload length and hash in the header corrected.
     if let Some(header) = bytes.get(..HEADER_BYTES) {
         let payload = &bytes[HEADER_BYTES..];
         let mut sealed = header.to_vec();
         sealed[56..60].copy_from_slice(&(payload.len() as u32).to_le_bytes());
         sealed[64..96].copy_from_slice(&Hash::of(payload).0);
         sealed.extend_from_slice(payload);
-        take_chunk(&sealed);
+        try_chunk(&sealed);
     }
-    is_taken
+    is_accepted
 }
 
-fn take_chunk(bytes: &[u8]) -> bool {
+fn try_chunk(bytes: &[u8]) -> bool {
     let Ok(chunk) = Chunk::parse(Bytes::copy_from_slice(bytes)) else { return false };
     assert_eq!(chunk.header.encode(), bytes[..HEADER_BYTES]);
     assert_eq!(chunk.header.id(), chunk.id());
@@ -118,7 +118,7 @@ fn take_chunk(bytes: &[u8]) -> bool {
     let again = Chunk::encode(header.recording, header.first_event, header.previous, &events);
     assert_eq!(again.header.counts, header.counts);
     assert_eq!((again.header.first_icount, again.header.last_icount), (events[0].icount, header.last_icount));
-    assert_eq!(again.events().expect("it was encoded"), events);
+    assert_eq!(again.events().expect("round trip failed"), events);
     true
 }
 
@@ -129,7 +129,7 @@ pub(super) fn chunk_seeds() -> Vec<Vec<u8>> {
     vec![first.bytes.to_vec(), second.bytes.to_vec()]
 }
 
-/// An input is a payload before compression: a header is made that fits it.
+/// Checks an uncompressed chunk payload by wrapping it in a matching header.
 pub(super) fn check_columns(raw: &[u8]) -> bool {
     if raw.len() > RAW_BYTES_MAX {
         return false;
@@ -159,7 +159,7 @@ pub(super) fn check_columns(raw: &[u8]) -> bool {
         previous: Hash::ZERO,
         counts,
     };
-    take_chunk(&[&header.encode()[..], &payload].concat())
+    try_chunk(&[&header.encode()[..], &payload].concat())
 }
 
 fn sum_of_varints(bytes: &[u8]) -> u64 {
@@ -177,17 +177,17 @@ fn sum_of_varints(bytes: &[u8]) -> u64 {
 
 pub(super) fn columns_seeds() -> Vec<Vec<u8>> {
     let payload = |chunk: &[u8]| {
-        heddle_proto::compress::decompress(&chunk[HEADER_BYTES..], RAW_BYTES_MAX).expect("it was compressed")
+        heddle_proto::compress::decompress(&chunk[HEADER_BYTES..], RAW_BYTES_MAX).expect("round trip failed")
     };
     let mut all = events();
-    // The first event's icount is in the header alone, and here that is zero.
+    // The first event's icount is stored only in the header, where `check_columns` writes zero.
     all.iter_mut().for_each(|event| event.icount -= 100);
     vec![payload(&Chunk::encode(ID, 0, Hash::ZERO, &all).bytes)]
 }
 
 pub(super) fn check_manifest(bytes: &[u8]) -> bool {
     let Ok(manifest) = Manifest::decode(bytes) else { return false };
-    assert_eq!(Manifest::decode(&manifest.encode()).expect("it was encoded"), manifest);
+    assert_eq!(Manifest::decode(&manifest.encode()).expect("round trip failed"), manifest);
     if let Some((_, positions)) = manifest.builtin() {
         for icount in [0, 1, 1 << 40, u64::MAX] {
             assert!(positions.next_after(icount) >= icount);
@@ -255,7 +255,7 @@ pub(super) fn manifest_seeds() -> Vec<Vec<u8>> {
     [manifest(builtin()).encode(), manifest(qemu()).encode(), older.into_bytes()].to_vec()
 }
 
-/// What a node reports, and what differs on a hunt's other side.
+/// Checks the JSON of a task result, and of a hunt's candidate overrides.
 pub(super) fn check_result(bytes: &[u8]) -> bool {
     let side: Result<SideB, _> = serde_json::from_slice(bytes);
     if let Ok(side) = &side {
@@ -308,7 +308,7 @@ pub(super) fn result_seeds() -> Vec<Vec<u8>> {
     results.iter().map(|result| serde_json::to_vec(result).unwrap()).chain([side]).collect()
 }
 
-/// A job as the coordinator keeps it: whatever its row says, a hunt goes on from there.
+/// Checks a job in the coordinator's stored form. Advancing a hunt must not panic on any row that parses.
 pub(super) fn check_job(bytes: &[u8]) -> bool {
     let Ok(mut job) = serde_json::from_slice::<Job>(bytes) else { return false };
     for _ in 0..4 {
@@ -353,22 +353,22 @@ pub(super) fn job_seeds() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn check_container(bytes: &[u8]) -> bool {
-    // The hash of all at the end is made good.
+    // Also try the input with its trailing hash recomputed.
     if let Some(before) = bytes.len().checked_sub(40) {
         let (all, end) = bytes.split_at(before);
-        take_container(&[all, &end[..8], &Hash::of(all).0].concat());
+        try_container(&[all, &end[..8], &Hash::of(all).0].concat());
     }
-    take_container(bytes)
+    try_container(bytes)
 }
 
-fn take_container(bytes: &[u8]) -> bool {
+fn try_container(bytes: &[u8]) -> bool {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(bytes).unwrap();
     std::io::Seek::rewind(&mut file).unwrap();
     let Ok(container) = Container::open(file) else { return false };
     let mut events = 0;
     for chunk in container.chunks() {
-        let chunk = chunk.expect("it was verified");
+        let chunk = chunk.expect("`open` verified the chunks");
         assert_eq!(chunk.header.first_event, events);
         events = chunk.header.end_event();
     }
@@ -392,7 +392,7 @@ fn container(manifest: &Manifest, snapshots: Vec<SnapshotPlace>, blocks: Vec<Vec
     let (events, icount) = (second.header.end_event(), second.header.last_icount);
     let summary = Summary { is_cut: false, events, icount, anchor: Hash::ZERO, snapshots };
     let mut writer = Writer::new(vec![], &manifest.encode(), &summary).unwrap();
-    // A block that is named twice is there once.
+    // A container stores each block only once.
     let named: std::collections::BTreeMap<Hash, &Vec<u8>> =
         blocks.iter().map(|block| (Hash::of(block), block)).collect();
     for (hash, block) in named {
@@ -409,7 +409,7 @@ pub(super) fn check_outbox(bytes: &[u8]) -> bool {
     file.write_all(bytes).unwrap();
     let Ok(left) = read_abandoned(Path::new("outbox"), &file) else { return false };
     let held: usize = left.chunks.iter().map(|chunk| chunk.bytes.len()).sum();
-    assert!(held <= bytes.len(), "no chunk is found twice");
+    assert!(held <= bytes.len(), "the chunks are larger than the file that holds them");
     true
 }
 
@@ -423,7 +423,7 @@ pub(super) fn outbox_seeds() -> Vec<Vec<u8>> {
     outbox.push(first);
     outbox.push(second);
     let whole = std::fs::read(outbox.path()).unwrap();
-    // What was acknowledged reads as zeros.
+    // An outbox with a punched hole: acknowledged chunks read as zeros.
     let mut punched = whole.clone();
     punched[40..40 + hole].fill(0);
     vec![whole, punched]

@@ -1,4 +1,4 @@
-//! What the store reads: its journal, entries, rows, and its peers' messages.
+//! Fuzz checks for the data that the store reads: the journal, commands, catalog rows and Raft messages.
 
 use crate::sim::disk::SimDisk;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use raft::eraftpb::{self, Message, MessageType};
 use std::io::IoSlice;
 use std::sync::Arc;
 
-/// An input is segments of this length, one behind the other.
+/// The segment size. A journal input is a concatenation of segments.
 const SEGMENT_BYTES: usize = 64 << 10;
 const BLOCK: usize = 4 << 10;
 const ID: RecordingId = RecordingId([7; 16]);
@@ -33,15 +33,15 @@ fn config() -> JournalConfig {
 }
 
 pub(super) fn check_journal(bytes: &[u8]) -> bool {
-    // With checksums made good, any number can be in a head.
+    // Recomputing the checksums lets arbitrary values in the headers reach the parser.
     let _ = Journal::open(disk_of(&with_checksums(bytes)), config(), |_| {});
     let disk = disk_of(bytes);
     let Ok(mut journal) = Journal::open(disk.clone(), config(), |_| {}) else { return false };
-    // What was opened can be written to, and opens again.
-    let data = Bytes::from_static(b"behind all that was there");
+    // A journal that opens must accept an append and then open again.
+    let data = Bytes::from_static(b"appended after the input.");
     let frame = Frame { kind: FrameKind::Entry, group: 7, term: 7, index: 7, data };
-    let places = journal.append(std::slice::from_ref(&frame)).expect("there is room");
-    assert_eq!(journal.segments().read(places[0]).expect("it was written"), frame.data);
+    let places = journal.append(std::slice::from_ref(&frame)).expect("the disk has free space");
+    assert_eq!(journal.segments().read(places[0]).expect("cannot read the appended frame"), frame.data);
     drop(journal);
     let mut last = None;
     let visit = |found: heddle_storage::journal::Scanned| {
@@ -49,7 +49,7 @@ pub(super) fn check_journal(bytes: &[u8]) -> bool {
             last = Some(found.frame);
         }
     };
-    Journal::open(disk, config(), visit).expect("what was opened and written opens again");
+    Journal::open(disk, config(), visit).expect("cannot reopen the journal after an append");
     assert_eq!(last, Some(frame));
     true
 }
@@ -58,14 +58,14 @@ fn disk_of(bytes: &[u8]) -> Arc<SimDisk> {
     let disk = SimDisk::default();
     for (i, part) in bytes.chunks(SEGMENT_BYTES).take(4).enumerate() {
         let name = format!("{:016x}.seg", i + 1);
-        disk.create(&name, SEGMENT_BYTES as u64).expect("it has room");
-        let file = disk.open(&name).expect("it was made");
-        file.write(&[IoSlice::new(part)], 0).expect("it is as long");
+        disk.create(&name, SEGMENT_BYTES as u64).expect("the disk has free space");
+        let file = disk.open(&name).expect("the segment was just created");
+        file.write(&[IoSlice::new(part)], 0).expect("the data fits in the segment");
     }
     Arc::new(disk)
 }
 
-/// The same bytes with the checksum of every head, and of every frame's data, made good.
+/// Returns a copy of the input with valid checksums for every header and for the data of every frame.
 fn with_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut out = bytes.to_vec();
     let seal = |out: &mut [u8], at: usize, from: usize, to: usize| {
@@ -100,22 +100,22 @@ pub(super) fn journal_seeds() -> Vec<Vec<u8>> {
 
 fn journal_of(batches: u64) -> Vec<u8> {
     let disk = Arc::new(SimDisk::default());
-    let mut journal = Journal::open(disk.clone(), config(), |_| {}).expect("a new journal");
+    let mut journal = Journal::open(disk.clone(), config(), |_| {}).expect("cannot create a journal");
     for index in 1..=batches {
         let data = Bytes::from(vec![index as u8; 600]);
         let entry = Frame { kind: FrameKind::Entry, group: 1, term: 3, index, data };
         let hard_state = Frame::from_hard_state(1, (3, 2, index));
-        journal.append(&[entry, hard_state]).expect("it has room");
+        journal.append(&[entry, hard_state]).expect("the disk has free space");
     }
-    journal.write_sync_marker().expect("it has room");
+    journal.write_sync_marker().expect("the disk has free space");
     drop(journal);
-    let mut names = disk.list().expect("a simulated disk");
+    let mut names = disk.list().expect("cannot list the simulated disk");
     names.sort();
     let mut out = vec![];
     for name in names {
-        let file = disk.open(&name).expect("it is there");
+        let file = disk.open(&name).expect("the segment was just listed");
         let mut bytes = vec![0; SEGMENT_BYTES];
-        file.read(&mut bytes, 0).expect("it is as long");
+        file.read(&mut bytes, 0).expect("the segment has the configured size");
         out.extend(bytes);
     }
     out
@@ -124,13 +124,13 @@ fn journal_of(batches: u64) -> Vec<u8> {
 pub(super) fn check_commands(bytes: &[u8]) -> bool {
     let Ok(decoded) = command::decode(&Bytes::copy_from_slice(bytes)) else { return false };
     let proposals: Vec<Proposal> = decoded.iter().map(|(proposal, _)| proposal.clone()).collect();
-    let again = command::decode(&command::encode(&proposals)).expect("it was encoded");
+    let again = command::decode(&command::encode(&proposals)).expect("round trip failed");
     assert!(again.iter().map(|(proposal, _)| proposal).eq(&proposals));
     let catalog = Catalog::new(Arc::new(MemRows::default()));
     let mut rows = catalog.begin();
     let entry_at = Location { segment: 1, offset: 4096, bytes: bytes.len() as u32, crc: 0 };
     for (proposal, bulk_from) in decoded {
-        let (bulk, planted) = (proposal.bulk.clone(), InjectedFault::None);
+        let (bulk, fault) = (proposal.bulk.clone(), InjectedFault::None);
         let entry = ApplyContext {
             group: 0,
             index: 7,
@@ -138,9 +138,9 @@ pub(super) fn check_commands(bytes: &[u8]) -> bool {
             entry_at,
             bulk_from,
             rows: &mut rows,
-            injected_fault: planted,
+            injected_fault: fault,
         };
-        entry.apply(proposal).expect("what is committed can't fail here alone");
+        entry.apply(proposal).expect("applying a committed command must not fail");
     }
     true
 }
@@ -202,17 +202,17 @@ pub(super) fn commands_seeds() -> Vec<Vec<u8>> {
     encoded.map(|bytes| bytes.to_vec()).to_vec()
 }
 
-/// The kinds of rows; an input's first byte chooses one.
+/// The key prefixes of all row kinds. The first byte of an input selects the kind.
 const KINDS: &[u8] = b"arcwsbomepnqvkldhix";
 
-/// Whether the value decodes as the type, and comes out the same when encoded.
+/// Returns whether the value decodes as the given row type, and asserts that the row survives a round trip.
 macro_rules! is_row {
     ($row:ty, $key:expr, $value:expr) => {{
         let decoded = schema::decode::<$row>($key, $value);
         if let Ok(row) = &decoded
             && $value.len() <= VALUE_BYTES_MAX
         {
-            let again = schema::decode::<$row>($key, &schema::encode(row)).expect("it was encoded");
+            let again = schema::decode::<$row>($key, &schema::encode(row)).expect("round trip failed");
             assert_eq!(&again, row);
         }
         decoded.is_ok()
@@ -227,7 +227,7 @@ pub(super) fn check_row(bytes: &[u8]) -> bool {
     if let Ok(places) = &places
         && let Ok(same) = relocated(&key, value, |at| at)
     {
-        assert_eq!(&locations(&key, &same).expect("it was encoded"), places);
+        assert_eq!(&locations(&key, &same).expect("round trip failed"), places);
     }
     match kind {
         b'a' => is_row!(GroupRow, &key, value),
@@ -317,33 +317,34 @@ pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
 pub(super) fn check_raft(bytes: &[u8]) -> bool {
     let Ok(batch) = v1::RaftBatch::decode(bytes) else { return false };
     let (from, to) = (batch.from, batch.to);
-    let mut is_taken = true;
+    let mut is_accepted = true;
     for message in batch.messages {
         let group = message.group;
         let Ok(envelope) = transport::decode(message, from, to, 4) else {
-            is_taken = false;
+            is_accepted = false;
             continue;
         };
         if let Envelope::Page(page) = &envelope {
             fetch(group, page);
         }
-        let (one, _) = transport::encode(group, envelope).expect("it was decoded");
-        let again = transport::decode(one.clone(), from, to, 4).expect("it was encoded");
-        let (two, _) = transport::encode(group, again).expect("it was decoded");
-        // Fields that nobody knows come in any order.
+        let (one, _) = transport::encode(group, envelope).expect("a decoded message can be encoded");
+        let again = transport::decode(one.clone(), from, to, 4).expect("round trip failed");
+        let (two, _) = transport::encode(group, again).expect("a decoded message can be encoded");
+        // Compare only the length of the Raft message, because unknown protobuf fields are encoded in
+        // arbitrary order.
         assert_eq!((one.raft.len(), &one.entries), (two.raft.len(), &two.entries));
         assert_eq!((one.pull, one.page), (two.pull, two.page));
     }
-    is_taken
+    is_accepted
 }
 
-/// A follower that waits for this page.
+/// Passes a snapshot page to a follower that is waiting for it.
 fn fetch(group: u32, page: &Page) {
     let mut message = Message::default();
     message.mut_snapshot().mut_metadata().index = page.index;
     let mut fetch = Fetch::new(message, 1);
     if let Some(frames) = fetch.take(page.clone()) {
-        // Places as far away as can be: a row may grow by that.
+        // Use the largest possible locations, because they make the encoded rows grow the most.
         let at = Location { segment: u64::MAX, offset: u32::MAX, bytes: u32::MAX, crc: u32::MAX };
         if fetch.page_written(&vec![at; frames.len()]).is_ok() {
             fetch.finish(group);
@@ -371,7 +372,7 @@ pub(super) fn raft_seeds() -> Vec<Vec<u8>> {
         Envelope::Page(page),
     ];
     let groups = [1, 3, 2, 0];
-    let encode = |(group, envelope)| transport::encode(group, envelope).expect("it is whole").0;
+    let encode = |(group, envelope)| transport::encode(group, envelope).expect("the envelope is valid").0;
     let messages: Vec<v1::GroupMessage> = groups.into_iter().zip(envelopes).map(encode).collect();
     let batch = |messages| v1::RaftBatch { cluster: 7, from: 2, to: 1, messages, incarnation: 8, life: 0 };
     let alone = messages.iter().map(|message| batch(vec![message.clone()]).encode_to_vec());

@@ -1,8 +1,8 @@
-//! Bit rot: what one replica has synced changes on its disk; and what mends it.
+//! Simulated bit rot, which corrupts synced data on one replica's disk, and its repair.
 //!
-//! Every fourth seed has it, in one replica, and only while all others are up and whole. It
-//! strikes what some later batch says was synced: damage behind that is by design taken for
-//! a torn write, since nothing tells the two apart.
+//! Every fourth seed injects bit rot into one replica, and only while all replicas are running and none is
+//! fetching a snapshot. Only data that a later batch declares as synced is corrupted. The journal
+//! deliberately treats damage after that point as a torn write, because it cannot distinguish the two.
 
 use super::disk::SimDisk;
 use super::replica::{Direct, SimReplica};
@@ -16,50 +16,50 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 
-/// Every so many seeds have it.
+/// One in this many seeds injects bit rot.
 const SEEDS: u64 = 4;
-/// It ends early enough for what follows from it to be over when peace comes.
+/// The time at which corruption stops. It leaves enough time for repairs before the fault-free period starts.
 const UNTIL: u64 = 14_000;
-/// The journal's layout, as `storage/src/journal/frame.rs` draws it.
+/// Sizes from the journal layout in `storage/src/journal/frame.rs`.
 const BLOCK: usize = 4 << 10;
 const BATCH_BYTES: usize = 40;
-/// What is struck, besides the kinds of frames.
+/// Values of `Part::kind` for batch headers and segment headers. All other values are frame kinds.
 const BATCH: u8 = 0xfe;
 const SEGMENT: u8 = 0xff;
 
-/// The rot of a seed. It draws from numbers of its own.
+/// The bit rot state of a run. It has its own random number generator.
 pub(super) struct Rot {
     rng: ChaCha8Rng,
     victim: usize,
-    /// It strikes the data of entries and of moved bytes alone, which can mostly be mended.
-    is_gentle: bool,
-    is_begun: bool,
-    /// The id of the replica that has taken the victim's place.
+    /// Whether to corrupt only the data of entry and bulk frames, which can usually be repaired.
+    is_data_only: bool,
+    has_started: bool,
+    /// The id of the replica that replaced the victim.
     pub(super) replacement: Option<u64>,
 }
 
 impl Rot {
-    /// That of a seed, if it has any.
-    pub(super) fn of(seed: u64) -> Option<Rot> {
+    /// Returns the bit rot state for a seed, or `None` if the seed injects no bit rot.
+    pub(super) fn for_seed(seed: u64) -> Option<Rot> {
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
-        let (victim, is_gentle) = (rng.gen_range(0..3), rng.gen_bool(0.5));
+        let (victim, is_data_only) = (rng.gen_range(0..3), rng.gen_bool(0.5));
         (seed % SEEDS == SEEDS - 1).then_some(Rot {
             rng,
             victim,
-            is_gentle,
-            is_begun: false,
+            is_data_only,
+            has_started: false,
             replacement: None,
         })
     }
 }
 
 impl World {
-    /// Whether this replica's disk has begun to rot.
+    /// Returns whether bit rot has corrupted this replica's disk.
     pub(super) fn is_struck(&self, index: usize) -> bool {
-        self.rot.as_ref().is_some_and(|rot| rot.is_begun && rot.victim == index)
+        self.rot.as_ref().is_some_and(|rot| rot.has_started && rot.victim == index)
     }
 
-    /// Strikes, scrubs, or has the victim replaced; when to go on.
+    /// Corrupts data, scrubs, or replaces the lost victim. Returns the delay until the next such step.
     pub(super) fn rot(&mut self, rng: &mut ChaCha8Rng) -> u64 {
         let Some(rot) = &mut self.rot else { return UNTIL };
         let (delay, is_scrubbed) = (rot.rng.gen_range(100..1000), rot.rng.gen_bool(0.3));
@@ -67,12 +67,12 @@ impl World {
             self.replace(lost, rng);
             return delay;
         }
-        let is_whole = |replica: &SimReplica| {
+        let is_healthy = |replica: &SimReplica| {
             let running = replica.running.as_ref();
             running.is_some_and(|running| running.core.groups().iter().all(|group| group.fetch.is_none()))
         };
-        if self.now < UNTIL && self.replicas.iter().all(is_whole) {
-            self.strike();
+        if self.now < UNTIL && self.replicas.iter().all(is_healthy) {
+            self.corrupt_random_part();
         }
         if is_scrubbed || self.is_peace {
             self.scrub();
@@ -80,14 +80,14 @@ impl World {
         delay
     }
 
-    fn strike(&mut self) {
+    fn corrupt_random_part(&mut self) {
         let Some(rot) = &mut self.rot else { return };
         let disk = &self.replicas[rot.victim].disk;
         let mut kinds: BTreeMap<(u8, bool), Vec<Part>> = BTreeMap::new();
         for part in synced_parts(disk) {
             kinds.entry((part.kind, part.is_data)).or_default().push(part);
         }
-        if rot.is_gentle || rot.rng.gen_bool(0.5) {
+        if rot.is_data_only || rot.rng.gen_bool(0.5) {
             let is_bulk = |kind: u8| kind == FrameKind::Entry as u8 || kind == FrameKind::Bulk as u8;
             kinds.retain(|(kind, is_data), _| *is_data && is_bulk(*kind));
         }
@@ -99,11 +99,11 @@ impl World {
         let part = &parts[rot.rng.gen_range(0..parts.len())];
         let at = rot.rng.gen_range(part.from..part.to);
         disk.rot(&part.file, at, &mut rot.rng);
-        rot.is_begun = true;
-        self.see("strikes of rot");
+        rot.has_started = true;
+        self.see("bit rot injections");
     }
 
-    /// Reads all that the victim's rows name, and mends it, as the shipped scrub does.
+    /// Reads all data that the victim's rows refer to and repairs any damage, like the real scrub.
     pub(super) fn scrub(&mut self) {
         let Some(index) = self.rot.as_ref().map(|rot| rot.victim) else { return };
         let Some(running) = &self.replicas[index].running else { return };
@@ -115,25 +115,25 @@ impl World {
             Ok(())
         });
         if let Err(error) = visited {
-            self.violation(format!("replica {} can't be scrubbed: {error}", index + 1));
+            self.violation(format!("cannot scrub replica {}: {error}", index + 1));
         }
         for (key, at) in damaged {
-            self.mend(index, &key, at);
+            self.repair(index, &key, at);
         }
     }
 
-    /// The bytes that a row of this replica names, or why there are none; what has rotted
-    /// comes from a peer. The order is that of the shipped reader.
+    /// Reads the bytes that a row of this replica refers to. Like the real reader, it tries the local journal
+    /// first and repairs corrupt data from a peer.
     pub(super) fn read(&mut self, index: usize, key: &[u8], at: Location) -> Result<Bytes, Error> {
         let running = self.replicas[index].running.as_ref().ok_or(Error::Stopped)?;
         let read = running.writer.journal.segments().read(at);
         match read {
-            Err(error @ Error::Corrupt { .. }) => self.mend(index, key, at).ok_or(error),
+            Err(error @ Error::Corrupt { .. }) => self.repair(index, key, at).ok_or(error),
             read => read,
         }
     }
 
-    fn mend(&mut self, index: usize, key: &[u8], at: Location) -> Option<Bytes> {
+    fn repair(&mut self, index: usize, key: &[u8], at: Location) -> Option<Bytes> {
         let is_cut = |from, to| self.cut.contains(&(from, to));
         let is_reached = |peer: &usize| *peer != index && !is_cut(index, *peer) && !is_cut(*peer, index);
         let found = (0..self.replicas.len()).filter(is_reached).find_map(|peer| {
@@ -151,33 +151,33 @@ impl World {
             Ok(input) => self.input(index, input),
             Err(Error::Full { .. }) => return None,
             Err(error) => {
-                self.violation(format!("replica {} can't mend: {error}", index + 1));
+                self.violation(format!("replica {} cannot repair data: {error}", index + 1));
                 return None;
             }
         }
-        self.see("bytes mended");
+        self.see("repairs");
         Some(bytes)
     }
 }
 
-/// A part of the journal.
+/// A byte range of the journal: a header, or the data of a frame.
 struct Part {
     file: String,
-    /// Of the frame, or what else it is.
+    /// The frame kind, or `BATCH` or `SEGMENT`.
     kind: u8,
     is_data: bool,
     from: usize,
     to: usize,
 }
 
-/// The head of a batch.
+/// The header of a batch.
 struct Head {
     first_lsn: u64,
     synced_lsn: u64,
     frames: u32,
 }
 
-/// All parts of the journal whose damage can be told from a torn write.
+/// Returns all ranges of the journal in which corruption can be distinguished from a torn write.
 fn synced_parts(disk: &SimDisk) -> Vec<Part> {
     let number = |name: &str| u64::from_str_radix(name.strip_suffix(".seg")?, 16).ok();
     let files = disk.files().into_iter().filter_map(|(name, bytes)| Some((number(&name)?, (name, bytes))));
@@ -194,7 +194,7 @@ fn synced_parts(disk: &SimDisk) -> Vec<Part> {
             found.push(Part { file: file.clone(), kind, is_data, from, to });
         };
         part(SEGMENT, false, 0, 20);
-        // The next segment's first frame says where this one ends.
+        // The first frame of the next segment records where this segment ends.
         let next = files.get(&(number + 1)).map(|(_, bytes)| (number + 1, bytes));
         let is_ended = next.is_some_and(|(number, bytes)| {
             let frame = frame_at(bytes, BLOCK + BATCH_BYTES);
@@ -205,7 +205,8 @@ fn synced_parts(disk: &SimDisk) -> Vec<Part> {
             head_at(bytes, BLOCK, number).is_some() && frame.is_some_and(is_opening)
         });
         for (i, (at, head)) in heads.iter().enumerate() {
-            // A mark has no frames; a scan asks for the one that would follow it.
+            // A sync marker has no frames. For a marker, recovery checks the LSN of the frame that would
+            // follow it.
             let last = head.first_lsn + u64::from(head.frames).saturating_sub(1);
             if !is_ended && !heads[i + 1..].iter().any(|(_, later)| later.synced_lsn >= last) {
                 continue;
@@ -235,7 +236,7 @@ fn head_at(bytes: &[u8], at: usize, segment: u64) -> Option<Head> {
     })
 }
 
-/// The kind of the frame here, and where its data lies.
+/// Returns the kind of the frame at offset `at`, and the start and end of its data.
 fn frame_at(bytes: &[u8], at: usize) -> Option<(u8, usize, usize)> {
     let head = bytes.get(at..at + FRAME_BYTES)?;
     let is_one = head.starts_with(b"HDLF") && u32_at(head, 4) == crc32c::crc32c(&head[8..]);

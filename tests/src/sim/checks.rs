@@ -1,4 +1,4 @@
-//! What must hold at every moment, and at the end.
+//! The invariants of the simulation, checked after every step and at the end of a run.
 
 use super::client::block;
 use super::world::World;
@@ -15,26 +15,26 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{StateRole, Storage as _};
 use std::collections::BTreeMap;
 
-/// What was seen so far.
+/// The observations that the invariants are checked against.
 #[derive(Default)]
 pub struct Checks {
     leaders: BTreeMap<(u32, u64), u64>,
-    /// Term of every committed entry.
+    /// The term of each committed entry, by group and index.
     committed: BTreeMap<(u32, u64), u64>,
     commit: BTreeMap<(u64, u64, u32), u64>,
-    /// Hash of a group's rows at an applied index.
+    /// The hash of a group's rows, by group and applied index.
     states: BTreeMap<(u32, u64), Hash>,
     applied: BTreeMap<(u64, u64, u32), u64>,
     led: BTreeMap<(u64, u64, u32), Option<u64>>,
-    /// Whom a replica has voted for in a term of a group.
+    /// The candidate that each replica voted for, by replica, group and term.
     votes: BTreeMap<(u64, u32, u64), u64>,
-    /// Life of a replica, and index and term of two entries of a group that it had made
-    /// durable: one that it knew to be committed, and the last.
+    /// For each replica and group: the replica's run number, and the index and term of its last durable
+    /// committed entry and of its last durable entry.
     durable: BTreeMap<(u64, u32), (u64, [(u64, u64); 2])>,
-    looks: u64,
+    check_count: u64,
 }
 
-/// A group's rows, without where bytes lie.
+/// Hashes a group's rows. Journal locations are excluded because they differ between replicas.
 fn state_of(core: &Core, group: u32) -> Hash {
     let mut bytes = vec![];
     let own = Key::group(group).0;
@@ -49,7 +49,8 @@ fn state_of(core: &Core, group: u32) -> Hash {
 }
 
 impl Checks {
-    /// Hears what a replica says: in one term it votes once, whatever its disk has forgotten.
+    /// Checks an outgoing message: a replica must vote for only one candidate per term, even after a crash.
+    /// Returns the violation, if any.
     pub fn hear(&mut self, id: u64, group: u32, message: &Message) -> Option<String> {
         let candidate = match message.get_msg_type() {
             MessageType::MsgRequestVote => id,
@@ -63,9 +64,9 @@ impl Checks {
         })
     }
 
-    /// Looks at a replica that has just done something.
+    /// Checks the invariants of a replica after it has taken a step.
     pub fn look(&mut self, world: &mut World, index: usize) {
-        self.looks += 1;
+        self.check_count += 1;
         let mut found = vec![];
         let replica = &world.replicas[index];
         let Some(running) = &replica.running else { return };
@@ -80,10 +81,10 @@ impl Checks {
                     ));
                 }
             }
-            // A real replica would end.
+            // A real replica would exit in this state.
             if group.has_lost_entries && world.planted == InjectedFault::None {
                 found.push(format!(
-                    "replica {} takes itself for an older copy, in group {}",
+                    "replica {} believes that it was restored from an older copy in group {}",
                     replica.id, group.id
                 ));
             }
@@ -103,9 +104,9 @@ impl Checks {
             let log = &raft.raft_log;
             let durable = [log.persisted.min(commit), log.persisted];
             let durable = durable.map(|index| (index, log.term(index).unwrap_or(0)));
-            let (life, old) =
+            let (run_number, old) =
                 self.durable.insert((replica.id, group.id), (replica.life, durable)).unwrap_or_default();
-            if life > 0 && life != replica.life {
+            if run_number > 0 && run_number != replica.life {
                 let store = group.node.store();
                 let is_gone = |(index, term): &(u64, u64)| {
                     self.committed.get(&(group.id, *index)) == Some(term)
@@ -119,7 +120,8 @@ impl Checks {
                     )
                 }));
             }
-            // A leader counts replicas for entries of its own term alone (Raft, 5.4.2).
+            // A leader may commit an entry by counting replicas only if the entry is from its own term (Raft
+            // paper, section 5.4.2).
             let led = self.led.insert(key, (raft.state == StateRole::Leader).then_some(raft.term));
             if led == Some(Some(raft.term)) && raft.state == StateRole::Leader && commit > before {
                 let term = group.node.store().term(commit);
@@ -135,27 +137,31 @@ impl Checks {
             }
             let (applied, _) = group.applied;
             let last = self.applied.insert(key, applied);
-            // A hash over all rows costs: one change in a few is enough, and other replicas'
-            // looks fall on the same index often.
-            if last != Some(applied) && (applied % 4 == 0 || self.looks % 16 == 0) {
+            // Hashing all rows is expensive, so check only some indices. Replicas still hash the same index
+            // often enough to be compared.
+            if last != Some(applied) && (applied % 4 == 0 || self.check_count % 16 == 0) {
                 let state = state_of(&running.core, group.id);
                 let known = *self.states.entry((group.id, applied)).or_insert(state);
                 if known != state {
-                    found.push(format!("two states of group {} at applied index {applied}", group.id));
+                    found.push(format!(
+                        "replicas disagree on the state of group {} at applied index {applied}",
+                        group.id
+                    ));
                 }
             }
             if group.fetch.is_some() {
-                *world.seen.entry("looks at a snapshot on its way").or_default() += 1;
+                *world.seen.entry("checks during a snapshot transfer").or_default() += 1;
             }
         }
-        found.into_iter().for_each(|what| world.violation(what));
+        found.into_iter().for_each(|message| world.violation(message));
     }
 
-    /// At the end, when all is calm: nothing that was promised is missing anywhere.
+    /// Checks, after the fault-free period, that every replica has all acknowledged data and that all
+    /// histories are linearizable.
     pub fn finish(&mut self, world: &mut World) {
         let mut found = vec![];
         let shards = world.groups - 1;
-        // Who was removed may never have heard of it.
+        // A removed replica may not know of its removal, so consult all running replicas.
         let removed = |world: &World, index: usize| {
             let running = world.replicas.iter().filter_map(|replica| replica.running.as_ref());
             running.filter_map(|running| running.core.members().ok()).any(|members| {
@@ -167,7 +173,7 @@ impl Checks {
                 r.running.as_ref().is_some_and(|r| r.core.groups()[group as usize].is_leader())
             };
             if !world.replicas.iter().any(leads) {
-                found.push(format!("group {group} has no leader after a long peace"));
+                found.push(format!("group {group} has no leader after the fault-free period"));
             }
         }
         for index in 0..world.replicas.len() {
@@ -175,7 +181,7 @@ impl Checks {
                 continue;
             }
             let Some(running) = &world.replicas[index].running else {
-                found.push(format!("replica {} did not come back", index + 1));
+                found.push(format!("replica {} did not restart", index + 1));
                 continue;
             };
             let is_member = running
@@ -228,14 +234,14 @@ impl Checks {
         for (id, history) in histories {
             if let Err(stuck) = check(&RecordingModel, &history) {
                 let ops: Vec<String> = stuck.iter().map(|i| format!("{:?}", history[*i])).collect();
-                found.push(format!("no order explains what clients of {id} saw: {}", ops.join("; ")));
+                found.push(format!("the history of recording {id} is not linearizable: {}", ops.join("; ")));
             }
         }
-        found.into_iter().for_each(|what| world.violation(what));
+        found.into_iter().for_each(|message| world.violation(message));
     }
 }
 
-/// Every replica that is counted for a commit has the entry's bytes on its disk.
+/// Checks that a majority of voters has a committed entry's bytes on disk. Returns the violation, if any.
 fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
     let mut voters = 0;
     let mut holders = 0;
@@ -251,7 +257,7 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
         voters += 1;
         let replica = world.replicas.get(*id as usize - 1)?;
         let Some(running) = &replica.running else {
-            // It may have said so before it went down.
+            // A stopped replica may have acknowledged the entry before it went down.
             holders += 1;
             continue;
         };
@@ -260,13 +266,14 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
             || log.location(commit).is_some_and(|at| {
                 let name = format!("{:016x}.seg", at.segment);
                 let bytes = replica.disk.durable(&name, at.offset as usize, at.bytes as usize);
-                // It had them when it said so.
+                // An entry that bit rot damaged later was intact when the replica acknowledged it.
                 let is_rotten = replica.disk.is_rotten(&name, at.offset as usize, at.bytes as usize);
                 is_rotten || bytes.is_some_and(|bytes| crc32c::crc32c(&bytes) == at.crc)
             });
         holders += u32::from(is_held);
     }
-    // With one voter fewer: the last of them may have come with this entry.
-    (holders <= (voters - 1) / 2)
-        .then(|| format!("entry {commit} of group {group} is committed, and {holders} of {voters} hold it"))
+    // Require a majority of one voter fewer, because this entry may be the one that added the last voter.
+    (holders <= (voters - 1) / 2).then(|| {
+        format!("entry {commit} of group {group} is committed, but only {holders} of {voters} voters have it")
+    })
 }

@@ -1,8 +1,10 @@
-//! Simulated clients: writers of recordings with blocks, rivals that fence them, readers.
+//! Simulated clients, which write recordings and blocks, fence other writers, read and delete.
 
 use super::world::World;
 use crate::linearizability::Op;
-use crate::recording_model::{Input as Asked, Output as Said, Progress, RecordingOp, Refusal as Refused};
+use crate::recording_model::{
+    Input as Request, Output as Response, Progress, RecordingOp, Refusal as Refused,
+};
 use bytes::Bytes;
 use heddle_proto::compress::compress;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role};
@@ -18,14 +20,14 @@ use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
-/// Units of time after which a client gives an operation up: its outcome is unknown.
-const PATIENCE: u64 = 1500;
-/// Different blocks that clients store.
+/// The time after which a client gives up on an operation and treats its outcome as unknown.
+const TIMEOUT: u64 = 1500;
+/// The number of distinct blocks that clients store.
 const BLOCKS: u32 = 12;
 
 enum Waiting {
     Answer(oneshot::Receiver<Answer>),
-    /// A read of this replica, in this life of it.
+    /// A read at a replica, with the replica's index and run number.
     Read(oneshot::Receiver<Result<(), RequestError>>, usize, u64),
 }
 
@@ -39,39 +41,39 @@ enum Step {
     Forget,
 }
 
-/// What a client has been told, and must find again.
+/// The responses that clients received, and the data that the store must therefore keep.
 #[derive(Default)]
 pub struct Promised {
     /// All operations on each recording.
     pub history: BTreeMap<RecordingId, Vec<RecordingOp>>,
-    /// Chunks that were acknowledged, by recording and first event.
+    /// The acknowledged chunks, by recording and first event.
     pub chunks: BTreeMap<(RecordingId, u64), Chunk>,
-    /// Blocks that were acknowledged, by owner.
+    /// The acknowledged blocks, by owner.
     pub blocks: BTreeMap<RecordingId, BTreeSet<u32>>,
-    /// Recordings whose deletion was begun: nothing of them is promised.
+    /// The recordings whose deletion has started. The store need not keep their data.
     pub deleted: BTreeSet<RecordingId>,
-    /// Operations that were answered.
+    /// The number of operations that got a response.
     pub answered: u64,
 }
 
-/// A client.
+/// A simulated client that works on one recording.
 pub struct SimClient {
     id: RecordingId,
     token: Vec<u8>,
     fences: bool,
     epoch: u64,
     chunks: Vec<Chunk>,
-    /// Chunks that the store has acknowledged to this writer.
+    /// The number of chunks that the store has acknowledged to this writer.
     next: usize,
     goal: usize,
     step: Step,
-    waiting: Option<(Waiting, Asked, u64, u32)>,
+    waiting: Option<(Waiting, Request, u64, u32)>,
     blocks: Vec<u32>,
     stored: usize,
     deletes: bool,
 }
 
-/// The bytes of a block of the simulation.
+/// Returns the hash and contents of the test block with this number.
 pub fn block(number: u32) -> (Hash, Bytes) {
     let bytes = Bytes::from(number.to_le_bytes().repeat(64));
     (Hash::of(&bytes), bytes)
@@ -95,7 +97,7 @@ fn chunks_of(id: RecordingId, count: usize, rng: &mut ChaCha8Rng) -> Vec<Chunk> 
 }
 
 impl SimClient {
-    /// A writer of a new recording.
+    /// Creates a writer of a new recording.
     pub fn new(rng: &mut ChaCha8Rng) -> SimClient {
         let id = RecordingId(rng.r#gen());
         let count = rng.gen_range(3..14);
@@ -117,7 +119,7 @@ impl SimClient {
         }
     }
 
-    /// One who takes a recording over.
+    /// Creates a client that fences this one and takes over its recording.
     pub fn rival(&self, rng: &mut ChaCha8Rng) -> SimClient {
         SimClient {
             id: self.id,
@@ -135,29 +137,30 @@ impl SimClient {
         }
     }
 
-    /// One who deletes goes on to the end, so that blocks are let go.
+    /// Returns whether the client is in the middle of a deletion, which it must finish so that the blocks are
+    /// freed.
     pub fn must_go_on(&self) -> bool {
         matches!(self.step, Step::DropOwner(_) | Step::Forget)
     }
 
-    /// Does what is next: looks for an answer, or asks.
+    /// Takes one step: polls for the pending response, or sends the next request.
     pub fn act(&mut self, world: &mut World, rng: &mut ChaCha8Rng) {
-        if let Some((waiting, asked, since, shard)) = self.waiting.take() {
-            self.listen(world, waiting, asked, since, shard);
+        if let Some((waiting, request, since, shard)) = self.waiting.take() {
+            self.poll_response(world, waiting, request, since, shard);
             return;
         }
         let shards = world.groups - 1;
         let home = placement(self.id, shards);
         if self.epoch > 0 && rng.gen_bool(0.2) {
-            self.look(world, rng, home);
+            self.start_read(world, rng, home);
             return;
         }
         let recording = self.id;
-        let (shard, command, bulk, asked) = match self.step {
+        let (shard, command, bulk, request) = match self.step {
             Step::Open => {
                 let command = Command::Open { recording, token: self.token.clone(), fence: self.fences };
-                let asked = Asked::Open { token: self.token.clone(), fence: self.fences };
-                (home, command, Bytes::from_static(b"{}"), asked)
+                let request = Request::Open { token: self.token.clone(), fence: self.fences };
+                (home, command, Bytes::from_static(b"{}"), request)
             }
             Step::Blocks => match self.blocks.get(self.stored) {
                 None => {
@@ -167,7 +170,7 @@ impl SimClient {
                 Some(number) => {
                     let (hash, bytes) = block(*number);
                     let shard = block_shard(hash, shards);
-                    // Half of them are packs: to the store that is a block with hints.
+                    // Store half of the blocks as packs. The store treats a pack as a block with hints.
                     let is_pack = number % 2 == 0;
                     if is_pack && !world.has_level(shard, levels::PACKS) {
                         self.blocks.remove(self.stored);
@@ -189,47 +192,48 @@ impl SimClient {
                             }
                             false => Command::PutBlocks { owner: recording, blocks },
                         };
-                        self.ask(world, rng, (shard, command, bulk.into(), Asked::Get));
+                        self.propose(world, rng, (shard, command, bulk.into(), Request::Get));
                         return;
                     };
-                    (shard, command, Bytes::new(), Asked::Get)
+                    (shard, command, Bytes::new(), Request::Get)
                 }
             },
             Step::Write if self.next < self.goal => {
                 let chunk = &self.chunks[self.next];
-                let asked = Asked::append(self.epoch, chunk);
+                let request = Request::append(self.epoch, chunk);
                 let command = Command::Append { recording, epoch: self.epoch };
-                (home, command, chunk.bytes.clone(), asked)
+                (home, command, chunk.bytes.clone(), request)
             }
             Step::Write => {
                 let events = self.chunks.last().map_or(0, |chunk| chunk.header.end_event());
                 let last_chunk = self.chunks.last().map_or(Hash::ZERO, Chunk::id);
                 let (epoch, cut) = (self.epoch, false);
                 let command = Command::Seal { recording, epoch, events, last_chunk, cut };
-                (home, command, Bytes::new(), Asked::Seal { epoch, events, last_chunk, cut })
+                (home, command, Bytes::new(), Request::Seal { epoch, events, last_chunk, cut })
             }
             Step::Delete => {
                 world.promised.deleted.insert(recording);
-                (home, Command::Delete { recording }, Bytes::new(), Asked::Delete)
+                (home, Command::Delete { recording }, Bytes::new(), Request::Delete)
             }
             Step::DropOwner(shard) => {
-                // As the service does it: what is applied somewhere covers what was acknowledged.
+                // Like the real service, use the highest applied index, which covers every acknowledged
+                // command.
                 let running = world.replicas.iter().filter_map(|replica| replica.running.as_ref());
                 let applied = running.map(|running| running.core.groups()[shard as usize].applied.0);
                 let command = Command::DropOwner { owner: recording, until: applied.max().unwrap_or(0) };
-                (shard, command, Bytes::new(), Asked::Get)
+                (shard, command, Bytes::new(), Request::Get)
             }
-            Step::Forget => (home, Command::Forget { recording }, Bytes::new(), Asked::Get),
+            Step::Forget => (home, Command::Forget { recording }, Bytes::new(), Request::Get),
         };
-        self.ask(world, rng, (shard, command, bulk, asked));
+        self.propose(world, rng, (shard, command, bulk, request));
     }
 
-    /// Proposes a command to a replica that takes itself for the leader.
-    fn ask(
+    /// Proposes a command to a replica that believes it is the leader.
+    fn propose(
         &mut self,
         world: &mut World,
         rng: &mut ChaCha8Rng,
-        (shard, command, bulk, asked): (u32, Command, Bytes, Asked),
+        (shard, command, bulk, request): (u32, Command, Bytes, Request),
     ) {
         let leads = |index: &usize| {
             let running = world.replicas[*index].running.as_ref();
@@ -243,12 +247,12 @@ impl SimClient {
         let (sender, answer) = oneshot::channel();
         let since = world.tell_time();
         let input = Input::Propose(shard, Proposal { command, bulk }, sender);
-        self.waiting = Some((Waiting::Answer(answer), asked, since, shard));
+        self.waiting = Some((Waiting::Answer(answer), request, since, shard));
         world.input(leader, input);
     }
 
-    /// Reads the recording's row at any replica, by a read index.
-    fn look(&mut self, world: &mut World, rng: &mut ChaCha8Rng, home: u32) {
+    /// Starts a read of the recording's row at a random replica, using a read index.
+    fn start_read(&mut self, world: &mut World, rng: &mut ChaCha8Rng, home: u32) {
         let index = rng.gen_range(0..world.replicas.len());
         if world.replicas[index].running.is_none() {
             return;
@@ -256,21 +260,32 @@ impl SimClient {
         let (sender, answer) = oneshot::channel();
         let since = world.tell_time();
         let life = world.replicas[index].life;
-        self.waiting = Some((Waiting::Read(answer, index, life), Asked::Get, since, home));
+        self.waiting = Some((Waiting::Read(answer, index, life), Request::Get, since, home));
         world.input(index, Input::ReadIndex(home, sender));
     }
 
-    fn listen(&mut self, world: &mut World, waiting: Waiting, asked: Asked, since: u64, shard: u32) {
-        let is_late = world.now > since + PATIENCE;
+    fn poll_response(
+        &mut self,
+        world: &mut World,
+        waiting: Waiting,
+        request: Request,
+        since: u64,
+        shard: u32,
+    ) {
+        let is_late = world.now > since + TIMEOUT;
         match waiting {
             Waiting::Answer(mut answer) => match answer.try_recv() {
-                Ok(Ok(outcome)) => self.hear(world, asked, since, outcome),
-                // It was never taken in.
+                Ok(Ok(outcome)) => self.handle_outcome(world, request, since, outcome),
+                // The replica rejected the command before proposing it, so it had no effect.
                 Ok(Err(RequestError::NotLeader(_) | RequestError::Full)) => {}
-                Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => self.unknown(world, asked, since),
-                Err(oneshot::error::TryRecvError::Empty) if is_late => self.unknown(world, asked, since),
+                Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => {
+                    self.record_unknown(world, request, since)
+                }
+                Err(oneshot::error::TryRecvError::Empty) if is_late => {
+                    self.record_unknown(world, request, since)
+                }
                 Err(oneshot::error::TryRecvError::Empty) => {
-                    self.waiting = Some((Waiting::Answer(answer), asked, since, shard));
+                    self.waiting = Some((Waiting::Answer(answer), request, since, shard));
                 }
             },
             Waiting::Read(mut answer, index, life) => match answer.try_recv() {
@@ -285,17 +300,18 @@ impl SimClient {
                     if let Some((_, events)) = found {
                         self.read_last(world, index, shard, events);
                     }
-                    self.note(world, Asked::Get, since, Some(Said::Found(found)));
+                    self.record_op(world, Request::Get, since, Some(Response::Found(found)));
                 }
                 Err(oneshot::error::TryRecvError::Empty) if !is_late => {
-                    self.waiting = Some((Waiting::Read(answer, index, life), asked, since, shard));
+                    self.waiting = Some((Waiting::Read(answer, index, life), request, since, shard));
                 }
                 _ => {}
             },
         }
     }
 
-    /// Reads the last whole chunk of so many events: its bytes or an error, and no others.
+    /// Reads the last chunk within the first `events` events. The read must return the original bytes, and
+    /// may fail only because of bit rot.
     fn read_last(&self, world: &mut World, index: usize, shard: u32, events: u64) {
         let known = self.chunks.iter().rev().find(|chunk| chunk.header.end_event() <= events);
         let Some(running) = &world.replicas[index].running else { return };
@@ -308,53 +324,53 @@ impl SimClient {
         let read = row.map(|(key, at)| world.read(index, &key, at));
         match read {
             Some(Ok(bytes)) if bytes == chunk.bytes => {}
-            Some(Err(_)) if world.is_struck(index) => world.see("reads that rot has failed"),
+            Some(Err(_)) if world.is_struck(index) => world.see("reads that failed because of bit rot"),
             other => {
-                let what = other.map(|read| read.map(|bytes| bytes.len()).map_err(|e| e.to_string()));
+                let result = other.map(|read| read.map(|bytes| bytes.len()).map_err(|e| e.to_string()));
                 let id = self.id;
                 world.violation(format!(
-                    "a reader of the chunk at event {first} of {id} at replica {} got {what:?}",
+                    "a reader of the chunk at event {first} of {id} at replica {} got {result:?}",
                     index + 1
                 ));
             }
         }
     }
 
-    fn note(&mut self, world: &mut World, input: Asked, called: u64, output: Option<Said>) {
+    fn record_op(&mut self, world: &mut World, input: Request, called: u64, output: Option<Response>) {
         let returned = output.is_some().then(|| world.tell_time());
-        let op = Op { input, output: output.unwrap_or(Said::Unknown), called, returned };
+        let op = Op { input, output: output.unwrap_or(Response::Unknown), called, returned };
         world.promised.history.entry(self.id).or_default().push(op);
     }
 
-    fn unknown(&mut self, world: &mut World, asked: Asked, since: u64) {
-        if asked != Asked::Get {
-            self.note(world, asked, since, None);
+    fn record_unknown(&mut self, world: &mut World, request: Request, since: u64) {
+        if request != Request::Get {
+            self.record_op(world, request, since, None);
         }
     }
 
-    fn hear(&mut self, world: &mut World, asked: Asked, since: u64, outcome: Outcome) {
+    fn handle_outcome(&mut self, world: &mut World, request: Request, since: u64, outcome: Outcome) {
         world.promised.answered += 1;
-        let said = match &outcome {
-            Outcome::Opened { epoch, events, .. } => Said::Opened { epoch: *epoch, events: *events },
-            Outcome::Committed { events } => Said::Committed { events: *events },
-            Outcome::Done => Said::Done,
+        let response = match &outcome {
+            Outcome::Opened { epoch, events, .. } => Response::Opened { epoch: *epoch, events: *events },
+            Outcome::Committed { events } => Response::Committed { events: *events },
+            Outcome::Done => Response::Done,
             Outcome::Refused(refusal) => match refusal {
-                Refusal::Fenced { .. } => Said::Refused(Refused::Fenced),
-                Refusal::Conflict(_) => Said::Refused(Refused::Conflict),
-                Refusal::Gap { events } => Said::Refused(Refused::Gap { events: *events }),
-                Refusal::Sealed => Said::Refused(Refused::Sealed),
-                Refusal::NotFound => Said::Refused(Refused::NotFound),
-                // Nothing was done, and later it can be.
+                Refusal::Fenced { .. } => Response::Refused(Refused::Fenced),
+                Refusal::Conflict(_) => Response::Refused(Refused::Conflict),
+                Refusal::Gap { events } => Response::Refused(Refused::Gap { events: *events }),
+                Refusal::Sealed => Response::Refused(Refused::Sealed),
+                Refusal::NotFound => Response::Refused(Refused::NotFound),
+                // The command had no effect and can be retried later.
                 Refusal::BeingDeleted => return,
-                Refusal::Invalid(what) => {
-                    world.violation(format!("a sound command was refused: {what}"));
+                Refusal::Invalid(reason) => {
+                    world.violation(format!("a valid command was rejected: {reason}"));
                     return;
                 }
             },
-            _ => Said::Done,
+            _ => Response::Done,
         };
-        if asked != Asked::Get {
-            self.note(world, asked.clone(), since, Some(said));
+        if request != Request::Get {
+            self.record_op(world, request.clone(), since, Some(response));
         }
         let is_refused = matches!(outcome, Outcome::Refused(_));
         match (self.step, outcome) {
@@ -386,7 +402,7 @@ impl SimClient {
                 self.step = if is_last { Step::Forget } else { Step::DropOwner(shard + 1) };
             }
             (Step::Write, Outcome::Committed { .. }) | (Step::Forget, _) => self.finish(),
-            // Another writer has it; or it ended.
+            // Another writer has taken over, or the recording has ended.
             _ if is_refused => self.finish(),
             _ => {}
         }
@@ -396,7 +412,7 @@ impl SimClient {
         self.goal = usize::MAX;
     }
 
-    /// Whether it has nothing more to do.
+    /// Returns whether the client has finished.
     pub fn is_done(&self) -> bool {
         self.goal == usize::MAX && self.waiting.is_none()
     }

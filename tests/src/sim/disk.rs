@@ -1,5 +1,4 @@
-//! A simulated disk: what was not synced may be lost, in part or whole, when it is cut, and
-//! what was synced may rot.
+//! A simulated disk. A power loss may drop some or all unsynced writes, and bit rot may corrupt synced data.
 
 use heddle_storage::error::Error;
 use heddle_storage::journal::disk::{Disk, DiskFile};
@@ -11,18 +10,18 @@ use std::io::{self, IoSlice};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What reaches the disk whole, or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
 #[derive(Debug, Default)]
 struct File {
-    /// As readers see it.
+    /// The contents that readers see, including unsynced writes.
     now: Vec<u8>,
-    /// As it is on the disk.
+    /// The contents that survive a power loss.
     durable: Vec<u8>,
-    /// Written since the last sync.
+    /// The offset and length of each write since the last sync.
     written: Vec<(usize, usize)>,
-    /// Bytes that have rotted, and were not written since.
+    /// The offsets of the corrupted bytes that have not been overwritten since.
     rotten: BTreeSet<usize>,
 }
 
@@ -31,11 +30,11 @@ struct State {
     files: BTreeMap<String, Arc<Mutex<File>>>,
     free_bytes: u64,
     fails: bool,
-    /// Every open file is of this life; those of an earlier one are dead.
+    /// The number of power losses so far. Files that were opened before the last one reject writes and syncs.
     life: u64,
 }
 
-/// The disk. Clones are the same one.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
@@ -46,7 +45,7 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// The power is cut: of what was not synced, sectors reach the disk or not, as it comes.
+    /// Simulates a power loss. Each unsynced sector is randomly kept or lost.
     pub fn cut(&self, rng: &mut ChaCha8Rng) {
         let mut state = self.0.lock();
         state.life += 1;
@@ -54,12 +53,12 @@ impl SimDisk {
         for file in state.files.values_mut() {
             let old = file.lock();
             let mut durable = old.durable.clone();
-            // Often nothing of it, often all, sometimes a part.
-            let luck = [0.0, 1.0, 0.5][rng.gen_range(0..3)];
+            // Keep none, all, or about half of this file's unsynced sectors.
+            let keep_probability = [0.0, 1.0, 0.5][rng.gen_range(0..3)];
             for (at, len) in &old.written {
                 for from in (*at..at + len).step_by(SECTOR) {
                     let to = (from + SECTOR).min(at + len);
-                    if rng.gen_bool(luck) {
+                    if rng.gen_bool(keep_probability) {
                         durable[from..to].copy_from_slice(&old.now[from..to]);
                     }
                 }
@@ -71,38 +70,38 @@ impl SimDisk {
         }
     }
 
-    /// From now on so many bytes can be written to new files.
+    /// Sets the free space that is available for new files.
     pub fn set_free(&self, bytes: u64) {
         self.0.lock().free_bytes = bytes;
     }
 
-    /// Whether no file can be made.
+    /// Returns whether the disk has no free space.
     pub fn is_full(&self) -> bool {
         self.0.lock().free_bytes == 0
     }
 
-    /// From now on writes and syncs fail, until it is cut.
+    /// Makes all writes and syncs fail until the next power loss or call to `recover`.
     pub fn fail(&self) {
         self.0.lock().fails = true;
     }
 
-    /// Whether writes fail.
+    /// Returns whether writes currently fail.
     pub fn is_failing(&self) -> bool {
         self.0.lock().fails
     }
 
-    /// From now on writes and syncs go well again.
+    /// Makes writes and syncs succeed again.
     pub fn recover(&self) {
         self.0.lock().fails = false;
     }
 
-    /// All files, as they are on the disk.
+    /// Returns the name and durable contents of every file.
     pub fn files(&self) -> Vec<(String, Vec<u8>)> {
         let state = self.0.lock();
         state.files.iter().map(|(name, file)| (name.clone(), file.lock().durable.clone())).collect()
     }
 
-    /// What was written long ago changes: a bit, a byte, or all of a sector.
+    /// Corrupts durable data at offset `at` by flipping a bit, changing a byte, or zeroing the sector.
     pub fn rot(&self, name: &str, at: usize, rng: &mut ChaCha8Rng) {
         let state = self.0.lock();
         let Some(file) = state.files.get(name) else { return };
@@ -121,13 +120,13 @@ impl SimDisk {
         }
     }
 
-    /// Whether any of these bytes has rotted.
+    /// Returns whether any byte in the range is corrupted.
     pub fn is_rotten(&self, name: &str, at: usize, len: usize) -> bool {
         let state = self.0.lock();
         state.files.get(name).is_some_and(|file| file.lock().rotten.range(at..at + len).next().is_some())
     }
 
-    /// The bytes of a file that are on the disk.
+    /// Returns a range of a file's durable contents.
     pub fn durable(&self, name: &str, at: usize, len: usize) -> Option<Vec<u8>> {
         let state = self.0.lock();
         let file = state.files.get(name)?.lock();
@@ -136,7 +135,7 @@ impl SimDisk {
 }
 
 fn failed() -> io::Error {
-    io::Error::other("the simulated disk fails")
+    io::Error::other("simulated disk failure")
 }
 
 impl Disk for SimDisk {
@@ -219,7 +218,7 @@ impl DiskFile for SimFile {
         let mut at = at as usize;
         for part in parts {
             if at + part.len() > file.now.len() {
-                return Err(io::Error::other("a write behind the segment's end"));
+                return Err(io::Error::other("cannot write past the end of the segment"));
             }
             file.now[at..at + part.len()].copy_from_slice(part);
             file.written.push((at, part.len()));

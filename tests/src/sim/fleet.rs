@@ -1,8 +1,8 @@
-//! A thousand nodes from one seed: the shipped scheduler, in virtual time.
+//! A deterministic simulation of the real scheduler with up to thousands of worker nodes, in virtual time.
 //!
-//! Nodes die with their tasks and come back, are cut off and go on, lag, and say the wrong thing; coordinators are
-//! replaced, with the last changes written or lost; clocks jump. Always checked: every recording of a batch has one
-//! result, from a node that had its lease, and the counts are those of the results.
+//! Nodes crash with their tasks and restart, miss heartbeats, run slowly and report wrong results. The
+//! coordinator pauses and fails over. Every run checks that each recording of the batch has exactly one
+//! result, that the result belongs to that recording, and that the batch's counters agree with the results.
 
 use heddle_coordinator::schedule::{Changes, Scheduler};
 use heddle_coordinator::work::batch::{
@@ -19,65 +19,65 @@ use std::collections::{BTreeMap, BinaryHeap, HashMap};
 
 const LEASE_MS: u64 = 10_000;
 const BUILD: &str = "builtin-1";
-/// Instructions that a slot replays in a millisecond.
+/// The number of instructions that a slot replays per millisecond.
 const SPEED: u64 = 200_000;
-/// What a lease, its fetching and its report take beside the work.
+/// The time that leasing, fetching and reporting add to each lease.
 const OVERHEAD_MS: u64 = 5;
 
-/// What goes on.
+/// The parameters of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Draws all the rest.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// Nodes with a slot each.
+    /// The number of worker nodes. Each has one slot.
     pub nodes: usize,
-    /// Recordings of the batch.
+    /// The number of recordings in the batch.
     pub recordings: u32,
-    /// Of a hundred nodes, how many are lost in an hour.
+    /// The percentage of nodes that crash per hour.
     pub lost_percent: f64,
-    /// Whether other things go wrong, too.
+    /// Whether to also inject lost heartbeats, slow nodes, wrong results and coordinator failovers.
     pub is_rough: bool,
 }
 
-/// What came of it.
+/// The results of a simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Outcomes {
-    /// Until the last result, in virtual milliseconds.
+    /// The time until the last result, in virtual milliseconds.
     pub makespan_ms: u64,
-    /// No schedule is shorter, if nothing goes wrong.
+    /// A lower bound on the makespan of any schedule without faults.
     pub bound_ms: u64,
-    /// Results that came twice, and did not count.
+    /// The number of duplicate or stale reports that the scheduler ignored.
     pub twice: u64,
-    /// Coordinators that were replaced.
+    /// The number of coordinator failovers.
     pub replaced: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    /// A node asks for work.
-    Ask(usize),
-    /// It has done what it was given in this life.
+    /// A node requests work.
+    RequestWork(usize),
+    /// A node finishes the tasks that it leased in the given run.
     Done(usize, u32),
-    /// It shows life.
-    Beat(usize, u32),
-    /// It dies.
+    /// A node sends a heartbeat in the given run.
+    Heartbeat(usize, u32),
+    /// A node crashes.
     Die(usize),
-    /// It is there again.
+    /// A node restarts.
     Return(usize),
-    /// The coordinator looks at its leases.
-    Look,
+    /// The coordinator expires overdue leases.
+    ExpireLeases,
     /// Another coordinator takes over.
     Replace,
 }
 
 #[derive(Default)]
 struct Node {
-    /// Counts its lives: what a dead one had under way comes to nothing.
-    life: u32,
+    /// The number of restarts. Events from an earlier run are ignored.
+    run_number: u32,
     is_alive: bool,
     tasks: Vec<v1::Task>,
-    /// It says the wrong thing at times.
-    lies: bool,
+    /// Whether the node sometimes reports a wrong result.
+    is_faulty: bool,
 }
 
 struct Fleet {
@@ -89,16 +89,16 @@ struct Fleet {
     nodes: Vec<Node>,
     idle: Vec<usize>,
     scheduler: Scheduler,
-    told: v1::BatchRequest,
-    /// What is in the store.
+    batch_request: v1::BatchRequest,
+    /// The result rows that were written to the store.
     results: BTreeMap<String, Vec<u8>>,
     ended: Option<v1::BatchRow>,
     twice: u64,
     replaced: u32,
 }
 
-fn verdict(recording: &[u8], lies: bool) -> Vec<u8> {
-    let digest = if lies { Hash::ZERO } else { Hash::of(recording) };
+fn verdict(recording: &[u8], is_faulty: bool) -> Vec<u8> {
+    let digest = if is_faulty { Hash::ZERO } else { Hash::of(recording) };
     let verdict = Verdict {
         outcome: Outcome::Match,
         from: Position::default(),
@@ -112,15 +112,16 @@ fn verdict(recording: &[u8], lies: bool) -> Vec<u8> {
         coverage: String::new(),
         proof: Proof::Spans,
     };
-    serde_json::to_vec(&TaskResult::Replay(verdict)).expect("it has string keys only")
+    serde_json::to_vec(&TaskResult::Replay(verdict)).expect("a verdict has only string keys")
 }
 
-/// Runs a batch to its end.
+/// Simulates a batch until it finishes.
 ///
-/// Panics where a check fails; the seed says how to see it again.
+/// Panics if a check fails. The message includes the seed that reproduces the failure.
 pub fn run(plan: Plan) -> Outcomes {
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
-    // Many boots of seconds, few runs of minutes: about log-normal, as test suites are.
+    // Use roughly log-normal lengths, as in real test suites: many boots that take seconds and a few runs
+    // that take minutes.
     let length = |rng: &mut ChaCha8Rng| {
         let normal: f64 = (0..12).map(|_| rng.gen_range(0.0..1.0f64)).sum::<f64>() - 6.0;
         ((normal * 1.3).exp() * 2e9).clamp(1e7, 1e11) as u64
@@ -136,13 +137,13 @@ pub fn run(plan: Plan) -> Outcomes {
             }
         })
         .collect();
-    // As clients send them.
+    // Clients submit the longest recordings first.
     entries.sort_by_key(|entry| Reverse(entry.instructions));
     let (work, longest) = entries.iter().fold((0, 0), |(sum, longest), entry| {
-        let takes = entry.instructions / SPEED;
-        (sum + takes, longest.max(takes))
+        let duration_ms = entry.instructions / SPEED;
+        (sum + duration_ms, longest.max(duration_ms))
     });
-    let told = v1::BatchRequest {
+    let batch_request = v1::BatchRequest {
         plan: Some(v1::BatchPlan { id: "b".into(), kind: JobKind::Replay.into(), ..Default::default() }),
         builds: vec![BUILD.into()],
         entries,
@@ -155,7 +156,7 @@ pub fn run(plan: Plan) -> Outcomes {
         nodes: (0..plan.nodes).map(|_| Node { is_alive: true, ..Node::default() }).collect(),
         idle: vec![],
         scheduler: Scheduler::new(LEASE_MS),
-        told,
+        batch_request,
         results: BTreeMap::new(),
         ended: None,
         twice: 0,
@@ -169,44 +170,46 @@ pub fn run(plan: Plan) -> Outcomes {
 }
 
 impl Fleet {
-    fn after(&mut self, wait: u64, event: Event) {
+    fn schedule(&mut self, wait: u64, event: Event) {
         self.count += 1;
         self.events.push(Reverse((self.now + wait, self.count, event)));
     }
 
     fn run(&mut self) -> u64 {
         for node in 0..self.nodes.len() {
-            self.after(0, Event::Beat(node, 0));
-            self.after(1, Event::Ask(node));
-            self.draw_death(node);
-            self.nodes[node].lies = self.plan.is_rough && self.rng.gen_ratio(1, 50);
+            self.schedule(0, Event::Heartbeat(node, 0));
+            self.schedule(1, Event::RequestWork(node));
+            self.schedule_crash(node);
+            self.nodes[node].is_faulty = self.plan.is_rough && self.rng.gen_ratio(1, 50);
         }
-        self.after(0, Event::Look);
+        self.schedule(0, Event::ExpireLeases);
         if self.plan.is_rough {
             let first = self.rng.gen_range(1000..200_000);
-            self.after(first, Event::Replace);
+            self.schedule(first, Event::Replace);
         }
         while self.scheduler.nodes.len() < self.nodes.len() {
             self.step();
         }
-        let batch = Batch::new(std::slice::from_ref(&self.told), self.now).expect("it is a batch");
+        let batch = Batch::new(std::slice::from_ref(&self.batch_request), self.now)
+            .expect("the batch request is valid");
         self.change(|scheduler| scheduler.submit_batch(batch, vec![]));
-        let began = self.now;
+        let started = self.now;
         while self.ended.is_none() {
             self.step();
-            assert!(self.now - began < 1 << 32, "seed {}: it does not end", self.plan.seed);
+            assert!(self.now - started < 1 << 32, "seed {}: the batch does not finish", self.plan.seed);
         }
-        self.now - began
+        self.now - started
     }
 
-    fn draw_death(&mut self, node: usize) {
+    fn schedule_crash(&mut self, node: usize) {
         if self.plan.lost_percent > 0.0 {
             let hours = -self.rng.gen_range(0.0..1.0f64).max(1e-12).ln() * 100.0 / self.plan.lost_percent;
-            self.after((hours * 3.6e6) as u64, Event::Die(node));
+            self.schedule((hours * 3.6e6) as u64, Event::Die(node));
         }
     }
 
-    /// Changes the scheduler and writes what it says: then it is true, and answered.
+    /// Applies a change to the scheduler and persists the resulting rows before returning, as the coordinator
+    /// does.
     fn change<T>(&mut self, change: impl FnOnce(&mut Scheduler) -> T) -> T {
         self.scheduler.unix_ms = self.now;
         let value = change(&mut self.scheduler);
@@ -216,54 +219,57 @@ impl Fleet {
         self.ended = batches.into_iter().next().or(self.ended.take());
         if self.scheduler.has_work(&[BUILD.to_string()]) {
             for node in std::mem::take(&mut self.idle) {
-                self.after(1, Event::Ask(node));
+                self.schedule(1, Event::RequestWork(node));
             }
         }
         value
     }
 
     fn step(&mut self) {
-        let Reverse((at, _, event)) = self.events.pop().expect("the coordinator always looks again");
+        let Reverse((at, _, event)) = self.events.pop().expect("a lease check is always scheduled");
         self.now = at;
         match event {
-            Event::Look => {
+            Event::ExpireLeases => {
                 let now = self.now;
                 self.change(|scheduler| scheduler.expire(now));
-                // A host that sleeps for a while hears nothing meanwhile.
+                // Occasionally delay the next check by two lease periods, as if the coordinator's host were
+                // suspended.
                 let jumps = self.plan.is_rough && self.rng.gen_ratio(1, 200);
-                self.after(LEASE_MS / 8 + if jumps { LEASE_MS * 2 } else { 0 }, Event::Look);
+                self.schedule(LEASE_MS / 8 + if jumps { LEASE_MS * 2 } else { 0 }, Event::ExpireLeases);
             }
             Event::Replace => {
                 self.replace();
                 let next = self.rng.gen_range(20_000..400_000);
-                self.after(next, Event::Replace);
+                self.schedule(next, Event::Replace);
             }
             Event::Die(node) => {
                 self.nodes[node].is_alive = false;
                 self.nodes[node].tasks.clear();
-                self.after(600_000, Event::Return(node));
+                self.schedule(600_000, Event::Return(node));
             }
             Event::Return(node) => {
-                self.nodes[node].life += 1;
+                self.nodes[node].run_number += 1;
                 self.nodes[node].is_alive = true;
-                self.after(0, Event::Beat(node, self.nodes[node].life));
-                self.after(1, Event::Ask(node));
-                self.draw_death(node);
+                self.schedule(0, Event::Heartbeat(node, self.nodes[node].run_number));
+                self.schedule(1, Event::RequestWork(node));
+                self.schedule_crash(node);
             }
-            Event::Beat(node, life) if self.is(node, life) => self.beat(node),
-            Event::Ask(node) if self.nodes[node].is_alive && self.nodes[node].tasks.is_empty() => {
-                self.ask(node)
+            Event::Heartbeat(node, run_number) if self.is_current_run(node, run_number) => {
+                self.heartbeat(node)
             }
-            Event::Done(node, life) if self.is(node, life) => self.report(node),
-            Event::Beat(..) | Event::Ask(_) | Event::Done(..) => {}
+            Event::RequestWork(node) if self.nodes[node].is_alive && self.nodes[node].tasks.is_empty() => {
+                self.request_work(node)
+            }
+            Event::Done(node, run_number) if self.is_current_run(node, run_number) => self.report(node),
+            Event::Heartbeat(..) | Event::RequestWork(_) | Event::Done(..) => {}
         }
     }
 
-    fn is(&self, node: usize, life: u32) -> bool {
-        self.nodes[node].is_alive && self.nodes[node].life == life
+    fn is_current_run(&self, node: usize, run_number: u32) -> bool {
+        self.nodes[node].is_alive && self.nodes[node].run_number == run_number
     }
 
-    fn beat(&mut self, node: usize) {
+    fn heartbeat(&mut self, node: usize) {
         let key = |task: &v1::Task| format!("{}/{}/{}", task.job, task.index, task.attempt);
         let request = v1::HeartbeatRequest {
             node: format!("n{node}"),
@@ -273,15 +279,15 @@ impl Fleet {
             ..Default::default()
         };
         let now = self.now;
-        // Some signs of life are lost.
+        // Drop some heartbeats.
         if !self.plan.is_rough || !self.rng.gen_ratio(1, 10) {
             let cancelled = self.change(|scheduler| scheduler.handle_heartbeat(&request, now));
             self.nodes[node].tasks.retain(|task| !cancelled.contains(&key(task)));
         }
-        self.after(LEASE_MS / 4, Event::Beat(node, self.nodes[node].life));
+        self.schedule(LEASE_MS / 4, Event::Heartbeat(node, self.nodes[node].run_number));
     }
 
-    fn ask(&mut self, node: usize) {
+    fn request_work(&mut self, node: usize) {
         let request = v1::LeaseRequest {
             node: format!("n{node}"),
             builds: vec![BUILD.into()],
@@ -294,30 +300,30 @@ impl Fleet {
             return self.idle.push(node);
         }
         let instructions = |task: &v1::Task| {
-            let (_, number) = of_job(&task.job).expect("it is the batch's");
-            self.told.entries[number as usize].instructions
+            let (_, number) = of_job(&task.job).expect("the job belongs to the batch");
+            self.batch_request.entries[number as usize].instructions
         };
-        let mut takes = tasks.iter().map(|task| instructions(task) / SPEED).sum::<u64>() + OVERHEAD_MS;
-        // Some hosts have other things to do.
+        let mut duration_ms = tasks.iter().map(|task| instructions(task) / SPEED).sum::<u64>() + OVERHEAD_MS;
+        // Some tasks run slowly, as on an overloaded host.
         if self.plan.is_rough && self.rng.gen_ratio(1, 20) {
-            takes *= self.rng.gen_range(2..20);
+            duration_ms *= self.rng.gen_range(2..20);
         }
         self.nodes[node].tasks = tasks;
-        self.after(takes, Event::Done(node, self.nodes[node].life));
+        self.schedule(duration_ms, Event::Done(node, self.nodes[node].run_number));
     }
 
     fn report(&mut self, node: usize) {
         let tasks = std::mem::take(&mut self.nodes[node].tasks);
         for task in &tasks {
-            let lies = self.nodes[node].lies && self.rng.gen_ratio(1, 10);
-            let (_, number) = of_job(&task.job).expect("it is the batch's");
-            let entry = &self.told.entries[number as usize];
+            let is_faulty = self.nodes[node].is_faulty && self.rng.gen_ratio(1, 10);
+            let (_, number) = of_job(&task.job).expect("the job belongs to the batch");
+            let entry = &self.batch_request.entries[number as usize];
             let report = v1::ReportRequest {
                 node: format!("n{node}"),
                 job: task.job.clone(),
                 index: task.index,
                 attempt: task.attempt,
-                verdict: verdict(&entry.recording, lies).into(),
+                verdict: verdict(&entry.recording, is_faulty).into(),
                 elapsed_us: (entry.instructions / SPEED).max(1) * 1000,
                 ..Default::default()
             };
@@ -325,39 +331,40 @@ impl Fleet {
                 self.twice += 1;
             }
         }
-        self.after(0, Event::Ask(node));
+        self.schedule(0, Event::RequestWork(node));
     }
 
-    /// Another coordinator begins with what the store has.
+    /// Replaces the coordinator with a new one that restores its state from the store.
     fn replace(&mut self) {
         if self.ended.is_some() || !self.scheduler.batches.contains_key("b") {
             return;
         }
         self.replaced += 1;
-        let mut batch = Batch::new(std::slice::from_ref(&self.told), 0).expect("it was a batch");
+        let mut batch =
+            Batch::new(std::slice::from_ref(&self.batch_request), 0).expect("the batch request is valid");
         let prefix = results_prefix("b");
         for (key, value) in &self.results {
             let number = key[prefix.len()..].parse().expect("rows are numbered");
-            batch.restore(number, decode_results(value).expect("it was encoded"));
+            batch.restore(number, decode_results(value).expect("cannot decode a result row"));
         }
         let nodes = std::mem::take(&mut self.idle);
         self.scheduler = Scheduler::new(LEASE_MS);
         let now = self.now;
         self.change(|scheduler| scheduler.take_over_batch(batch, vec![], now));
-        // They ask again.
-        nodes.into_iter().for_each(|node| self.after(1, Event::Ask(node)));
+        // Idle nodes request work from the new coordinator.
+        nodes.into_iter().for_each(|node| self.schedule(1, Event::RequestWork(node)));
     }
 
     fn check(&self) {
         let seed = self.plan.seed;
-        let row = self.ended.as_ref().expect("it has ended");
+        let row = self.ended.as_ref().expect("the batch has finished");
         assert!(row.state == BatchState::Done, "seed {seed}: {row:?}");
         assert_eq!((row.matched, row.diverged, row.failed), (self.plan.recordings, 0, 0), "seed {seed}");
         let mut results: HashMap<u32, String> = HashMap::new();
         for value in self.results.values() {
-            for job in decode_results(value).expect("it was encoded").into_iter().flatten() {
-                let (_, number) = of_job(&job.id).expect("it is the batch's");
-                let entry = &self.told.entries[number as usize];
+            for job in decode_results(value).expect("cannot decode a result row").into_iter().flatten() {
+                let (_, number) = of_job(&job.id).expect("the job belongs to the batch");
+                let entry = &self.batch_request.entries[number as usize];
                 assert_eq!(job.recording.to_vec(), entry.recording, "seed {seed}: {}", job.id);
                 let task = &job.tasks[0];
                 let Some(TaskResult::Replay(verdict)) = &task.result else {
@@ -365,10 +372,14 @@ impl Fleet {
                 };
                 let node: usize = task.node[1..].parse().expect("nodes are numbered");
                 let is_true = verdict.digest == Some(Hash::of(&entry.recording));
-                assert!(is_true || self.nodes[node].lies, "seed {seed}: {} has another's verdict", job.id);
+                assert!(
+                    is_true || self.nodes[node].is_faulty,
+                    "seed {seed}: {} has the verdict of another job",
+                    job.id
+                );
                 assert!(
                     results.insert(number, job.id.clone()).is_none(),
-                    "seed {seed}: {} is there twice",
+                    "seed {seed}: {} has two results",
                     job.id
                 );
             }

@@ -1,5 +1,5 @@
-//! Changes of the simulated cluster's members: a fourth replica comes, one is drained or goes,
-//! and one that rot has stopped is replaced.
+//! Membership changes in the simulated cluster: adding, draining and removing replicas, and replacing a
+//! replica that bit rot has stopped.
 
 use super::replica::SimReplica;
 use super::world::World;
@@ -12,37 +12,37 @@ use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;
 
 impl World {
-    /// A fourth replica comes, or one that is not needed goes; by an entry of shard 0.
+    /// Proposes a random membership change to shard 0.
     pub(super) fn change_members(&mut self, rng: &mut ChaCha8Rng) {
         let Some(leader) = self.leader_of_members() else { return };
-        let (id, wish) = if self.replicas.len() == 3 {
+        let (id, desired) = if self.replicas.len() == 3 {
             self.see("replicas added");
             self.add_replica(rng);
             (4, DesiredState::Member)
         } else if rng.gen_bool(0.5) {
             (rng.gen_range(1..=3), DesiredState::Drained)
         } else if rng.gen_bool(0.5) || self.rot.is_some() {
-            // Where one may rot away, no other goes.
+            // Remove no replica in a run with bit rot, because the corrupted replica may be lost too.
             (4, DesiredState::Member)
         } else {
-            // Only one of the first three ever goes.
+            // Only replica 2 is ever removed, so that enough replicas remain.
             (2, DesiredState::Removed)
         };
-        if wish == DesiredState::Removed {
+        if desired == DesiredState::Removed {
             self.see("replicas removed");
         }
-        self.propose_member(leader, id, wish, rng);
+        self.propose_member(leader, id, desired, rng);
     }
 
-    /// A replica has stopped and says that it is to be replaced: it never comes back.
+    /// Marks a replica as permanently lost after it has stopped because of corruption.
     pub(super) fn lose(&mut self, index: usize) {
-        self.see("replicas stopped by rot");
+        self.see("replicas stopped by bit rot");
         self.replicas[index].running = None;
         self.removed.push(index as u64 + 1);
     }
 
-    /// Does what an operator does then: a new replica under a new id, and the old one's removal.
-    /// Each is asked for until its row is there.
+    /// Replaces a lost replica as an operator would, by adding a replica with a new id and removing the old
+    /// one. Each call proposes the changes that are not in the catalog yet.
     pub(super) fn replace(&mut self, lost: u64, rng: &mut ChaCha8Rng) {
         let Some(leader) = self.leader_of_members() else { return };
         let known = self.rot.as_ref().and_then(|rot| rot.replacement);
@@ -55,9 +55,9 @@ impl World {
         }
         let leading = self.replicas[leader].running.as_ref();
         let members = leading.and_then(|running| running.core.members().ok()).unwrap_or_default();
-        for (id, wish) in [(new, DesiredState::Member), (lost, DesiredState::Removed)] {
-            if members.get(&id).is_none_or(|row| row.desired_state != wish) {
-                self.propose_member(leader, id, wish, rng);
+        for (id, desired) in [(new, DesiredState::Member), (lost, DesiredState::Removed)] {
+            if members.get(&id).is_none_or(|row| row.desired_state != desired) {
+                self.propose_member(leader, id, desired, rng);
             }
         }
     }
@@ -67,7 +67,7 @@ impl World {
         self.replicas.iter().position(leads)
     }
 
-    /// Starts one more, with an empty disk; its id.
+    /// Starts a new replica with an empty disk and returns its id.
     fn add_replica(&mut self, rng: &mut ChaCha8Rng) -> u64 {
         let index = self.replicas.len();
         let id = index as u64 + 1;
@@ -76,8 +76,8 @@ impl World {
         id
     }
 
-    fn propose_member(&mut self, leader: usize, id: u64, wish: DesiredState, rng: &mut ChaCha8Rng) {
-        let command = Command::Member { id, address: format!("http://replica-{id}"), desired_state: wish };
+    fn propose_member(&mut self, leader: usize, id: u64, desired: DesiredState, rng: &mut ChaCha8Rng) {
+        let command = Command::Member { id, address: format!("http://replica-{id}"), desired_state: desired };
         let (reply, _) = oneshot::channel();
         self.input(leader, Input::Propose(0, Proposal { command, bulk: Bytes::new() }, reply));
         self.after(leader, rng);

@@ -1,16 +1,16 @@
-//! A simulated cluster of the log store in one thread, from one seed.
+//! A deterministic, single-threaded simulation of a log store cluster.
 //!
-//! The shipped state machines run over a simulated disk (torn and lost writes, no room,
-//! failures, bit rot), a simulated network (loss, delay, copies, other orders, partitions both
-//! ways) and clocks that jump. The same seed gives the same trace.
+//! The real state machines run on a simulated disk (torn and lost writes, full disks, I/O errors, bit rot), a
+//! simulated network (lost, delayed, duplicated and reordered messages, one-way and two-way partitions) and
+//! irregular clocks. The same seed always produces the same trace.
 
+mod bit_rot;
 mod checks;
 mod client;
 pub(crate) mod disk;
 pub mod fleet;
 mod members;
 mod replica;
-mod bit_rot;
 mod world;
 
 pub use world::{Outcome, run};

@@ -1,4 +1,4 @@
-//! A simulated replica: the shipped core, writer, keeper and recovery over a simulated disk.
+//! A simulated replica: the real Raft core, writer, maintenance jobs and recovery on a simulated disk.
 
 use super::disk::SimDisk;
 use heddle_storage::error::Error;
@@ -15,42 +15,42 @@ use rand_chacha::ChaCha8Rng;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Length of a simulated segment.
+/// The size of a simulated journal segment.
 pub const SEGMENT_BYTES: u64 = 128 << 10;
 
-/// What runs of a replica while it is up.
+/// The in-memory state of a running replica, which a crash discards.
 pub struct Running {
-    /// The shipped state machine.
+    /// The real state machine.
     pub core: Core,
-    /// The shipped writer.
+    /// The real journal writer.
     pub writer: Writer<()>,
-    /// Jobs that wait for the keeper.
+    /// The pending maintenance jobs.
     pub jobs: VecDeque<Job>,
-    /// A turn of the writer is on its way.
+    /// Whether a step of the writer is scheduled.
     pub is_write_due: bool,
-    /// The keeper's.
+    /// Whether a maintenance step is scheduled.
     pub is_keep_due: bool,
 }
 
-/// A replica, up or down.
+/// A simulated replica, running or stopped.
 pub struct SimReplica {
-    /// Its id, from 1.
+    /// The replica id, starting at 1.
     pub id: u64,
-    /// Its disk.
+    /// The disk that holds the journal.
     pub disk: SimDisk,
-    /// Its catalog's rows, and an older copy.
+    /// The rows of the catalog.
     pub rows: Arc<MemRows>,
     old_rows: Option<Arc<MemRows>>,
-    /// The running part.
+    /// The in-memory state, or `None` while the replica is stopped.
     pub running: Option<Running>,
-    /// How often it was started: messages to an earlier life are lost.
+    /// The number of times that the replica has started. Messages for an earlier run are dropped.
     pub life: u64,
-    /// The level that it reads.
+    /// The feature level that the replica supports.
     pub level: u32,
     voters: Vec<u64>,
 }
 
-/// Writes to the journal at once.
+/// A sink that appends directly to the journal, bypassing the writer's queue.
 pub(super) struct Direct<'a>(pub(super) &'a mut Journal);
 
 impl Sink for Direct<'_> {
@@ -60,7 +60,8 @@ impl Sink for Direct<'_> {
 }
 
 impl SimReplica {
-    /// A replica that was never started; `voters` are the first members, none if it joins.
+    /// Creates a stopped replica. `voters` lists the initial members, and is empty if the replica joins an
+    /// existing cluster.
     pub fn new(id: u64, voters: Vec<u64>) -> SimReplica {
         SimReplica {
             id,
@@ -74,16 +75,16 @@ impl SimReplica {
         }
     }
 
-    /// Says that an older release runs it: the next start has the new one.
+    /// Makes the replica act as an older release during its first run. A restart upgrades it.
     pub fn of_an_old_release(mut self) -> SimReplica {
         self.level = 0;
         self
     }
 
-    /// Starts it on what is on its disk.
-    pub fn start(&mut self, rng: &mut ChaCha8Rng, groups: u32, planted: InjectedFault) -> Result<(), Error> {
+    /// Starts the replica and recovers its state from its disk.
+    pub fn start(&mut self, rng: &mut ChaCha8Rng, groups: u32, fault: InjectedFault) -> Result<(), Error> {
         self.life += 1;
-        // The catalog may be lost, or somebody hands back an old copy.
+        // Sometimes lose the catalog, or replace it with an older copy.
         match rng.gen_range(0..12) {
             0 => self.rows = Arc::default(),
             1 => {
@@ -105,7 +106,7 @@ impl SimReplica {
             retain_bytes: 48 << 10,
             cache_bytes: 24 << 10,
             message_bytes: 600,
-            injected_fault: planted,
+            injected_fault: fault,
             ..CoreConfig::new(self.id, rng.r#gen())
         };
         let journal = JournalConfig { segment_bytes: SEGMENT_BYTES, reserve_bytes: 0, in_background: false };
@@ -121,7 +122,7 @@ impl SimReplica {
         Ok(())
     }
 
-    /// The power is cut.
+    /// Simulates a power loss.
     pub fn cut(&mut self, rng: &mut ChaCha8Rng) {
         self.running = None;
         self.disk.cut(rng);
@@ -130,7 +131,7 @@ impl SimReplica {
         }
     }
 
-    /// Runs the writer once: one group commit. Whether more waits.
+    /// Performs one group commit. Returns whether more writes are pending.
     pub fn write(&mut self) -> Result<bool, Error> {
         let Some(running) = &mut self.running else { return Ok(false) };
         running.is_write_due = false;
@@ -152,17 +153,17 @@ impl SimReplica {
         Ok(!running.writer.is_idle())
     }
 
-    /// Runs the writer once, in this life.
+    /// Performs one group commit, unless the replica has restarted since the given run.
     pub fn write_if(&mut self, life: u64) -> Result<bool, Error> {
         if self.life == life { self.write() } else { Ok(false) }
     }
 
-    /// Runs the keeper once, in this life.
+    /// Runs one maintenance job, unless the replica has restarted since the given run.
     pub fn keep_if(&mut self, life: u64) -> Result<bool, Error> {
         if self.life == life { self.keep() } else { Ok(false) }
     }
 
-    /// Runs the keeper once. A full disk makes it try again later.
+    /// Runs one maintenance job. Returns `true` if the disk is full and the job must be retried.
     pub fn keep(&mut self) -> Result<bool, Error> {
         let Some(running) = &mut self.running else { return Ok(false) };
         running.is_keep_due = false;
@@ -183,7 +184,7 @@ impl SimReplica {
         }
     }
 
-    /// What the core wants done; writes and jobs are queued here.
+    /// Collects the core's outputs. Queues the writes and maintenance jobs, and returns the other outputs.
     pub fn work(&mut self) -> Result<Vec<Output>, Error> {
         let Some(running) = &mut self.running else { return Ok(vec![]) };
         let mut others = vec![];

@@ -1,9 +1,9 @@
-//! The simulated world: replicas, a network, time, and what goes wrong, all from one seed.
+//! The event loop of the simulation: replicas, the network, time and fault injection, all driven by one seed.
 
+use super::bit_rot::Rot;
 use super::checks::Checks;
 use super::client::{Promised, SimClient};
 use super::replica::SimReplica;
-use super::bit_rot::Rot;
 use heddle_storage::error::Error;
 use heddle_storage::raft::{Envelope, Input, Output};
 use heddle_storage::state::apply::InjectedFault;
@@ -12,24 +12,24 @@ use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher};
 
-/// Units of time between two ticks.
+/// The time between two Raft ticks, in simulated time units.
 const TICK: u64 = 50;
-/// Units of trouble, and of peace after it.
-const TROUBLE: u64 = 24_000;
-const PEACE: u64 = 14_000;
-/// Clients at a time.
+/// The length of the period with faults, and of the fault-free period that follows it.
+const FAULT_PERIOD: u64 = 24_000;
+const QUIET_PERIOD: u64 = 14_000;
+/// The number of concurrent clients.
 const CLIENTS: usize = 4;
 
-/// How a run ended.
+/// The result of a simulation run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Hash of all that happened, in order.
+    /// A hash of all events, in order.
     pub trace: u64,
-    /// What was found to be wrong, if anything was.
+    /// The first invariant violation, if any.
     pub violation: Option<String>,
-    /// Operations that were answered.
+    /// The number of operations that got a response.
     pub answered: u64,
-    /// Crashes, checkpoints that recycled, snapshots that were fetched: what the run has seen.
+    /// Counters of notable events, such as crashes and partitions, by name.
     pub seen: BTreeMap<&'static str, u64>,
 }
 
@@ -37,22 +37,22 @@ enum Event {
     Deliver(usize, u64, u64, Envelope),
     Tick(usize, u64),
     Write(usize, u64),
-    Keep(usize, u64),
+    Maintain(usize, u64),
     Restart(usize),
     Client(usize),
-    Trouble,
+    Fault,
     Rot,
 }
 
-/// The world.
+/// The state of a simulation run.
 pub struct World {
-    /// Replicas, by id - 1.
+    /// The replicas, indexed by id - 1.
     pub replicas: Vec<SimReplica>,
-    /// Groups of each.
+    /// The number of Raft groups on each replica.
     pub groups: u32,
-    /// Time.
+    /// The current simulated time.
     pub now: u64,
-    /// What clients were promised.
+    /// The responses that clients have received.
     pub promised: Promised,
     pub(super) seen: BTreeMap<&'static str, u64>,
     pub(super) planted: InjectedFault,
@@ -61,25 +61,25 @@ pub struct World {
     next_event: u64,
     clock: u64,
     trace: DefaultHasher,
-    /// Links that are cut, from and to.
+    /// The partitioned links, as `(from, to)` replica indices.
     pub(super) cut: Vec<(usize, usize)>,
     loss: f64,
     pub(super) is_peace: bool,
     checks: Checks,
-    /// Replicas that are gone for good.
+    /// The ids of the permanently lost replicas.
     pub(super) removed: Vec<u64>,
     pub(super) rot: Option<Rot>,
 }
 
-/// Runs a world of this seed to its end.
+/// Runs the simulation for one seed, with an optional bug injected into the store.
 pub fn run(seed: u64, planted: InjectedFault) -> Outcome {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut world = World::new(seed, &mut rng, planted);
-    let going = std::panic::AssertUnwindSafe(|| world.go(&mut rng));
-    if let Err(panic) = std::panic::catch_unwind(going) {
-        let what = panic.downcast_ref::<String>().cloned();
-        let what = what.or_else(|| panic.downcast_ref::<&str>().map(|what| what.to_string()));
-        world.violation(format!("panicked: {}", what.unwrap_or_default()));
+    let simulation = std::panic::AssertUnwindSafe(|| world.simulate(&mut rng));
+    if let Err(panic) = std::panic::catch_unwind(simulation) {
+        let message = panic.downcast_ref::<String>().cloned();
+        let message = message.or_else(|| panic.downcast_ref::<&str>().map(|message| message.to_string()));
+        world.violation(format!("panicked: {}", message.unwrap_or_default()));
     }
     let answered = world.promised.answered;
     let World { trace, violation, seen, .. } = world;
@@ -89,7 +89,7 @@ pub fn run(seed: u64, planted: InjectedFault) -> Outcome {
 impl World {
     fn new(seed: u64, rng: &mut ChaCha8Rng, planted: InjectedFault) -> World {
         let voters = vec![1, 2, 3];
-        // A cluster that is upgraded as its replicas restart, or a new one.
+        // Some runs start with replicas of an older release, which are upgraded when they restart.
         let old = if rng.gen_bool(0.3) { rng.gen_range(1..=3) } else { 0 };
         let replica = |id| SimReplica::new(id, voters.clone());
         let replicas =
@@ -111,7 +111,7 @@ impl World {
             is_peace: false,
             checks: Checks::default(),
             removed: vec![],
-            rot: Rot::of(seed),
+            rot: Rot::for_seed(seed),
         };
         for index in 0..3 {
             world.start(index, rng);
@@ -119,27 +119,27 @@ impl World {
         for slot in 0..CLIENTS {
             world.at(slot as u64 * 7, Event::Client(slot));
         }
-        world.at(500, Event::Trouble);
+        world.at(500, Event::Fault);
         if world.rot.is_some() {
             world.at(600, Event::Rot);
         }
         world
     }
 
-    /// A time that no other call gets: later calls have a later one.
+    /// Returns a unique, strictly increasing timestamp for the operation history.
     pub fn tell_time(&mut self) -> u64 {
         self.clock = (self.clock + 1).max(self.now << 12);
         self.clock
     }
 
-    /// Notes what must never be.
-    pub fn violation(&mut self, what: String) {
+    /// Records an invariant violation. Only the first one is kept.
+    pub fn violation(&mut self, message: String) {
         let now = self.now;
-        self.violation.get_or_insert_with(|| format!("at {now}: {what}"));
+        self.violation.get_or_insert_with(|| format!("at {now}: {message}"));
     }
 
-    pub(super) fn see(&mut self, what: &'static str) {
-        *self.seen.entry(what).or_default() += 1;
+    pub(super) fn see(&mut self, message: &'static str) {
+        *self.seen.entry(message).or_default() += 1;
     }
 
     fn at(&mut self, delay: u64, event: Event) {
@@ -151,13 +151,13 @@ impl World {
         let (groups, planted) = (self.groups, self.planted);
         match self.replicas[index].start(rng, groups, planted) {
             Ok(()) => {
-                self.tell_levels(index);
+                self.exchange_levels(index);
                 let life = self.replicas[index].life;
                 self.at(rng.gen_range(1..TICK), Event::Tick(index, life));
                 self.after(index, rng);
             }
             Err(Error::Io { .. } | Error::Full { .. }) => {
-                // Its disk fails it again, or has no room to begin; somebody mends that.
+                // The disk failed or is full. Simulate an operator who fixes it and restarts the replica.
                 self.replicas[index].cut(rng);
                 self.replicas[index].disk.set_free(u64::MAX);
                 self.at(100, Event::Restart(index));
@@ -166,8 +166,8 @@ impl World {
         }
     }
 
-    /// Replicas say which level they read when they meet.
-    fn tell_levels(&mut self, index: usize) {
+    /// Exchanges feature levels between a started replica and its peers, as happens when they connect.
+    fn exchange_levels(&mut self, index: usize) {
         for other in (0..self.replicas.len()).filter(|other| *other != index) {
             for (to, from) in [(index, other), (other, index)] {
                 let level = self.replicas[from].level;
@@ -176,14 +176,14 @@ impl World {
         }
     }
 
-    /// Whether some replica knows that a group has a level.
+    /// Returns whether any running replica knows that `group` has reached feature level `level`.
     pub fn has_level(&self, group: u32, level: u32) -> bool {
         let running = self.replicas.iter().filter_map(|replica| replica.running.as_ref());
         let mut levels = running.map(|running| running.core.catalog().level(group));
         levels.any(|known| known.is_ok_and(|known| known >= level))
     }
 
-    /// A replica has stopped for good, which rot alone may do.
+    /// Handles a replica's fatal error. The error is a violation unless bit rot caused it.
     fn stopped(&mut self, index: usize, error: Error) {
         if self.is_struck(index) && matches!(error, Error::Corrupt { .. } | Error::Version { .. }) {
             self.lose(index);
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    /// Gives a replica an input; what it wants done comes in the next round.
+    /// Passes an input to a replica. The resulting outputs are processed later.
     pub fn input(&mut self, index: usize, input: Input) {
         if let Some(running) = &mut self.replicas[index].running
             && let Err(error) = running.core.take(input)
@@ -210,7 +210,7 @@ impl World {
         }
     }
 
-    /// Hands on what a replica wants done.
+    /// Processes a replica's outputs, schedules its disk work, and checks the invariants.
     pub(super) fn after(&mut self, index: usize, rng: &mut ChaCha8Rng) {
         let outputs = match self.replicas[index].work() {
             Ok(outputs) => outputs,
@@ -223,17 +223,17 @@ impl World {
                     let Some(running) = &self.replicas[index].running else { continue };
                     let segments = running.writer.journal.segments();
                     let is_struck = self.is_struck(index);
-                    // The others have nothing to mend.
+                    // Only a replica with bit rot needs reads that repair.
                     let part = |key: &[u8], at| {
                         if is_struck { self.read(index, key, at) } else { segments.read(at) }
                     };
                     match serve.read(part) {
                         Ok(page) => self.send(index, serve.to, Envelope::Page(page), rng),
-                        // No peer that has the bytes was reached; it is asked for again.
+                        // No reachable peer has the bytes. The follower will request the page again.
                         Err(Error::Corrupt { .. } | Error::Stopped) if is_struck => {
-                            self.see("pages that rot has kept back");
+                            self.see("snapshot pages delayed by bit rot");
                         }
-                        Err(error) => self.violation(format!("a page can't be read: {error}")),
+                        Err(error) => self.violation(format!("cannot read a snapshot page: {error}")),
                     }
                 }
                 Output::Write(..) | Output::Maintain(_) => {}
@@ -243,11 +243,11 @@ impl World {
         let is_full = self.replicas[index].disk.is_full();
         let Some(running) = &mut self.replicas[index].running else { return };
         let writes = !running.writer.is_idle() && !running.is_write_due;
-        let keeps = !running.jobs.is_empty() && !running.is_keep_due;
+        let maintains = !running.jobs.is_empty() && !running.is_keep_due;
         running.is_write_due |= writes;
-        running.is_keep_due |= keeps;
+        running.is_keep_due |= maintains;
         if writes {
-            // A slow disk, now and then; a full one is tried again later.
+            // The disk is occasionally slow. A full disk is retried after a longer delay.
             let slow = if is_full {
                 80
             } else if rng.gen_bool(0.02) {
@@ -257,8 +257,8 @@ impl World {
             };
             self.at(rng.gen_range(1..slow), Event::Write(index, life));
         }
-        if keeps {
-            self.at(rng.gen_range(1..60), Event::Keep(index, life));
+        if maintains {
+            self.at(rng.gen_range(1..60), Event::Maintain(index, life));
         }
         let mut checks = std::mem::take(&mut self.checks);
         checks.look(self, index);
@@ -267,9 +267,9 @@ impl World {
 
     fn send(&mut self, from: usize, to: u64, envelope: Envelope, rng: &mut ChaCha8Rng) {
         if let Envelope::Raft { group, message } = &envelope
-            && let Some(what) = self.checks.hear(from as u64 + 1, *group, message)
+            && let Some(message) = self.checks.hear(from as u64 + 1, *group, message)
         {
-            self.violation(what);
+            self.violation(message);
         }
         let to = to as usize - 1;
         let is_cut = self.cut.contains(&(from, to));
@@ -285,14 +285,14 @@ impl World {
         self.at(rng.gen_range(1..late), Event::Deliver(to, life, from as u64 + 1, envelope));
     }
 
-    fn go(&mut self, rng: &mut ChaCha8Rng) {
+    fn simulate(&mut self, rng: &mut ChaCha8Rng) {
         let mut clients: Vec<SimClient> = (0..CLIENTS).map(|_| SimClient::new(rng)).collect();
-        while self.now < TROUBLE + PEACE && self.violation.is_none() {
+        while self.now < FAULT_PERIOD + QUIET_PERIOD && self.violation.is_none() {
             let Some(((time, number), event)) = self.events.pop_first() else { break };
             self.now = time;
             (time, number).hash(&mut self.trace);
-            if time >= TROUBLE && !self.is_peace {
-                self.make_peace(rng);
+            if time >= FAULT_PERIOD && !self.is_peace {
+                self.stop_faults(rng);
             }
             match event {
                 Event::Deliver(to, life, from, envelope) => {
@@ -309,7 +309,7 @@ impl World {
                     let done = self.replicas[index].write_if(life);
                     self.done(index, done, rng);
                 }
-                Event::Keep(index, life) => {
+                Event::Maintain(index, life) => {
                     let done = self.replicas[index].keep_if(life);
                     self.done(index, done, rng);
                 }
@@ -323,9 +323,9 @@ impl World {
                     if !client.is_done() {
                         client.act(self, rng);
                     }
-                    let late = self.now > TROUBLE + PEACE / 2;
+                    let late = self.now > FAULT_PERIOD + QUIET_PERIOD / 2;
                     if client.is_done() {
-                        // At the end nobody begins anew.
+                        // Start no new clients near the end of the run.
                         if late {
                             continue;
                         }
@@ -338,7 +338,7 @@ impl World {
                         self.after(index, rng);
                     }
                 }
-                Event::Trouble => self.trouble(&clients, rng),
+                Event::Fault => self.inject_fault(&clients, rng),
                 Event::Rot => {
                     let delay = self.rot(rng);
                     self.at(delay, Event::Rot);
@@ -356,7 +356,7 @@ impl World {
     fn done(&mut self, index: usize, done: Result<bool, Error>, rng: &mut ChaCha8Rng) {
         match done {
             Ok(_) => self.after(index, rng),
-            // Its own disk has failed it: it stops, and loses what was not synced.
+            // After a disk error, the replica crashes and loses its unsynced writes.
             Err(Error::Io { .. } | Error::Stopped) => {
                 self.see("failed disks");
                 self.crash(index, rng);
@@ -376,11 +376,11 @@ impl World {
             self.violation(error.to_string());
         }
         if rng.gen_bool(0.02) {
-            // An idle writer marks its last batch.
+            // An idle writer appends a sync marker after its last batch.
             let _ = self.replicas[index].write();
         }
         self.after(index, rng);
-        // A clock that stands still for a while, or runs fast.
+        // Occasionally the clock stalls or runs fast.
         let next = match rng.gen_range(0..200) {
             0 if !self.is_peace => 20 * TICK,
             1 if !self.is_peace => 1,
@@ -389,12 +389,13 @@ impl World {
         self.at(next, Event::Tick(index, life));
     }
 
-    fn make_peace(&mut self, rng: &mut ChaCha8Rng) {
+    fn stop_faults(&mut self, rng: &mut ChaCha8Rng) {
         self.is_peace = true;
         self.cut.clear();
         for index in 0..self.replicas.len() {
             self.replicas[index].disk.set_free(u64::MAX);
-            // One that failed while its replica had nothing to write has been noticed by nobody.
+            // A replica that had nothing to write has not noticed its failed disk, so no crash has cleared
+            // the failure.
             self.replicas[index].disk.recover();
             if self.replicas[index].running.is_none() {
                 self.at(rng.gen_range(1..50), Event::Restart(index));
@@ -402,7 +403,7 @@ impl World {
         }
     }
 
-    fn trouble(&mut self, clients: &[SimClient], rng: &mut ChaCha8Rng) {
+    fn inject_fault(&mut self, clients: &[SimClient], rng: &mut ChaCha8Rng) {
         if self.is_peace {
             return;
         }
@@ -433,13 +434,13 @@ impl World {
             12 => self.replicas[index].disk.fail(),
             _ => self.change_members(rng),
         }
-        // A leader in the middle of something is worth most.
+        // Crashing a busy leader is the fault most likely to expose bugs.
         if rng.gen_bool(0.3) && !clients.is_empty() {
             let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[1].is_leader());
             if let Some(leader) = self.replicas.iter().position(leads) {
                 self.crash(leader, rng);
             }
         }
-        self.at(rng.gen_range(50..900), Event::Trouble);
+        self.at(rng.gen_range(50..900), Event::Fault);
     }
 }
