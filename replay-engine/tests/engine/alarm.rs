@@ -1,4 +1,4 @@
-//! The wall clock's alarm: recorded under any interleaving, replayed under any other.
+//! Tests that the real-time clock's alarm replays identically under any thread interleaving.
 
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{Body, CheckpointKind, ClockKind, DivergenceKind, Event, Hash, Position, Role};
@@ -16,23 +16,24 @@ const RAM_BYTES: usize = 1 << 20;
 const SOURCE: u64 = 11;
 const PLIC: u64 = 0xc00_0000;
 const ROUNDS: u64 = 4;
-/// How far ahead of the time read the alarm is set: under some schedules that has passed by then.
+/// How far in the future the guest sets the alarm. Under some schedules, that time has passed before the
+/// alarm is set.
 const AHEAD_NS: u64 = 50_000;
-/// The guest reads the clock to set each half of the time, then thrice a round: the time, whether
-/// the alarm's has come, and the time once more.
+/// The number of host clock reads by the vCPU. Setting the time takes two. Each round takes three: reading
+/// the time, checking whether the alarm is already due, and reading the time again.
 const READS: u64 = 2 + 3 * ROUNDS;
 const SECOND_NS: u64 = 1_000_000_000;
 const SEEDS: std::ops::Range<u64> = 0..24;
 
-/// Sleeps until its alarm.
+/// The wait instruction that sleeps until the alarm.
 const WFI: u32 = 0x1050_0073;
-/// Looks again and again.
+/// The wait instruction that busy-polls for the alarm.
 const NOP: u32 = 0x13;
-/// The word of [`CODE`] that says which.
+/// The index of the wait instruction in [`CODE`].
 const WAIT: usize = 16;
 
-/// Sets another time, and then alarm after alarm: notes in a0 how late the latest was, and in a1
-/// the sum of the sources it has claimed.
+/// A guest that sets the clock and then waits for a series of alarms. It keeps the largest alarm latency in
+/// a0 and the sum of the claimed interrupt sources in a1.
 const CODE: [u32; 37] = [
     0x0384_a623, //  0  sw s8, 44(s1)    the source's priority
     0x017b_2023, //  4  sw s7, 0(s6)     enabled
@@ -40,7 +41,7 @@ const CODE: [u32; 37] = [
     0x0184_2823, //  c  sw s8, 16(s0)    IRQ_ENABLED
     0x01b4_2223, // 10  sw s11, 4(s0)    TIME_HIGH
     0x01a4_2023, // 14  sw s10, 0(s0)    TIME_LOW
-    // A round: t0 is the time a bit ahead.
+    // Start of a round: compute the alarm time in t0.
     0x0004_2283, // 18  lw t0, 0(s0)
     0x0044_2303, // 1c  lw t1, 4(s0)
     0x0202_9293, // 20  slli t0, t0, 32
@@ -55,7 +56,7 @@ const CODE: [u32; 37] = [
     0x3440_23f3, // 44  csrr t2, mip
     0x0173_f3b3, // 48  and t2, t2, s7
     0xfe03_8ae3, // 4c  beqz t2, 0x40
-    // Claims it, and sees how late it is.
+    // Claim the interrupt and measure its latency.
     0x000c_a383, // 50  lw t2, 0(s9)
     0x0004_2e03, // 54  lw t3, 0(s0)
     0x0044_2e83, // 58  lw t4, 4(s0)
@@ -92,7 +93,7 @@ fn guest(wait: u32) -> Machine {
         (23, 1 << SOURCE),
         (24, 1),
         (25, PLIC + 0x20_0004),
-        // Years before the host's time, and close to where the upper half counts.
+        // The new time: years before the host's time, and just before a carry into the upper half.
         (26, 0xffff_0000),
         (27, 0x1000_0000),
     ];
@@ -102,10 +103,10 @@ fn guest(wait: u32) -> Machine {
     Machine::new(ram, hart, 3, vec![])
 }
 
-/// How late the latest alarm was; of one that came too early this is more than years.
+/// Returns the largest alarm latency in nanoseconds. An early alarm wraps around to a huge value.
 fn lateness(machine: &Machine) -> u64 {
     let x = &machine.hart().x;
-    assert_eq!((x[11], x[21]), (ROUNDS * SOURCE, 0), "every alarm's interrupt was claimed");
+    assert_eq!((x[11], x[21]), (ROUNDS * SOURCE, 0), "the guest must claim every alarm interrupt");
     x[10]
 }
 
@@ -120,7 +121,7 @@ struct Recorded {
     digest: Hash,
 }
 
-/// Even seeds sleep, odd ones spin.
+/// Records the guest. It sleeps with even seeds and spins with odd seeds.
 fn record(seed: u64) -> Recorded {
     let wait = if seed % 2 == 0 { WFI } else { NOP };
     let sleep = if seed % 4 < 2 { Sleep::On } else { Sleep::Off };
@@ -134,7 +135,7 @@ fn record(seed: u64) -> Recorded {
 }
 
 impl Recorded {
-    /// The events at which the alarm's timer was run.
+    /// Returns the indices of the events at which the alarm timer fired.
     fn alarms(&self) -> Vec<usize> {
         let is_alarm = |event: &Event| event.body == Body::Checkpoint(CheckpointKind::ClockHost);
         (0..self.events.len()).filter(|at| is_alarm(&self.events[*at])).collect()
@@ -146,13 +147,13 @@ impl Recorded {
         Emulator::replay(guest(self.wait), replayer, positions(16), self.sleep, Build::default())
     }
 
-    /// Replays to the end, which is the recorded one.
-    fn check(&self, emulator: &mut Emulator, seed: u64, what: &str) {
+    /// Replays to the end and asserts that the result matches the recording.
+    fn check(&self, emulator: &mut Emulator, seed: u64, context: &str) {
         schedule::replay(emulator, seed);
         let verdict = emulator.verdict().unwrap();
-        assert!(verdict.is_match(), "{what}: {:?}", verdict.outcome);
-        assert_eq!(verdict.digest, Some(self.digest), "{what}");
-        assert_eq!(verdict.role_mismatches, 0, "{what}");
+        assert!(verdict.is_match(), "{context}: {:?}", verdict.outcome);
+        assert_eq!(verdict.digest, Some(self.digest), "{context}");
+        assert_eq!(verdict.role_mismatches, 0, "{context}");
     }
 }
 
@@ -161,7 +162,7 @@ fn is_host_clock(event: &Event) -> bool {
 }
 
 #[test]
-fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
+fn replays_under_any_interleaving() {
     let (mut by_timer, mut at_once) = (0, 0);
     for seed in SEEDS {
         let recorded = record(seed);
@@ -185,11 +186,11 @@ fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
 }
 
 #[test]
-fn a_snapshot_has_the_alarm_that_is_set() {
+fn snapshot_preserves_pending_alarm() {
     let mut restored = 0;
     for seed in SEEDS {
         let recorded = record(seed);
-        // A snapshot is of the state in which the icount is reached: its timers have yet to run.
+        // A snapshot captures the state before the timers at its icount run, so the alarm is still pending.
         let icounts = recorded.alarms().into_iter().map(|at| recorded.events[at].icount);
         let mut whole = recorded.replay(&recorded.events, Position::default());
         whole.capture_at(icounts.collect());
@@ -211,7 +212,7 @@ fn a_snapshot_has_the_alarm_that_is_set() {
 }
 
 #[test]
-fn an_alarm_on_the_other_role_or_at_another_time_is_a_divergence() {
+fn alarm_with_wrong_role_or_time_diverges() {
     let recorded = SEEDS.map(record).find(|recorded| !recorded.alarms().is_empty()).unwrap();
     let at = recorded.alarms()[0];
     let verdict = |events: &[Event]| {
@@ -225,7 +226,7 @@ fn an_alarm_on_the_other_role_or_at_another_time_is_a_divergence() {
     let divergence = flipped.divergence().unwrap();
     let found = (divergence.kind, divergence.position.event as usize);
     assert_eq!(found, (DivergenceKind::WrongRole, at), "{divergence}");
-    // By this clock the alarm's time has not come.
+    // With the recorded clock value set to zero, the alarm is not due yet.
     let mut events = recorded.events.clone();
     if let Body::Clock { value, .. } = &mut events[at + 1].body {
         *value = 0;
@@ -235,9 +236,9 @@ fn an_alarm_on_the_other_role_or_at_another_time_is_a_divergence() {
 }
 
 #[derive(Clone, Default)]
-struct Kept(Arc<Mutex<Vec<Event>>>);
+struct MemorySink(Arc<Mutex<Vec<Event>>>);
 
-impl RecordSink for Kept {
+impl RecordSink for MemorySink {
     fn events(&mut self, events: Vec<Event>) {
         self.0.lock().unwrap().extend(events);
     }
@@ -250,14 +251,14 @@ impl RecordSink for Kept {
 }
 
 #[test]
-fn on_two_threads_it_wakes_who_sleeps_and_who_spins() {
+fn alarm_wakes_sleeping_and_spinning_guests_on_two_threads() {
     for wait in [WFI, NOP] {
         let positions = || positions(100_000);
         let queue = AsyncQueue::default();
         let emulator = Emulator::record(guest(wait), positions(), Sleep::On, queue.clone());
-        let kept = Kept::default();
-        let done = io::record(emulator, queue, Box::new(kept.clone()), |_| {}).unwrap();
-        let events = kept.0.lock().unwrap().clone();
+        let sink = MemorySink::default();
+        let done = io::record(emulator, queue, Box::new(sink.clone()), |_| {}).unwrap();
+        let events = sink.0.lock().unwrap().clone();
         let replayer = Replayer::new(Box::new(events.into_iter()), Position::default(), LogEnd::Complete);
         let emulator = Emulator::replay(guest(wait), replayer, positions(), Sleep::On, Build::default());
         let verdict = io::replay(emulator, &ReplayOptions::default()).unwrap().verdict;
@@ -267,9 +268,9 @@ fn on_two_threads_it_wakes_who_sleeps_and_who_spins() {
 }
 
 #[test]
-fn with_nobody_to_record_it_an_alarm_is_as_late_as_the_guest_is_slow() {
-    // Who sleeps reads the clock with the fifth instruction of 8 ns behind the alarm; who spins
-    // has up to three more to go.
+fn standalone_alarm_latency_depends_only_on_guest_instructions() {
+    // A sleeping guest reads the clock five instructions (8 ns each) after the alarm. A spinning guest needs
+    // up to three more.
     for (wait, least, most) in [(WFI, 40, 40), (NOP, 40, 64)] {
         let mut bare = Standalone::new(guest(wait), 1_700_000_000_000_000_000);
         assert_eq!(bare.run(1_000_000), StopReason::PoweredOff);

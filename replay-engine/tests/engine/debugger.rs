@@ -1,4 +1,4 @@
-//! A session goes anywhere in a recording, and finds there what a straight replay has.
+//! Tests that a debugger session can seek anywhere in a recording and sees the same state as a linear replay.
 
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, Event, Hash, Position};
@@ -11,14 +11,15 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ROUNDS: u64 = 2;
-/// So many instructions between two snapshots in memory: enough of them to be thinned.
+/// The number of instructions between in-memory snapshots. It is small enough that the session has to thin
+/// them out.
 const SPACING: u64 = 1 << 10;
 
 fn positions() -> Positions {
     Positions { check_every: 10_000, digest_every: 50_000, snapshot_every: 0, snapshots_at: vec![] }
 }
 
-/// A recording of the guest cut short, in memory.
+/// An in-memory recording of the shortened bundled guest.
 #[derive(Clone, Default)]
 struct Recorded {
     events: Vec<Event>,
@@ -46,7 +47,7 @@ impl Origin for Recorded {
     }
 }
 
-/// Records, and gives the recording `snapshots` snapshots of its own.
+/// Records the guest and adds `snapshots` evenly spaced snapshots to the recording.
 fn record(seed: u64, snapshots: u64) -> Recorded {
     let queue = AsyncQueue::default();
     let mut emulator =
@@ -70,7 +71,7 @@ fn session(recorded: &Recorded) -> Session {
     Session::with_spacing(Box::new(recorded.clone()), SPACING).unwrap()
 }
 
-/// pc, mode and registers.
+/// Returns the pc, privilege mode and integer registers.
 fn registers(machine: &Machine) -> (u64, u8, Vec<u64>) {
     let hart = machine.hart();
     (hart.pc, hart.mode as u8, hart.x[..32].to_vec())
@@ -80,37 +81,37 @@ fn never() -> impl FnMut() -> bool {
     || false
 }
 
-fn draw(rng: &mut SeededRng, end: u64, count: usize) -> Vec<u64> {
+fn random_icounts(rng: &mut SeededRng, end: u64, count: usize) -> Vec<u64> {
     (0..count).map(|_| rng.below(end)).collect()
 }
 
 #[test]
-fn any_icount_in_any_order_is_what_a_straight_replay_has_there() {
+fn random_seeks_match_linear_replay() {
     for (seed, snapshots) in [(1, 0), (2, 3), (3, 1)] {
         let mut recorded = record(seed, snapshots);
         let mut rng = SeededRng::new(seed);
-        let mut places = draw(&mut rng, recorded.end, 40);
-        // Where events are, and beside them.
-        places.extend(recorded.events.iter().step_by(29).map(|event| event.icount).take(20));
-        places.extend([0, 1, recorded.end]);
-        let mut straight = recorded.emulator(Position::default()).unwrap();
+        let mut icounts = random_icounts(&mut rng, recorded.end, 40);
+        // Also seek to icounts at which events occur.
+        icounts.extend(recorded.events.iter().step_by(29).map(|event| event.icount).take(20));
+        icounts.extend([0, 1, recorded.end]);
+        let mut linear = recorded.emulator(Position::default()).unwrap();
         let mut expected = BTreeMap::new();
-        for at in places.iter().copied().collect::<BTreeSet<u64>>() {
-            schedule::advance(&mut straight, at);
-            expected.insert(at, (registers(straight.machine()), straight.digest()));
+        for at in icounts.iter().copied().collect::<BTreeSet<u64>>() {
+            schedule::advance(&mut linear, at);
+            expected.insert(at, (registers(linear.machine()), linear.digest()));
         }
         let mut session = session(&recorded);
-        for at in places {
+        for at in icounts {
             assert_eq!(session.goto(at).unwrap(), Stop::Reached);
             assert_eq!(session.icount(), at);
             let found = (registers(session.machine()), session.digest());
             assert_eq!(found, expected[&at], "seed {seed}, icount {at}");
             if rng.below(2) == 0 {
                 session.settle();
-                assert_eq!(session.icount(), at, "settling runs no instruction");
+                assert_eq!(session.icount(), at, "`settle` must not execute instructions");
             }
         }
-        // And the whole is still a match, however it was gone through.
+        // The replay still reaches the recorded end after all these seeks.
         assert_eq!(session.goto(u64::MAX).unwrap(), Stop::End);
         assert_eq!(session.icount(), recorded.end);
         assert!(session.ending().unwrap().contains("exit code 0"), "{:?}", session.ending());
@@ -119,12 +120,13 @@ fn any_icount_in_any_order_is_what_a_straight_replay_has_there() {
     }
 }
 
-/// What `0x...` says.
+/// Parses a JSON string of the form `0x...`.
 fn number(value: &Value) -> u64 {
     u64::from_str_radix(value.as_str().unwrap().strip_prefix("0x").unwrap(), 16).unwrap()
 }
 
-/// What must hold between the leaves of any state; the deadline that the CLINT has armed.
+/// Checks that the state leaves are consistent. Returns the leaves and the deadline of the CLINT timer, if it
+/// is armed.
 fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>) {
     let leaves: BTreeMap<String, Value> = session.leaf_values().into_iter().collect();
     let named = session.leaves().into_iter().map(|(name, _)| name);
@@ -137,17 +139,18 @@ fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>)
     assert_eq!(leaves["machine"]["icount"], machine.icount());
     assert_eq!(number(&leaves["hart"]["pc"]), machine.hart().pc);
     assert_eq!(number(&leaves["hart"]["x"][2]), machine.hart().x[2]);
-    // What was popped is in flight, or was given back.
+    // Every request that the device took from the queue is in flight or completed.
     let disk = &leaves["virtio-block-0"];
     let queue = &disk["transport"]["queues"][0];
     let in_flight = disk["in_flight"].as_array().unwrap().len() as u64;
-    let given_back = queue["next_used"].as_u64().unwrap();
-    assert_eq!(queue["next_available"], given_back + in_flight);
+    let completed = queue["next_used"].as_u64().unwrap();
+    assert_eq!(queue["next_available"], completed + in_flight);
     assert_eq!(queue["next_available"], leaves["machine"]["next_request"]);
     let armed = leaves["timers"]["lists"]["Virtual"].as_array().unwrap().first().map(|timer| {
         let deadline = timer[0].as_i64().unwrap();
         assert_eq!(timer[1], json!({ "Clint": 0 }));
-        // Whole ticks from where it was set.
+        // The deadline is a whole number of ticks after the timer was set, so it is within one tick of
+        // `mtimecmp`.
         let tick = number(&leaves["clint"]["harts"][0]["mtimecmp"]) as i64 * 100;
         assert!((tick..tick + 100).contains(&deadline), "{deadline} for {tick}");
         deadline
@@ -156,18 +159,18 @@ fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>)
 }
 
 #[test]
-fn the_leaves_of_a_state_say_what_devices_hold() {
+fn state_leaves_reflect_device_state() {
     let (mut in_flight, mut typed, mut armed) = (0, 0, 0);
     for seed in 1..=4 {
         let recorded = record(seed, 0);
         let mut session = session(&recorded);
         for event in &recorded.events {
-            let Body::Async(event_of) = &event.body else { continue };
+            let Body::Async(async_event) = &event.body else { continue };
             session.goto(event.icount).unwrap();
             let (leaves, deadline) = check_leaves(&mut session);
             armed += usize::from(deadline.is_some());
-            match event_of {
-                // It may be popped, and complete, at one icount.
+            match async_event {
+                // The request may not be in flight yet, because it can start and complete at the same icount.
                 AsyncEvent::Block { id } => {
                     let requests = leaves["virtio-block-0"]["in_flight"].as_array().unwrap().iter();
                     in_flight += requests.filter(|request| request["id"] == *id).count();
@@ -198,11 +201,11 @@ fn the_leaves_of_a_state_say_what_devices_hold() {
 }
 
 #[test]
-fn a_step_back_undoes_a_step() {
+fn reverse_step_undoes_step() {
     let recorded = record(4, 2);
     let mut session = session(&recorded);
     let mut rng = SeededRng::new(4);
-    for at in draw(&mut rng, recorded.end - 10, 12) {
+    for at in random_icounts(&mut rng, recorded.end - 10, 12) {
         session.goto(at).unwrap();
         session.settle();
         let mut seen = vec![registers(session.machine())];
@@ -218,7 +221,7 @@ fn a_step_back_undoes_a_step() {
     }
 }
 
-/// Where each instruction of `from..to` is, as steps show it.
+/// Single-steps through `from..to` and returns the pc of each instruction.
 fn stepped(session: &mut Session, from: u64, to: u64) -> Vec<u64> {
     session.goto(from).unwrap();
     session.settle();
@@ -230,7 +233,7 @@ fn stepped(session: &mut Session, from: u64, to: u64) -> Vec<u64> {
     pcs
 }
 
-/// All hits of `from..to` from one end to the other.
+/// Runs through `from..to` in the given direction and returns the icounts of all breakpoint hits.
 fn hits(session: &mut Session, from: u64, to: u64, backward: bool) -> Vec<u64> {
     session.goto(if backward { to } else { from }).unwrap();
     let mut hits = vec![];
@@ -256,7 +259,7 @@ fn breakpoints_are_hit_at_the_same_icounts_forwards_and_backwards() {
     let mut session = session(&recorded);
     session.goto(recorded.end / 2).unwrap();
     let trap_entry = session.machine().hart().mtvec & !3;
-    // The handler of an interrupt is entered between two instructions.
+    // An interrupt enters its handler between two instructions, and a breakpoint there must still be hit.
     session.points.breakpoints.insert(trap_entry);
     let entered = hits(&mut session, 0, recorded.end, false);
     assert!(entered.len() > 4, "{entered:?}");
@@ -268,7 +271,7 @@ fn breakpoints_are_hit_at_the_same_icounts_forwards_and_backwards() {
         session.settle();
         assert_eq!(session.machine().hart().pc, trap_entry);
     }
-    // Against single steps, around one of them.
+    // Compare breakpoint hits with single steps around one of the interrupts.
     let (from, to) = (entered[2] - 150, entered[2] + 150);
     session.points = StopPoints::default();
     let pcs = stepped(&mut session, from, to);
@@ -277,7 +280,7 @@ fn breakpoints_are_hit_at_the_same_icounts_forwards_and_backwards() {
         let expected: Vec<u64> =
             (from..to).zip(&pcs).filter(|(_, at)| **at == pc).map(|(icount, _)| icount).collect();
         assert!(!expected.is_empty());
-        // Who stands at one has been there: forwards it is the next that counts.
+        // Running forwards does not report a breakpoint at the starting position.
         let forward = hits(&mut session, from, to, false);
         assert_eq!(forward, expected.iter().copied().filter(|at| *at > from).collect::<Vec<u64>>());
         let mut back = hits(&mut session, from, to, true);
@@ -287,7 +290,7 @@ fn breakpoints_are_hit_at_the_same_icounts_forwards_and_backwards() {
 }
 
 #[test]
-fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
+fn watchpoint_stops_before_access_forwards_and_after_it_backwards() {
     let recorded = record(6, 1);
     let mut session = session(&recorded);
     session.goto(recorded.end / 2).unwrap();
@@ -297,7 +300,7 @@ fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
         Stop::Found(Hit::Breakpoint),
         "no interrupt in the second half"
     );
-    // The handler makes room on the stack, then saves ra.
+    // The handler allocates a stack frame and then saves ra.
     let (entry, sp, ra) = (session.icount(), session.machine().hart().x[2], session.machine().hart().x[1]);
     let watchpoint = Watchpoint { address: sp - 136, bytes: 8, kind: AccessKind::Write };
     let read = Watchpoint { kind: AccessKind::Read, ..watchpoint };
@@ -306,7 +309,11 @@ fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
     assert_eq!(session.run_forward(recorded.end, &mut never()).unwrap(), found);
     let saved = session.icount();
     assert_eq!(saved, entry + 1);
-    assert_eq!(session.run_forward(recorded.end, &mut never()).unwrap(), found, "it has not happened yet");
+    assert_eq!(
+        session.run_forward(recorded.end, &mut never()).unwrap(),
+        found,
+        "the access is still pending"
+    );
     assert_eq!(session.icount(), saved);
     let value = |session: &Session| {
         let mut bytes = [0; 8];
@@ -315,7 +322,7 @@ fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
     };
     session.goto(saved + 1).unwrap();
     assert_eq!(value(&session), ra);
-    // From far behind it, past the loads of the handler's end.
+    // Run backwards from well after the store. The write watchpoint must ignore the loads in between.
     session.goto(saved + 20).unwrap();
     assert_eq!(session.run_backward(0, &mut never()).unwrap(), found);
     assert_eq!(session.icount(), saved + 1);
@@ -328,14 +335,14 @@ fn watched_memory_stops_before_an_access_forwards_and_behind_it_backwards() {
 }
 
 #[test]
-fn an_interrupted_run_stands_where_it_can_go_on() {
+fn interrupted_run_can_resume() {
     let recorded = record(7, 0);
     let mut session = session(&recorded);
     session.points.breakpoints.insert(1);
-    let mut looks = 0;
+    let mut polls = 0;
     let mut third = || {
-        looks += 1;
-        looks == 3
+        polls += 1;
+        polls == 3
     };
     assert_eq!(session.run_forward(u64::MAX, &mut third).unwrap(), Stop::Interrupted);
     let here = session.icount();

@@ -1,6 +1,6 @@
-//! Floating point against an exact model: every operation, rounding mode and flag.
+//! Compares every floating-point operation, rounding mode and flag with an exact model.
 //!
-//! `HEDDLE_SEEDS=N` tries N seeds, `HEDDLE_SEED=S` that one alone.
+//! `HEDDLE_SEEDS=N` runs N seeds, and `HEDDLE_SEED=S` runs only seed S.
 
 mod host;
 pub mod model;
@@ -46,7 +46,7 @@ fn run_in<F: Format>(operation: Operation, [a, b, c]: [u64; 3], mut env: Environ
     (bits, env.flags)
 }
 
-/// One operation in all rounding modes.
+/// Compares one operation with the model in all rounding modes.
 fn check(layout: Layout, operation: Operation, operands: [u64; 3]) {
     for mode in Rounding::ALL {
         let found = match layout {
@@ -92,7 +92,7 @@ fn seeded_operands() {
 }
 
 #[test]
-fn what_the_host_computes_to_nearest_even() {
+fn matches_host_when_rounding_to_nearest_even() {
     let mode = Rounding::NearestEven;
     for seed in seeds(10) {
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
@@ -121,12 +121,12 @@ fn what_the_host_computes_to_nearest_even() {
     }
 }
 
-/// Operands one by one: the special ones, then some seeded.
-fn singles(layout: Layout, seed: u64) -> Vec<u64> {
+/// Returns operands for unary operations: the special values, followed by random ones.
+fn unary_operands(layout: Layout, seed: u64) -> Vec<u64> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut operands = layout.specials();
     operands.extend((0..4000).map(|_| layout.operand(&mut rng)));
-    // Beside integers and halves of them.
+    // Add values close to integers and to halves of integers.
     operands.extend((0..2000).map(|_| {
         let places = rng.next_u64() % 66;
         let integer = (rng.next_u64() >> 1 >> (rng.next_u64() % 63)) as f64;
@@ -140,7 +140,7 @@ fn singles(layout: Layout, seed: u64) -> Vec<u64> {
 #[test]
 fn conversions_to_integers() {
     for layout in LAYOUTS {
-        for bits in singles(layout, 1) {
+        for bits in unary_operands(layout, 1) {
             for (mode, to) in Rounding::ALL.into_iter().flat_map(|mode| INTEGERS.map(|to| (mode, to))) {
                 let mut env = Environment::new(mode);
                 let integer = match layout {
@@ -187,7 +187,7 @@ fn conversions_from_integers() {
 #[test]
 fn conversions_between_formats() {
     for (from, to) in [(SINGLE, DOUBLE), (DOUBLE, SINGLE)] {
-        for bits in singles(from, 3) {
+        for bits in unary_operands(from, 3) {
             for mode in Rounding::ALL {
                 let mut env = Environment::new(mode);
                 let found = match from {
@@ -201,7 +201,7 @@ fn conversions_between_formats() {
     }
 }
 
-/// Bits of `a` and `b` after minimum, maximum, `==`, `<` and `<=`, with their flags.
+/// Returns the results and flags of minimum, maximum, `==`, `<` and `<=` for `a` and `b`.
 fn compared<F: Format>(a: u64, b: u64) -> [(u64, u8); 5] {
     let with = |operation: &dyn Fn(&mut Environment) -> u64| {
         let mut env = Environment::new(Rounding::NearestEven);
@@ -243,7 +243,7 @@ fn expected_comparisons(layout: Layout, a: u64, b: u64) -> [(u64, u8); 5] {
         (true, true) => (layout.nan(), layout.nan()),
         (true, false) => (b, b),
         (false, true) => (a, a),
-        // -0 is less than +0 here, though equal in comparisons.
+        // Minimum and maximum treat -0 as less than +0, although the two compare equal.
         (false, false) if x < y || (x == y && x.is_sign_negative()) => (a, b),
         (false, false) => (b, a),
     };
@@ -277,22 +277,24 @@ fn expected_class(layout: Layout, bits: u64) -> u64 {
     1 << bit
 }
 
-/// Where implementations differ: flags known by heart.
+/// Checks explicit expected flags for edge cases in which implementations often differ.
 #[test]
 fn flags_at_the_edges() {
     let (most, least) = (f64::MAX.to_bits(), f64::MIN_POSITIVE.to_bits());
     let half = 0.5f64.to_bits();
     let cases = [
-        // Overflow that stays finite still overflows.
+        // Overflow raises OF even if the rounded result is finite.
         (Operation::Multiply, [most, most, 0], Rounding::TowardZero, (most, flag::OF | flag::NX)),
-        // A tie that goes up to the smallest normal number is tiny: 53 bits of it are below.
+        // A tie that rounds up to the smallest normal number is tiny, because it is below that number when
+        // rounded to 53 bits.
         (Operation::MultiplyAdd, [half, 1, least - 1], Rounding::NearestEven, (least, flag::NX | flag::UF)),
-        // A quarter closer, 53 bits round to that number too: not tiny after rounding.
+        // A quarter of an ulp higher, rounding to 53 bits also gives the smallest normal number, so the
+        // result is not tiny.
         (Operation::MultiplyAdd, [0.75f64.to_bits(), 1, least - 1], Rounding::NearestEven, (least, flag::NX)),
         (Operation::Divide, [least, 2f64.to_bits(), 0], Rounding::NearestEven, (least >> 1, 0)),
-        // An exact subnormal result raises nothing.
+        // An exact subnormal result raises no flags.
         (Operation::Add, [least, 1, 0], Rounding::Up, (least + 1, 0)),
-        // Infinity times zero is invalid even where a quiet NaN is added.
+        // Infinity times zero is invalid even if the addend is a quiet NaN.
         (
             Operation::MultiplyAdd,
             [DOUBLE.infinity(), 0, DOUBLE.nan()],

@@ -1,9 +1,9 @@
-//! Several harts: their turns, what wakes them, and what is each one's own.
+//! Tests machines with several harts: time slices, wake-ups and per-hart state.
 
 mod guest;
 mod recorded;
 
-use guest::{BY_AMO, BY_LR, DONE, IPIS, weaving};
+use guest::{BY_AMO, BY_LR, DONE, IPIS, counting_guest};
 use heddle_proto::{AsyncEvent, Block, Hash};
 use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::checks::Checks;
@@ -17,7 +17,7 @@ use heddle_replay_engine::state::{ControlState, StateTree};
 use heddle_replay_engine::warp::Warp;
 
 const RAM_BYTES: usize = 2 << 20;
-/// Instructions of a turn.
+/// The length of a time slice in instructions.
 const QUANTUM: u64 = 20_000;
 const NOP: u32 = 0x13;
 const WFI: u32 = 0x1050_0073;
@@ -25,8 +25,8 @@ const PAUSE: u32 = 0x0100_000f;
 /// j .-4
 const BACK: u32 = 0xffdf_f06f;
 
-/// Harts that all begin at the code's first word, each with these registers; no mode is denied
-/// any memory.
+/// Returns a machine whose harts all start at the first instruction with the given registers. PMP allows all
+/// accesses.
 fn machine(code: &[u32], harts: usize, registers: &[(usize, u64)], shift: u32) -> Machine {
     let mut ram = Ram::new(RAM_BYTES);
     let bytes: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -55,24 +55,24 @@ fn run_to(machine: &mut Machine, icount: u64) -> Exit {
     }
 }
 
-fn rest() -> ControlState {
+fn control_state() -> ControlState {
     ControlState { warp: Warp::default(), is_started: true }
 }
 
 fn digest(machine: &mut Machine) -> Hash {
     let mut tree = StateTree::new(machine);
-    tree.digest(machine, &rest())
+    tree.digest(machine, &control_state())
 }
 
-/// The guest's end: its icount and digest.
-fn end_of(machine: Machine) -> (u64, Hash) {
+/// Runs the guest until it powers off and returns the final icount and digest.
+fn run_to_end(machine: Machine) -> (u64, Hash) {
     let mut guest = Standalone::new(machine, 0);
     assert_eq!(guest.run(u64::MAX), StopReason::PoweredOff);
     (guest.machine().icount(), digest(guest.machine_mut()))
 }
 
 #[test]
-fn a_turn_is_so_many_instructions_and_passes_only_when_another_runs() {
+fn time_slice_has_fixed_length_and_switches_lazily() {
     let mut m = machine(&[NOP, BACK], 3, &[], 0);
     let mut current = vec![];
     for icount in [1, QUANTUM, QUANTUM + 1, 2 * QUANTUM, 2 * QUANTUM + 1, 3 * QUANTUM + 1] {
@@ -81,14 +81,14 @@ fn a_turn_is_so_many_instructions_and_passes_only_when_another_runs() {
         current.push(m.current_hart());
     }
     assert_eq!(current, [0, 0, 1, 1, 2, 0]);
-    // One that is alone has no turns.
+    // A machine with a single hart has no time slices.
     let mut m = machine(&[PAUSE, BACK], 1, &[], 0);
     run_to(&mut m, 3 * QUANTUM);
     assert_eq!((m.current_hart(), m.hart_for_report()), (0, None));
 }
 
 #[test]
-fn a_pause_ends_the_turn_behind_it() {
+fn pause_ends_time_slice() {
     let mut m = machine(&[PAUSE, BACK], 3, &[], 0);
     let mut executed = vec![];
     for icount in 1..=11 {
@@ -99,7 +99,7 @@ fn a_pause_ends_the_turn_behind_it() {
 }
 
 #[test]
-fn the_turn_passes_from_who_waits_and_the_machine_is_idle_when_all_do() {
+fn wfi_yields_and_machine_idles_when_all_harts_wait() {
     let mut m = machine(&[NOP, WFI, BACK], 3, &[], 0);
     assert_eq!(run_to(&mut m, 2), Exit::Budget);
     assert!(!m.is_idle() && m.current_hart() == 0);
@@ -107,8 +107,8 @@ fn the_turn_passes_from_who_waits_and_the_machine_is_idle_when_all_do() {
     assert!(m.is_idle() && m.icount() == 6 && m.current_hart() == 2);
     let before = digest(&mut m);
     assert_eq!(run_to(&mut m, 100), Exit::Idle);
-    assert_eq!(digest(&mut m), before, "where all wait, a look changes nothing");
-    // One of them is woken; it has but a jump and the next WFI to execute.
+    assert_eq!(digest(&mut m), before, "running an idle machine must not change its state");
+    // Wake hart 1. It has only a jump and the next WFI to execute.
     m.hart_at_mut(1).unwrap().mie = irq::SSI;
     m.hart_at_mut(1).unwrap().mip_soft = irq::SSI;
     assert!(!m.is_idle());
@@ -117,7 +117,7 @@ fn the_turn_passes_from_who_waits_and_the_machine_is_idle_when_all_do() {
 }
 
 #[test]
-fn each_hart_has_its_number_and_counts_what_it_retires() {
+fn each_hart_has_its_own_mhartid_and_minstret() {
     // csrr x5, mhartid; csrr x6, mcycle; csrr x7, minstret; pause; j .
     let code = [0xf140_22f3, 0xb000_2373, 0xb020_23f3, PAUSE, 0x6f];
     let mut m = machine(&code, 8, &[], 0);
@@ -132,7 +132,7 @@ fn each_hart_has_its_number_and_counts_what_it_retires() {
 #[test]
 fn harts_that_wake_each_other_count_exactly() {
     for (harts, rounds, counts) in [(1, 4, 3000), (2, 6, 10_000), (3, 4, 30_000), (8, 3, 12_345)] {
-        let mut guest = Standalone::new(weaving(harts, rounds, counts), 0);
+        let mut guest = Standalone::new(counting_guest(harts, rounds, counts), 0);
         assert_eq!(guest.run(100_000_000), StopReason::PoweredOff, "{harts} harts");
         let word = |at: u64| guest.machine().ram().load::<8>(at).unwrap();
         let sum = harts as u64 * rounds * counts;
@@ -143,37 +143,37 @@ fn harts_that_wake_each_other_count_exactly() {
 }
 
 #[test]
-fn where_runs_are_cut_changes_nothing() {
+fn splitting_a_run_does_not_change_execution() {
     for seed in 0..8 {
         let mut rng = SeededRng::new(seed);
-        let make = || weaving(2 + seed as usize % 4, 3, 4000);
-        let (end, last) = end_of(make());
-        let (mut whole, mut cut) = (Standalone::new(make(), 0), Standalone::new(make(), 0));
-        let mut places: Vec<u64> = (0..16).map(|_| 1 + rng.below(end - 1)).collect();
-        // Where turns end, and beside that.
-        places.extend([QUANTUM - 1, QUANTUM, QUANTUM + 1]);
-        places.sort_unstable();
-        for at in places {
+        let make = || counting_guest(2 + seed as usize % 4, 3, 4000);
+        let (end, last) = run_to_end(make());
+        let (mut whole, mut split) = (Standalone::new(make(), 0), Standalone::new(make(), 0));
+        let mut icounts: Vec<u64> = (0..16).map(|_| 1 + rng.below(end - 1)).collect();
+        // Also stop at the end of a time slice, and one instruction before and after it.
+        icounts.extend([QUANTUM - 1, QUANTUM, QUANTUM + 1]);
+        icounts.sort_unstable();
+        for at in icounts {
             assert_eq!(whole.run(at), StopReason::IcountReached);
-            while cut.machine().icount() < at {
+            while split.machine().icount() < at {
                 let scale = rng.below(16);
-                let next = cut.machine().icount() + 1 + rng.below(1 << scale);
-                cut.run(next.min(at));
+                let next = split.machine().icount() + 1 + rng.below(1 << scale);
+                split.run(next.min(at));
             }
-            assert_eq!(cut.machine().current_hart(), whole.machine().current_hart(), "seed {seed} at {at}");
-            assert_eq!(digest(cut.machine_mut()), digest(whole.machine_mut()), "seed {seed} at {at}");
+            assert_eq!(split.machine().current_hart(), whole.machine().current_hart(), "seed {seed} at {at}");
+            assert_eq!(digest(split.machine_mut()), digest(whole.machine_mut()), "seed {seed} at {at}");
         }
-        for guest in [&mut whole, &mut cut] {
+        for guest in [&mut whole, &mut split] {
             assert_eq!(guest.run(u64::MAX), StopReason::PoweredOff);
             assert_eq!((guest.machine().icount(), digest(guest.machine_mut())), (end, last), "seed {seed}");
         }
     }
 }
 
-/// A snapshot of `machine`, which was like `loaded`.
+/// Returns a snapshot of `machine` relative to its power-on state, `loaded`.
 fn snapshot(machine: &mut Machine, mut loaded: Machine) -> (Snapshot, Blocks) {
     let mut tree = StateTree::new(&mut loaded);
-    let snapshot = tree.snapshot(machine, &rest(), Checks::default(), 0);
+    let snapshot = tree.snapshot(machine, &control_state(), Checks::default(), 0);
     let blocks = Blocks::from_iter(snapshot.blocks.iter().cloned());
     (snapshot, blocks)
 }
@@ -183,10 +183,10 @@ fn restore(machine: &mut Machine, root: Hash, blocks: &mut Blocks) -> Result<(),
 }
 
 #[test]
-fn a_snapshot_in_mid_turn_goes_on_as_if_it_had_not_been() {
+fn snapshot_within_time_slice_resumes_identically() {
     for harts in [1, 2, 5] {
-        let make = || weaving(harts, 2, 9000);
-        let (end, last) = end_of(make());
+        let make = || counting_guest(harts, 2, 9000);
+        let (end, last) = run_to_end(make());
         for part in 1..8 {
             let mut guest = Standalone::new(make(), 0);
             guest.run(end * part / 8 + 17);
@@ -204,8 +204,8 @@ fn a_snapshot_in_mid_turn_goes_on_as_if_it_had_not_been() {
 }
 
 #[test]
-fn a_snapshot_of_other_harts_or_of_an_impossible_turn_is_refused() {
-    let make = |harts| weaving(harts, 2, 9000);
+fn rejects_snapshot_with_wrong_hart_count_or_invalid_time_slice() {
+    let make = |harts| counting_guest(harts, 2, 9000);
     let mut guest = Standalone::new(make(3), 0);
     guest.run(50_000);
     let (snapshot, mut blocks) = snapshot(guest.machine_mut(), make(3));
@@ -214,7 +214,7 @@ fn a_snapshot_of_other_harts_or_of_an_impossible_turn_is_refused() {
         let error = restore(&mut make(harts), snapshot.root, &mut blocks).unwrap_err();
         assert_eq!(error, format!("the snapshot's hart count is 3, but the manifest's is {harts}"));
     }
-    // The leaf is the hart, in one byte, and the turn's end, in three, of seven bits each.
+    // The leaf holds the current hart (one byte) and the end of its time slice (a varint of three bytes).
     let root = snapshot.blocks.last().unwrap().1.plain().unwrap();
     let leaf = root.windows(6).position(|bytes| bytes == b"\x04turn\x04").unwrap() + 6;
     for (byte, value) in [(0, 3), (0, 0x7f), (3, 0), (3, 0x7f)] {
@@ -227,9 +227,9 @@ fn a_snapshot_of_other_harts_or_of_an_impossible_turn_is_refused() {
     }
 }
 
-/// Sets the hart's timer, CLINT's or `stimecmp`, for tick a1 and waits. The handler, at 0x20,
-/// notes cause and time, and sets none.
-fn timing(stimecmp: bool) -> Vec<u32> {
+/// Returns code that sets the hart's timer (CLINT or `stimecmp`) to tick a1 and waits. The handler at 0x20
+/// stores the cause and the time, and disarms the timer.
+fn timer_code(stimecmp: bool) -> Vec<u32> {
     let mut code = vec![
         0xf140_2573, //  0  csrr a0, mhartid
         0x0035_1293, //  4  slli t0, a0, 3
@@ -257,17 +257,21 @@ fn timing(stimecmp: bool) -> Vec<u32> {
 }
 
 #[test]
-fn each_timer_is_that_of_its_hart() {
+fn each_hart_has_its_own_timer() {
     const TICKS: [u64; 4] = [7000, 3000, 9000, 5000];
     for (stimecmp, line) in [(false, irq::MTI), (true, irq::STI)] {
         let registers = [(8, RAM_BASE + 0x1000), (9, 0x200_4000), (12, line)];
-        let mut m = machine(&timing(stimecmp), TICKS.len(), &registers, 0);
+        let mut m = machine(&timer_code(stimecmp), TICKS.len(), &registers, 0);
         for (number, tick) in TICKS.into_iter().enumerate() {
             let hart = m.hart_at_mut(number).unwrap();
             (hart.x[11], hart.mtvec, hart.menvcfg) = (tick, RAM_BASE + 0x20, envcfg::STCE);
         }
         let mut guest = Standalone::new(m, 0);
-        assert_eq!(guest.run(1_000_000), StopReason::Stuck, "it waits, and no timer is set");
+        assert_eq!(
+            guest.run(1_000_000),
+            StopReason::Stuck,
+            "all harts must end up waiting with no timer set"
+        );
         let cause = 1 << 63 | u64::from(line.trailing_zeros());
         for (number, tick) in TICKS.into_iter().enumerate() {
             let word = |at: u64| guest.machine().ram().load::<8>(0x1000 + 16 * number as u64 + at);
@@ -277,7 +281,7 @@ fn each_timer_is_that_of_its_hart() {
 }
 
 #[test]
-fn a_device_interrupts_the_context_that_enables_it_and_no_other() {
+fn device_interrupts_only_the_enabled_context() {
     let code = [
         0x0020_a023, //  0  sw x2, 0(x1)
         0x0041_a023, //  4  sw x4, 0(x3)
@@ -290,8 +294,9 @@ fn a_device_interrupts_the_context_that_enables_it_and_no_other() {
         0x0074_2023, // 20  sw t2, 0(s0)
         0x1020_0073, // 24  sret
     ];
-    // The UART's priority, its bit of context 3, and its interrupt on received data; that
-    // context's claim, memory, and the UART's data.
+    // `setup` sets the UART's priority, enables it for PLIC context 3, and enables its receive interrupt.
+    // `handler` holds the addresses of that context's claim register, a result word and the UART's data
+    // register.
     let setup: [(usize, u64); 6] =
         [(1, 0xc00_0028), (2, 1), (3, 0xc00_2180), (4, 1 << 10), (5, 0x1000_0001), (6, 1)];
     let handler: [(usize, u64); 3] = [(8, 0xc20_3004), (9, RAM_BASE + 0x1000), (18, 0x1000_0000)];
@@ -305,21 +310,21 @@ fn a_device_interrupts_the_context_that_enables_it_and_no_other() {
     hart.mstatus |= status::SIE;
     assert_eq!(run_to(&mut m, 1000), Exit::Idle);
     assert!(m.run_async(&AsyncEvent::Char { data: b"x".to_vec() }));
-    // But for the CLINT's time, which has come at reset.
+    // Ignore the CLINT timer interrupt, which is pending from reset.
     let pending = |m: &Machine| m.all_harts().map(|hart| hart.mip() & !irq::MTI).collect::<Vec<u64>>();
     assert_eq!(pending(&m), [0, irq::SEI, 0]);
     assert_eq!(run_to(&mut m, 1000), Exit::Idle);
-    assert_eq!(m.ram().load::<4>(0x1000), Some(10), "it was claimed");
+    assert_eq!(m.ram().load::<4>(0x1000), Some(10), "the handler must claim the UART interrupt");
     assert_eq!(pending(&m), [0, 0, 0]);
     let causes: Vec<(u64, u64)> = m.all_harts().map(|hart| (hart.mcause, hart.scause)).collect();
     assert_eq!(causes, [(0, 0), (0, 1 << 63 | 9), (0, 0)]);
     assert_eq!(m.hart_at(1).unwrap().x[28], u64::from(b'x'));
 }
 
-/// Hart 0 stores a routine, one of two by turns, hart 1 calls it, and so on: what hart 0 has
-/// learnt of the page is from before hart 1 executed it.
+/// Hart 0 alternately stores one of two routines, and hart 1 calls it each time. Hart 0's cached information
+/// about the page is from before hart 1 executed code in it.
 #[test]
-fn code_that_another_hart_stores_again_runs_as_it_is() {
+fn executes_code_rewritten_by_another_hart() {
     let code = [
         0xf140_22f3, //  0  csrr x5, mhartid
         0x0002_9a63, //  4  bnez x5, 0x18
@@ -338,7 +343,7 @@ fn code_that_another_hart_stores_again_runs_as_it_is() {
     let routine = |value: u64| 0x000f_8067 << 32 | value << 20 | 0x513;
     let registers = [(1, RAM_BASE + 0x1000), (2, routine(1)), (3, routine(1) ^ routine(2))];
     let mut m = machine(&code, 2, &registers, 0);
-    // The first turns are of 5 and 9 instructions, the others of 4 and 8.
+    // The first time slices of the two harts take 5 and 9 instructions, and later ones take 4 and 8.
     run_to(&mut m, 14 + 7 * 12);
     let hart = m.hart_at(1).unwrap();
     assert_eq!((hart.x[11], hart.mcause), (0x0102_0102_0102_0102, 0));

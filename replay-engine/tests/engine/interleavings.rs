@@ -1,6 +1,6 @@
-//! Recorded under any interleaving, replayed under any other: the same digests.
+//! Tests that a recording made under any thread interleaving replays to the same digests under any other.
 //!
-//! `HEDDLE_SEEDS=N` tries N seeds, `HEDDLE_SEED=S` that one alone.
+//! `HEDDLE_SEEDS=N` runs N seeds, and `HEDDLE_SEED=S` runs only seed S.
 
 use heddle_proto::Hash;
 use heddle_proto::manifest::{Positions, Sleep};
@@ -9,7 +9,7 @@ use heddle_replay_engine::page_tree::Blocks;
 use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, Fault, LogEnd, Replayer, guest};
 
-const TURNS: u64 = 4_000_000;
+const STEPS_MAX: u64 = 4_000_000;
 
 fn positions() -> Positions {
     Positions { check_every: 10_000, digest_every: 50_000, snapshot_every: 0, snapshots_at: vec![] }
@@ -28,7 +28,7 @@ fn record(seed: u64, rounds: u64) -> Recorded {
     let sleep = if seed % 4 == 3 { Sleep::Off } else { Sleep::On };
     let mut emulator = Emulator::record(guest::short(rounds, 1).unwrap(), positions(), sleep, queue.clone());
     let input = vec![b"he".to_vec(), b"ddle\n".to_vec(), vec![b'x'; 40]];
-    let events = schedule::record(&mut emulator, &queue, seed, input, TURNS);
+    let events = schedule::record(&mut emulator, &queue, seed, input, STEPS_MAX);
     assert!(emulator.has_ended(), "seed {seed}: the guest did not end");
     let console = emulator.machine_mut().take_console();
     Recorded { events, digest: emulator.digest(), console, end: emulator.position(), sleep }
@@ -50,7 +50,7 @@ fn replay(events: Vec<Event>, sleep: Sleep, rounds: u64, seed: u64) -> (Verdict,
     (verdict, emulator.machine_mut().take_console())
 }
 
-/// An emulator about to replay two rounds of the guest, as `replayer` says.
+/// Returns an emulator that replays two rounds of the guest from `replayer`.
 fn replay_by(replayer: Replayer, sleep: Sleep) -> Emulator {
     Emulator::replay(guest::short(2, 1).unwrap(), replayer, positions(), sleep, Build::default())
 }
@@ -68,7 +68,7 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
+fn replays_under_any_interleaving() {
     let mut digests = std::collections::HashSet::new();
     let mut roles = std::collections::HashSet::new();
     let count = seeds(2000).count();
@@ -96,18 +96,18 @@ fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
     }
     eprintln!("{count} seeds, {} different outcomes", digests.len());
     if count > 10 {
-        assert!(digests.len() as u64 > count as u64 / 2, "the schedules are all alike");
+        assert!(digests.len() as u64 > count as u64 / 2, "too few seeds produced different executions");
         assert_eq!(roles.len(), 2, "completions were flushed on one role only");
     }
 }
 
 #[test]
-fn snapshots_anywhere_change_nothing_and_start_a_replay() {
+fn replay_resumes_from_snapshot_at_any_icount() {
     for seed in seeds(20) {
         let recorded = record(seed, 2);
         let mut rng = SeededRng::new(seed);
         let mut at: Vec<u64> = (0..12).map(|_| 1 + rng.below(recorded.end.icount - 1)).collect();
-        // Boundaries where something is in flight: right at and after async events.
+        // Also snapshot right after asynchronous events, when requests are in flight.
         let busy = recorded.events.iter().filter(|e| e.body.is_async()).map(|e| e.icount + 1);
         at.extend(busy.take(12));
         at.sort_unstable();
@@ -141,7 +141,10 @@ fn diverges(events: Vec<Event>, recorded: &Recorded, kind: DivergenceKind, at_ev
     let mut last = None;
     for seed in 0..3 {
         let (verdict, _) = replay(events.clone(), recorded.sleep, 2, seed);
-        let divergence = verdict.divergence().unwrap_or_else(|| panic!("a match, not {kind}")).clone();
+        let divergence = verdict
+            .divergence()
+            .unwrap_or_else(|| panic!("expected a divergence ({kind}), but the replay matched"))
+            .clone();
         assert_eq!(divergence.kind, kind, "{divergence}");
         assert_eq!(divergence.position.event as usize, at_event, "{divergence}");
         last = Some(verdict);
@@ -149,13 +152,13 @@ fn diverges(events: Vec<Event>, recorded: &Recorded, kind: DivergenceKind, at_ev
     last.unwrap()
 }
 
-fn position_of(recorded: &Recorded, nth: usize, what: impl Fn(&Body) -> bool) -> usize {
-    let mut found = recorded.events.iter().enumerate().filter(|(_, event)| what(&event.body));
+fn position_of(recorded: &Recorded, nth: usize, predicate: impl Fn(&Body) -> bool) -> usize {
+    let mut found = recorded.events.iter().enumerate().filter(|(_, event)| predicate(&event.body));
     found.nth(nth).unwrap().0
 }
 
 #[test]
-fn a_flipped_role_is_named_at_once_for_every_kind_of_checkpoint() {
+fn detects_flipped_role_at_every_kind_of_checkpoint() {
     let recorded = record(1, 2);
     for kind in [
         CheckpointKind::ClockWarpStart,
@@ -177,17 +180,17 @@ fn a_flipped_role_is_named_at_once_for_every_kind_of_checkpoint() {
 }
 
 #[test]
-fn every_other_kind_of_divergence_is_named() {
+fn reports_each_kind_of_divergence() {
     let recorded = record(1, 2);
     let is = |kind: CheckpointKind| move |body: &Body| *body == Body::Checkpoint(kind);
 
-    // Wrong kind: a warp start where the vCPU has to account.
+    // Wrong kind: the log has a host clock checkpoint where the vCPU accounts for a warp.
     let at = position_of(&recorded, 1, is(CheckpointKind::ClockWarpAccount));
     let mut events = recorded.events.clone();
     events[at].body = Body::Checkpoint(CheckpointKind::ClockHost);
     diverges(events, &recorded, DivergenceKind::WrongKind, at);
 
-    // Wrong icount: the clock is read by another instruction.
+    // Wrong icount: the log has the clock read at a different instruction.
     let at = position_of(&recorded, 0, |body| {
         matches!(body, Body::Clock { clock: heddle_proto::ClockKind::Host, .. })
     });
@@ -203,7 +206,7 @@ fn every_other_kind_of_divergence_is_named() {
     events[at].body = Body::Async(AsyncEvent::Block { id: 99 });
     diverges(events, &recorded, DivergenceKind::WrongPayload, at);
 
-    // State: a clock value that the guest then holds in a register.
+    // Wrong state: the guest loads a modified clock value into a register.
     let at = position_of(&recorded, 0, |body| {
         matches!(body, Body::Clock { clock: heddle_proto::ClockKind::Host, .. })
     });
@@ -216,7 +219,7 @@ fn every_other_kind_of_divergence_is_named() {
     let divergence = verdict.divergence().unwrap();
     assert!((divergence.last_good.event as usize) <= at && at < next_check, "{divergence}");
 
-    // Output: the console's fold alone differs.
+    // Wrong output: only the checksum of the console output differs.
     let at = position_of(&recorded, 2, |body| matches!(body, Body::Check { .. }));
     let mut events = recorded.events.clone();
     if let Body::Check { output, .. } = &mut events[at].body {
@@ -224,7 +227,7 @@ fn every_other_kind_of_divergence_is_named() {
     }
     diverges(events, &recorded, DivergenceKind::Output, at);
 
-    // The log ends early, and is left over.
+    // The log ends early, or has extra events.
     let mut events = recorded.events.clone();
     events.pop();
     let end = events.len();
@@ -244,7 +247,7 @@ fn every_other_kind_of_divergence_is_named() {
 }
 
 #[test]
-fn without_pinning_the_guest_can_tell() {
+fn replay_without_pinned_roles_diverges() {
     let mut differing = 0;
     for seed in 0..12 {
         let recorded = record(seed * 4, 2);
@@ -258,7 +261,7 @@ fn without_pinning_the_guest_can_tell() {
 }
 
 #[test]
-fn a_planted_fault_is_found_at_its_instruction_or_shown_masked() {
+fn hunt_locates_injected_fault_or_reports_it_masked() {
     let recorded = record(8, 2);
     let mut rng = SeededRng::new(99);
     let random = |_| Fault {
@@ -268,29 +271,29 @@ fn a_planted_fault_is_found_at_its_instruction_or_shown_masked() {
     };
     let faults: Vec<Fault> = seeds(25).map(random).collect();
     assert!(hunted(&recorded, &faults).exact > 0);
-    // Right before an event, which folds the registers into the next check, in one that is soon
-    // written anew: the log tells of it, and no state behind it.
+    // Corrupt a register that the guest soon overwrites, right before an event that folds the registers into
+    // the next check. The replay then diverges from the log, although no later state differs.
     let is_checkpoint = |event: &&Event| matches!(event.body, Body::Checkpoint(_)) && event.icount > 1000;
     let events = recorded.events.iter().filter(is_checkpoint).step_by(recorded.events.len() / 12);
     let faults: Vec<Fault> = events
         .flat_map(|event| [5, 14, 15].map(|register| Fault { icount: event.icount - 1, register, bit: 34 }))
         .collect();
-    assert!(hunted(&recorded, &faults).told_and_masked > 0);
+    assert!(hunted(&recorded, &faults).diverged_and_masked > 0);
 }
 
-/// How faults were found.
+/// Counts of how hunts classified injected faults.
 #[derive(Debug, Default)]
-struct Hunted {
+struct HuntCounts {
     exact: usize,
     masked: usize,
-    /// Masked, though the replay diverged from the log.
-    told_and_masked: usize,
+    /// The number of masked faults whose replay still diverged from the log.
+    diverged_and_masked: usize,
 }
 
-/// Hunts each, and sees it found at its instruction.
-fn hunted(recorded: &Recorded, faults: &[Fault]) -> Hunted {
+/// Hunts each fault and asserts that it is located at the instruction where it was injected.
+fn hunted(recorded: &Recorded, faults: &[Fault]) -> HuntCounts {
     use heddle_replay_engine::lockstep::{Pair, first_difference};
-    let mut hunted = Hunted::default();
+    let mut hunted = HuntCounts::default();
     for fault in faults.iter().copied() {
         let side = |fault| {
             Emulator::replay(
@@ -305,9 +308,9 @@ fn hunted(recorded: &Recorded, faults: &[Fault]) -> Hunted {
         let mut b = side(Some(fault));
         schedule::replay(&mut b, 5);
         let verdict = b.verdict().unwrap();
-        let shows = !verdict.is_match();
+        let has_diverged = !verdict.is_match();
         let to = recorded.end.icount;
-        let (finding, _) = first_difference(make, 0, to, !shows, &|| false).unwrap();
+        let (finding, _) = first_difference(make, 0, to, !has_diverged, &|| false).unwrap();
         let finding = finding.unwrap_or_else(|| panic!("{fault:?} was not found"));
         assert_eq!(finding.icount, fault.icount, "{fault:?} {finding:?}");
         match finding.masked {
@@ -315,7 +318,7 @@ fn hunted(recorded: &Recorded, faults: &[Fault]) -> Hunted {
             Some(m) => {
                 assert!(m.from == fault.icount && m.to > m.from, "{fault:?} {m:?}");
                 hunted.masked += 1;
-                hunted.told_and_masked += usize::from(shows);
+                hunted.diverged_and_masked += usize::from(has_diverged);
             }
         }
     }
@@ -324,27 +327,28 @@ fn hunted(recorded: &Recorded, faults: &[Fault]) -> Hunted {
 }
 
 #[test]
-fn a_log_cut_anywhere_ends_in_a_clear_verdict() {
+fn log_truncated_anywhere_gives_clear_verdict() {
     let recorded = record(5, 2);
     let count = recorded.events.len();
     let step = if is_full() { 1 } else { (count / 60).max(1) };
     for cut in (0..count).step_by(step) {
         let events = recorded.events[..cut].to_vec();
         let (verdict, _) = replay(events.clone(), recorded.sleep, 2, cut as u64);
-        let divergence = verdict.divergence().unwrap_or_else(|| panic!("cut at {cut}: a match"));
-        assert_eq!(divergence.kind, DivergenceKind::LogEndedEarly, "cut at {cut}: {divergence}");
-        // Known to be cut, the same prefix is a match up to its last event.
+        let divergence =
+            verdict.divergence().unwrap_or_else(|| panic!("truncated at {cut}, but the replay matched"));
+        assert_eq!(divergence.kind, DivergenceKind::LogEndedEarly, "truncated at {cut}: {divergence}");
+        // If the log is marked as truncated, the same prefix matches up to its last event.
         let replayer = replayer(events.clone(), Position::default(), LogEnd::Truncated);
         let mut emulator = replay_by(replayer, recorded.sleep);
         schedule::replay(&mut emulator, cut as u64);
         let verdict = emulator.verdict().unwrap();
-        assert!(verdict.is_match(), "cut at {cut}: {:?}", verdict.outcome);
+        assert!(verdict.is_match(), "truncated at {cut}: {:?}", verdict.outcome);
         assert_eq!(verdict.events, cut as u64);
     }
 }
 
 #[test]
-fn a_log_changed_anywhere_never_panics_and_never_hangs() {
+fn mutated_log_never_panics_or_hangs() {
     let recorded = record(6, 2);
     let changes = seeds(if is_full() { 2000 } else { 150 }).count();
     let mut rng = SeededRng::new(4242);
@@ -352,8 +356,8 @@ fn a_log_changed_anywhere_never_panics_and_never_hangs() {
     for change in 0..changes {
         let mut events = recorded.events.clone();
         let at = rng.below(events.len() as u64) as usize;
-        let what = rng.below(7);
-        match what {
+        let mutation = rng.below(7);
+        match mutation {
             0 => events[at].role = events[at].role.other(),
             1 => events[at].icount = events[at].icount.wrapping_add(rng.below(2000)).wrapping_sub(1000),
             2 => drop(events.remove(at)),
@@ -374,7 +378,7 @@ fn a_log_changed_anywhere_never_panics_and_never_hangs() {
             None => matched += 1,
             Some(divergence) => {
                 diverged += 1;
-                assert_ne!(divergence.kind, DivergenceKind::Stall, "change {what} at {at}: {divergence}");
+                assert_ne!(divergence.kind, DivergenceKind::Stall, "change {mutation} at {at}: {divergence}");
             }
         }
         assert!(!is_same || verdict.is_match());

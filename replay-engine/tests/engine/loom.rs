@@ -1,4 +1,4 @@
-//! The bundled guest, recorded and replayed.
+//! Records and replays the bundled guest on real threads.
 
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{DivergenceKind, Event, Hash, Position};
@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 #[derive(Default, Clone)]
-struct Kept(Arc<Mutex<(Vec<Event>, Vec<Snapshot>, Vec<u8>)>>);
+struct MemorySink(Arc<Mutex<(Vec<Event>, Vec<Snapshot>, Vec<u8>)>>);
 
-impl RecordSink for Kept {
+impl RecordSink for MemorySink {
     fn events(&mut self, events: Vec<Event>) {
         self.0.lock().unwrap().0.extend(events);
     }
@@ -40,15 +40,15 @@ fn positions() -> Positions {
 }
 
 #[test]
-fn the_whole_guest_on_two_threads() {
+fn records_and_replays_whole_guest_on_two_threads() {
     let queue = AsyncQueue::default();
     let machine = loader::build(MachineVersion::NEWEST, &guest::spec(), &guest::images()).unwrap();
     let emulator = Emulator::record(machine, positions(), Sleep::On, queue.clone());
-    let kept = Kept::default();
+    let sink = MemorySink::default();
     let t = std::time::Instant::now();
-    let done = io::record(emulator, queue, Box::new(kept.clone()), |_| {}).unwrap();
+    let done = io::record(emulator, queue, Box::new(sink.clone()), |_| {}).unwrap();
     eprintln!("recorded {} in {:?}", done.position, t.elapsed());
-    let (events, snapshots, console) = kept.0.lock().unwrap().clone();
+    let (events, snapshots, console) = sink.0.lock().unwrap().clone();
     eprintln!("{} events {} snapshots\n{}", events.len(), snapshots.len(), String::from_utf8_lossy(&console));
     let machine = loader::build(MachineVersion::NEWEST, &guest::spec(), &guest::images()).unwrap();
     let replayer = Replayer::new(Box::new(events.into_iter()), Position::default(), LogEnd::Complete);
@@ -61,13 +61,13 @@ fn the_whole_guest_on_two_threads() {
     assert_eq!(replay.console, console);
 }
 
-/// Gives some events, then never comes back, like a log on a disk that hangs.
-struct Hangs {
+/// An event source that returns some events and then blocks forever, like a log on a hung disk.
+struct HangingSource {
     events: Option<Vec<Event>>,
     forever: std::sync::mpsc::Receiver<()>,
 }
 
-impl EventSource for Hangs {
+impl EventSource for HangingSource {
     fn next_events(&mut self) -> Result<Option<Vec<Event>>, String> {
         match self.events.take() {
             Some(events) => Ok(Some(events)),
@@ -80,13 +80,13 @@ impl EventSource for Hangs {
 }
 
 #[test]
-fn code_that_never_comes_back_is_a_stall() {
+fn hanging_event_source_is_reported_as_stall() {
     let queue = AsyncQueue::default();
     let mut recorded = Emulator::record(guest::short(1, 1).unwrap(), positions(), Sleep::On, queue.clone());
     let mut events = schedule::record(&mut recorded, &queue, 1, vec![], 1_000_000);
     events.truncate(20);
     let (keep, forever) = std::sync::mpsc::channel();
-    let source = Hangs { events: Some(events), forever };
+    let source = HangingSource { events: Some(events), forever };
     let replayer = Replayer::new(Box::new(source), Position::default(), LogEnd::Complete);
     let emulator =
         Emulator::replay(guest::short(1, 1).unwrap(), replayer, positions(), Sleep::On, Build::default());
@@ -97,23 +97,23 @@ fn code_that_never_comes_back_is_a_stall() {
     drop(keep);
 }
 
-/// Is full for so long after each snapshot.
+/// A sink that reports being full for a while after each snapshot.
 #[derive(Clone)]
-struct Slow {
-    takes: Duration,
-    /// The snapshots' roots, when the last one came, and how often the replay stood still.
+struct SlowSink {
+    busy_for: Duration,
+    /// The snapshot roots, the arrival time of the last snapshot, and the number of replay pauses.
     seen: Arc<Mutex<(Vec<Hash>, Option<Instant>, u32)>>,
-    /// Set when it stands still.
+    /// A flag that is set when the replay pauses.
     cancel: Arc<AtomicBool>,
 }
 
-impl Slow {
-    fn new(takes: Duration) -> Slow {
-        Slow { takes, seen: Arc::default(), cancel: Arc::default() }
+impl SlowSink {
+    fn new(busy_for: Duration) -> SlowSink {
+        SlowSink { busy_for, seen: Arc::default(), cancel: Arc::default() }
     }
 }
 
-impl RecordSink for Slow {
+impl RecordSink for SlowSink {
     fn snapshot(&mut self, snapshot: Snapshot) {
         let mut seen = self.seen.lock().unwrap();
         seen.0.push(snapshot.root);
@@ -121,7 +121,7 @@ impl RecordSink for Slow {
     }
     fn console(&mut self, _: &[u8]) {}
     fn is_full(&self) -> bool {
-        self.seen.lock().unwrap().1.is_some_and(|last| last.elapsed() < self.takes)
+        self.seen.lock().unwrap().1.is_some_and(|last| last.elapsed() < self.busy_for)
     }
     fn paused(&mut self, is_paused: bool) {
         self.seen.lock().unwrap().2 += u32::from(is_paused);
@@ -130,7 +130,7 @@ impl RecordSink for Slow {
 }
 
 #[test]
-fn a_replay_stands_still_while_its_snapshots_are_not_taken() {
+fn replay_pauses_while_snapshot_sink_is_full() {
     let queue = AsyncQueue::default();
     let mut recorded = Emulator::record(guest::short(1, 1).unwrap(), positions(), Sleep::On, queue.clone());
     let events = schedule::record(&mut recorded, &queue, 1, vec![], 1_000_000);
@@ -148,17 +148,17 @@ fn a_replay_stands_still_while_its_snapshots_are_not_taken() {
     let roots: Vec<Hash> = plain.snapshots.iter().map(|snapshot| snapshot.root).collect();
     assert_eq!(roots.len(), 2);
 
-    // For longer than a stall takes: it is none.
-    let slow = Slow::new(Duration::from_millis(1500));
+    // A pause that exceeds the stall timeout must not be reported as a stall.
+    let slow = SlowSink::new(Duration::from_millis(1500));
     let options = ReplayOptions { stall_timeout: Duration::from_secs(1), ..ReplayOptions::default() };
     let verdict = io::replay_into(replay(), &options, Box::new(slow.clone())).unwrap();
     assert_eq!((verdict.is_match(), verdict.digest), (true, plain.verdict.digest));
     let seen = slow.seen.lock().unwrap();
     assert_eq!((&seen.0, seen.2), (&roots, 2));
 
-    // For ever, until somebody gives up.
-    let stuck = Slow::new(Duration::MAX);
+    // A replay whose sink stays full forever can still be cancelled.
+    let stuck = SlowSink::new(Duration::MAX);
     let options = ReplayOptions { cancel: stuck.cancel.clone(), ..ReplayOptions::default() };
-    let given_up = io::replay_into(replay(), &options, Box::new(stuck));
-    assert_eq!(given_up.err().as_deref(), Some("cancelled"));
+    let cancelled = io::replay_into(replay(), &options, Box::new(stuck));
+    assert_eq!(cancelled.err().as_deref(), Some("cancelled"));
 }

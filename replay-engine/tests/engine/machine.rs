@@ -1,4 +1,4 @@
-//! The machine by its specification, and against guests that mean harm.
+//! Tests the built-in machine against the RISC-V specification and against malicious guests.
 
 mod bits;
 mod coherence;
@@ -18,7 +18,7 @@ use heddle_replay_engine::schedule::SeededRng;
 
 const RAM_BYTES: usize = 2 << 20;
 
-/// A machine about to execute `code`, with these registers; no mode is denied any memory.
+/// Returns a machine that is about to execute `code` with the given registers. PMP allows all accesses.
 fn machine(code: &[u32], registers: &[(usize, u64)]) -> Machine {
     let mut ram = Ram::new(RAM_BYTES);
     let bytes: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -38,7 +38,7 @@ fn run(machine: &mut Machine, instructions: u64) -> Exit {
     machine.run(until, &mut NullHost)
 }
 
-/// One instruction, whatever has to be looked at before it.
+/// Executes exactly one instruction, ignoring any `Exit::Work` before it.
 fn step(machine: &mut Machine) {
     let until = machine.icount() + 1;
     while machine.run(until, &mut NullHost) == Exit::Work {}
@@ -116,7 +116,7 @@ fn atomics_and_reservations() {
     let cases: [(u32, u64, u64, u64); 5] = [
         (amo(0, 2), 0xffff_ffff, 1, 0),              // amoadd.w wraps to 32 bits
         (amo(0x10, 2), 1, 0xffff_ffff, 0xffff_ffff), // amomin.w is signed
-        (amo(0x18, 2), 1, 0xffff_ffff, 1),           // amominu.w is not
+        (amo(0x18, 2), 1, 0xffff_ffff, 1),           // amominu.w is unsigned
         (amo(0x14, 3), u64::MAX, 1, 1),              // amomax.d
         (amo(0x1c, 3), u64::MAX, 1, u64::MAX),       // amomaxu.d
     ];
@@ -142,7 +142,7 @@ fn atomics_and_reservations() {
     m.take_kick();
     run(&mut m, 1);
     assert_eq!((m.hart().x[6], m.hart().kicks), (1, 1));
-    // Misaligned: a store/AMO exception.
+    // A misaligned SC raises a store/AMO exception.
     let mut m = machine(&[sc(6)], &[(1, at + 1)]);
     run(&mut m, 1);
     assert_eq!((m.hart().mcause, m.hart().mtval), (6, at + 1));
@@ -160,7 +160,7 @@ fn traps_delegation_and_returns() {
     run(&mut m, 5);
     let hart = m.hart();
     assert_eq!((hart.scause, hart.sepc, hart.pc, hart.mode as u8), (8, RAM_BASE + 16, RAM_BASE + 0x2000, 1));
-    // A supervisor's CSR from U, and an unknown one from M, are illegal; mtval has the bits.
+    // Accessing a supervisor CSR from U, or an unknown CSR from M, is illegal. mtval holds the instruction.
     let code = [csr(1, 0x341, 3, 0), MRET, csr(2, 0x100, 0, 5)];
     let mut m = machine(&code, &[(3, RAM_BASE + 8)]);
     run(&mut m, 3);
@@ -168,11 +168,11 @@ fn traps_delegation_and_returns() {
     let mut m = machine(&[csr(2, 0x7c0, 0, 5)], &[]);
     run(&mut m, 1);
     assert_eq!(m.hart().mcause, 2);
-    // A load from where nothing is.
+    // A load from an unmapped address.
     let mut m = machine(&[i(0, 1, 3, 5, 0x03)], &[(1, 0x4000_0000)]);
     run(&mut m, 1);
     assert_eq!((m.hart().mcause, m.hart().mtval), (5, 0x4000_0000));
-    // Across the end of RAM: mtval has what is behind it, and a store leaves what is before.
+    // An access across the end of RAM faults with the first address after RAM in mtval, and stores nothing.
     let end = RAM_BASE + RAM_BYTES as u64;
     for (code, cause) in [(i(0, 1, 3, 5, 0x03), 5), (2 << 20 | 1 << 15 | 3 << 12 | 0x23, 7)] {
         let mut m = machine(&[code], &[(1, end - 3), (2, u64::MAX)]);
@@ -187,7 +187,7 @@ fn traps_delegation_and_returns() {
 }
 
 #[test]
-fn wfi_waits_for_what_is_enabled_even_if_masked() {
+fn wfi_wakes_for_enabled_interrupt_even_if_globally_masked() {
     // msip is written, mie has MSIE, mstatus.MIE is off: WFI does not wait.
     let store_word = 2 << 20 | 1 << 15 | 2 << 12 | 0x23;
     let mut m = machine(
@@ -196,14 +196,14 @@ fn wfi_waits_for_what_is_enabled_even_if_masked() {
     );
     assert_eq!(run(&mut m, 4), Exit::Budget);
     assert_eq!(m.hart().x[5], 1);
-    // Nothing enabled: it waits, and its instruction counts.
+    // With no interrupt enabled, WFI waits, and it counts as an executed instruction.
     let mut m = machine(&[WFI], &[]);
     assert_eq!(run(&mut m, 10), Exit::Idle);
     assert_eq!(m.icount(), 1);
 }
 
 #[test]
-fn sv39_translates_sets_bits_and_keeps_what_the_tlb_has() {
+fn sv39_translates_sets_accessed_bit_and_caches_in_tlb() {
     let (root, middle, leaf) = (0x4000u64, 0x5000u64, 0x6000u64);
     let pte = |to: u64, bits: u64| (RAM_BASE + to) >> 12 << 10 | bits;
     // Enter S with paging; read va 0x40000000 twice, the second time after the entry was changed
@@ -229,14 +229,14 @@ fn sv39_translates_sets_bits_and_keeps_what_the_tlb_has() {
     ];
     let mut m = machine(&code, &registers);
     let mut put = |at: u64, value: u64| {
-        // Written before the machine runs, so the decode cache and the TLB know nothing of it.
+        // Rebuild the machine after each write, so that its decode cache and TLB start empty.
         let bytes = value.to_le_bytes();
         let mut ram = m.ram().clone();
         ram.write(at, &bytes).unwrap();
         m = Machine::new(ram, m.hart().clone(), 0, vec![]);
     };
     put(root + 8, pte(middle, 1));
-    put(root + 16, (RAM_BASE >> 12 << 10) | 0xcf); // a gigapage, identity, for code and tables
+    put(root + 16, (RAM_BASE >> 12 << 10) | 0xcf); // an identity-mapped gigapage for code and tables
     put(middle, pte(leaf, 1));
     put(leaf, pte(0x7000, 0x07)); // V R W, neither A nor D
     put(0x7000, 111);
@@ -259,7 +259,7 @@ fn sv39_translates_sets_bits_and_keeps_what_the_tlb_has() {
     assert_eq!(first.ram().load::<8>(leaf), Some(pte(0x7000, 0x47)), "A is set by a read, D is not");
 }
 
-/// Instructions that mean harm: whatever is in memory, the machine traps and goes on.
+/// Whatever bytes the guest executes, the machine traps and continues.
 #[test]
 fn random_programs_never_panic() {
     let programs = if std::env::var_os("HEDDLE_FULL").is_some() { 3000 } else { 300 };
@@ -315,7 +315,7 @@ fn random_programs_never_panic() {
     }
 }
 
-/// A driver that means harm: random queues, descriptors and notifications.
+/// Simulates a malicious driver with random queues, descriptors and notifications.
 #[test]
 fn hostile_virtio_queues_never_panic_and_never_reach_outside_of_ram() {
     for seed in 0..400 {
@@ -332,7 +332,7 @@ fn hostile_virtio_queues_never_panic_and_never_reach_outside_of_ram() {
             ram.write(at, &near(&mut rng).to_le_bytes()).unwrap();
             ram.write(at + 8, &(flags | len).to_le_bytes()).unwrap();
         }
-        // sw x2, 0(x1); addi pairs are not needed: each store has registers of its own.
+        // The only instruction is `sw x2, 0(x1)`. The test sets its registers before each store.
         let store = 2 << 20 | 1 << 15 | 2 << 12 | 0x23;
         ram.write(0, &u32::to_le_bytes(store)).unwrap();
         let disk = Disk::new(Bytes::from(vec![5; 1 << 16]));
@@ -357,7 +357,7 @@ fn hostile_virtio_queues_never_panic_and_never_reach_outside_of_ram() {
 }
 
 #[test]
-fn a_damaged_elf_is_an_error_and_never_a_panic() {
+fn corrupt_elf_never_panics() {
     let elf = heddle_replay_engine::guest::LOOM_ELF;
     let spec = MachineSpec {
         harts: 1,
@@ -379,12 +379,12 @@ fn a_damaged_elf_is_an_error_and_never_a_panic() {
     };
     build(elf.to_vec()).unwrap();
     for cut in 0..256 {
-        assert!(build(elf[..cut].to_vec()).is_err(), "cut at {cut}");
+        assert!(build(elf[..cut].to_vec()).is_err(), "truncated at {cut}");
     }
     let mut rng = SeededRng::new(3);
     for _ in 0..4000 {
         let mut bytes = elf.to_vec();
-        // The headers are where lengths and offsets are.
+        // Corrupt only the headers, because they hold the lengths and offsets.
         let at = rng.below(240) as usize;
         bytes[at] = rng.next_u64() as u8;
         let _ = build(bytes);

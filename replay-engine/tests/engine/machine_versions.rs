@@ -1,4 +1,4 @@
-//! What machine 2 has brought, and that machine 1 is as it was.
+//! Tests the features that machine version 2 added, and that version 1 still behaves as before.
 
 use bytes::Bytes;
 use heddle_proto::AsyncEvent;
@@ -18,7 +18,8 @@ fn store(rs2: u32, rs1: u32, f3: u32) -> u32 {
     rs2 << 20 | rs1 << 15 | f3 << 12 | 0x23
 }
 
-/// One access a word: of x1, with x2 or into x3.
+/// Returns code with a byte store, a byte load, a word store and a word load. The address is in x1, stores
+/// write x2, and loads set x3.
 fn accesses() -> [u32; 4] {
     [store(2, 1, 0), i(0, 1, 4, 3, 0x03), store(2, 1, 2), i(0, 1, 6, 3, 0x03)]
 }
@@ -43,7 +44,7 @@ fn step(machine: &mut Machine) {
     while machine.run(until, &mut NullHost) == Exit::Work {}
 }
 
-/// Runs one of [`accesses`].
+/// Executes instruction `which` of [`accesses`] and returns x3.
 fn access(machine: &mut Machine, which: u64, address: u64, value: u64) -> u64 {
     let hart = machine.hart_mut();
     (hart.pc, hart.x[1], hart.x[2]) = (RAM_BASE + which * 4, address, value);
@@ -51,7 +52,7 @@ fn access(machine: &mut Machine, which: u64, address: u64, value: u64) -> u64 {
     machine.hart().x[3]
 }
 
-/// An identity for all of RAM by the table's first entry, and a page of its own by the second.
+/// The root table's first entry identity-maps RAM, and its second entry leads through all levels to one page.
 #[test]
 fn sv48_and_sv57_have_more_levels() {
     let pte = |to: u64, bits: u64| ((RAM_BASE + to) >> 12 << 10 | bits).to_le_bytes().to_vec();
@@ -60,7 +61,7 @@ fn sv48_and_sv57_have_more_levels() {
         let mut memory =
             vec![(tables[0], 0xcfu64.to_le_bytes().to_vec()), (0x1_0000, 77u64.to_le_bytes().to_vec())];
         for (n, table) in tables.iter().enumerate() {
-            // The first table's second entry, the others' first.
+            // Use the second entry of the root table, and the first entry of the other tables.
             let at = if n == 0 { table + 8 } else { *table };
             memory.push((at, tables.get(n + 1).map_or_else(|| pte(0x1_0000, 0xcf), |next| pte(*next, 1))));
         }
@@ -81,14 +82,14 @@ fn sv48_and_sv57_have_more_levels() {
             (m.hart().x[4], m.hart().x[6])
         };
         assert_eq!(read(2, va), (satp, 77), "mode {mode}");
-        assert_eq!(read(2, va << 8 | 1 << 63).1, 0, "no such address: mode {mode}");
-        assert_eq!(read(1, va).0, 0, "machine 1 has Sv39 alone, and its satp stays");
+        assert_eq!(read(2, va << 8 | 1 << 63).1, 0, "a non-canonical address must not load: mode {mode}");
+        assert_eq!(read(1, va).0, 0, "machine 1 supports only Sv39 and must ignore the satp write");
     }
 }
 
-/// FreeBSD finds out so how deep the FIFO is, and flushes what it has sent to itself.
+/// FreeBSD measures the FIFO depth by overrunning it in loopback mode, and then flushes the FIFO.
 #[test]
-fn the_uart_overruns_where_nobody_reads() {
+fn uart_overruns_in_loopback_mode() {
     let status = |version: u32| {
         let mut m = machine(version, &accesses(), &[]);
         let mut put = |register: u64, value: u64| access(&mut m, 0, UART + register, value);
@@ -104,9 +105,10 @@ fn the_uart_overruns_where_nobody_reads() {
     assert_eq!(status(1), [0x61, 0x61, 0]);
 }
 
-/// Looks for its device while it does not want to read yet, as FreeBSD's driver: what is typed waits.
+/// FreeBSD's driver flushes the FIFO while it probes the UART. Console input that arrived earlier must not be
+/// lost.
 #[test]
-fn what_is_typed_is_not_lost_to_a_flush() {
+fn console_input_survives_fifo_flush() {
     let read = |version: u32| {
         let mut m = machine(version, &accesses(), &[]);
         access(&mut m, 0, UART + 2, 1);
@@ -123,7 +125,8 @@ fn what_is_typed_is_not_lost_to_a_flush() {
 const QUEUE: u64 = 0x1_0000;
 const BUFFER: u64 = 0x2_0000;
 
-/// What a disk answers to one request of these parts: address, length, whether the device writes.
+/// Submits one disk request and returns the machine after the device has handled it. Each element of `parts`
+/// is a descriptor: its address, its length and whether the device may write to it.
 fn request(version: u32, disk: usize, parts: &[(u64, u32, bool)], memory: &[(u64, Vec<u8>)]) -> Machine {
     let mut memory = memory.to_vec();
     for (n, (at, len, is_writable)) in (0u64..).zip(parts) {
@@ -164,7 +167,8 @@ fn header(kind: u32, sector: u64) -> Vec<u8> {
 
 #[test]
 fn a_request_may_have_any_layout() {
-    // A write whose data share the header's part, then a read in three parts, the status behind the data.
+    // First a write whose header and data share a descriptor. Then a read whose header is split in two, and
+    // whose data and status share a descriptor.
     let data = [header(1, 2), vec![9; SECTOR as usize]].concat();
     let write = |version: u32| {
         let parts = [(BUFFER, 16 + SECTOR as u32, false), (BUFFER + 0x1000, 1, true)];
@@ -186,11 +190,11 @@ fn a_request_may_have_any_layout() {
         m.ram().slice(BUFFER + 0x1000, SECTOR as usize + 1).unwrap().to_vec()
     };
     assert_eq!(read(2), [vec![5; SECTOR as usize], vec![0]].concat());
-    assert_eq!(read(1), vec![7; SECTOR as usize + 1], "machine 1 asks for a reset");
+    assert_eq!(read(1), vec![7; SECTOR as usize + 1], "machine 1 must reject this layout");
 }
 
 #[test]
-fn disks_have_names_of_their_own_and_say_how_many_parts_they_take() {
+fn disks_have_distinct_ids_and_report_segment_limit() {
     let name = |version: u32, disk: usize| {
         let parts = [(BUFFER, 16, false), (BUFFER + 0x1000, 20, true), (BUFFER + 0x2000, 1, true)];
         let m = request(version, disk, &parts, &[(BUFFER, header(8, 0))]);
@@ -199,20 +203,20 @@ fn disks_have_names_of_their_own_and_say_how_many_parts_they_take() {
     };
     assert_eq!([name(2, 0), name(2, 1)], ["heddle-disk-0", "heddle-disk-1"]);
     assert_eq!([name(1, 0), name(1, 1)], ["heddle-disk", "heddle-disk"]);
-    let said = |version: u32| {
+    let registers = |version: u32| {
         let mut m = machine(version, &accesses(), &[]);
         [0x10, 0x100, 0x10c].map(|register| access(&mut m, 3, DISKS[0] + register, 0))
     };
-    assert_eq!(said(2), [1 << 9 | 1 << 2, 4, 254]);
-    assert_eq!(said(1), [1 << 9, 4, 0]);
+    assert_eq!(registers(2), [1 << 9 | 1 << 2, 4, 254]);
+    assert_eq!(registers(1), [1 << 9, 4, 0]);
 }
 
 const CALL: [u32; 3] = [0x01f0_1013, 0x0010_0073, 0x4070_5013];
 
-/// A call of the host's with these arguments in memory: the machine behind it.
-fn call(operation: u64, argument: u64, memory: &[(u64, Vec<u8>)], serves: bool) -> Machine {
+/// Makes a semihosting call with the given memory contents, and returns the machine afterwards.
+fn call(operation: u64, argument: u64, memory: &[(u64, Vec<u8>)], is_enabled: bool) -> Machine {
     let mut m = machine(2, &CALL, memory);
-    if serves {
+    if is_enabled {
         m.enable_semihosting("console=x");
     }
     (m.hart_mut().x[10], m.hart_mut().x[11]) = (operation, argument);
@@ -222,7 +226,7 @@ fn call(operation: u64, argument: u64, memory: &[(u64, Vec<u8>)], serves: bool) 
 }
 
 #[test]
-fn programs_call_the_host_to_print_and_to_end() {
+fn semihosting_prints_and_exits() {
     let at = RAM_BASE + BUFFER;
     let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
     let mut printed = call(4, at, &[(BUFFER, b"hello\n\0no".to_vec())], true);
@@ -237,9 +241,9 @@ fn programs_call_the_host_to_print_and_to_end() {
     let files = [(BUFFER, words(&[at + 0x100, 4, 3])), (BUFFER + 0x100, b":tt".to_vec())];
     assert_eq!(call(1, at, &files, true).hart().x[10], 2);
     let files = [(BUFFER, words(&[at + 0x100, 0, 11])), (BUFFER + 0x100, b"/etc/passwd".to_vec())];
-    assert_eq!(call(1, at, &files, true).hart().x[10], u64::MAX, "no file of the host's");
+    assert_eq!(call(1, at, &files, true).hart().x[10], u64::MAX, "the guest must not open host files");
     let line = call(0x15, at, &[(BUFFER, words(&[at + 0x100, 64]))], true);
     assert_eq!(line.ram().slice(BUFFER + 0x100, 10).unwrap(), b"console=x\0");
     let trapped = call(4, at, &[(BUFFER, b"hello".to_vec())], false);
-    assert_eq!(trapped.hart().mcause, 3, "without it, it is a breakpoint");
+    assert_eq!(trapped.hart().mcause, 3, "without semihosting, the call must trap as a breakpoint");
 }

@@ -1,4 +1,4 @@
-//! What is in a snapshot, and what a restore takes from the files that were loaded.
+//! Tests which pages a snapshot stores, and which pages a restore takes from the loaded images.
 
 use bytes::Bytes;
 use heddle_proto::{Block, Hash};
@@ -13,15 +13,15 @@ use heddle_replay_engine::state::{ControlState, Restored, StateTree};
 use heddle_replay_engine::warp::Warp;
 
 const RAM_BYTES: usize = 2 << 20;
-/// Pages with a file's bytes, behind the code's own.
+/// The pages that hold the loaded file. They follow the code page.
 const FILE: std::ops::Range<u64> = 1..300;
-/// The guest changes this page of the file, makes zeros of the next, and writes to one where
-/// nothing was.
+/// The file page that the guest modifies, the file page that it zeroes, and a page outside the file that it
+/// writes.
 const CHANGED: u64 = 200;
 const ZEROED: u64 = CHANGED + 1;
 const NEW: u64 = 400;
 
-/// RAM with code and a file, of which every page is full of one byte.
+/// Returns RAM with the code and a loaded file whose pages are filled with `fill`.
 fn ram(fill: u8) -> Ram {
     // sd x3, 0(x1); sd x0, 0(x2); sd x3, 0(x4); sd x5, 0(x4)
     let code = [0x0030_b023_u32, 0x0001_3023, 0x0032_3023, 0x0052_3023];
@@ -30,7 +30,7 @@ fn ram(fill: u8) -> Ram {
     ram.write(0, &bytes).unwrap();
     let mut file = vec![];
     for page in FILE {
-        // Each page is another one; of the one to be zeroed only the first word is not zeros.
+        // Make each page distinct. In the page that the guest zeroes, only the first word is non-zero.
         let mut bytes = [fill; PAGE];
         bytes[8..10].copy_from_slice(&(page as u16).to_le_bytes());
         if page == ZEROED {
@@ -38,7 +38,7 @@ fn ram(fill: u8) -> Ram {
         }
         file.extend(bytes);
     }
-    // In two parts that share a page, as an ELF's segments may.
+    // Register the file as two images that share a page, as ELF segments may.
     let (from, middle) = (FILE.start * PAGE as u64, (CHANGED - FILE.start) as usize * PAGE + 100);
     ram.write(from, &file).unwrap();
     ram.keep_loaded_image(from, Bytes::copy_from_slice(&file[..middle]));
@@ -62,8 +62,8 @@ fn machine_with(ram: Ram) -> Machine {
     Machine::new(ram, hart, 0, vec![])
 }
 
-/// The same, of which nobody remembers what was loaded.
-fn unremembered(fill: u8) -> Machine {
+/// Like [`machine`], but RAM has no record of the loaded images, so snapshots cannot use patches.
+fn machine_without_images(fill: u8) -> Machine {
     let mut written = Ram::new(RAM_BYTES);
     written.write(0, ram(fill).slice(0, RAM_BYTES).unwrap()).unwrap();
     machine_with(written)
@@ -74,12 +74,12 @@ fn run_to(machine: &mut Machine, icount: u64) {
     assert_eq!(machine.icount(), icount);
 }
 
-fn rest() -> ControlState {
+fn control_state() -> ControlState {
     ControlState { warp: Warp::default(), is_started: true }
 }
 
 fn snapshot(tree: &mut StateTree, machine: &mut Machine, blocks: &mut Blocks) -> Snapshot {
-    let snapshot = tree.snapshot(machine, &rest(), Checks::default(), 0);
+    let snapshot = tree.snapshot(machine, &control_state(), Checks::default(), 0);
     blocks.extend(snapshot.blocks.iter().cloned());
     snapshot
 }
@@ -95,29 +95,30 @@ fn restore(machine: &mut Machine, root: Hash, blocks: &mut Blocks) -> Result<(St
 }
 
 #[test]
-fn a_snapshot_has_what_is_not_as_it_was_loaded() {
+fn snapshot_stores_only_changes_since_load() {
     let mut blocks = Blocks::default();
     let mut guest = machine(9);
     let mut tree = StateTree::new(&mut guest);
     let at_power_on = snapshot(&mut tree, &mut guest, &mut blocks);
-    assert_eq!(at_power_on.blocks.len(), 1, "all is as it was loaded");
+    assert_eq!(at_power_on.blocks.len(), 1, "a snapshot at power-on must contain only the root");
     run_to(&mut guest, 2);
     let first = snapshot(&mut tree, &mut guest, &mut blocks);
     let page = |page: u64| guest.ram().slice(page * PAGE as u64, PAGE).unwrap();
     assert!(page(ZEROED).iter().all(|byte| *byte == 0));
-    // Of this one the word that is another one: its page in the group, which it is, and its bytes.
+    // The modified page is stored as a patch: its index in the group, a bitmap of the changed words, and the
+    // one changed word.
     let changed = [&[CHANGED as u8 % 32, 1][..], &[0; 63], &page(CHANGED)[..8]].concat();
     let count =
         |bytes: &[u8]| first.blocks.iter().filter(|(_, block)| block.plain().unwrap() == bytes).count();
     assert_eq!((count(&changed), count(page(ZEROED))), (1, 1));
     assert_eq!((count(page(CHANGED - 1)), count(page(CHANGED))), (0, 0));
-    // Page and patches, two nodes and one above them, the root.
+    // The blocks are the zeroed page, the patches, two tree nodes, their parent and the root.
     assert_eq!(first.blocks.len(), 6);
     let named = snapshot_blocks(first.root, &mut blocks).unwrap();
     assert!(first.blocks.iter().all(|(hash, _)| named.contains(hash)));
     assert_eq!(named.len(), first.blocks.len());
 
-    // Put into one that was just loaded, it is the same state, and goes on to the same states.
+    // Restoring into a freshly loaded machine gives the same state and the same later snapshots.
     let mut other = machine(9);
     let (mut other_tree, restored) = restore(&mut other, first.root, &mut blocks).unwrap();
     assert_eq!(restored.digest, first.digest);
@@ -126,20 +127,20 @@ fn a_snapshot_has_what_is_not_as_it_was_loaded() {
         run_to(&mut guest, icount);
         run_to(&mut other, icount);
         let recorded = snapshot(&mut tree, &mut guest, &mut blocks);
-        let replayed = other_tree.snapshot(&mut other, &rest(), Checks::default(), 0);
+        let replayed = other_tree.snapshot(&mut other, &control_state(), Checks::default(), 0);
         assert_eq!((recorded.digest, recorded.root), (replayed.digest, replayed.root));
         assert_eq!(recorded.blocks, replayed.blocks);
-        // The page, the nodes above it, the root.
+        // The blocks are the page, the two nodes above it and the root.
         assert_eq!(recorded.blocks.len(), 4);
     }
-    // Back to power-on: that snapshot names no page at all.
+    // Restore the power-on snapshot, which refers to no pages.
     let mut other = machine(9);
     restore(&mut other, at_power_on.root, &mut blocks).unwrap();
     assert!(other.ram().slice(0, RAM_BYTES) == ram(9).slice(0, RAM_BYTES));
 }
 
 #[test]
-fn a_snapshot_over_other_files_is_refused() {
+fn rejects_snapshot_of_different_images() {
     let mut blocks = Blocks::default();
     let mut guest = machine(9);
     let mut tree = StateTree::new(&mut guest);
@@ -150,7 +151,7 @@ fn a_snapshot_over_other_files_is_refused() {
 }
 
 #[test]
-fn a_snapshot_goes_only_into_a_machine_that_has_not_run() {
+fn rejects_restore_into_machine_that_has_run() {
     let mut blocks = Blocks::default();
     let mut guest = machine(9);
     let mut tree = StateTree::new(&mut guest);
@@ -160,7 +161,7 @@ fn a_snapshot_goes_only_into_a_machine_that_has_not_run() {
         let mut tree = StateTree::new(&mut other);
         run_to(&mut other, 1);
         if is_known {
-            tree.digest(&mut other, &rest());
+            tree.digest(&mut other, &control_state());
         }
         let error = tree.restore(&mut other, at_power_on.root, &mut blocks).err().unwrap();
         assert_eq!(error, "cannot restore a snapshot into a machine that has already run");
@@ -168,10 +169,10 @@ fn a_snapshot_goes_only_into_a_machine_that_has_not_run() {
 }
 
 #[test]
-fn a_files_pages_that_are_zeros_now_are_one_block() {
+fn zeroed_file_pages_share_one_block() {
     let mut blocks = Blocks::default();
     let mut loaded = machine(9);
-    // As if the guest had made zeros of all that was loaded.
+    // Simulate a guest that has zeroed all loaded pages.
     let mut ram = Ram::new(RAM_BYTES);
     for page in 0..FILE.end {
         ram.write(page * PAGE as u64, &[0; PAGE]).unwrap();
@@ -182,11 +183,11 @@ fn a_files_pages_that_are_zeros_now_are_one_block() {
     assert_eq!(snapshot.blocks.iter().filter(|(hash, _)| *hash == zeros).count(), 1);
 }
 
-/// Until version 6 pages were stored whole.
+/// Snapshot formats up to version 6 store whole pages instead of patches.
 #[test]
-fn one_without_patches_is_read() {
+fn restores_version_6_snapshot_without_patches() {
     let mut blocks = Blocks::default();
-    let mut guest = unremembered(9);
+    let mut guest = machine_without_images(9);
     let mut tree = StateTree::new(&mut guest);
     run_to(&mut guest, 2);
     let whole = snapshot(&mut tree, &mut guest, &mut blocks);
@@ -194,14 +195,14 @@ fn one_without_patches_is_read() {
     assert!(whole.blocks.iter().any(|(_, block)| block.plain().unwrap() == changed));
     let root = root_of(&whole);
     let (old, patches) = root.split_at(root.len() - 32);
-    assert!(patches.iter().all(|byte| *byte == 0), "there are none");
+    assert!(patches.iter().all(|byte| *byte == 0), "the snapshot must have no patches");
     let old = [&[6], &old[1..]].concat();
     let hash = Hash::of(&old);
     blocks.insert(hash, Block::Plain(old.into()));
     let mut other = machine(9);
     let (mut tree, restored) = restore(&mut other, hash, &mut blocks).unwrap();
     assert_eq!(restored.digest, whole.digest);
-    // And snapshots of it go on as they are now: a page that changes is patched.
+    // Later snapshots use the current format, so a newly changed page is stored as a patch.
     other.hart_mut().x[4] = RAM_BASE + (CHANGED + 2) * PAGE as u64;
     run_to(&mut other, 4);
     let next = snapshot(&mut tree, &mut other, &mut blocks);
@@ -215,38 +216,39 @@ fn one_without_patches_is_read() {
     assert_eq!(again.digest, next.digest);
 }
 
-/// Until version 5 all of RAM was in a snapshot.
+/// Snapshot formats up to version 5 contain all of RAM.
 #[test]
-fn one_with_all_of_ram_is_read() {
+fn restores_version_5_snapshot_with_all_of_ram() {
     let mut blocks = Blocks::default();
     let mut guest = machine(9);
     run_to(&mut guest, 3);
     let mut empty = Machine::new(Ram::new(RAM_BYTES), Hart::new(RAM_BASE), 0, vec![]);
     let now = snapshot(&mut StateTree::new(&mut empty), &mut guest, &mut blocks);
-    assert!(now.blocks.len() > FILE.end as usize, "all of RAM is in it");
+    assert!(now.blocks.len() > FILE.end as usize, "the snapshot must contain all of RAM");
     let root = root_of(&now);
     let (old, loaded) = root.split_at(root.len() - 64);
-    assert!(loaded.iter().all(|byte| *byte == 0), "it lies over nothing");
+    assert!(loaded.iter().all(|byte| *byte == 0), "the snapshot must have no base image");
     let with_version = |version: u8| [&[version], &old[1..]].concat();
-    for (version, says) in [(5, None), (4, Some("snapshot has version 4; this build reads versions 5 to 7"))]
+    for (version, expected_error) in
+        [(5, None), (4, Some("snapshot has version 4; this build reads versions 5 to 7"))]
     {
         let root = with_version(version);
         let hash = Hash::of(&root);
         blocks.insert(hash, Block::Plain(root.into()));
-        // Whatever was loaded: nothing of it stays.
+        // The restore must overwrite all of RAM, whichever images were loaded.
         for fill in [9, 8] {
             let mut other = machine(fill);
             match restore(&mut other, hash, &mut blocks) {
                 Ok((mut tree, restored)) => {
-                    assert_eq!((says, restored.digest), (None, now.digest));
+                    assert_eq!((expected_error, restored.digest), (None, now.digest));
                     assert!(other.ram().slice(0, RAM_BYTES) == guest.ram().slice(0, RAM_BYTES));
-                    // And snapshots of it go on as they began.
+                    // Later snapshots are also independent of the loaded images.
                     run_to(&mut other, 4);
                     let next = snapshot(&mut tree, &mut other, &mut blocks);
                     let (_, again) = restore(&mut machine(7), next.root, &mut blocks).unwrap();
                     assert_eq!(again.digest, next.digest);
                 }
-                Err(error) => assert_eq!(says, Some(&error[..])),
+                Err(error) => assert_eq!(expected_error, Some(&error[..])),
             }
         }
     }

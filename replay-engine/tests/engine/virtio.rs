@@ -1,4 +1,5 @@
-//! The virtio devices beside the disk: recorded and replayed, and against drivers that mean harm.
+//! Tests the virtio network, entropy and console devices with record and replay, and against malicious
+//! drivers.
 
 use heddle_proto::manifest::{Device, Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, ClockKind, DivergenceKind, Event, Hash, Position, QemuEvent, Verdict};
@@ -10,11 +11,11 @@ use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer};
 
 const RAM_BYTES: usize = 2 << 20;
-/// The others take the slots from the last down.
+/// The MMIO addresses of the devices. Devices other than disks fill the virtio slots from the last one down.
 const NET: u64 = 0x1000_8000;
 const RNG: u64 = 0x1000_7000;
 const CONSOLE: u64 = 0x1000_6000;
-/// Where the guest's table of register writes, its queues and its buffers are.
+/// The RAM offsets of the guest's table of register writes, its queues and its buffers.
 const TABLE: u64 = 0x1000;
 const QUEUES: u64 = 0x1_0000;
 const BUFFERS: u64 = 0x2_0000;
@@ -39,7 +40,7 @@ fn jump(offset: i32) -> u32 {
     (bits >> 20 & 1) << 31 | (bits >> 1 & 0x3ff) << 21 | (bits >> 11 & 1) << 20 | (bits & 0xf_f000) | 0x6f
 }
 
-/// Writes the table's registers, counts down, and switches off.
+/// Returns a guest that performs the register writes in its table, counts down, and powers off.
 fn program() -> [u32; 11] {
     [
         i(0, 10, 3, 1, 0x03),   //  0  ld x1, 0(x10)
@@ -56,11 +57,11 @@ fn program() -> [u32; 11] {
     ]
 }
 
-/// A queue of eight entries, by its number: where its rings are.
+/// A virtqueue with eight entries. Its number determines the address of its rings.
 #[derive(Clone, Copy)]
 struct Queue(u64);
 
-/// A buffer: where in RAM, how long, and whether the device writes it.
+/// A buffer's RAM offset, its length, and whether the device may write to it.
 type Buffer = (u64, u32, bool);
 
 impl Queue {
@@ -84,14 +85,14 @@ impl Queue {
         ram.write(self.at() + 0x102, &(chains.len() as u16).to_le_bytes()).unwrap();
     }
 
-    /// What the device gave back: for each chain its length.
+    /// Returns the length of each chain in the used ring.
     fn used(self, ram: &Ram) -> Vec<u32> {
         let count = ram.load::<2>(self.at() + 0x202).unwrap();
         (0..count).map(|slot| ram.load::<4>(self.at() + 0x204 + slot * 8 + 4).unwrap() as u32).collect()
     }
 }
 
-/// Register writes that bring a device with these queues up and notify each.
+/// Returns the register writes that initialize a device with these queues and notify each queue.
 fn bring_up(device: u64, queues: &[Queue]) -> Vec<(u64, u64)> {
     let mut writes = vec![(0x70, 0), (0x70, 3), (0x24, 1), (0x20, 1), (0x70, 11)];
     for (number, queue) in queues.iter().enumerate() {
@@ -110,7 +111,7 @@ const ENTROPY: Queue = Queue(2);
 const TYPED: Queue = Queue(3);
 const PRINTED: Queue = Queue(4);
 
-/// A machine with all devices, whose guest offers buffers and notifies everybody.
+/// Returns a machine with all three devices, whose guest offers buffers and notifies every queue.
 fn machine() -> Machine {
     let mut ram = Ram::new(RAM_BYTES);
     let code: Vec<u8> = program().iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -194,7 +195,7 @@ fn replay(events: Vec<Event>, seed: u64) -> (Verdict, Emulator) {
 }
 
 #[test]
-fn every_device_does_its_work_and_the_log_has_what_came_from_outside() {
+fn devices_work_and_external_input_is_logged() {
     let recorded = record(1);
     let (mut random, mut frames, mut typed) = (vec![], vec![], vec![]);
     let mut checkpoint_role = None;
@@ -207,7 +208,9 @@ fn every_device_does_its_work_and_the_log_has_what_came_from_outside() {
             }
             Body::Qemu(QemuEvent::Net { data, .. }) => frames.push(data.clone()),
             Body::Qemu(QemuEvent::CharRead { device: 1, data }) => typed.extend_from_slice(data),
-            Body::Async(AsyncEvent::Char { .. }) => panic!("what is typed goes to the virtio console"),
+            Body::Async(AsyncEvent::Char { .. }) => {
+                panic!("console input must go to the virtio console, not the UART")
+            }
             _ => {}
         }
     }
@@ -218,7 +221,7 @@ fn every_device_does_its_work_and_the_log_has_what_came_from_outside() {
     assert_eq!((slice(0, 64), slice(1, 10)), (&random[0][..], &random[1][..10]));
     assert_eq!((slice(2, 20), slice(3, 1024)), (&random[1][10..], &random[2][..]));
 
-    // The fourth frame finds a buffer that is too small, the fifth is longer than any frame.
+    // The fourth frame does not fit its buffer, and the fifth exceeds the maximum frame size.
     assert_eq!(frames, incoming());
     assert_eq!(FROM_NET.used(ram), [72, 1530, 26]);
     assert_eq!(slice(8, 12), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
@@ -234,7 +237,7 @@ fn every_device_does_its_work_and_the_log_has_what_came_from_outside() {
 }
 
 #[test]
-fn what_was_recorded_replays_under_any_interleaving() {
+fn replays_under_any_interleaving() {
     let mut digests = std::collections::HashSet::new();
     for seed in 0..20 {
         let recorded = record(seed);
@@ -248,11 +251,11 @@ fn what_was_recorded_replays_under_any_interleaving() {
             assert_eq!(emulator.machine_mut().take_frames(), recorded.frames);
         }
     }
-    assert_eq!(digests.len(), 20, "entropy differs from run to run");
+    assert_eq!(digests.len(), 20, "entropy must differ from run to run");
 }
 
 #[test]
-fn a_snapshot_has_the_devices() {
+fn snapshot_preserves_device_state() {
     let recorded = record(2);
     let asynchronous = recorded.events.iter().filter(|event| event.body.is_async());
     let mut at: Vec<u64> = asynchronous.flat_map(|event| [event.icount, event.icount + 1]).collect();
@@ -275,7 +278,7 @@ fn a_snapshot_has_the_devices() {
         assert!(verdict.is_match(), "from {from}: {:?}", verdict.outcome);
         assert_eq!(verdict.digest, Some(recorded.digest), "from {from}");
     }
-    // Devices that the machine does not have are not passed over.
+    // Restoring must fail if the snapshot has devices that the machine lacks.
     let mut bare = Machine::new(machine().ram().clone(), Hart::new(RAM_BASE), 3, vec![]);
     bare.plug(Device::Rng);
     let replayer =
@@ -286,21 +289,27 @@ fn a_snapshot_has_the_devices() {
 }
 
 #[test]
-fn a_changed_log_is_named() {
+fn modified_log_diverges_at_the_expected_event() {
     let recorded = record(3);
-    let find = |what: fn(&Body) -> bool| recorded.events.iter().position(|event| what(&event.body)).unwrap();
+    let find = |predicate: fn(&Body) -> bool| {
+        recorded.events.iter().position(|event| predicate(&event.body)).unwrap()
+    };
     let random = find(|body| matches!(body, Body::Qemu(QemuEvent::Random { .. })));
     let net = find(|body| matches!(body, Body::Qemu(QemuEvent::Net { .. })));
-    let behind =
-        |at: usize, what: fn(&Event) -> bool| at + recorded.events[at..].iter().position(what).unwrap();
-    // Registers and the number of events show in a check, what lies in RAM in a digest.
-    let next_digest = behind(random, |event| matches!(event.body, Body::Digest { .. }));
-    let next_mark = behind(net, |event| event.body.is_mark());
+    let find_after = |at: usize, predicate: fn(&Event) -> bool| {
+        at + recorded.events[at..].iter().position(predicate).unwrap()
+    };
+    // A check event detects differences in registers and event counts. Only a digest detects differences in
+    // RAM.
+    let next_digest = find_after(random, |event| matches!(event.body, Body::Digest { .. }));
+    let next_mark = find_after(net, |event| event.body.is_mark());
     let check = |change: &dyn Fn(&mut Vec<Event>), kind: DivergenceKind, at: usize| {
         let mut events = recorded.events.clone();
         change(&mut events);
         let (verdict, _) = replay(events, 5);
-        let divergence = verdict.divergence().unwrap_or_else(|| panic!("a match, not {kind}"));
+        let divergence = verdict
+            .divergence()
+            .unwrap_or_else(|| panic!("expected a divergence ({kind}), but the replay matched"));
         assert_eq!((divergence.kind, divergence.position.event as usize), (kind, at), "{divergence}");
     };
     let change_random = |events: &mut Vec<Event>, change: fn(&mut Vec<u8>)| {
@@ -316,17 +325,17 @@ fn a_changed_log_is_named() {
     );
     let flip = |events: &mut Vec<Event>| events[random].role = events[random].role.other();
     check(&flip, DivergenceKind::WrongRole, random);
-    // The next request asks for less.
+    // With the first entropy event removed, the next event has the wrong length.
     check(&|events| drop(events.remove(random)), DivergenceKind::WrongPayload, random);
     let clock = Body::Clock { clock: ClockKind::Host, value: 0 };
     check(&|events| events[random].body = clock.clone(), DivergenceKind::WrongKind, random);
     check(&|events| drop(events.remove(net)), DivergenceKind::State, next_mark - 1);
-    // A device that is not there.
-    let stranger = Body::Qemu(QemuEvent::CharRead { device: 9, data: vec![0] });
-    check(&|events| events[net].body = stranger.clone(), DivergenceKind::WrongPayload, net);
+    // An event for a device that does not exist.
+    let unknown_device = Body::Qemu(QemuEvent::CharRead { device: 9, data: vec![0] });
+    check(&|events| events[net].body = unknown_device.clone(), DivergenceKind::WrongPayload, net);
 }
 
-/// Executes one instruction of a machine whose code is a store and a load.
+/// Executes one instruction of a machine whose code is a store at offset 0 and a load at offset 4.
 fn execute(machine: &mut Machine, at: u64, address: u64, value: u64) -> u64 {
     machine.hart_mut().pc = RAM_BASE + at;
     machine.hart_mut().x[1] = address;
@@ -344,7 +353,7 @@ fn peek(machine: &mut Machine, address: u64) -> u64 {
     execute(machine, 4, address, 0)
 }
 
-fn poked(ram: Option<Ram>) -> Machine {
+fn mmio_machine(ram: Option<Ram>) -> Machine {
     let mut ram = ram.unwrap_or_else(|| Ram::new(RAM_BYTES));
     let code = [sw(2, 1), i(0, 1, 2, 3, 0x03)].map(u32::to_le_bytes).concat();
     ram.write(0, &code).unwrap();
@@ -353,7 +362,7 @@ fn poked(ram: Option<Ram>) -> Machine {
     machine
 }
 
-/// All bottom halves, and what they ask for.
+/// Runs all pending bottom halves and supplies the entropy that they request.
 fn run_bottom_halves(machine: &mut Machine) {
     for id in 0..machine.next_async_id() {
         machine.run_async(&AsyncEvent::BottomHalf { id });
@@ -364,16 +373,16 @@ fn run_bottom_halves(machine: &mut Machine) {
 }
 
 #[test]
-fn slots_features_and_the_reset_that_a_broken_driver_needs() {
-    let mut m = poked(None);
+fn reports_ids_negotiates_features_and_requests_reset() {
+    let mut m = mmio_machine(None);
     for (device, id, features) in [(NET, 1, 1 << 5), (RNG, 4, 0), (CONSOLE, 3, 0), (0x1000_1000, 0, 0)] {
         assert_eq!(peek(&mut m, device), 0x7472_6976);
         assert_eq!(peek(&mut m, device + 8), id);
         assert_eq!(peek(&mut m, device + 0x10), features);
     }
     assert_eq!((peek(&mut m, NET + 0x100), peek(&mut m, NET + 0x104)), (0x1200_5452, 0x5634));
-    // A choice that was not offered is refused; so is one without VERSION_1, if it changes what the
-    // device has to say.
+    // A device rejects features that it did not offer. It also requires VERSION_1 if that feature changes its
+    // data format.
     let cases =
         [(RNG, 0, 1, 11), (RNG, 1 << 5, 1, 3), (RNG, 0, 0, 11), (NET, 1 << 5, 1, 11), (NET, 1 << 5, 0, 3)];
     for (device, low, high, status) in cases {
@@ -382,23 +391,23 @@ fn slots_features_and_the_reset_that_a_broken_driver_needs() {
         }
         assert_eq!(peek(&mut m, device + 0x70), status);
     }
-    // More chains than the queue has entries.
+    // Offer more chains than the queue has entries.
     let mut ram = Ram::new(RAM_BYTES);
     ENTROPY.offer(&mut ram, &[&[(BUFFERS, 8, true)]]);
     ram.write(ENTROPY.at() + 0x102, &9u16.to_le_bytes()).unwrap();
-    let mut m = poked(Some(ram));
+    let mut m = mmio_machine(Some(ram));
     bring_up(RNG, &[ENTROPY]).into_iter().for_each(|write| poke(&mut m, write));
     run_bottom_halves(&mut m);
     assert!(ENTROPY.used(m.ram()).is_empty());
     assert_eq!((peek(&mut m, RNG + 0x70), peek(&mut m, RNG + 0x60)), (15 | 64, 2));
-    // Only a reset takes that back.
+    // Only a reset clears DEVICE_NEEDS_RESET.
     poke(&mut m, (RNG + 0x70, 15));
     assert_eq!(peek(&mut m, RNG + 0x70), 15 | 64);
     poke(&mut m, (RNG + 0x70, 0));
     assert_eq!((peek(&mut m, RNG + 0x70), peek(&mut m, RNG + 0x60)), (0, 0));
 }
 
-/// Drivers that mean harm: random rings, descriptors, registers and notifications.
+/// Simulates malicious drivers with random rings, descriptors, registers and notifications.
 #[test]
 fn hostile_queues_never_panic() {
     for seed in 0..600 {
@@ -415,7 +424,7 @@ fn hostile_queues_never_panic() {
             ram.write(at, &near(&mut rng).to_le_bytes()).unwrap();
             ram.write(at + 8, &(flags | len).to_le_bytes()).unwrap();
         }
-        let mut m = poked(Some(ram));
+        let mut m = mmio_machine(Some(ram));
         for _ in 0..3 {
             let device = [NET, RNG, CONSOLE][rng.below(3) as usize];
             for queue in 0..2 {

@@ -1,4 +1,5 @@
-//! The host's arithmetic, asked once NX is raised, against the integers: bits and flags.
+//! Tests the fast path that uses the host's floating-point unit once NX is set. Its results and flags must
+//! equal those of the integer implementation.
 
 use super::model::{DOUBLE, Layout, Operation, SINGLE};
 use super::{LAYOUTS, run_in, seeds};
@@ -15,7 +16,7 @@ const OPERATIONS: [Operation; 6] = [
     Operation::MultiplyAdd,
 ];
 
-/// The result and what it raises; `is_inexact` says whether NX was raised before.
+/// Returns the result and flags of an operation. `is_inexact` specifies whether NX is already set.
 fn run_after(
     layout: Layout,
     operation: Operation,
@@ -30,10 +31,10 @@ fn run_after(
     }
 }
 
-/// One operation in all rounding modes, with NX raised before and with nothing.
-/// Whether the host was asked, and did not say that its result is inexact.
+/// Compares an operation with and without NX already set, in all rounding modes. Returns whether the fast
+/// path was observed, which shows as an inexact result that does not raise NX again.
 fn check(layout: Layout, operation: Operation, operands: [u64; 3], from: &str) -> bool {
-    let mut was_asked = false;
+    let mut used_host = false;
     for mode in Rounding::ALL {
         let expected = run_after(layout, operation, operands, mode, false);
         let found = run_after(layout, operation, operands, mode, true);
@@ -43,9 +44,9 @@ fn check(layout: Layout, operation: Operation, operands: [u64; 3], from: &str) -
             "{from}: {operation:?} {mode:?} of {operands:#x?}, binary{}",
             layout.width
         );
-        was_asked |= found.1 != expected.1;
+        used_host |= found.1 != expected.1;
     }
-    was_asked
+    used_host
 }
 
 #[test]
@@ -68,22 +69,23 @@ fn seeded_operands_with_nx_raised() {
     for seed in seeds(10) {
         let from = format!("HEDDLE_SEED={seed}");
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut asked = 0u32;
+        let mut host_count = 0u32;
         for _ in 0..2000 {
             for layout in LAYOUTS {
                 let operands = layout.operands(&mut rng);
                 for operation in OPERATIONS {
-                    asked += u32::from(check(layout, operation, operands, &from));
+                    host_count += u32::from(check(layout, operation, operands, &from));
                 }
             }
         }
-        // Of 24,000; exact results are not counted, and many operands are left to the integers.
-        assert!(asked > 1000, "{from}: the host was asked {asked} times");
+        // This is out of 24,000 operations. Exact results are not counted, and many operands take the integer
+        // path.
+        assert!(host_count > 1000, "{from}: the fast path was used only {host_count} times");
     }
 }
 
 #[test]
-fn only_to_nearest_even_and_with_nx_raised() {
+fn fast_path_requires_nearest_even_and_nx() {
     for layout in LAYOUTS {
         // All six results are inexact.
         let operands = match layout {
@@ -93,9 +95,9 @@ fn only_to_nearest_even_and_with_nx_raised() {
         for operation in OPERATIONS {
             for mode in Rounding::ALL {
                 for is_inexact in [false, true] {
-                    let was_asked = is_inexact && mode == Rounding::NearestEven;
+                    let used_host = is_inexact && mode == Rounding::NearestEven;
                     let raised = run_after(layout, operation, operands, mode, is_inexact).1;
-                    let expected = if was_asked { 0 } else { flag::NX };
+                    let expected = if used_host { 0 } else { flag::NX };
                     assert_eq!(raised, expected, "{operation:?} {mode:?}, {is_inexact}, {layout:?}");
                 }
             }
@@ -103,26 +105,26 @@ fn only_to_nearest_even_and_with_nx_raised() {
     }
 }
 
-/// Where it is close whether the host may be asked: values and flags known by heart.
+/// Checks explicit expected results and flags at the limits of the fast path.
 #[test]
 fn flags_at_the_edges_with_nx_raised() {
     use Operation::{Add, Divide, Multiply, MultiplyAdd, Root, Subtract};
     let (most, least, infinity) = (f64::MAX, f64::MIN_POSITIVE, f64::INFINITY);
-    // Half of it is a tie that goes up to the smallest normal number, and is tiny.
+    // Half of this value is a tie that rounds up to the smallest normal number, and is tiny.
     let twice = least * (2.0 - f64::EPSILON);
     let (tiny, huge) = (flag::UF | flag::NX, flag::OF | flag::NX);
     let cases = [
         (Multiply, [twice, 0.5, 0.0], (least, tiny)),
         (Divide, [twice, 2.0, 0.0], (least, tiny)),
         (MultiplyAdd, [twice, 0.5, 0.0], (least, tiny)),
-        // An exact subnormal result raises nothing.
+        // An exact subnormal result raises no flags.
         (Divide, [least, 2.0, 0.0], (least / 2.0, 0)),
-        // A zero that is rounded to.
+        // Results that round to zero.
         (Multiply, [1e-200, 1e-200, 0.0], (0.0, tiny)),
         (Divide, [1e-200, 1e200, 0.0], (0.0, tiny)),
         (MultiplyAdd, [1e-200, 1e-200, 0.0], (0.0, tiny)),
         (MultiplyAdd, [-1e-200, 1e-200, 0.0], (-0.0, tiny)),
-        // One that is exact.
+        // Exact results with a zero result or a zero operand.
         (Add, [0.0, -0.0, 0.0], (0.0, 0)),
         (Add, [-0.0, -0.0, 0.0], (-0.0, 0)),
         (Subtract, [1.5, 1.5, 0.0], (0.0, 0)),
@@ -132,7 +134,7 @@ fn flags_at_the_edges_with_nx_raised() {
         (MultiplyAdd, [0.0, 5.0, -0.0], (0.0, 0)),
         (MultiplyAdd, [0.0, -5.0, -0.0], (-0.0, 0)),
         (MultiplyAdd, [0.0, 5.0, least], (least, 0)),
-        // Too large, but not where only the product is.
+        // Overflow. A fused operation does not overflow if only its intermediate product is too large.
         (Add, [most, most, 0.0], (infinity, huge)),
         (Multiply, [most, -2.0, 0.0], (-infinity, huge)),
         (Divide, [most, 0.5, 0.0], (infinity, huge)),

@@ -1,7 +1,8 @@
-//! The model: exact results as big numbers, rounded as the standard's text says.
+//! A reference model of IEEE 754 arithmetic that computes exact results with big integers and rounds them as
+//! the standard specifies.
 //!
-//! Slow and plain. It shares nothing with the machine's arithmetic but the names of
-//! rounding modes and flags.
+//! The model is simple and slow. It shares only the names of the rounding modes and flags with the machine's
+//! implementation.
 
 use heddle_replay_engine::machine::float::{Rounding, flag};
 use num_bigint::{BigInt, BigUint, Sign};
@@ -16,7 +17,7 @@ pub struct Layout {
 pub const SINGLE: Layout = Layout { precision: 24, width: 32 };
 pub const DOUBLE: Layout = Layout { precision: 53, width: 64 };
 
-/// What a bit pattern stands for: a NaN, or a sign and a magnitude.
+/// A decoded floating-point value, without its sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datum {
     Quiet,
@@ -46,10 +47,11 @@ impl Operation {
     }
 }
 
-/// A sign and an exact magnitude, an integer times a power of two; `None` is infinite.
+/// A sign and an exact magnitude. The magnitude is an integer times a power of two, or `None` for infinity.
 type Term = (bool, Option<(BigUint, i64)>);
 
-/// A magnitude that is not zero: `numerator / denominator * 2^exponent`, or its square root.
+/// An exact non-zero value whose magnitude is `numerator / denominator * 2^exponent`, or the square root of
+/// that.
 pub struct Exact {
     pub negative: bool,
     pub numerator: BigUint,
@@ -58,7 +60,7 @@ pub struct Exact {
     pub is_root: bool,
 }
 
-fn up(value: &BigUint, bits: i64) -> BigUint {
+fn shift_left(value: &BigUint, bits: i64) -> BigUint {
     value << u64::try_from(bits.max(0)).unwrap()
 }
 
@@ -71,10 +73,11 @@ impl Exact {
         Exact { negative, numerator, denominator: BigUint::from(1u8), exponent, is_root: false }
     }
 
-    /// The magnitude times `2^places`, cut to an integer, and whether nothing was cut.
-    fn cut(&self, places: i64) -> (BigUint, bool) {
+    /// Returns the magnitude times `2^places`, truncated to an integer, and whether the result is exact.
+    fn truncated(&self, places: i64) -> (BigUint, bool) {
         let shift = self.exponent + if self.is_root { 2 * places } else { places };
-        let (numerator, denominator) = (up(&self.numerator, shift), up(&self.denominator, -shift));
+        let (numerator, denominator) =
+            (shift_left(&self.numerator, shift), shift_left(&self.denominator, -shift));
         let quotient = &numerator / &denominator;
         let is_whole = &quotient * &denominator == numerator;
         if !self.is_root {
@@ -85,9 +88,9 @@ impl Exact {
         (root, is_whole && is_square)
     }
 
-    /// The magnitude times `2^places`, rounded to an integer, and whether that is exact.
+    /// Returns the magnitude times `2^places`, rounded to an integer, and whether the result is exact.
     pub fn rounded(&self, places: i64, mode: Rounding) -> (BigUint, bool) {
-        let (halves, is_whole) = self.cut(places + 1);
+        let (halves, is_whole) = self.truncated(places + 1);
         let (below, has_half) = (&halves >> 1u32, halves.bit(0));
         let is_exact = is_whole && !has_half;
         let goes_up = match mode {
@@ -100,12 +103,12 @@ impl Exact {
         (below + u32::from(goes_up), is_exact)
     }
 
-    /// The places at which the magnitude, cut, has `precision` bits.
+    /// Returns the shift at which the truncated magnitude has `precision` bits.
     fn places(&self, precision: u32) -> i64 {
         let guess = self.numerator.bits() as i64 - self.denominator.bits() as i64 + self.exponent;
         let mut places = i64::from(precision) - if self.is_root { guess / 2 } else { guess };
         loop {
-            let bits = self.cut(places).0.bits() as i64;
+            let bits = self.truncated(places).0.bits() as i64;
             if bits == i64::from(precision) {
                 return places;
             }
@@ -150,11 +153,11 @@ impl Layout {
         (bits >> (self.width - 1) & 1 == 1, datum)
     }
 
-    /// `exact` in this format, and the flags that raises.
+    /// Rounds `exact` to this format and returns the bits and the raised flags.
     pub fn round(self, exact: &Exact, mode: Rounding) -> (u64, u8) {
         let precision = i64::from(self.precision);
         let (largest, least) = (self.exponent_max(), 1 - self.exponent_max());
-        // As if the exponent had no bounds.
+        // First round as if the exponent range were unbounded.
         let free_places = exact.places(self.precision);
         let free = exact.rounded(free_places, mode).0;
         let free_exponent = free.bits() as i64 - 1 - free_places;
@@ -169,7 +172,7 @@ impl Layout {
             let magnitude = if to_infinity { self.infinity() } else { self.infinity() - 1 };
             return (sign | magnitude, flag::OF | flag::NX);
         }
-        // As it is stored: no bit lies below the smallest subnormal number.
+        // Then round to the stored precision, which has no bits below the smallest subnormal number.
         let places = free_places.min(precision - 1 - least);
         let (stored, is_exact) = exact.rounded(places, mode);
         let is_tiny = free_exponent < least;
@@ -189,7 +192,7 @@ impl Layout {
         (sign | magnitude, flags)
     }
 
-    /// The result and flags of `operation`.
+    /// Returns the expected result and flags of `operation`.
     pub fn expected(self, operation: Operation, operands: [u64; 3], mode: Rounding) -> (u64, u8) {
         let data = operands.map(|bits| self.parse(bits));
         let used = &data[..operation.operands()];
@@ -236,7 +239,7 @@ impl Layout {
         let signed = |negative: bool, magnitude: BigUint| {
             BigInt::from_biguint(if negative { Sign::Minus } else { Sign::Plus }, magnitude)
         };
-        let sum = signed(a.0, up(&m, e - least)) + signed(b.0, up(&n, f - least));
+        let sum = signed(a.0, shift_left(&m, e - least)) + signed(b.0, shift_left(&n, f - least));
         match sum.sign() {
             Sign::NoSign if a.0 == b.0 => (self.sign(a.0), 0),
             Sign::NoSign => (self.sign(mode == Rounding::Down), 0),
@@ -274,7 +277,8 @@ impl Layout {
         }
     }
 
-    /// `bits` as an integer of `width` bits, sign-extended from 32, and the flags that raises.
+    /// Converts `bits` to an integer of `width` bits and returns it with the raised flags. A 32-bit result is
+    /// sign-extended.
     pub fn to_integer(self, bits: u64, width: u32, is_signed: bool, mode: Rounding) -> (u64, u8) {
         let one = || BigInt::from(1u8);
         let (least, most) = if is_signed {
@@ -297,14 +301,14 @@ impl Layout {
                 }
             }
         };
-        // Two's complement by adding 2^64.
+        // Convert to two's complement by adding 2^64.
         let wrapped = (value + (one() << 64u32)) % (one() << 64u32);
         let register = u64::try_from(&wrapped).unwrap();
         (if width == 32 { register as i32 as u64 } else { register }, flags)
     }
 }
 
-/// The exact product; it is known to be one.
+/// Returns the exact product. The caller has already excluded infinity times zero.
 fn product(a: Term, b: Term) -> Term {
     let magnitude = match (a.1, b.1) {
         (Some((m, e)), Some((n, f))) => Some((m * n, e + f)),
@@ -313,7 +317,7 @@ fn product(a: Term, b: Term) -> Term {
     (a.0 != b.0, magnitude)
 }
 
-/// A number of one format in another, and the flags of it.
+/// Converts a number between formats and returns it with the raised flags.
 pub fn converted(bits: u64, from: Layout, to: Layout, mode: Rounding) -> (u64, u8) {
     match from.parse(bits) {
         (_, Datum::Signaling) => (to.nan(), flag::NV),

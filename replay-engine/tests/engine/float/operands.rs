@@ -1,11 +1,11 @@
-//! Operands worth trying: special values, and seeded ones near where rounding is hard.
+//! Generates test operands: special values, and random values that are hard to round.
 
 use super::model::Layout;
 use rand::RngCore;
 use rand_chacha::ChaCha8Rng;
 
 impl Layout {
-    /// The number `1.fraction * 2^exponent`, or the subnormal one where that is too small.
+    /// Returns the bits of `1.fraction * 2^exponent`, or of a subnormal number if the exponent is too small.
     fn make(self, exponent: i64, fraction: u64) -> u64 {
         let field = (exponent + self.exponent_max()).clamp(0, 2 * self.exponent_max() + 1) as u64;
         field << (self.precision - 1) | fraction & self.fractions()
@@ -15,7 +15,7 @@ impl Layout {
         (1 << (self.precision - 1)) - 1
     }
 
-    /// About sixty values, each with both signs.
+    /// Returns about sixty special values, each with both signs.
     pub fn specials(self) -> Vec<u64> {
         let ones = self.fractions();
         let (top, least) = (self.exponent_max(), 1 - self.exponent_max());
@@ -36,13 +36,13 @@ impl Layout {
             quiet - 1,
             ones - 1,
             ones,
-            // The smallest normal numbers, and half and double of them.
+            // The smallest normal numbers, and twice those.
             self.make(least, 0),
             self.make(least, 1),
             self.make(least, ones),
             self.make(least + 1, 0),
             self.make(least + 1, ones),
-            // The largest.
+            // The largest finite numbers.
             self.make(top, 0),
             self.make(top, ones),
             self.make(top, ones - 1),
@@ -61,7 +61,7 @@ impl Layout {
             self.make(1, quiet),
             self.make(2, quiet / 2),
         ];
-        // Powers that meet the last place, the half of it, and the bounds of integers.
+        // Powers of two at which one ulp is about 1, and at the limits of the integer types.
         for exponent in [precision, precision - 1, precision - 2, 30, 31, 32, 62, 63, 64] {
             positive.extend([self.make(exponent, 0), self.make(exponent, ones)]);
         }
@@ -72,7 +72,7 @@ impl Layout {
         positive.into_iter().chain(negative).collect()
     }
 
-    /// A random operand, seldom an ordinary one.
+    /// Returns a random operand, biased towards edge cases.
     pub fn operand(self, rng: &mut ChaCha8Rng) -> u64 {
         let top = self.exponent_max();
         let fraction = self.fraction(rng);
@@ -95,7 +95,7 @@ impl Layout {
         magnitude | self.sign(rng.next_u64() % 2 == 0)
     }
 
-    /// Often all zeros or all ones but for a few bits.
+    /// Returns a random fraction, which is often all zeros or all ones except for a few bits.
     fn fraction(self, rng: &mut ChaCha8Rng) -> u64 {
         let bit = |rng: &mut ChaCha8Rng| 1u64 << (rng.next_u64() % u64::from(self.precision - 1));
         let fraction = match rng.next_u64() % 4 {
@@ -107,7 +107,8 @@ impl Layout {
         fraction & self.fractions()
     }
 
-    /// Two operands, and one near their sum's, product's or quotient's hard places.
+    /// Returns three random operands, which are often related so that their sum, product or quotient is hard
+    /// to round.
     pub fn operands(self, rng: &mut ChaCha8Rng) -> [u64; 3] {
         let (a, b) = (self.operand(rng), self.operand(rng));
         let (x, y) = (self.to_host(a), self.to_host(b));
@@ -116,32 +117,32 @@ impl Layout {
             |bits: u64| bits.wrapping_add(step).wrapping_sub(2) & (self.sign(true) << 1).wrapping_sub(1);
         let smallest = self.to_host(self.make(1 - self.exponent_max(), 0));
         match rng.next_u64() % 9 {
-            // A sum whose second term is about half of the first one's last place.
+            // A sum whose second term is about half an ulp of the first.
             0 => {
                 let half = self.to_host(self.make(-i64::from(self.precision), 0));
                 [a, beside(self.host_bits(x * half)), b]
             }
             // Cancellation.
             1 => [a, beside(self.host_bits(-x)), b],
-            // The term of a fused operation takes the product away.
+            // A fused operation whose addend cancels the product.
             2 | 3 => [a, b, beside(self.host_bits(-x * y))],
-            // A product at the edge of the normal range, and one of the largest numbers.
+            // Products close to the smallest normal number and to the largest finite number.
             4 => [a, beside(self.host_bits(smallest / x)), b],
             5 => [a, beside(self.host_bits(self.to_host(self.infinity() - 1) / x)), b],
-            // A square, or beside one.
+            // A value at or next to a square.
             6 => [beside(self.host_bits(x * x)), b, a],
-            // A quotient beside an operand, which is often at an edge.
+            // A quotient close to `a`, which is often an edge case.
             7 => [beside(self.host_bits(x * y)), b, a],
             _ => [a, b, self.operand(rng)],
         }
     }
 
-    /// The host's number; for operands and for what it computes as we do.
+    /// Converts a value of this format to a host `f64`.
     pub fn to_host(self, bits: u64) -> f64 {
         if self.width == 32 { f64::from(f32::from_bits(bits as u32)) } else { f64::from_bits(bits) }
     }
 
-    /// The host's number in this format.
+    /// Converts a host `f64` to this format.
     fn host_bits(self, number: f64) -> u64 {
         if self.width == 32 { u64::from((number as f32).to_bits()) } else { number.to_bits() }
     }

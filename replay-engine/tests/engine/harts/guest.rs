@@ -1,4 +1,4 @@
-//! A guest of any number of harts, which count together and wake each other.
+//! A guest for any number of harts, which increment shared counters and wake each other.
 
 use super::{RAM_BASE, machine};
 use heddle_replay_engine::machine::Machine;
@@ -9,18 +9,18 @@ const PLIC: u64 = 0xc00_0000;
 const UART: u64 = 0x1000_0000;
 const FINISHER: u64 = 0x10_0000;
 
-/// Offsets in RAM of what they count: by AMO, by LR and SC, their software interrupts, what
-/// they read (summed), and how many are done.
+/// The RAM offsets of the shared counters: increments by AMO, increments by LR/SC, software interrupts
+/// received, the sum of the values read from devices, and finished harts.
 pub const BY_AMO: u64 = 0x1_0000;
 pub const BY_LR: u64 = BY_AMO + 64;
 pub const IPIS: u64 = BY_AMO + 128;
 const READ: u64 = BY_AMO + 192;
 pub const DONE: u64 = BY_AMO + 256;
-/// Where each hart reads the wall clock, once a round.
+/// The address of the instruction at which each hart reads the wall clock, once per round.
 pub const READS_CLOCK: u64 = RAM_BASE + 0x120;
 
-/// So many harts that do so many rounds each, and count so often in each of them.
-pub fn weaving(harts: usize, rounds: u64, counts: u64) -> Machine {
+/// Returns a machine in which each of `harts` harts runs `rounds` rounds of `counts` increments.
+pub fn counting_guest(harts: usize, rounds: u64, counts: u64) -> Machine {
     let data = [(8, BY_AMO), (25, BY_LR), (26, IPIS), (27, READ), (4, DONE)];
     let mut registers: Vec<(usize, u64)> = data.map(|(register, at)| (register, RAM_BASE + at)).to_vec();
     registers.extend([(9, CLINT), (20, RTC), (21, PLIC), (22, UART), (3, FINISHER)]);
@@ -43,13 +43,13 @@ const CODE: [u32; 90] = [
     0x0096_86b3, //  2c  add a3, a3, s1
     0x3044_5073, //  30  csrwi mie, 8
     0x0405_0063, //  34  beqz a0, 0x74
-    // Harts but the first wait until it wakes them.
+    // The other harts wait until hart 0 wakes them.
     0x1050_0073, //  38  wfi
     0x3440_22f3, //  3c  csrr t0, mip
     0x0082_f293, //  40  andi t0, t0, 8
     0xfe02_8ae3, //  44  beqz t0, 0x38
     0x0006_2023, //  48  sw zero, 0(a2)
-    // The second one gets the UART's interrupts.
+    // Hart 1 handles the UART's interrupts.
     0x0010_0313, //  4c  li t1, 1
     0x0465_1063, //  50  bne a0, t1, 0x90
     0x026a_a423, //  54  sw t1, 40(s5)
@@ -60,7 +60,7 @@ const CODE: [u32; 90] = [
     0x0053_a023, //  68  sw t0, 0(t2)
     0x006b_00a3, //  6c  sb t1, 1(s6)
     0x0200_006f, //  70  j 0x90
-    // The first one wakes the others.
+    // Hart 0 wakes the other harts.
     0x0010_0313, //  74  li t1, 1
     0x0133_7c63, //  78  bgeu t1, s3, 0x90
     0x0023_1393, //  7c  slli t2, t1, 2
@@ -68,12 +68,12 @@ const CODE: [u32; 90] = [
     0x0183_a023, //  84  sw s8, 0(t2)
     0x0013_0313, //  88  addi t1, t1, 1
     0xfedf_f06f, //  8c  j 0x78
-    // All wake for software, timer and devices.
+    // All harts enable software, timer and external interrupts.
     0x0000_12b7, //  90  lui t0, 1
     0x8882_8293, //  94  addi t0, t0, -1912
     0x3042_9073, //  98  csrw mie, t0
     0x0000_0713, //  9c  li a4, 0
-    // A round: a timer, and two counts of the same.
+    // Start of a round: set the timer, then increment both counters.
     0xc010_22f3, //  a0  rdtime t0
     0x0055_1313, //  a4  slli t1, a0, 5
     0x0062_82b3, //  a8  add t0, t0, t1
@@ -87,7 +87,7 @@ const CODE: [u32; 90] = [
     0xfe0e_9ae3, //  c8  bnez t4, 0xbc
     0xfff3_8393, //  cc  addi t2, t2, -1
     0xfe03_94e3, //  d0  bnez t2, 0xb8
-    // Waits for the timer, and serves what comes meanwhile.
+    // Wait for the timer, and handle other interrupts in the meantime.
     0x1050_0073, //  d4  wfi
     0x3440_22f3, //  d8  csrr t0, mip
     0x0082_f313, //  dc  andi t1, t0, 8
@@ -106,13 +106,13 @@ const CODE: [u32; 90] = [
     0x01c3_a023, // 110  sw t3, 0(t2)
     0x0802_f313, // 114  andi t1, t0, 128
     0xfa03_0ee3, // 118  beqz t1, 0xd4
-    // Wakes the next hart, and reads the wall clock.
+    // Wake the next hart and read the wall clock.
     0x0186_a023, // 11c  sw s8, 0(a3)
     0x000a_2303, // 120  lw t1, 0(s4)
     0x006d_b02f, // 124  amoadd.d zero, t1, (s11)
     0x0017_0713, // 128  addi a4, a4, 1
     0xf727_1ae3, // 12c  bne a4, s2, 0xa0
-    // Done. The first one waits for all, and switches off.
+    // All rounds are done. Hart 0 waits for the other harts and then powers off.
     0xfff0_0293, // 130  li t0, -1
     0x0055_b023, // 134  sd t0, 0(a1)
     0x0182_302f, // 138  amoadd.d zero, s8, (tp)

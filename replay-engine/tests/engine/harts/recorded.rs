@@ -1,7 +1,7 @@
-//! What several harts do is recorded, replayed, gone through and hunted as what one does.
+//! Tests recording, replay, debugging and hunting with several harts.
 
 use super::Blocks;
-use super::guest::{READS_CLOCK, weaving};
+use super::guest::{READS_CLOCK, counting_guest};
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{Event, Hash, Position};
 use heddle_replay_engine::debugger::{Hit, Origin, Session, Stop};
@@ -17,7 +17,7 @@ const HARTS: usize = 4;
 const ROUNDS: u64 = 4;
 
 fn guest() -> Machine {
-    weaving(HARTS, ROUNDS, 2500)
+    counting_guest(HARTS, ROUNDS, 2500)
 }
 
 fn positions() -> Positions {
@@ -85,7 +85,7 @@ impl Origin for Recorded {
 }
 
 #[test]
-fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
+fn replays_under_any_interleaving() {
     let mut digests = HashSet::new();
     for seed in 0..24 {
         let recorded = record(seed);
@@ -100,19 +100,19 @@ fn what_was_recorded_under_any_interleaving_replays_under_any_other() {
             assert_eq!(verdict.role_mismatches, 0);
         }
     }
-    assert!(digests.len() > 12, "the schedules are all alike");
+    assert!(digests.len() > 12, "too few seeds produced different executions");
 }
 
 #[test]
-fn snapshots_anywhere_change_nothing_and_start_a_replay() {
+fn replay_resumes_from_snapshot_at_any_icount() {
     for seed in 0..6 {
         let mut recorded = record(seed);
         let mut rng = SeededRng::new(seed);
-        let mut places: Vec<u64> = (0..12).map(|_| 1 + rng.below(recorded.end - 1)).collect();
-        places.sort_unstable();
-        places.dedup();
+        let mut icounts: Vec<u64> = (0..12).map(|_| 1 + rng.below(recorded.end - 1)).collect();
+        icounts.sort_unstable();
+        icounts.dedup();
         let mut whole = recorded.replay(Position::default(), Build::default());
-        whole.capture_at(places);
+        whole.capture_at(icounts);
         schedule::replay(&mut whole, seed + 1);
         assert_eq!(whole.verdict().unwrap().digest, Some(recorded.digest), "seed {seed}");
         let snapshots = whole.take_snapshots();
@@ -133,7 +133,7 @@ fn snapshots_anywhere_change_nothing_and_start_a_replay() {
 }
 
 #[test]
-fn a_replay_makes_the_snapshots_of_the_recording_and_spans_end_at_them() {
+fn replay_reproduces_recorded_snapshots_and_spans_end_at_them() {
     for seed in 0..4 {
         let Positions { check_every, digest_every, .. } = positions();
         let every = Positions { snapshot_every: digest_every, ..positions() };
@@ -144,13 +144,14 @@ fn a_replay_makes_the_snapshots_of_the_recording_and_spans_end_at_them() {
         schedule::replay(&mut whole, seed + 1);
         assert!(whole.verdict().unwrap().is_match(), "seed {seed}");
         let made = whole.take_snapshots();
-        // The root has the checks and the place in the log, too.
+        // Compare the roots too, because they also cover the check state and the log position.
         let named = |snapshot: &Snapshot| (snapshot.position, snapshot.digest, snapshot.root);
         let is_original = |snapshot: &&Snapshot| snapshot.position.icount % digest_every == 0;
         let again: Vec<_> = made.iter().filter(is_original).map(named).collect();
         let originals = originals.iter().filter(|snapshot| snapshot.position.icount < recorded.end);
         assert_eq!(again, originals.map(named).collect::<Vec<_>>(), "seed {seed}");
-        // Each is where the span before it ends, though most have no digest in the log.
+        // Each span must end with the digest of the next snapshot, although the log has no digest at most of
+        // these positions.
         for snapshot in &made {
             recorded.blocks.extend(snapshot.blocks.iter().cloned());
         }
@@ -166,7 +167,7 @@ fn a_replay_makes_the_snapshots_of_the_recording_and_spans_end_at_them() {
     }
 }
 
-/// Every stop of a session that goes through all of the recording: where, and on which hart.
+/// Runs through the whole recording and returns the icount and hart of every breakpoint hit.
 fn stops(session: &mut Session, end: u64, is_backward: bool) -> Vec<(u64, usize)> {
     session.goto(if is_backward { end } else { 0 }).unwrap();
     let mut stops = vec![];
@@ -201,9 +202,9 @@ fn a_breakpoint_is_hit_on_every_hart_forwards_and_backwards() {
         session.points.only_hart = Some(hart);
         let mut own = forward.clone();
         own.retain(|stop| stop.1 == hart);
-        assert_eq!(stops(&mut session, end, false), own, "of hart {hart} alone");
+        assert_eq!(stops(&mut session, end, false), own, "only hart {hart}");
         own.reverse();
-        assert_eq!(stops(&mut session, end, true), own, "of hart {hart} alone, backwards");
+        assert_eq!(stops(&mut session, end, true), own, "only hart {hart}, backwards");
     }
     let named: HashSet<String> = session.leaves().into_iter().map(|(name, _)| name).collect();
     assert!(["hart-0", "hart-3", "turn", "clint"].iter().all(|leaf| named.contains(*leaf)), "{named:?}");
@@ -221,7 +222,7 @@ fn a_breakpoint_is_hit_on_every_hart_forwards_and_backwards() {
 }
 
 #[test]
-fn a_planted_fault_is_found_at_its_instruction_and_its_hart_is_named() {
+fn hunt_finds_instruction_and_hart_of_injected_fault() {
     let recorded = record(9);
     let mut rng = SeededRng::new(7);
     let mut harts = HashSet::new();

@@ -1,10 +1,10 @@
-//! Zba, Zbb, Zbc and Zbs.
+//! Tests the bit-manipulation extensions Zba, Zbb, Zbc and Zbs.
 
 use super::{Machine, machine, run};
 use heddle_replay_engine::machine::decode::decode;
 use heddle_replay_engine::machine::disasm::disassemble;
 
-/// As the GNU assembler has them.
+/// Encodings from the GNU assembler, with their disassembly.
 const INSTRUCTIONS: [(u32, &str); 43] = [
     (0x20c5_a533, "sh1add a0, a1, a2"),
     (0x20c5_c533, "sh2add a0, a1, a2"),
@@ -56,13 +56,14 @@ fn instructions_decode() {
     for (word, text) in INSTRUCTIONS {
         assert_eq!(disassemble(&decode(word), 0), text, "{word:#010x}");
     }
-    // What lies beside them: no rori of a word by 32, no zext.h of two operands, no clmul of words.
+    // Similar encodings are illegal, such as roriw by 32 or more, zext.h with two operands, and a word form
+    // of clmul.
     for word in [0x63f5_d51b, 0x08c5_c53b, 0x0ac5_953b, 0x6035_9513, 0x4010_1013] {
         assert!(disassemble(&decode(word), 0).starts_with("illegal"), "{word:#010x}");
     }
 }
 
-/// What `name` makes of `a1` and `a2`.
+/// Executes the instruction `name` with `a` in a1 and `b` in a2, and returns a0.
 fn result(name: &str, a: u64, b: u64) -> u64 {
     let matching = INSTRUCTIONS.iter().find(|(_, text)| text.split(' ').next() == Some(name));
     let mut m: Machine = machine(&[matching.unwrap().0], &[(11, a), (12, b)]);
@@ -120,7 +121,8 @@ fn results_at_their_edges() {
         ("bclri", u64::MAX, 0, !(1 << 32)),
         ("binvi", 0, 0, 1),
         ("bexti", 1 << 40, 0, 1),
-        // Ones by ones: each bit is how many of them meet there, modulo 2.
+        // With all ones as operands, each result bit is the parity of the number of partial products at that
+        // position.
         ("clmul", u64::MAX, u64::MAX, 0x5555_5555_5555_5555),
         ("clmulr", u64::MAX, u64::MAX, 0xaaaa_aaaa_aaaa_aaaa),
         ("clmulh", u64::MAX, u64::MAX, 0x5555_5555_5555_5555),

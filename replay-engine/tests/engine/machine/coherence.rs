@@ -1,12 +1,12 @@
-//! Code that is stored, executed, and stored again: what was learnt of its page must go.
+//! Tests self-modifying code: a store to a page must invalidate the instructions cached for it.
 
 use super::{Machine, RAM_BASE, i, machine, run};
 use heddle_replay_engine::machine::hart::Mode;
 
-/// Where the routine is that is stored, and the page table, from RAM's begin.
+/// The RAM offsets of the stored routine and of the root page table.
 const ROUTINE: u64 = 0x1000;
 const ROOT: u64 = 0x4000;
-/// RAM once more, where addresses are translated.
+/// A second virtual mapping of RAM.
 const ALIAS: u64 = 0x4000_0000;
 
 /// addi x10, x0, value; jalr x0, 0(x31)
@@ -14,8 +14,8 @@ fn routine(value: u64) -> u64 {
     0x000f_8067 << 32 | value << 20 | 0x513
 }
 
-/// In this mode: stores a routine at `stored_at`, calls it at `called_at`, and so on, with one
-/// of two by turns. What eight calls gave, a byte each.
+/// Alternately stores one of two routines at `stored_at` and calls it at `called_at`, in the given mode.
+/// Returns the results of eight calls, one per byte.
 fn calls(mode: Mode, satp: u64, stored_at: u64, called_at: u64) -> u64 {
     let code = [
         0x0020_b023,           // sd x2, 0(x1)
@@ -28,20 +28,20 @@ fn calls(mode: Mode, satp: u64, stored_at: u64, called_at: u64) -> u64 {
     let registers = [(1, stored_at), (2, routine(1)), (3, routine(1) ^ routine(2)), (4, called_at)];
     let mut m = machine(&code, &registers);
     let mut ram = m.ram().clone();
-    // Two gigapages of RAM, one of them where it is.
+    // Map RAM with two gigapages: one at `ALIAS` and one identity mapping.
     for entry in [1, 2] {
         ram.write(ROOT + 8 * entry, &(RAM_BASE >> 12 << 10 | 0xcf).to_le_bytes()).unwrap();
     }
     (m.hart_mut().mode, m.hart_mut().satp) = (mode, satp);
     let mut m = Machine::new(ram, m.hart().clone(), 0, vec![]);
-    // Each round is these and the routine's two.
+    // Each round executes `code` and the routine's two instructions.
     run(&mut m, 8 * (code.len() as u64 + 2));
     assert_eq!((m.hart().mcause, m.hart().pc), (0, RAM_BASE), "{mode:?}");
     m.hart().x[11]
 }
 
 #[test]
-fn code_that_is_stored_again_runs_as_it_is() {
+fn executes_rewritten_code() {
     let at = RAM_BASE + ROUTINE;
     for mode in [Mode::Machine, Mode::Supervisor, Mode::User] {
         assert_eq!(calls(mode, 0, at, at), 0x0102_0102_0102_0102, "{mode:?}");

@@ -1,4 +1,5 @@
-//! Which CSRs there are for whom, what they hold, and what `mstatus` forbids.
+//! Tests which CSRs each privilege mode can access, which bits they hold, and which instructions `mstatus`
+//! forbids.
 
 use super::{ECALL, MRET, Machine, RAM_BASE, WFI, csr, i, machine, step};
 use heddle_replay_engine::machine::hart::{Mode, envcfg, irq, status};
@@ -33,7 +34,8 @@ fn exists(number: u32) -> bool {
     )
 }
 
-/// All CSRs, each read (`csrrs x5, csr, x0`), then read and written (`csrrs x5, csr, x6`).
+/// Returns a machine whose code reads (`csrrs x5, csr, x0`) and then writes (`csrrs x5, csr, x6`) every CSR
+/// number.
 fn all() -> Machine {
     let code: Vec<u32> = (0..4096).flat_map(|number| [csr(2, number, 0, 5), csr(2, number, 6, 5)]).collect();
     let mut machine = machine(&code, &[]);
@@ -52,7 +54,7 @@ fn is_legal(machine: &mut Machine, mode: Mode, number: u32, writes: bool) -> boo
 }
 
 #[test]
-fn every_csr_is_there_for_whom_it_should_be() {
+fn csr_access_depends_on_mode_and_enable_bits() {
     let time = 1u64 << 1;
     let everything = 0xffff_ffffu64;
     let cases: [(Mode, u64, u64, u64); 8] = [
@@ -91,7 +93,7 @@ fn every_csr_is_there_for_whom_it_should_be() {
 }
 
 #[test]
-fn registers_hold_what_they_have_bits_for() {
+fn csrs_keep_only_implemented_bits() {
     let ones = u64::MAX;
     let cases: [(u32, u64, u64); 32] = [
         (0x300, ones, 0x8000_000a_007e_79aa),
@@ -137,7 +139,7 @@ fn registers_hold_what_they_have_bits_for() {
 }
 
 #[test]
-fn counters_stand_while_they_are_inhibited() {
+fn inhibited_counters_do_not_advance() {
     let code = [
         csr(1, 0x320, 1, 0),
         i(0, 0, 0, 0, 0x13),
@@ -154,15 +156,15 @@ fn counters_stand_while_they_are_inhibited() {
 }
 
 #[test]
-fn what_raises_an_exception_does_not_retire() {
+fn trapping_instruction_does_not_retire() {
     let code = [ECALL, csr(2, 0xb02, 0, 5), csr(2, 0xb00, 0, 6), 0, csr(2, 0xc02, 0, 7)];
     let mut m = machine(&code, &[]);
     m.hart_mut().mtvec = RAM_BASE + 4;
     (0..4).for_each(|_| step(&mut m));
     m.hart_mut().pc = RAM_BASE + 16;
     step(&mut m);
-    assert_eq!(m.hart().x[5..8], [0, 2, 2], "one of two, two cycles, two of four");
-    // It stands while it is inhibited, and an interrupt is no instruction.
+    assert_eq!(m.hart().x[5..8], [0, 2, 2], "expected minstret, mcycle and instret to be 0, 2 and 2");
+    // An exception does not change an inhibited minstret, and an interrupt does not count as an instruction.
     let mut m = machine(&code, &[]);
     (m.hart_mut().mtvec, m.hart_mut().mcountinhibit) = (RAM_BASE + 4, 4);
     (0..2).for_each(|_| step(&mut m));
@@ -177,7 +179,7 @@ fn what_raises_an_exception_does_not_retire() {
 }
 
 #[test]
-fn mstatus_forbids_and_returns_leave_mprv_behind() {
+fn mstatus_traps_instructions_and_return_clears_mprv() {
     let cases = [
         (WFI, status::TW),
         (SRET, status::TSR),
@@ -191,8 +193,8 @@ fn mstatus_forbids_and_returns_leave_mprv_behind() {
         (hart.mode, hart.sepc) = (mode, RAM_BASE + 64);
         hart.mstatus |= status;
         step(&mut m);
-        let is_told = m.hart().mcause == 0 || m.hart().mtval == u64::from(code);
-        assert!(is_told, "an illegal instruction's bits are in mtval");
+        let has_mtval = m.hart().mcause == 0 || m.hart().mtval == u64::from(code);
+        assert!(has_mtval, "mtval must hold the illegal instruction");
         m.hart().mcause
     };
     for (code, bit) in cases {

@@ -1,4 +1,4 @@
-//! F and D in the machine: registers, boxes, `fcsr` and `mstatus.FS`.
+//! Tests the F and D extensions in the machine: registers, NaN boxing, `fcsr` and `mstatus.FS`.
 
 use super::{Machine, RAM_BASE, csr, i, machine, run};
 use heddle_replay_engine::machine::decode::decode;
@@ -10,14 +10,14 @@ const ILLEGAL: u64 = 2;
 const FFLAGS: u32 = 1;
 const FRM: u32 = 2;
 const FCSR: u32 = 3;
-/// `mstatus.FS` as software sets it first.
+/// The Initial state of `mstatus.FS`.
 const INITIAL: u64 = 1 << 13;
 const DYNAMIC: u32 = 7;
 const BOX: u64 = 0xffff_ffff << 32;
 const NAN_SINGLE: u64 = 0x7fc0_0000;
 const NAN_DOUBLE: u64 = 0x7ff8 << 48;
 
-/// As the GNU assembler has them.
+/// Encodings from the GNU assembler, with their disassembly.
 const INSTRUCTIONS: [(u32, &str); 38] = [
     (0xffc1_2507, "flw fa0, -4(sp)"),
     (0x7f84_bf87, "fld ft11, 2040(s1)"),
@@ -64,18 +64,20 @@ fn instructions_decode() {
     for (word, text) in INSTRUCTIONS {
         assert_eq!(disassemble(&decode(word), 0), text, "{word:#010x}");
     }
-    // fadd.s rounding as 5 and 6; binary16 and binary128; fcvt.s.s; fsgnj with f3 of 3; flh.
+    // Illegal encodings: fadd.s with rounding modes 5 and 6, binary16 and binary128 operations, fcvt.s.s,
+    // fsgnj with funct3 = 3, and flh.
     for word in [0x00c5_d553, 0x00c5_e553, 0x04c5_f553, 0x06c5_f553, 0x4005_f553, 0x20c5_b553, 0x0001_1507] {
         assert!(disassemble(&decode(word), 0).starts_with("illegal"), "{word:#010x}");
     }
 }
 
-/// f3 (or x3) = f1 op f2, of opcode OP-FP.
+/// Encodes the OP-FP instruction `f3 (or x3) = f1 op rs2`.
 fn op(f7: u32, rs2: u32, rm: u32) -> u32 {
     f7 << 25 | rs2 << 20 | 1 << 15 | rm << 12 | 3 << 7 | 0x53
 }
 
-/// A machine about to execute `code` with floating point on, and these in f1, f2 and so on.
+/// Returns a machine that is about to execute `code` with floating point enabled and `floats` in f1, f2 and
+/// so on.
 fn float(code: &[u32], registers: &[(usize, u64)], floats: &[u64]) -> Machine {
     let mut machine = machine(code, registers);
     machine.hart_mut().mstatus |= INITIAL;
@@ -91,7 +93,7 @@ fn single(number: f32) -> u64 {
     BOX | u64::from(number.to_bits())
 }
 
-/// The registers after one instruction: f3, x3 and `fcsr`.
+/// Executes one instruction and returns f3, x3 and `fcsr`.
 fn one(code: u32, x1: u64, floats: &[u64]) -> (u64, u64, u8) {
     let mut m = float(&[code], &[(1, x1)], floats);
     run(&mut m, 1);
@@ -100,7 +102,7 @@ fn one(code: u32, x1: u64, floats: &[u64]) -> (u64, u64, u8) {
 }
 
 #[test]
-fn nothing_runs_while_it_is_off() {
+fn float_instructions_are_illegal_when_fs_is_off() {
     let load = i(0, 1, 2, 3, 0x07);
     let words = [
         load,
@@ -116,16 +118,16 @@ fn nothing_runs_while_it_is_off() {
         assert_eq!((m.hart().mcause, m.hart().mtval), (ILLEGAL, u64::from(word)), "{word:#010x}");
         assert_eq!((m.hart().fcsr, m.hart().f[3]), (0, 0));
     }
-    // c.fld: the trap value has its 16 bits.
+    // For the compressed c.fld, mtval holds the 16-bit encoding.
     let mut m = machine(&[0x24ec], &[]);
     run(&mut m, 1);
     assert_eq!((m.hart().mcause, m.hart().mtval), (ILLEGAL, 0x24ec));
 }
 
 #[test]
-fn what_is_written_is_dirty() {
+fn writes_set_fs_to_dirty() {
     let read = |number| csr(2, number, 0, 5);
-    // Neither reading nor a comparison that raises nothing makes it dirty.
+    // Reading `fcsr`, or a comparison that raises no flag, does not set FS to Dirty.
     let mut m = float(&[op(0x51, 2, 2), csr(2, FCSR, 0, 6), read(0x300)], &[], &[double(1.0), double(1.0)]);
     run(&mut m, 3);
     assert_eq!((m.hart().x[3], m.hart().x[5] & (status::SD | status::FS)), (1, INITIAL));
@@ -139,7 +141,8 @@ fn what_is_written_is_dirty() {
             assert_eq!(m.hart().x[5] & dirty, dirty, "{write:#010x} {number:#x}");
         }
     }
-    // A comparison that raises a flag does. SD can't be written; FS can, in sstatus too.
+    // A comparison that raises a flag sets FS to Dirty. SD is read-only, and FS can also be written through
+    // sstatus.
     let code = [op(0x51, 2, 1), read(0x300), csr(3, 0x100, 1, 0), csr(2, 0x300, 0, 6)];
     let mut m = float(&code, &[(1, status::SD | status::FS)], &[NAN_DOUBLE, double(1.0)]);
     run(&mut m, 4);
@@ -161,7 +164,7 @@ fn misa_has_f_and_d() {
 fn singles_are_boxed() {
     let (one_and_a_half, unboxed) = (single(1.5), u64::from(1.5f32.to_bits()));
     assert_eq!(one(op(0, 2, DYNAMIC), 0, &[one_and_a_half, one_and_a_half]).0, single(3.0));
-    // Not boxed: the canonical NaN, quiet, in whatever reads a single.
+    // An operation on singles reads an unboxed value as the canonical quiet NaN.
     let bad = BOX << 1 | unboxed;
     assert_eq!(one(op(0, 2, DYNAMIC), 0, &[bad, one_and_a_half]), (BOX | NAN_SINGLE, 0, 0));
     assert_eq!(one(op(0x10, 2, 0), 0, &[unboxed, single(-1.0)]).0, BOX | NAN_SINGLE | 1 << 31);
@@ -170,7 +173,7 @@ fn singles_are_boxed() {
     assert_eq!(one(op(0x70, 0, 1), 0, &[unboxed]).1, 1 << 9);
     assert_eq!(one(op(0x21, 0, 0), 0, &[unboxed]).0, NAN_DOUBLE);
     assert_eq!(one(op(0x60, 0, 1), 0, &[unboxed]), (0, 0x7fff_ffff, NV));
-    // Moves and stores take the bits as they are; moves and loads box.
+    // Moves and stores from a float register ignore boxing. Moves and loads into one box the value.
     assert_eq!(one(op(0x70, 0, 0), 0, &[0x8000_0001]).1, 0xffff_ffff_8000_0001);
     assert_eq!(one(op(0x71, 0, 0), 0, &[0x8000_0001]).1, 0x8000_0001);
     assert_eq!(one(op(0x78, 0, 0), 0x1234_5678_9abc_def0, &[]).0, BOX | 0x9abc_def0);
@@ -184,8 +187,8 @@ fn singles_are_boxed() {
 }
 
 #[test]
-fn rounding_is_the_instructions_or_frm() {
-    // 1/3 in each mode, named in the instruction and by frm; then -1/3.
+fn rounding_mode_comes_from_instruction_or_frm() {
+    // Compute 1/3 and -1/3 in each rounding mode, selected by the instruction or by frm.
     let third = |down: bool| double(1.0 / 3.0) + u64::from(!down);
     for (mode, positive, negative) in
         [(0, true, true), (1, true, true), (2, true, false), (3, false, true), (4, true, true)]
@@ -200,7 +203,7 @@ fn rounding_is_the_instructions_or_frm() {
             assert_eq!(u32::from(m.hart().fcsr), mode << 5 | u32::from(NX));
         }
     }
-    // A reserved frm is illegal where it is used, and only there.
+    // A reserved frm value is illegal only for instructions that use dynamic rounding.
     for mode in 5..8 {
         let code = [csr(5, FRM, mode, 0), op(1, 2, 0), op(0x15, 2, 1), op(0x69, 0, DYNAMIC)];
         let mut m = float(&code, &[], &[double(1.0), double(2.0)]);
@@ -230,7 +233,7 @@ fn flags_accumulate_until_they_are_written() {
 }
 
 #[test]
-fn flags_are_found_also_after_inexact_results() {
+fn flags_are_raised_after_inexact_results() {
     let (quotient, product) = (op(0x0d, 2, DYNAMIC), op(0x09, 4, DYNAMIC));
     let code = [quotient, quotient, product, csr(1, FCSR, 0, 0), quotient];
     let (tenth, least) = (0.1, f64::MIN_POSITIVE);
@@ -239,13 +242,13 @@ fn flags_are_found_also_after_inexact_results() {
     assert_eq!((m.hart().f[3], m.hart().fcsr), (double(tenth / 3.0), NX));
     run(&mut m, 1);
     assert_eq!((m.hart().f[3], m.hart().fcsr), (double(tenth * least), NX | UF));
-    // Cleared, a flag is raised anew.
+    // After the flags are cleared, NX is raised again.
     run(&mut m, 2);
     assert_eq!((m.hart().f[3], m.hart().fcsr), (double(tenth / 3.0), NX));
 }
 
 #[test]
-fn fused_operations_negate_what_they_say() {
+fn fused_operations_negate_the_right_terms() {
     let fused = |opcode: u32| 4 << 27 | 1 << 25 | 2 << 20 | 1 << 15 | DYNAMIC << 12 | 3 << 7 | opcode;
     let cases = [(0x43, 10.0), (0x47, 2.0), (0x4b, -2.0), (0x4f, -10.0)];
     for (opcode, expected) in cases {
@@ -263,18 +266,18 @@ fn conversions_fill_registers() {
     assert_eq!(one(op(0x68, 3, 0), u64::MAX, &[]), (single(18446744073709551616.0), 0, NX));
     assert_eq!(one(op(0x20, 1, 0), 0, &[double(1e300)]).0, single(f32::INFINITY));
     assert_eq!(one(op(0x21, 0, 0), 0, &[single(1.5)]).0, double(1.5));
-    // An integer destination x0 swallows the result.
+    // A result written to x0 is discarded.
     let mut m = float(&[op(0x51, 1, 2) & !(31 << 7)], &[], &[double(1.0)]);
     run(&mut m, 1);
     assert_eq!(m.hart().x[0], 0);
-    // f0 is a register like any other.
+    // Unlike x0, f0 is writable.
     let mut m = float(&[op(0x69, 0, 0) & !(31 << 7)], &[(1, 7)], &[]);
     run(&mut m, 1);
     assert_eq!(m.hart().f[0], double(7.0));
 }
 
 #[test]
-fn compressed_loads_and_stores_make_the_round() {
+fn compressed_loads_and_stores_round_trip() {
     // c.fsd fa0, 200(s1); c.fld fa1, 200(s1); c.fsdsp ft1, 328(sp); c.fldsp ft0, 328(sp)
     let halves = [0xa4e8u32, 0x24ec, 0xa686, 0x2036];
     let code = [halves[0] | halves[1] << 16, halves[2] | halves[3] << 16];

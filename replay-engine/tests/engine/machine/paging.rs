@@ -1,4 +1,5 @@
-//! What `sfence.vma` makes the TLB forget, whose A and D are, and accesses of two pages.
+//! Tests TLB invalidation by `sfence.vma`, updates of the A and D bits, and accesses that cross a page
+//! boundary.
 
 use super::{Machine, RAM_BASE, csr, i, machine, run, step};
 use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg};
@@ -6,7 +7,7 @@ use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg};
 const ROOT: u64 = 0x4000;
 const MIDDLE: u64 = 0x5000;
 const LEAF: u64 = 0x6000;
-/// Two pages of 4 KiB, and two in one of 2 MiB.
+/// The virtual addresses of two 4 KiB pages, and of two 4 KiB ranges within one 2 MiB page.
 const SMALL: [u64; 2] = [0x4000_0000, 0x4000_1000];
 const LARGE: [u64; 2] = [0x4020_0000, 0x4020_1000];
 const SFENCE_ALL: u32 = 0x1200_0073;
@@ -18,8 +19,8 @@ fn pte(to: u64, bits: u64) -> u64 {
     (RAM_BASE + to) >> 12 << 10 | bits
 }
 
-/// In S: reads at x1 and x3, stores x7 at x6 and x9 at x8, fences, and reads again at x1 and x3
-/// to x10 and x11. All of RAM is mapped to itself, too.
+/// Runs in S-mode: loads from x1 and x3, stores x7 at x6 and x9 at x8, executes `fence`, and loads from x1
+/// and x3 again. Returns the last two loaded values. RAM is also identity-mapped.
 fn reads(fence: &[u32], registers: &[(usize, u64)]) -> [u64; 2] {
     let load = |rs1: u32, rd: u32| i(0, rs1, 3, rd, 0x03);
     let store = |rs2: u32, rs1: u32| rs2 << 20 | rs1 << 15 | 3 << 12 | 0x23;
@@ -39,7 +40,7 @@ fn reads(fence: &[u32], registers: &[(usize, u64)]) -> [u64; 2] {
         (0x8000, 80),
         (0x9000, 90),
         (0xa000, 100),
-        // As large pages are read: offsets 0 and 0x1000 in the first one.
+        // The value that the large page has at offset 0x1000.
         (0x1000, 10),
     ];
     for (at, value) in memory {
@@ -54,7 +55,7 @@ fn reads(fence: &[u32], registers: &[(usize, u64)]) -> [u64; 2] {
 }
 
 #[test]
-fn a_fence_of_an_address_forgets_that_page_alone() {
+fn sfence_with_address_invalidates_only_that_page() {
     let registers = [
         (1, SMALL[0]),
         (3, SMALL[1]),
@@ -67,13 +68,13 @@ fn a_fence_of_an_address_forgets_that_page_alone() {
     assert_eq!(reads(&[SFENCE], &registers), [90, 80]);
     assert_eq!(reads(&[SFENCE_OF_SPACE], &registers), [90, 80]);
     assert_eq!(reads(&[SFENCE_ALL], &registers), [90, 100]);
-    // As any write to satp that changes it: another address space.
+    // A write that changes satp, here its ASID, also flushes the TLB.
     assert_eq!(reads(&[csr(2, 0x180, 2, 0)], &[&registers[..], &[(2, 1 << 44)]].concat()), [90, 100]);
 }
 
 #[test]
-fn a_fence_of_an_address_forgets_all_of_a_large_page() {
-    // The entry of 2 MiB is replaced by a table of small pages, whose first two are elsewhere.
+fn sfence_with_address_invalidates_whole_large_page() {
+    // Replace the 2 MiB entry with a table of small pages that map different frames.
     let registers = |from: usize| {
         [
             (1, LARGE[from]),
@@ -87,7 +88,7 @@ fn a_fence_of_an_address_forgets_all_of_a_large_page() {
     assert_eq!(reads(&[], &registers(1)), [10, 10]);
     assert_eq!(reads(&[SFENCE], &registers(1)), [80, 80]);
     let [first, second] = reads(&[SFENCE], &registers(0));
-    assert_eq!((first, second), (70, 80), "the other page of the large one is forgotten, too");
+    assert_eq!((first, second), (70, 80), "the fence must invalidate the whole large page");
 }
 
 /// ld x5, 0(x1); sd x5, 0(x1); jalr x0, 0(x1)
@@ -95,7 +96,8 @@ const LOAD: u32 = 0x0000_b283;
 const STORE: u32 = 0x0050_b023;
 const JUMP: u32 = 0x0000_8067;
 
-/// In S, an access of a page whose entry has these bits: what it came to, and the bits then.
+/// Accesses a page whose entry has the given bits, in S-mode. Returns `mcause` and the entry's bits
+/// afterwards.
 fn touch(code: u32, bits: u64, menvcfg: u64) -> (u64, u64) {
     let mut m = machine(&[code], &[(1, SMALL[0])]);
     let mut ram = m.ram().clone();
@@ -123,7 +125,7 @@ fn touch(code: u32, bits: u64, menvcfg: u64) -> (u64, u64) {
 }
 
 #[test]
-fn accessed_and_dirty_are_the_hardwares_or_a_page_fault() {
+fn adue_selects_hardware_update_or_page_fault() {
     assert_eq!(Hart::new(RAM_BASE).menvcfg, envcfg::ADUE);
     let cases = [
         (LOAD, 0x0f, (13, 0x0f), (0, 0x4f)),
@@ -134,7 +136,7 @@ fn accessed_and_dirty_are_the_hardwares_or_a_page_fault() {
         (STORE, 0xcf, (0, 0xcf), (0, 0xcf)),
         (JUMP, 0x0f, (12, 0x0f), (0, 0x4f)),
         (JUMP, 0x4f, (0, 0x4f), (0, 0x4f)),
-        // What the entry forbids is forbidden first.
+        // A permission fault comes before any update of A or D.
         (STORE, 0x0b, (15, 0x0b), (15, 0x0b)),
     ];
     for (code, bits, without, with) in cases {
@@ -143,49 +145,50 @@ fn accessed_and_dirty_are_the_hardwares_or_a_page_fault() {
     }
 }
 
-/// The frames of [`SMALL`], which are no neighbours, and turned round.
+/// The physical frames of [`SMALL`]. They are not adjacent and are in reverse order.
 const FRAMES: [u64; 2] = [0xb000, 0x8000];
-/// What the first page ends with, and the second begins with.
+/// The last word of the first page and the first word of the second.
 const OLD: [u64; 2] = [0x8182_8384_8586_8788, 0x9192_9394_9596_9798];
-/// What lies behind the first frame, and before the second.
-const BESIDE: u64 = 0x4142_4344_4546_4748;
+/// The value stored physically after the first frame and before the second. No access may touch it.
+const CANARY: u64 = 0x4142_4344_4546_4748;
 const NEW: u64 = 0xc1c2_c3c4_c5c6_c7c8;
-/// x5 before anything is loaded.
-const NOTHING: u64 = 0x5555_5555_5555_5555;
+/// The initial value of x5.
+const UNLOADED: u64 = 0x5555_5555_5555_5555;
 const TRAPS: u64 = RAM_BASE + 0x10_0000;
-/// V R W X A D.
-const WHOLE: u64 = 0xcf;
-/// Funct3 and bytes.
+/// The page table entry bits V, R, W, X, A and D.
+const FULL_ACCESS: u64 = 0xcf;
+/// The funct3 and access size of each multi-byte store and load.
 const STORES: [(u32, usize); 3] = [(1, 2), (2, 4), (3, 8)];
 const LOADS: [(u32, usize); 5] = [(1, 2), (2, 4), (3, 8), (5, 2), (6, 4)];
-/// PMP's rights.
+/// PMP permission bits.
 const READ: u64 = 1;
 const ALL: u64 = 7;
 
-/// x5 = what is at x1.
+/// Encodes a load from the address in x1 into x5.
 fn load_at(funct3: u32) -> u32 {
     i(0, 1, funct3, 5, 0x03)
 }
 
-/// x2 is stored at x1.
+/// Encodes a store of x2 to the address in x1.
 fn store_at(funct3: u32) -> u32 {
     2 << 20 | 1 << 15 | funct3 << 12 | 0x23
 }
 
-/// In S, before `code`, with x1 at `at`, x3 at the second page: the two are mapped by entries of
-/// these bits, and PMP gives the second frame these rights. S takes its own exceptions.
+/// Returns a machine in S-mode that is about to run `code`, with `at` in x1 and the second page's address in
+/// x3. `bits` are the entry bits of the two pages, and `rights` are the PMP permissions of the second frame.
+/// Load and store faults are delegated to S-mode.
 fn neighbours(code: &[u32], at: u64, bits: [u64; 2], rights: u64) -> Machine {
-    let mut m = machine(code, &[(1, at), (2, NEW), (3, SMALL[1]), (5, NOTHING)]);
+    let mut m = machine(code, &[(1, at), (2, NEW), (3, SMALL[1]), (5, UNLOADED)]);
     let mut ram = m.ram().clone();
     let memory = [
         (ROOT + 8, pte(MIDDLE, 1)),
-        (ROOT + 16, pte(0, WHOLE)),
+        (ROOT + 16, pte(0, FULL_ACCESS)),
         (MIDDLE, pte(LEAF, 1)),
         (LEAF, pte(FRAMES[0], bits[0])),
         (LEAF + 8, pte(FRAMES[1], bits[1])),
         (FRAMES[0] + 0xff8, OLD[0]),
-        (FRAMES[0] + 0x1000, BESIDE),
-        (FRAMES[1] - 8, BESIDE),
+        (FRAMES[0] + 0x1000, CANARY),
+        (FRAMES[1] - 8, CANARY),
         (FRAMES[1], OLD[1]),
     ];
     for (at, value) in memory {
@@ -194,35 +197,36 @@ fn neighbours(code: &[u32], at: u64, bits: [u64; 2], rights: u64) -> Machine {
     let hart = m.hart_mut();
     (hart.mode, hart.satp) = (Mode::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
     (hart.medeleg, hart.stvec) = (1 << 5 | 1 << 7 | 1 << 13 | 1 << 15, TRAPS);
-    // The first entry is the second frame's, as a naturally aligned page.
+    // PMP entry 0 covers the second frame as a NAPOT region.
     hart.pmp.set_address(0, (RAM_BASE + FRAMES[1]) >> 2 | 0x1ff);
     hart.pmp.set_configs(0, 0x18 | rights);
     Machine::new(ram, m.hart().clone(), 0, vec![])
 }
 
-/// What the pages end and begin with, as one.
+/// Returns the 16 bytes around the page boundary, and asserts that the canaries are intact.
 fn border(m: &Machine) -> [u8; 16] {
-    assert_eq!(m.ram().load::<8>(FRAMES[0] + 0x1000), Some(BESIDE), "behind the first frame");
-    assert_eq!(m.ram().load::<8>(FRAMES[1] - 8), Some(BESIDE), "before the second frame");
+    assert_eq!(m.ram().load::<8>(FRAMES[0] + 0x1000), Some(CANARY), "after the first frame");
+    assert_eq!(m.ram().load::<8>(FRAMES[1] - 8), Some(CANARY), "before the second frame");
     let (first, second) = (m.ram().slice(FRAMES[0] + 0xff8, 8), m.ram().slice(FRAMES[1], 8));
     [first.unwrap(), second.unwrap()].concat().try_into().unwrap()
 }
 
-/// ld and sd of x6 on either side of x3, so that both pages are known to be read and written.
+/// Returns code that loads and stores on both sides of the boundary, which puts both pages in the TLB for
+/// reads and writes.
 fn warm() -> Vec<u32> {
     let store = |offset: u32| (offset >> 5) << 25 | 6 << 20 | 3 << 15 | 3 << 12 | (offset & 31) << 7 | 0x23;
     vec![i(-8, 3, 3, 6, 0x03), store(0xff8), i(0, 3, 3, 6, 0x03), store(0)]
 }
 
 #[test]
-fn an_access_of_two_pages_has_the_bytes_of_both() {
+fn cross_page_access_uses_both_frames() {
     let before: [u8; 16] = [OLD[0].to_le_bytes(), OLD[1].to_le_bytes()].concat().try_into().unwrap();
     for prefix in [vec![], warm()] {
         let count = prefix.len() as u64 + 1;
         for (funct3, bytes) in LOADS {
             for ahead in 1..bytes {
                 let code = [&prefix[..], &[load_at(funct3)]].concat();
-                let mut m = neighbours(&code, SMALL[1] - ahead as u64, [WHOLE; 2], ALL);
+                let mut m = neighbours(&code, SMALL[1] - ahead as u64, [FULL_ACCESS; 2], ALL);
                 run(&mut m, count);
                 let mut value = [0; 8];
                 value[..bytes].copy_from_slice(&before[8 - ahead..][..bytes]);
@@ -236,7 +240,7 @@ fn an_access_of_two_pages_has_the_bytes_of_both() {
         for (funct3, bytes) in STORES {
             for ahead in 1..bytes {
                 let code = [&prefix[..], &[store_at(funct3)]].concat();
-                let mut m = neighbours(&code, SMALL[1] - ahead as u64, [WHOLE; 2], ALL);
+                let mut m = neighbours(&code, SMALL[1] - ahead as u64, [FULL_ACCESS; 2], ALL);
                 run(&mut m, count);
                 let mut expected = before;
                 expected[8 - ahead..][..bytes].copy_from_slice(&NEW.to_le_bytes()[..bytes]);
@@ -248,7 +252,7 @@ fn an_access_of_two_pages_has_the_bytes_of_both() {
 }
 
 #[test]
-fn an_access_of_two_pages_makes_both_accessed_and_dirty() {
+fn cross_page_access_marks_both_pages_accessed_and_dirty() {
     let entries = |m: &Machine| [LEAF, LEAF + 8].map(|at| m.ram().load::<8>(at).unwrap() & 0xff);
     for (code, expected) in [(load_at(3), 0x47), (store_at(3), 0xc7)] {
         let mut m = neighbours(&[code], SMALL[1] - 3, [0x07; 2], ALL);
@@ -257,8 +261,9 @@ fn an_access_of_two_pages_makes_both_accessed_and_dirty() {
     }
 }
 
-/// Loads and stores across the border, under these entries and rights, each end with this cause
-/// (none is 0) at `value`, or else at the access's own first byte; nothing has moved then.
+/// Checks loads and stores across the page boundary. `causes` holds the expected load and store exception, or
+/// 0 for none. `stval` must be `value`, or the access's address if `value` is `None`. A faulting access must
+/// change neither memory nor its destination register.
 fn check_faults(bits: [u64; 2], rights: u64, causes: [u64; 2], value: Option<u64>) {
     let loads = LOADS.map(|(funct3, bytes)| (load_at(funct3), bytes, causes[0]));
     let stores = STORES.map(|(funct3, bytes)| (store_at(funct3), bytes, causes[1]));
@@ -275,33 +280,33 @@ fn check_faults(bits: [u64; 2], rights: u64, causes: [u64; 2], value: Option<u64
                 continue;
             }
             assert_eq!(hart.stval, value.unwrap_or(at), "{context}");
-            assert_eq!((hart.sepc, hart.pc, hart.x[5]), (RAM_BASE, TRAPS, NOTHING), "{context}");
+            assert_eq!((hart.sepc, hart.pc, hart.x[5]), (RAM_BASE, TRAPS, UNLOADED), "{context}");
             assert_eq!(border(&m), before, "{context}");
         }
     }
 }
 
 #[test]
-fn a_second_page_that_faults_is_named_and_nothing_is_stored_in_the_first() {
+fn fault_on_second_page_is_reported_without_partial_store() {
     let second = Some(SMALL[1]);
-    // Invalid; read-only; X alone; the user's.
-    check_faults([WHOLE, 0], ALL, [13, 15], second);
-    check_faults([WHOLE, 0xc3], ALL, [0, 15], second);
-    check_faults([WHOLE, 0xc9], ALL, [13, 15], second);
-    check_faults([WHOLE, 0xdf], ALL, [13, 15], second);
-    // The first page's fault comes first.
-    check_faults([0, WHOLE], ALL, [13, 15], None);
-    check_faults([0xc3, WHOLE], ALL, [0, 15], None);
+    // The second page is invalid, read-only, execute-only, or a user page.
+    check_faults([FULL_ACCESS, 0], ALL, [13, 15], second);
+    check_faults([FULL_ACCESS, 0xc3], ALL, [0, 15], second);
+    check_faults([FULL_ACCESS, 0xc9], ALL, [13, 15], second);
+    check_faults([FULL_ACCESS, 0xdf], ALL, [13, 15], second);
+    // A fault on the first page takes priority.
+    check_faults([0, FULL_ACCESS], ALL, [13, 15], None);
+    check_faults([0xc3, FULL_ACCESS], ALL, [0, 15], None);
     check_faults([0, 0], ALL, [13, 15], None);
 }
 
 #[test]
-fn a_second_page_that_pmp_denies_is_named_and_nothing_is_stored_in_the_first() {
+fn pmp_denial_on_second_page_is_reported_without_partial_store() {
     let second = Some(SMALL[1]);
-    check_faults([WHOLE; 2], ALL, [0, 0], None);
-    check_faults([WHOLE; 2], READ, [0, 7], second);
-    check_faults([WHOLE; 2], 0, [5, 7], second);
-    // Either page's fault is found before the second one's memory is asked.
-    check_faults([0, WHOLE], 0, [13, 15], None);
-    check_faults([WHOLE, 0], 0, [13, 15], second);
+    check_faults([FULL_ACCESS; 2], ALL, [0, 0], None);
+    check_faults([FULL_ACCESS; 2], READ, [0, 7], second);
+    check_faults([FULL_ACCESS; 2], 0, [5, 7], second);
+    // A page fault on either page takes priority over the PMP check of the second frame.
+    check_faults([0, FULL_ACCESS], 0, [13, 15], None);
+    check_faults([FULL_ACCESS, 0], 0, [13, 15], second);
 }

@@ -1,4 +1,4 @@
-//! Physical memory protection, access by access.
+//! Tests physical memory protection (PMP) for each kind of access.
 
 use super::{ECALL, MRET, Machine, RAM_BASE, RAM_BYTES, csr, step};
 use heddle_replay_engine::machine::hart::{Hart, Mode, status};
@@ -26,17 +26,18 @@ const FETCH_DENIED: u64 = 1;
 const LOAD_DENIED: u64 = 5;
 const STORE_DENIED: u64 = 7;
 
-/// The address register of a naturally aligned region.
+/// Returns the `pmpaddr` value for a naturally aligned power-of-two region.
 fn napot(from: u64, bytes: u64) -> u64 {
     from >> 2 | (bytes / 8 - 1)
 }
 
-/// The first page of RAM, where code lies, to execute and to read.
+/// Returns an entry that allows reading and executing the first page of RAM, which holds the code.
 fn code_page() -> (u8, u64) {
     (NAPOT | R | X, napot(RAM_BASE, 4096))
 }
 
-/// A machine in `mode` about to execute `code`, under these entries, with memory at these offsets.
+/// Returns a machine in `mode` that is about to execute `code`, with the given PMP entries and memory
+/// contents, and with `at` in x1.
 fn guarded(mode: Mode, entries: &[(u8, u64)], code: &[u32], memory: &[(u64, &[u8])], at: u64) -> Machine {
     let mut ram = Ram::new(RAM_BYTES);
     let code: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -56,7 +57,8 @@ fn guarded(mode: Mode, entries: &[(u8, u64)], code: &[u32], memory: &[(u64, &[u8
     Machine::new(ram, hart, 0, vec![])
 }
 
-/// What an access of `at` came to: `mcause`, or zero; `mtval` must say where.
+/// Accesses `at` and returns `mcause`, which is zero on success. Asserts that a fault puts the address in
+/// `mtval`.
 fn cause(mode: Mode, entries: &[(u8, u64)], code: u32, at: u64) -> u64 {
     let mut m = guarded(mode, entries, &[code], &[(0x8000, &SET_X5.to_le_bytes())], at);
     step(&mut m);
@@ -69,7 +71,7 @@ fn cause(mode: Mode, entries: &[(u8, u64)], code: u32, at: u64) -> u64 {
     m.hart().mcause
 }
 
-/// The entries of a region at [`DATA`], in all ways; the smallest is 4 bytes.
+/// Returns entry lists that cover [`DATA`] with each addressing mode. The smallest region has 4 bytes.
 fn regions(config: u8) -> [Vec<(u8, u64)>; 4] {
     let page = code_page();
     [
@@ -81,7 +83,7 @@ fn regions(config: u8) -> [Vec<(u8, u64)>; 4] {
 }
 
 #[test]
-fn supervisor_and_user_get_what_an_entry_permits() {
+fn entry_permissions_apply_to_supervisor_and_user() {
     for rights in [0, R, R | W, X, R | X, R | W | X] {
         for (mode, lock) in [(Mode::Supervisor, 0), (Mode::User, 0), (Mode::User, LOCKED)] {
             for entries in regions(rights | lock) {
@@ -97,7 +99,7 @@ fn supervisor_and_user_get_what_an_entry_permits() {
 }
 
 #[test]
-fn without_an_entry_only_machine_mode_goes_on() {
+fn only_machine_mode_has_access_without_an_entry() {
     for (mode, expected) in [(Mode::Machine, 0), (Mode::Supervisor, FETCH_DENIED), (Mode::User, FETCH_DENIED)]
     {
         let mut m = guarded(mode, &[], &[LW], &[], DATA);
@@ -105,7 +107,7 @@ fn without_an_entry_only_machine_mode_goes_on() {
         assert_eq!(m.hart().mcause, expected, "{mode:?}");
         assert_eq!(m.hart().mtval, if expected == 0 { 0 } else { RAM_BASE });
     }
-    // MPRV: data with the rights of S.
+    // With MPRV set, data accesses use the permissions of S-mode.
     let mut m = guarded(Mode::Machine, &[code_page()], &[LW], &[], DATA);
     m.hart_mut().mstatus |= status::MPRV | 1 << status::MPP_SHIFT;
     let mut m = Machine::new(m.ram().clone(), m.hart().clone(), 0, vec![]);
@@ -114,7 +116,7 @@ fn without_an_entry_only_machine_mode_goes_on() {
 }
 
 #[test]
-fn machine_mode_is_bound_by_locked_entries_alone() {
+fn only_locked_entries_restrict_machine_mode() {
     for rights in [0, R, R | W, X, R | W | X] {
         for entries in regions(rights) {
             for code in [LW, SW, JUMP] {
@@ -129,7 +131,7 @@ fn machine_mode_is_bound_by_locked_entries_alone() {
             assert_eq!(cause(Mode::Machine, &entries, SW, DATA - 4), 0, "{entries:x?}");
         }
     }
-    // What is locked stays: csrw pmpcfg0, x0; csrw pmpaddr1, x0; lw.
+    // A locked entry ignores writes: csrw pmpcfg0, x0; csrw pmpaddr1, x0; lw.
     let code = [csr(1, 0x3a0, 0, 0), csr(1, 0x3b1, 0, 0), LW];
     let mut m = guarded(Mode::Machine, &[code_page(), (LOCKED | NA4, DATA >> 2)], &code, &[], DATA);
     (0..3).for_each(|_| step(&mut m));
@@ -154,19 +156,19 @@ fn an_access_across_a_border_is_denied() {
         assert_eq!(cause(mode, entries, SD, end - 4), STORE_DENIED, "{mode:?}");
         assert_eq!(cause(mode, entries, SD, end - 12), 0, "{mode:?}");
     }
-    // Of whatever size: what lies in the entry only in part is denied, also unlocked. Across a
-    // page there are two accesses, each in one entry.
+    // An access that is only partly inside an entry is denied, even if the entry is unlocked. An access that
+    // crosses a page boundary is checked as two accesses, so each half may match a different entry.
     let all = R | W | X;
     let small = [code_page(), (NAPOT | all, napot(DATA, 8)), (NAPOT | all, u64::MAX)];
     for mode in [Mode::Machine, Mode::Supervisor] {
-        for (at, is_cut) in [(DATA - 4, false), (DATA, false), (DATA + 1, true), (DATA + 8, false)] {
-            let (load, store) = if is_cut { (LOAD_DENIED, STORE_DENIED) } else { (0, 0) };
+        for (at, straddles) in [(DATA - 4, false), (DATA, false), (DATA + 1, true), (DATA + 8, false)] {
+            let (load, store) = if straddles { (LOAD_DENIED, STORE_DENIED) } else { (0, 0) };
             assert_eq!(cause(mode, &small, LD, at), load, "{mode:?} at {at:#x}");
             assert_eq!(cause(mode, &small, SD, at), store, "{mode:?} at {at:#x}");
         }
         assert_eq!(cause(mode, &small, LW, DATA + 3), 0, "{mode:?}");
     }
-    // Across a page, each byte is asked for, and none moves before all may.
+    // A store across a page boundary writes nothing unless all of its bytes are permitted.
     let entries = [code_page(), (NAPOT | R | W, napot(DATA, 4096))];
     let mut m = guarded(Mode::User, &entries, &[SD], &[], DATA + 4092);
     m.hart_mut().x[2] = u64::MAX;
@@ -176,7 +178,7 @@ fn an_access_across_a_border_is_denied() {
 
 #[test]
 fn code_runs_up_to_a_border() {
-    // addi x5, x5, 1; c.nop; addi x5, x5, 1, whose upper half is behind the border.
+    // addi x5, x5, 1; c.nop; addi x5, x5, 1. The upper half of the last instruction is outside the region.
     let code: [&[u8]; 3] =
         [&0x0012_8293u32.to_le_bytes(), &1u16.to_le_bytes(), &0x0012_8293u32.to_le_bytes()];
     let code = code.concat();
@@ -196,7 +198,7 @@ fn code_runs_up_to_a_border() {
 }
 
 #[test]
-fn a_changed_entry_holds_for_the_next_access() {
+fn changed_entry_applies_to_next_access() {
     // In S: lw; ecall. In M: csrw pmpcfg0, x3; csrw mepc, x6; mret. In S again: lw.
     let handler = [csr(1, 0x3a0, 3, 0), csr(1, 0x341, 6, 0), MRET].map(u32::to_le_bytes).concat();
     let entries = [code_page(), (NAPOT | R, napot(DATA, 4096))];
@@ -211,7 +213,8 @@ fn a_changed_entry_holds_for_the_next_access() {
     assert_eq!((m.hart().mcause, m.hart().mtval), (LOAD_DENIED, DATA));
 }
 
-/// Sv39 in S: a gigapage for code, and [`VA`] at [`DATA`] by a page whose entry has these bits.
+/// Returns a machine in S-mode with Sv39 paging. A gigapage maps the code, and a page with the given entry
+/// bits maps [`VA`] to [`DATA`].
 fn paged(closed: &[(u8, u64)], code: u32, bits: u64) -> Machine {
     let pte = |to: u64, bits: u64| (((RAM_BASE + to) >> 12 << 10) | bits).to_le_bytes();
     let tables = [
@@ -233,7 +236,7 @@ const ACCESSED: u64 = 0x4f;
 const DIRTY: u64 = 0xcf;
 
 #[test]
-fn a_page_walk_is_an_access_too() {
+fn page_walk_is_subject_to_pmp() {
     let page = |at: u64, rights: u8| (NAPOT | rights, napot(RAM_BASE + at, 4096));
     let cause = |closed: &[(u8, u64)], code: u32, bits: u64| {
         let mut m = paged(closed, code, bits);
@@ -250,21 +253,21 @@ fn a_page_walk_is_an_access_too() {
         for table in [0x5000, 0x6000, 0x8000] {
             assert_eq!(cause(&[page(table, 0)], code, DIRTY), denied, "{table:#x}");
         }
-        // A table that is only read does, unless an entry has to be changed.
+        // A read-only page table is enough unless the walk must update an entry.
         assert_eq!(cause(&[page(0x6000, R)], code, DIRTY), 0);
         assert_eq!(cause(&[page(0x6000, R)], code, 0xf), denied);
     }
     assert_eq!(cause(&[page(0x6000, R)], LW, ACCESSED), 0);
     assert_eq!(cause(&[page(0x6000, R)], SW, ACCESSED), STORE_DENIED);
-    // The page's rights and PMP's, both; a page fault comes before the memory is asked.
+    // Both the page permissions and PMP apply. A page fault takes priority over the PMP check.
     assert_eq!(cause(&[page(0x8000, R)], SW, DIRTY), STORE_DENIED);
     assert_eq!(cause(&[page(0x8000, X)], JUMP, DIRTY), 0);
     assert_eq!(cause(&[page(0x8000, 0)], SW, DIRTY & !4), 15);
 }
 
 #[test]
-fn what_may_be_executed_may_not_be_read_under_mxr() {
-    // An X-only page, X-only memory: fetched from, then read.
+fn mxr_does_not_make_execute_only_region_readable() {
+    // Fetch from, and then read, a page that is execute-only in both the page table and PMP.
     let closed = [(NAPOT | X, napot(DATA, 4096))];
     let mut m = paged(&closed, JUMP, 0xc9);
     m.hart_mut().mstatus |= status::MXR;

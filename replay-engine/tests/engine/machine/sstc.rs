@@ -1,4 +1,4 @@
-//! The supervisor's own timer: `stimecmp`.
+//! Tests the Sstc extension, which gives S-mode its own timer register, `stimecmp`.
 
 use super::{Machine, NullHost, RAM_BASE, csr, machine, step};
 use heddle_proto::Position;
@@ -15,11 +15,11 @@ const MIP: u32 = 0x344;
 const STAY: u32 = 0x6f;
 const NOP: u32 = 0x13;
 const SUPERVISOR_TIMER: u64 = 1 << 63 | 5;
-/// Where the handler of the timer is: the fifth of a vector that is so far into the code.
+/// The offset of the trap vector table in the code. The timer handler is its entry 5.
 const VECTOR: u64 = 64;
 
-/// In S with the timer's interrupt delegated and enabled: sets the timer for tick `due` and
-/// stays. The handler reads the cycles to x5 and switches off.
+/// Returns a machine in S-mode that sets its timer to tick `due` and spins, with the timer interrupt
+/// delegated and enabled. The handler reads the cycle counter into x5 and powers off.
 fn waiting(due: u64, shift: u32) -> Machine {
     let switch_off = 11 << 20 | 10 << 15 | 2 << 12 | 0x23;
     let mut code = vec![NOP; VECTOR as usize / 4 + 5];
@@ -41,8 +41,8 @@ fn run_to(m: &mut Machine, icount: u64) {
 }
 
 #[test]
-fn the_interrupt_is_pending_so_many_ticks_behind_the_write() {
-    // Behind which 1 ns had passed, of no tick.
+fn interrupt_becomes_pending_at_the_programmed_tick() {
+    // The write to stimecmp completes at 1 ns, so 50 ticks of 100 ns later is 5001 ns.
     let mut m = waiting(50, 0);
     for (icount, is_pending) in [(1, false), (5000, false), (5001, true)] {
         run_to(&mut m, icount);
@@ -54,7 +54,7 @@ fn the_interrupt_is_pending_so_many_ticks_behind_the_write() {
     let hart = m.hart();
     assert_eq!((hart.mode, hart.scause, hart.sepc), (Mode::Supervisor, SUPERVISOR_TIMER, RAM_BASE + 4));
     assert_eq!((hart.x[5], hart.pc), (5001, RAM_BASE + VECTOR + 5 * 4 + 4));
-    // One that is over is pending at once; without STCE there is none.
+    // A deadline in the past raises the interrupt immediately, but only if STCE is set.
     let mut m = waiting(0, 0);
     step(&mut m);
     step(&mut m);
@@ -68,7 +68,7 @@ fn the_interrupt_is_pending_so_many_ticks_behind_the_write() {
 }
 
 #[test]
-fn software_has_the_pending_bit_only_while_the_timer_has_not() {
+fn stip_is_writable_only_while_stce_is_clear() {
     let code = [
         csr(1, MIP, 1, 0),
         csr(2, MIP, 0, 5),
@@ -82,13 +82,13 @@ fn software_has_the_pending_bit_only_while_the_timer_has_not() {
     ];
     let mut m = machine(&code, &[(1, irq::STI), (2, envcfg::STCE)]);
     code.iter().for_each(|_| step(&mut m));
-    // The CLINT's time has come since the reset.
+    // The CLINT timer interrupt is pending from reset.
     let expected = [irq::STI, 0, irq::STI, irq::STI].map(|bits| bits | irq::MTI);
     assert_eq!(m.hart().x[5..9], expected);
 }
 
 #[test]
-fn time_set_to_its_end_is_no_deadline_of_who_has_no_timer() {
+fn maximum_mtime_raises_stip_only_with_stce() {
     // sd x1, 0(x2)
     let store = 1 << 20 | 2 << 15 | 3 << 12 | 0x23;
     for (stce, pending) in [(0, irq::MTI), (envcfg::STCE, irq::MTI | irq::STI)] {
@@ -102,7 +102,7 @@ fn time_set_to_its_end_is_no_deadline_of_who_has_no_timer() {
 }
 
 #[test]
-fn every_recording_and_replay_has_it_at_the_same_icount() {
+fn interrupt_icount_is_the_same_in_every_recording_and_replay() {
     let positions =
         || Positions { check_every: 10_000, digest_every: 50_000, snapshot_every: 0, snapshots_at: vec![] };
     for seed in 0..20 {
@@ -110,7 +110,7 @@ fn every_recording_and_replay_has_it_at_the_same_icount() {
         let mut emulator = Emulator::record(waiting(5001, 3), positions(), Sleep::On, queue.clone());
         let events = schedule::record(&mut emulator, &queue, seed, vec![], 1_000_000);
         assert!(emulator.has_ended(), "seed {seed}: the guest did not end");
-        // 500,100 ns are 62,512.5 instructions of 8 ns, behind the first.
+        // The timer fires 500,100 ns after the first instruction, which is 62,512.5 instructions of 8 ns.
         assert_eq!(emulator.machine().hart().x[5], 62_514, "seed {seed}");
         let digest = emulator.digest();
 

@@ -1,12 +1,12 @@
-//! Atomics: read-modify-writes, and reservations.
+//! The A extension of the reference interpreter: atomic memory operations and LR/SC.
 
-use super::interpreter::{LOAD_ACCESS, Plain, STORE_ACCESS, Stop, word};
+use super::interpreter::{Interpreter, LOAD_ACCESS, STORE_ACCESS, Stop, word};
 
 const LOAD_MISALIGNED: u64 = 4;
 const STORE_MISALIGNED: u64 = 6;
 
-impl Plain {
-    /// An instruction of opcode `AMO` on what is at `address`: the value for `rd`.
+impl Interpreter {
+    /// Executes an instruction with opcode `AMO` on `address` and returns the value for `rd`.
     pub fn atomic(&mut self, w: u32, address: u64, b: u64, illegal: Stop) -> Result<u64, Stop> {
         let size = match w >> 12 & 0b111 {
             0b010 => 4,
@@ -33,8 +33,8 @@ impl Plain {
         Ok(value)
     }
 
-    /// The specification leaves open what a reservation is of, and which of the hart's own
-    /// accesses end it. Here it is of an address and the value there, and ends by being used.
+    /// Executes SC. The specification leaves open what a reservation covers and which of the hart's own
+    /// accesses end it. Here it covers an address and the value stored there, and only an SC ends it.
     fn store_conditional(&mut self, address: u64, size: u64, b: u64) -> Result<u64, Stop> {
         if address % size != 0 {
             return Err(Stop::Fault(STORE_MISALIGNED, address));
@@ -71,7 +71,7 @@ impl Plain {
     }
 }
 
-/// A register's value of `size` bytes that were loaded.
+/// Sign-extends a loaded value of `size` bytes.
 fn extended(value: u64, size: u64) -> u64 {
     if size == 4 { word(value) } else { value }
 }

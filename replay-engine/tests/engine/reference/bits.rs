@@ -1,17 +1,18 @@
-//! Zba, Zbb, Zbc and Zbs: bit by bit, as the specification describes what they do.
+//! The Zba, Zbb, Zbc and Zbs extensions of the reference interpreter, computed bit by bit as in the
+//! specification.
 
 use super::encoding::opcode::{OP, OP_32, OP_IMM, OP_IMM_32};
 use super::interpreter::{sign_extend, word};
 
-/// What the instruction gives for the values of its registers; `None`, if none of the four
-/// extensions has it.
+/// Returns the result of instruction `w` for the operands `a` and `b`, or `None` if `w` is not in these
+/// extensions.
 pub fn operate(w: u32, a: u64, b: u64) -> Option<u64> {
-    // rs2's place, which some have a part of their function in.
+    // Some instructions use the rs2 field as part of their opcode.
     let field = w >> 20 & 0b1_1111;
     let (shift, bit) = (u64::from(w >> 20 & 0b11_1111), b & 0b11_1111);
     let low = a & 0xffff_ffff;
     Some(match (w & 0b111_1111, w >> 25, w >> 12 & 0b111) {
-        // sh1add, sh2add, sh3add; add.uw and these with .uw; slli.uw.
+        // sh1add, sh2add, sh3add, add.uw, sh1add.uw, sh2add.uw, sh3add.uw, slli.uw.
         (OP, 0b001_0000, 0b010) => (a << 1).wrapping_add(b),
         (OP, 0b001_0000, 0b100) => (a << 2).wrapping_add(b),
         (OP, 0b001_0000, 0b110) => (a << 3).wrapping_add(b),
@@ -24,7 +25,7 @@ pub fn operate(w: u32, a: u64, b: u64) -> Option<u64> {
         (OP, 0b010_0000, 0b111) => a & !b,
         (OP, 0b010_0000, 0b110) => a | !b,
         (OP, 0b010_0000, 0b100) => !(a ^ b),
-        // clz, ctz, cpop, sext.b, sext.h; the first three of words.
+        // clz, ctz, cpop, sext.b, sext.h, then clzw, ctzw, cpopw.
         (OP_IMM, 0b011_0000, 0b001) => match field {
             0b0_0000 => leading_zeros(a, 64),
             0b0_0001 => trailing_zeros(a, 64),
@@ -44,7 +45,7 @@ pub fn operate(w: u32, a: u64, b: u64) -> Option<u64> {
         (OP, 0b000_0101, 0b101) => either(a < b, a, b),
         (OP, 0b000_0101, 0b110) => either((a as i64) < (b as i64), b, a),
         (OP, 0b000_0101, 0b111) => either(a < b, b, a),
-        // clmul, clmulr, clmulh: 128 bits, of which the lower half, the one from bit 63 on, the upper.
+        // clmul, clmulr and clmulh return 64 bits of the 128-bit product, starting at bit 0, 63 and 64.
         (OP, 0b000_0101, 0b001) => carryless(a, b) as u64,
         (OP, 0b000_0101, 0b010) => (carryless(a, b) >> 63) as u64,
         (OP, 0b000_0101, 0b011) => (carryless(a, b) >> 64) as u64,
@@ -63,7 +64,7 @@ pub fn operate(w: u32, a: u64, b: u64) -> Option<u64> {
             whole << (8 * n)
         }),
         (OP_IMM, 0b011_0101, 0b101) if field == 0b1_1000 => each_byte(a, |n, byte| byte << (56 - 8 * n)),
-        // bclr, bext, binv, bset, and with the bit's number in the instruction.
+        // bclr, bext, binv, bset, then their immediate forms.
         (OP, 0b010_0100, 0b001) => a & !power(bit),
         (OP, 0b010_0100, 0b101) => a >> bit & 1,
         (OP, 0b011_0100, 0b001) => a ^ power(bit),
@@ -80,12 +81,12 @@ fn either(is_first: bool, first: u64, second: u64) -> u64 {
     if is_first { first } else { second }
 }
 
-/// Two to the power of `n`.
+/// Returns two to the power of `n`.
 fn power(n: u64) -> u64 {
     1 << n
 }
 
-/// `a`, shifted by the place of each bit of `b`, and these added without carrying.
+/// Returns the carry-less product of `a` and `b`.
 fn carryless(a: u64, b: u64) -> u128 {
     (0..64).filter(|n| b >> n & 1 == 1).fold(0, |sum, n| sum ^ u128::from(a) << n)
 }
@@ -102,12 +103,12 @@ fn ones(value: u64, width: u32) -> u64 {
     (0..width).filter(|n| value >> n & 1 == 1).count() as u64
 }
 
-/// Each of the lower `width` bits `by` places further up, round about.
+/// Rotates the low `width` bits of `value` left by `by` bits.
 fn rotated(value: u64, width: u64, by: u64) -> u64 {
     (0..width).map(|n| (value >> n & 1) << ((n + by) % width)).sum()
 }
 
-/// The sum of what becomes of each byte by its number.
+/// Applies `becomes` to the index and value of each byte, and sums the results.
 fn each_byte(value: u64, becomes: impl Fn(u64, u64) -> u64) -> u64 {
     (0..8).map(|n| becomes(n, value >> (8 * n) & 0xff)).sum()
 }

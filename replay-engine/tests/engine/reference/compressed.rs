@@ -1,5 +1,4 @@
-//! RV64C: each compressed instruction as the 32-bit one it stands for, by the specification's
-//! tables.
+//! Expands RV64C instructions to their 32-bit equivalents, following the tables in the specification.
 
 use super::encoding::opcode::*;
 use super::encoding::{b_type, i_type, j_type, r_type, s_type, u_type};
@@ -8,7 +7,7 @@ use super::interpreter::sign_extend;
 /// The stack pointer.
 const SP: u32 = 2;
 
-/// An immediate in pieces: the bits of `h` from `top` on downwards are these of it.
+/// Gathers a scattered immediate. The bits of `h` from `top` downwards go to the bit positions in `places`.
 fn immediate(h: u32, top: u32, places: &[u32]) -> u32 {
     let mut value = 0;
     for (at, place) in (0..=top).rev().zip(places) {
@@ -17,14 +16,14 @@ fn immediate(h: u32, top: u32, places: &[u32]) -> u32 {
     value
 }
 
-/// The 32-bit form; `None`, if it is reserved or not compressed at all.
+/// Returns the 32-bit form of an instruction, or `None` if the encoding is reserved or not compressed.
 pub fn expand(half: u16) -> Option<u32> {
     let h = u32::from(half);
     let signed = |value: u32, bits: u32| sign_extend(u64::from(value), bits) as u32;
-    // Registers of five bits, and of three, which are x8 to x15.
+    // The 5-bit register fields, and the 3-bit fields, which select x8 to x15.
     let (upper, lower) = (h >> 7 & 0b1_1111, h >> 2 & 0b1_1111);
     let (upper_short, lower_short) = (8 + (h >> 7 & 0b111), 8 + (h >> 2 & 0b111));
-    // imm[5], then imm[4:0]; offsets of words and doublewords, from a register and from the stack.
+    // The 6-bit immediate, and the word and doubleword offsets relative to a register or the stack pointer.
     let six = immediate(h, 12, &[5]) | immediate(h, 6, &[4, 3, 2, 1, 0]);
     let word = immediate(h, 12, &[5, 4, 3]) | immediate(h, 6, &[2, 6]);
     let double = immediate(h, 12, &[5, 4, 3]) | immediate(h, 6, &[7, 6]);
@@ -89,7 +88,7 @@ pub fn expand(half: u16) -> Option<u32> {
     })
 }
 
-/// c.srli to c.addw: the second quadrant's `100`, on `rd` and `rs2`.
+/// Expands c.srli to c.addw, which share quadrant 1 and funct3 `100`.
 fn arithmetic(h: u32, shift: u32, imm: u32, rd: u32, rs2: u32) -> Option<u32> {
     Some(match (h >> 10 & 0b11, h >> 12 & 1, h >> 5 & 0b11) {
         // c.srli, c.srai, c.andi

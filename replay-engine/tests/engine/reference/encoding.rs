@@ -1,6 +1,6 @@
-//! The 32-bit formats: opcodes, and instructions put together of their fields.
+//! Opcodes and encoders for the 32-bit instruction formats.
 //!
-//! Immediates that may be negative are two's complement; bits that the format has no room for go.
+//! Signed immediates are passed in two's complement. Bits that do not fit the format are dropped.
 
 /// The lowest seven bits of an instruction.
 pub mod opcode {
@@ -47,7 +47,7 @@ pub fn b_type(imm: u32, rs2: u32, rs1: u32, funct3: u32) -> u32 {
     upper | rs2 << 20 | rs1 << 15 | funct3 << 12 | lower | BRANCH
 }
 
-/// `imm` is the upper twenty bits alone.
+/// Encodes a U-type instruction. `imm` holds only the upper twenty bits.
 pub fn u_type(imm: u32, rd: u32, opcode: u32) -> u32 {
     (imm & 0xf_ffff) << 12 | rd << 7 | opcode
 }

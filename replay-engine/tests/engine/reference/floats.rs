@@ -1,25 +1,25 @@
-//! F and D: what the instructions do around the exact model of their arithmetic.
+//! The F and D extensions of the reference interpreter. The arithmetic comes from the exact model.
 
 use super::encoding::opcode::*;
-use super::interpreter::{LOAD_ACCESS, Plain, Stop, sign_extend, word};
+use super::interpreter::{Interpreter, LOAD_ACCESS, Stop, sign_extend, word};
 use crate::float::model::{DOUBLE, Datum, Exact, Layout, Operation, SINGLE, converted};
 use heddle_replay_engine::machine::float::{Rounding, flag};
 use num_bigint::BigUint;
 
-/// The upper half of a register that holds a binary32.
+/// The upper half of a register that holds a NaN-boxed binary32.
 pub const BOX: u64 = 0xffff_ffff << 32;
 
-/// What an operation gives, for a register of either kind.
-enum Answer {
+/// The result of an operation, for a floating-point or an integer register.
+enum Value {
     Float(u64),
     Integer(u64),
 }
 
-/// That, and the flags it raises.
-type Answered = Result<(Answer, u8), Stop>;
+/// A result with the flags that it raises.
+type FloatResult = Result<(Value, u8), Stop>;
 
-impl Plain {
-    /// An instruction of one of F's and D's opcodes.
+impl Interpreter {
+    /// Executes an instruction of the F or D extension.
     pub fn float(&mut self, w: u32, illegal: Stop) -> Result<(), Stop> {
         if !self.has_floats {
             return Err(illegal);
@@ -29,7 +29,7 @@ impl Plain {
         let size = match w >> 12 & 0b111 {
             0b010 => 4,
             0b011 => 8,
-            // Of no load or store.
+            // Not a valid width for a load or store.
             _ => 0,
         };
         match w & 0b111_1111 {
@@ -52,19 +52,19 @@ impl Plain {
             0b01 => (DOUBLE, SINGLE),
             _ => return Err(illegal),
         };
-        let (answer, flags) = match w & 0b111_1111 {
+        let (result, flags) = match w & 0b111_1111 {
             OP_FP => self.operation(w, layout, other, illegal)?,
             fused => self.fused(fused, w, layout, illegal)?,
         };
-        match answer {
-            Answer::Float(bits) => self.f[rd] = if layout == SINGLE { bits | BOX } else { bits },
-            Answer::Integer(value) => self.x[rd] = value,
+        match result {
+            Value::Float(bits) => self.f[rd] = if layout == SINGLE { bits | BOX } else { bits },
+            Value::Integer(value) => self.x[rd] = value,
         }
         self.fcsr |= u64::from(flags);
         Ok(())
     }
 
-    /// The number in a register; what has no box is no binary32.
+    /// Reads a floating-point register. A binary32 that is not NaN-boxed reads as the canonical NaN.
     fn number(&self, register: u32, layout: Layout) -> u64 {
         let bits = self.f[(register & 0b1_1111) as usize];
         match layout {
@@ -85,7 +85,7 @@ impl Plain {
             0b010 => Ok(Rounding::Down),
             0b011 => Ok(Rounding::Up),
             0b100 => Ok(Rounding::NearestAway),
-            // What `frm` holds is not known before.
+            // An invalid `frm` is found only at execution time, so it counts as a fault.
             _ => Err(match illegal {
                 Stop::Exception(cause, value) if w >> 12 & 0b111 == 0b111 => Stop::Fault(cause, value),
                 known => known,
@@ -93,8 +93,8 @@ impl Plain {
         }
     }
 
-    /// fmadd, fmsub, fnmsub, fnmadd.
-    fn fused(&self, opcode: u32, w: u32, layout: Layout, illegal: Stop) -> Answered {
+    /// Executes fmadd, fmsub, fnmsub or fnmadd.
+    fn fused(&self, opcode: u32, w: u32, layout: Layout, illegal: Stop) -> FloatResult {
         let mode = self.rounding(w, illegal)?;
         let [a, b, c] = [15, 20, 27].map(|at| self.number(w >> at, layout));
         let minus = layout.sign(true);
@@ -105,23 +105,23 @@ impl Plain {
             _ => [a ^ minus, b, c ^ minus],
         };
         let (bits, flags) = layout.expected(Operation::MultiplyAdd, operands, mode);
-        Ok((Answer::Float(bits), flags))
+        Ok((Value::Float(bits), flags))
     }
 
-    /// An instruction of opcode `OP-FP`.
-    fn operation(&self, w: u32, layout: Layout, other: Layout, illegal: Stop) -> Answered {
+    /// Executes an instruction with opcode `OP-FP`.
+    fn operation(&self, w: u32, layout: Layout, other: Layout, illegal: Stop) -> FloatResult {
         let (a, b) = (self.number(w >> 15, layout), self.number(w >> 20, layout));
         let raw = self.f[(w >> 15 & 0b1_1111) as usize];
         let x = self.x[(w >> 15 & 0b1_1111) as usize];
         let (function, field, funct3) = (w >> 27, w >> 20 & 0b1_1111, w >> 12 & 0b111);
         let minus = layout.sign(true);
-        let arithmetic = |operation: Operation| -> Answered {
+        let arithmetic = |operation: Operation| -> FloatResult {
             let mode = self.rounding(w, illegal)?;
             let (bits, flags) = layout.expected(operation, [a, b, 0], mode);
-            Ok((Answer::Float(bits), flags))
+            Ok((Value::Float(bits), flags))
         };
-        let float = |(bits, flags): (u64, u8)| -> Answered { Ok((Answer::Float(bits), flags)) };
-        let integer = |(value, flags): (u64, u8)| -> Answered { Ok((Answer::Integer(value), flags)) };
+        let float = |(bits, flags): (u64, u8)| -> FloatResult { Ok((Value::Float(bits), flags)) };
+        let integer = |(value, flags): (u64, u8)| -> FloatResult { Ok((Value::Integer(value), flags)) };
         match (function, field, funct3) {
             (0b00000, ..) => arithmetic(Operation::Add),
             (0b00001, ..) => arithmetic(Operation::Subtract),
@@ -152,7 +152,7 @@ impl Plain {
                 integer(compared(layout, a, b, holds, false))
             }
             (0b10100, _, 0b010) => integer(compared(layout, a, b, is_equal(layout, a, b), true)),
-            // fcvt.w, fcvt.wu, fcvt.l, fcvt.lu; and back.
+            // fcvt to w, wu, l and lu, then fcvt from these types.
             (0b11000, 0b0_0000..=0b0_0011, _) => {
                 let width = if field & 0b10 == 0 { 32 } else { 64 };
                 integer(layout.to_integer(a, width, field & 1 == 0, self.rounding(w, illegal)?))
@@ -183,7 +183,7 @@ fn is_nan(layout: Layout, bits: u64) -> bool {
     matches!(layout.parse(bits).1, Datum::Quiet | Datum::Signaling)
 }
 
-/// Where a number lies among all: -0 just below +0.
+/// Returns a sort key for a number, in which -0 is just below +0.
 fn position(layout: Layout, bits: u64) -> i128 {
     let magnitude = i128::from(bits & (layout.sign(true) - 1));
     if bits & layout.sign(true) == 0 { magnitude } else { -1 - magnitude }
@@ -193,7 +193,7 @@ fn is_equal(layout: Layout, a: u64, b: u64) -> bool {
     a == b || (a | b) & (layout.sign(true) - 1) == 0
 }
 
-/// The smaller or larger number, and the flags; a NaN only if there is no number.
+/// Returns the result and flags of fmin or fmax. The result is NaN only if both operands are.
 fn chosen(layout: Layout, a: u64, b: u64, is_first: bool) -> (u64, u8) {
     let is_invalid = is_signaling(layout, a) || is_signaling(layout, b);
     let bits = match (is_nan(layout, a), is_nan(layout, b)) {
@@ -209,7 +209,8 @@ fn if_else(is_first: bool, first: u64, second: u64) -> u64 {
     if is_first { first } else { second }
 }
 
-/// Whether what `holds` of numbers holds; `is_quiet` takes no offence at a quiet NaN.
+/// Returns the result and flags of a comparison. `holds` is its result for ordered operands. A quiet
+/// comparison raises NV only for a signaling NaN.
 fn compared(layout: Layout, a: u64, b: u64, holds: bool, is_quiet: bool) -> (u64, u8) {
     let is_unordered = is_nan(layout, a) || is_nan(layout, b);
     let is_invalid = is_signaling(layout, a) || is_signaling(layout, b) || (is_unordered && !is_quiet);
@@ -223,7 +224,7 @@ fn rounded(value: i128, to: Layout, mode: Rounding) -> (u64, u8) {
     to.round(&Exact::integer(value < 0, BigUint::from(value.unsigned_abs()), 0), mode)
 }
 
-/// The number of `fclass`'s bit.
+/// Returns the index of the bit that `fclass` sets.
 fn class(layout: Layout, bits: u64) -> u32 {
     let hidden = 1u64 << (layout.precision - 1);
     match layout.parse(bits) {

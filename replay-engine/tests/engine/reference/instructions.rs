@@ -1,5 +1,5 @@
-//! Single random instructions: legal ones, most of them, which leave alone what a program keeps
-//! for itself.
+//! Generates single random instructions. Most are legal, and none overwrites the registers that a program
+//! reserves.
 
 use super::compressed::expand;
 use super::encoding::opcode::*;
@@ -8,15 +8,16 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
-/// They point into memory, and are most accesses' bases. Two of them, and the stack pointer,
-/// serve compressed code.
+/// The registers that point into memory and serve as the base of most accesses. Compressed instructions can
+/// use x8, x9 and the stack pointer.
 pub const POINTERS: [u32; 4] = [2, 8, 9, 26];
-/// What loops count in, by how deep they are; the inner one's is there for compressed branches.
+/// The loop counter registers, by nesting depth. The inner counter is x15 so that compressed branches can
+/// test it.
 pub const COUNTERS: [u32; 2] = [31, 15];
-/// The trap handler's.
+/// The registers that the trap handler uses.
 pub const HANDLERS: [u32; 2] = [28, 29];
 
-/// What `OP` has: funct7 and funct3.
+/// The funct7 and funct3 of the `OP` instructions.
 const OPERATIONS: [(u32, u32); 39] = [
     (0, 0),
     (0, 1),
@@ -55,11 +56,11 @@ const OPERATIONS: [(u32, u32); 39] = [
     (0x24, 1),
     (0x24, 5),
     (0x34, 1),
-    // The most frequent ones again.
+    // Repeat the most common operations to give them more weight.
     (0, 0),
     (0, 4),
 ];
-/// What `OP-32` has.
+/// The funct7 and funct3 of the `OP-32` instructions.
 const WORD_OPERATIONS: [(u32, u32); 17] = [
     (0, 0),
     (0, 1),
@@ -79,9 +80,10 @@ const WORD_OPERATIONS: [(u32, u32); 17] = [
     (0x30, 1),
     (0x30, 5),
 ];
-/// Its second register is x0.
+/// zext.h, whose rs2 must be x0.
 const ZEXT_H: (u32, u32) = (4, 4);
-/// What `OP-IMM` has beside whole immediates: those of twelve bits, which of them are free, funct3.
+/// The `OP-IMM` instructions that encode part of their operation in the immediate, as (fixed bits, mask of
+/// the free bits, funct3).
 const SHIFTS: [(u32, u32, u32); 15] = [
     (0x000, 63, 1),
     (0x000, 63, 5),
@@ -99,7 +101,7 @@ const SHIFTS: [(u32, u32, u32); 15] = [
     (0x287, 0, 5),
     (0x6b8, 0, 5),
 ];
-/// The same of `OP-IMM-32`.
+/// Like [`SHIFTS`], but for `OP-IMM-32`.
 const WORD_SHIFTS: [(u32, u32, u32); 8] = [
     (0x000, 31, 1),
     (0x000, 31, 5),
@@ -113,28 +115,28 @@ const WORD_SHIFTS: [(u32, u32, u32); 8] = [
 const AMOS: [u32; 9] = [0, 1, 4, 8, 12, 16, 20, 24, 28];
 const LOAD_RESERVED: u32 = 2;
 const STORE_CONDITIONAL: u32 = 3;
-/// Opcodes of which any bits are tried.
+/// The opcodes that are combined with arbitrary other bits.
 const WILD: [u32; 16] = [
     LOAD, LOAD_FP, MISC_MEM, OP_IMM, OP_IMM_32, STORE, STORE_FP, AMO, OP, OP_32, MADD, NMADD, OP_FP, OP_FP,
     OP_FP, RESERVED,
 ];
-/// Of no instruction.
+/// An opcode that no instruction uses.
 const RESERVED: u32 = 0b110_1011;
 
-/// Makes instructions.
-pub struct Maker {
+/// A random instruction generator.
+pub struct Generator {
     pub rng: ChaCha8Rng,
-    /// Floating point is switched on.
+    /// Whether floating point is enabled.
     pub has_floats: bool,
 }
 
-impl Maker {
+impl Generator {
     pub fn below(&mut self, bound: u32) -> u32 {
         self.rng.gen_range(0..bound)
     }
 
-    /// Once in so many times.
-    pub fn seldom(&mut self, times: u32) -> bool {
+    /// Returns `true` with probability `1 / times`.
+    pub fn one_in(&mut self, times: u32) -> bool {
         self.below(times) == 0
     }
 
@@ -146,24 +148,24 @@ impl Maker {
         self.below(32)
     }
 
-    /// A register to write.
+    /// Returns a random destination register that is not reserved.
     pub fn target(&mut self) -> u32 {
         loop {
             let register = self.register();
-            if !is_kept(register) {
+            if !is_reserved(register) {
                 return register;
             }
         }
     }
 
     fn base(&mut self) -> u32 {
-        if self.seldom(40) { self.register() } else { self.one_of(&POINTERS) }
+        if self.one_in(40) { self.register() } else { self.one_of(&POINTERS) }
     }
 
-    /// An offset of twelve bits, mostly a multiple of `size`.
+    /// Returns a 12-bit offset, which is usually a multiple of `size`.
     fn offset(&mut self, size: u32) -> u32 {
         let offset = self.below(1 << 12);
-        if self.seldom(4) { offset } else { offset & !(size - 1) }
+        if self.one_in(4) { offset } else { offset & !(size - 1) }
     }
 
     pub fn integer(&mut self) -> u32 {
@@ -193,10 +195,10 @@ impl Maker {
         }
     }
 
-    /// A load or a store.
+    /// Returns a load or a store.
     pub fn access(&mut self) -> u32 {
         let base = self.base();
-        if self.seldom(2) {
+        if self.one_in(2) {
             let funct3 = self.below(4);
             s_type(self.offset(1 << funct3), self.register(), base, funct3, STORE)
         } else {
@@ -211,12 +213,12 @@ impl Maker {
         self.atomic_of(function, rs2, base, funct3)
     }
 
-    /// A reservation is made, and used after what `between` gives: the two of them and that.
+    /// Returns an LR, the instructions in `between`, and an SC to the same address.
     pub fn reserving(&mut self, between: &[u16]) -> Vec<u16> {
         let (rs2, base) = (self.register(), self.base());
-        // Seldom of words here and of doublewords there.
+        // Occasionally give the LR and the SC different widths.
         let funct3 = 2 + self.below(2);
-        let other = if self.seldom(8) { 5 - funct3 } else { funct3 };
+        let other = if self.one_in(8) { 5 - funct3 } else { funct3 };
         let load = self.atomic_of(LOAD_RESERVED, 0, base, funct3);
         let store = self.atomic_of(STORE_CONDITIONAL, rs2, base, other);
         [&halves(load)[..], between, &halves(store)[..]].concat()
@@ -227,23 +229,23 @@ impl Maker {
         r_type(function << 2 | order, rs2, rs1, funct3, self.target(), AMO)
     }
 
-    /// An instruction on a CSR, or a fence.
+    /// Returns a CSR instruction or a fence.
     pub fn system(&mut self) -> u32 {
         let (rd, operand) = (self.target(), self.register());
         let change = self.one_of(&[1, 2, 3, 5, 6, 7]);
         match self.below(8) {
-            // Counters, which count traps and time in their own ways.
+            // Read a counter. The counters differ in how they count trapping instructions.
             0..=2 => i_type(self.one_of(&[0xb00, 0xb02, 0xc00, 0xc01, 0xc02]), 0, 2, rd, SYSTEM),
             3..=5 => i_type(self.one_of(&[0x340, 0x341, 0x342, 0x343]), operand, change, rd, SYSTEM),
             6 => self.one_of(&[0x0ff0_000f, 0x0100_000f, 0x0000_100f]),
-            // What can only be read is often written here.
+            // Access a read-only counter, usually with an illegal write.
             _ => i_type(self.one_of(&[0xc00, 0xc01, 0xc02]), operand, change, rd, SYSTEM),
         }
     }
 
-    /// An instruction of F or D, or on `fcsr`.
+    /// Returns an F or D instruction, or an access to `fcsr`.
     pub fn float(&mut self) -> u32 {
-        let is_double = self.seldom(2);
+        let is_double = self.one_in(2);
         let format = u32::from(is_double);
         let [fd, fs1, fs2, fs3] = [(); 4].map(|()| self.float_register(is_double));
         let other = self.float_register(!is_double);
@@ -278,7 +280,7 @@ impl Maker {
         }
     }
 
-    /// Half of them for each format; seldom any.
+    /// Returns a floating-point register: usually f0 to f15 for doubles, and f16 to f31 for singles.
     fn float_register(&mut self, is_double: bool) -> u32 {
         match self.below(16) {
             0 => self.register(),
@@ -288,76 +290,77 @@ impl Maker {
 
     fn float_csr(&mut self, rd: u32, which: u32) -> u32 {
         let flags = self.below(32);
-        // The reserved ones, too, make much illegal until the next is set.
-        let mode = if self.seldom(16) { self.below(8) } else { self.below(5) };
+        // Choose reserved modes only rarely, because they make many instructions illegal until `frm` changes
+        // again.
+        let mode = if self.one_in(16) { self.below(8) } else { self.below(5) };
         match which {
             0 => i_type(self.one_of(&[1, 2, 3]), 0, 0b010, rd, SYSTEM),
             1 => i_type(1, flags, self.one_of(&[5, 6, 7]), rd, SYSTEM),
             2 => i_type(2, mode, 0b101, rd, SYSTEM),
-            // All flags, and to the nearest.
+            // Set all flags at once, and select rounding to nearest.
             _ => i_type(3, flags, 0b101, rd, SYSTEM),
         }
     }
 
-    /// A compressed instruction that does not go anywhere.
+    /// Returns a compressed instruction that does not jump.
     pub fn compressed(&mut self) -> u16 {
         loop {
             let half: u16 = self.rng.r#gen();
-            if expand(half).is_some_and(|w| is_tame(w) && (self.has_floats || !is_float_access(w))) {
+            if expand(half).is_some_and(|w| is_straight_line(w) && (self.has_floats || !is_float_access(w))) {
                 return half;
             }
         }
     }
 
-    /// Any bits of opcodes that do not go anywhere: seldom a legal instruction.
+    /// Returns random bits with an opcode that does not jump. The result is rarely a legal instruction.
     pub fn wild(&mut self) -> u32 {
         loop {
             let w = self.rng.r#gen::<u32>() & !0b111_1111 | self.one_of(&WILD);
-            if is_tame(w) {
+            if is_straight_line(w) {
                 return w;
             }
         }
     }
 
-    /// One instruction, or two that belong together, after which comes what follows.
+    /// Returns one instruction, or an LR/SC sequence, that falls through to the following code.
     pub fn straight(&mut self) -> Vec<u16> {
         let w = match self.below(32) {
             0..=8 => self.integer(),
             9..=15 => self.access(),
             16 => self.atomic(),
             17 => {
-                let between = if self.seldom(2) { self.straight() } else { vec![] };
+                let between = if self.one_in(2) { self.straight() } else { vec![] };
                 return self.reserving(&between);
             }
             18 => self.system(),
             19 => self.wild(),
-            20..=24 if self.has_floats || self.seldom(16) => self.float(),
+            20..=24 if self.has_floats || self.one_in(16) => self.float(),
             _ => return vec![self.compressed()],
         };
         halves(w).to_vec()
     }
 }
 
-/// The two halves of an instruction, in their order.
+/// Splits an instruction into its two halfwords, in memory order.
 pub fn halves(w: u32) -> [u16; 2] {
     [w as u16, (w >> 16) as u16]
 }
 
-fn is_kept(register: u32) -> bool {
+fn is_reserved(register: u32) -> bool {
     [&POINTERS[..], &COUNTERS[..], &HANDLERS[..]].iter().any(|kept| kept.contains(&register))
 }
 
-/// Whether an instruction goes on to the next one, writes nothing that is kept, and accesses
-/// memory where a pointer points.
-fn is_tame(w: u32) -> bool {
+/// Returns whether an instruction does not jump, writes no reserved register, and accesses memory only
+/// through a pointer register.
+fn is_straight_line(w: u32) -> bool {
     let (rd, rs1) = (w >> 7 & 31, w >> 15 & 31);
     match w & 0b111_1111 {
         BRANCH | JAL | JALR | SYSTEM => false,
         STORE | LOAD_FP | STORE_FP => POINTERS.contains(&rs1),
-        LOAD | AMO => POINTERS.contains(&rs1) && !is_kept(rd),
+        LOAD | AMO => POINTERS.contains(&rs1) && !is_reserved(rd),
         MADD | MSUB | NMSUB | NMADD => true,
-        // Some have an integer register's number there, some one of floating point.
-        _ => !is_kept(rd),
+        // The rd field may name an integer or a floating-point register, so assume an integer register.
+        _ => !is_reserved(rd),
     }
 }
 

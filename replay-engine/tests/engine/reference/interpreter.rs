@@ -1,12 +1,13 @@
-//! RV64GC in machine mode, with few CSRs: written from the specification alone, bit by bit as its
-//! tables have them, and slow.
+//! A slow reference interpreter for RV64GC in machine mode, with a few CSRs. It is written only from the
+//! specification, and decodes instructions as its tables show them.
 
 use super::encoding::opcode::*;
 use super::{bits, compressed};
 
-/// Where RAM begins.
+/// The start address of RAM.
 pub const BASE: u64 = 0x8000_0000;
-/// Nanoseconds an instruction, as a power of two: more than a tick of `time`.
+/// The base-2 logarithm of the nanoseconds per instruction. An instruction takes longer than one tick of
+/// `time`.
 pub const CLOCK_SHIFT: u32 = 7;
 const TICK_NS: u64 = 100;
 
@@ -20,56 +21,57 @@ const ENVIRONMENT_CALL: u64 = 11;
 const ECALL: u32 = 0b0000_0000_0000_0000_0000_0000_0111_0011;
 const EBREAK: u32 = 0b0000_0000_0001_0000_0000_0000_0111_0011;
 const MRET: u32 = 0b0011_0000_0010_0000_0000_0000_0111_0011;
-/// Those of S and U, and what waits: `sret`, `wfi`, `sfence.vma`.
+/// Instructions that this interpreter does not support: `sret`, `wfi` and `sfence.vma`.
 const SRET: u32 = 0b0001_0000_0010_0000_0000_0000_0111_0011;
 const WFI: u32 = 0b0001_0000_0101_0000_0000_0000_0111_0011;
 const SFENCE_VMA: u32 = 0b000_1001;
 
-/// What is left to the other: an instruction or an address that this interpreter has not.
-pub struct NotMine;
+/// The error for an instruction or address that this interpreter does not support. It ends the comparison.
+pub struct Unsupported;
 
-/// Why an instruction does not complete.
+/// The reason why an instruction does not complete.
 #[derive(Clone, Copy)]
 pub enum Stop {
-    NotMine,
-    /// An exception, its cause and value, that the instruction's bits are enough for.
+    Unsupported,
+    /// An exception that follows from the instruction's bits alone, with its cause and trap value.
     Exception(u64, u64),
-    /// The same of an instruction that was begun and could not be done: it takes no time.
+    /// An exception that arises during execution, with its cause and trap value. The instruction takes no
+    /// virtual time.
     Fault(u64, u64),
 }
 
-/// The interpreter.
+/// The state of the reference interpreter.
 #[derive(Clone)]
-pub struct Plain {
+pub struct Interpreter {
     pub x: [u64; 32],
     pub f: [u64; 32],
     /// `frm` and `fflags`.
     pub fcsr: u64,
-    /// Floating point is switched on, for good.
+    /// Whether floating point is enabled. This never changes during a program.
     pub has_floats: bool,
     pub pc: u64,
     pub memory: Vec<u8>,
-    /// Instructions executed.
+    /// The number of executed instructions.
     pub icount: u64,
-    /// Those among them that raised no exception.
+    /// The number of executed instructions that raised no exception.
     pub instret: u64,
-    /// Those among them that took no time.
+    /// The number of executed instructions that faulted and so took no virtual time.
     pub faults: u64,
     pub mtvec: u64,
     pub mscratch: u64,
     pub mepc: u64,
     pub mcause: u64,
     pub mtval: u64,
-    /// What `lr` has reserved: an address, and the value loaded there.
+    /// The address that `lr` reserved, and the value that it loaded.
     pub reservation: Option<(u64, u64)>,
-    /// `mstatus.MPP` is machine mode: an exception was taken, and not returned from.
+    /// Whether `mstatus.MPP` is machine mode, which is the case between an exception and its `mret`.
     returns_to_machine: bool,
 }
 
-impl Plain {
-    /// About to execute at `pc`, all else zero.
-    pub fn new(pc: u64, memory: Vec<u8>) -> Plain {
-        Plain {
+impl Interpreter {
+    /// Creates an interpreter that starts at `pc` with all registers zero.
+    pub fn new(pc: u64, memory: Vec<u8>) -> Interpreter {
+        Interpreter {
             x: [0; 32],
             f: [0; 32],
             fcsr: 0,
@@ -90,13 +92,13 @@ impl Plain {
     }
 
     /// Executes one instruction, or takes its exception.
-    pub fn step(&mut self) -> Result<(), NotMine> {
+    pub fn step(&mut self) -> Result<(), Unsupported> {
         match self.instruction() {
             Ok(next) => {
                 self.pc = next;
                 self.instret += 1;
             }
-            Err(Stop::NotMine) => return Err(NotMine),
+            Err(Stop::Unsupported) => return Err(Unsupported),
             Err(Stop::Exception(cause, value)) => self.trap(cause, value),
             Err(Stop::Fault(cause, value)) => {
                 self.faults += 1;
@@ -116,10 +118,11 @@ impl Plain {
         self.pc = self.mtvec;
     }
 
-    /// Where `size` bytes at `address` are in memory; a fault of `cause` at the first that is not.
-    fn place(&self, address: u64, size: u64, cause: u64) -> Result<usize, Stop> {
+    /// Returns the memory offset of an access. If the access leaves RAM, returns a fault with `cause` and the
+    /// first invalid address.
+    fn offset(&self, address: u64, size: u64, cause: u64) -> Result<usize, Stop> {
         if (0x10_0000..BASE).contains(&address) {
-            return Err(Stop::NotMine);
+            return Err(Stop::Unsupported);
         }
         let end = BASE + self.memory.len() as u64;
         if address < BASE || address >= end {
@@ -132,23 +135,23 @@ impl Plain {
     }
 
     pub fn load(&self, address: u64, size: u64, cause: u64) -> Result<u64, Stop> {
-        let place = self.place(address, size, cause)?;
+        let offset = self.offset(address, size, cause)?;
         let mut value = 0;
         for n in 0..size as usize {
-            value |= u64::from(self.memory[place + n]) << (8 * n);
+            value |= u64::from(self.memory[offset + n]) << (8 * n);
         }
         Ok(value)
     }
 
     pub fn store(&mut self, address: u64, size: u64, value: u64) -> Result<(), Stop> {
-        let place = self.place(address, size, STORE_ACCESS)?;
+        let offset = self.offset(address, size, STORE_ACCESS)?;
         for n in 0..size as usize {
-            self.memory[place + n] = (value >> (8 * n)) as u8;
+            self.memory[offset + n] = (value >> (8 * n)) as u8;
         }
         Ok(())
     }
 
-    /// Executes the instruction at pc: where the next one is.
+    /// Executes the instruction at pc and returns the address of the next one.
     fn instruction(&mut self) -> Result<u64, Stop> {
         let low = self.load(self.pc, 2, FETCH_ACCESS)?;
         if low & 0b11 != 0b11 {
@@ -161,7 +164,8 @@ impl Plain {
         self.execute(bits as u32, self.pc.wrapping_add(4), bits)
     }
 
-    /// Executes `w`, which memory has as `bits`; `following` is the place behind it.
+    /// Executes the 32-bit instruction `w` and returns the next pc. `bits` is its original encoding, which
+    /// may be compressed, and `following` is the address after it.
     fn execute(&mut self, w: u32, following: u64, bits: u64) -> Result<u64, Stop> {
         let illegal = Stop::Exception(ILLEGAL, bits);
         let rd = (w >> 7 & 0b1_1111) as usize;
@@ -311,7 +315,7 @@ impl Plain {
         Ok(following)
     }
 
-    /// An instruction of `SYSTEM` without a CSR: where to go on.
+    /// Executes a `SYSTEM` instruction that does not access a CSR, and returns the next pc.
     fn privileged(&mut self, w: u32, illegal: Stop) -> Result<u64, Stop> {
         match w {
             ECALL => Err(Stop::Exception(ENVIRONMENT_CALL, 0)),
@@ -320,13 +324,14 @@ impl Plain {
                 self.returns_to_machine = false;
                 Ok(self.mepc)
             }
-            MRET | SRET | WFI => Err(Stop::NotMine),
-            _ if w >> 25 == SFENCE_VMA => Err(Stop::NotMine),
+            MRET | SRET | WFI => Err(Stop::Unsupported),
+            _ if w >> 25 == SFENCE_VMA => Err(Stop::Unsupported),
             _ => Err(illegal),
         }
     }
 
-    /// Reads and writes a CSR: what was there. `refused` is for what may not be done.
+    /// Executes a CSR instruction and returns the old value. Returns the error `refused` if the access is
+    /// illegal.
     fn csr(&mut self, w: u32, a: u64, refused: Stop) -> Result<u64, Stop> {
         let (number, field) = (w >> 20, w >> 15 & 0b1_1111);
         let operand = if w >> 14 & 1 == 1 { u64::from(field) } else { a };
@@ -343,10 +348,10 @@ impl Plain {
             0x343 => self.mtval,
             0xc00..=0xc02 if writes => return Err(refused),
             0xb00 | 0xc00 if !writes => self.icount,
-            // The clock behind this instruction.
+            // `time` reads the clock as it is after this instruction.
             0xc01 => ((self.icount + 1 - self.faults) << CLOCK_SHIFT) / TICK_NS,
             0xb02 | 0xc02 if !writes => self.instret,
-            _ => return Err(Stop::NotMine),
+            _ => return Err(Stop::Unsupported),
         };
         let new = match operation {
             0b01 => operand,
@@ -359,7 +364,7 @@ impl Plain {
             0x002 => self.fcsr = self.fcsr & 0b1_1111 | (new & 0b111) << 5,
             0x003 => self.fcsr = new & 0b1111_1111,
             0x340 => self.mscratch = new,
-            // Instructions may begin at any even address.
+            // Instructions may start at any even address.
             0x341 => self.mepc = new & !1,
             0x342 => self.mcause = new,
             _ => self.mtval = new,
@@ -374,7 +379,7 @@ pub fn sign_extend(value: u64, bits: u32) -> u64 {
     (value ^ sign).wrapping_sub(sign)
 }
 
-/// The lower word, sign-extended.
+/// Sign-extends the low 32 bits.
 pub fn word(value: u64) -> u64 {
     sign_extend(value, 32)
 }
@@ -387,12 +392,12 @@ fn unsigned(value: u64) -> i128 {
     i128::from(value)
 }
 
-/// The upper half of a product; at most 127 bits and a sign.
+/// Returns the upper half of a product, which must fit in an `i128`.
 fn high(a: i128, b: i128) -> u64 {
     ((a * b) >> 64) as u64
 }
 
-/// All ones by zero; what overflows keeps its lower bits.
+/// Divides as RISC-V does: division by zero gives all ones, and overflow wraps.
 fn quotient(a: i128, b: i128) -> u64 {
     if b == 0 { u64::MAX } else { (a / b) as u64 }
 }
