@@ -1,4 +1,4 @@
-//! The archive: recordings that lie in an object store alone, replay from there, and survive their cluster.
+//! Tests that archived recordings replay from the object store and outlive their cluster.
 
 use heddle_archive::Bucket;
 use heddle_tests::http::{Hang, Weather};
@@ -7,7 +7,7 @@ use heddle_tests::{Embedded, Processes, boot_sector, count, leave_out, root, run
 use serde_json::Value;
 use std::process::Command;
 
-/// A cluster whose parts have the service's credentials, and a recording in it.
+/// Starts a cluster that has the object store's credentials, and records one guest in it.
 async fn with_recording(objects: &ObjectStore, name: &str) -> Processes {
     let p = Processes::with_environment(1, &objects.environment).await;
     p.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "20M"]).await.expect(0);
@@ -19,21 +19,26 @@ async fn archive(p: &Processes, objects: &ObjectStore, arguments: &[&str]) -> he
     tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &arguments))
 }
 
-async fn described(p: &Processes, name: &str) -> Value {
+async fn archive_status(p: &Processes, name: &str) -> Value {
     p.heddle(&["describe", "recording", name, "-o", "json"]).await.expect(0).json()["archived"].clone()
 }
 
-/// From its beginning to what a sweep leaves.
-async fn goes_there_and_back(objects: ObjectStore) {
+/// Pushes, compacts, restores, pulls and deletes a recording, and checks that a sweep then empties the
+/// archive.
+async fn check_round_trip(objects: ObjectStore) {
     let p = with_recording(&objects, "loom").await;
     let replay = async || {
-        let said = p.heddle(&["replay", "loom", "--spans", "3", "-o", "json"]).await.expect(0).json();
-        assert_eq!((&said["verdict"], &said["role_mismatches"]), (&"match".into(), &0.into()), "{said}");
+        let output = p.heddle(&["replay", "loom", "--spans", "3", "-o", "json"]).await.expect(0).json();
+        assert_eq!(
+            (&output["verdict"], &output["role_mismatches"]),
+            (&"match".into(), &0.into()),
+            "{output}"
+        );
     };
     archive(&p, &objects, &["push", "loom"]).await.expect(2);
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
     archive(&p, &objects, &["push", "loom"]).await.expect(0);
-    let first = described(&p, "loom").await;
+    let first = archive_status(&p, "loom").await;
     assert_eq!((&first["is_here"], &first["is_current"]), (&false.into(), &true.into()), "{first}");
     replay().await;
     let compacted = archive(&p, &objects, &["compact", "-o", "json"]).await.expect(0).json();
@@ -45,22 +50,23 @@ async fn goes_there_and_back(objects: ObjectStore) {
     restore.args(["restore", &objects.url, "-o", "json"]).envs(objects.environment.iter().cloned());
     assert_eq!(tokio::task::block_in_place(|| run(&mut restore, b"")).expect(0).json()["recordings"], 1);
 
-    // Another revision: the labels alone are new.
+    // Pushing after a label change writes a new generation of the entry and uploads no data.
     p.heddle(&["label", "loom", "suite=nightly"]).await.expect(0);
-    assert_eq!(described(&p, "loom").await["is_current"], false);
+    assert_eq!(archive_status(&p, "loom").await["is_current"], false);
     let again = archive(&p, &objects, &["push", "-l", "suite=nightly", "-o", "json"]).await.expect(0).out;
     let again: Value = serde_json::from_str(again.lines().next().unwrap()).unwrap();
     assert_eq!((&again["generation"], &again["moved_bytes"]), (&2.into(), &0.into()), "{again}");
 
     archive(&p, &objects, &["pull", "loom"]).await.expect(0);
-    let back = described(&p, "loom").await;
+    let back = archive_status(&p, "loom").await;
     assert_eq!((&back["is_here"], &back["is_current"]), (&true.into(), &true.into()), "{back}");
     replay().await;
 
-    // What was deleted is needed by nobody; who had the archive stays known.
+    // After the deletion, a sweep removes the recording's objects once the grace period is over. The
+    // ownership records stay.
     p.heddle(&["delete", "recording", "loom"]).await.expect(0);
-    let young = archive(&p, &objects, &["sweep", "-o", "json"]).await.expect(0).json();
-    assert_eq!(young["objects"], 0, "{young}");
+    let within_grace_period = archive(&p, &objects, &["sweep", "-o", "json"]).await.expect(0).json();
+    assert_eq!(within_grace_period["objects"], 0, "{within_grace_period}");
     archive(&p, &objects, &["sweep", "--older-than", "0s"]).await.expect(0);
     let left =
         tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &["get", "archives", "-o", "json"]));
@@ -76,44 +82,45 @@ async fn goes_there_and_back(objects: ObjectStore) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_goes_to_a_directory_and_back() {
-    goes_there_and_back(ObjectStore::directory()).await;
+async fn round_trip_through_directory() {
+    check_round_trip(ObjectStore::directory()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_goes_to_s3_and_back() {
+async fn round_trip_through_s3() {
     match ObjectStore::s3().await {
         // The client percent-encodes these characters in keys.
         Some(mut objects) => {
             objects.url += "/équipe ~ 100% #1 [a]*";
-            goes_there_and_back(objects).await
+            check_round_trip(objects).await
         }
         None => skip("SeaweedFS is not installed"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_goes_to_azure_and_back() {
+async fn round_trip_through_azure() {
     match ObjectStore::azure().await {
-        Some(objects) => goes_there_and_back(objects).await,
+        Some(objects) => check_round_trip(objects).await,
         None => skip("Azurite is not installed"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_goes_to_google_and_back() {
-    goes_there_and_back(ObjectStore::google().0).await;
+async fn round_trip_through_google_cloud_storage() {
+    check_round_trip(ObjectStore::google().0).await;
 }
 
-/// Errors that pass, answers that are lost, cut or wrong: each is tried again, and none is believed.
+/// The client must retry transient errors and lost, truncated or corrupt responses, and must never use
+/// corrupt data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_with_faults_keeps_recordings_whole() {
-    let Some((objects, between)) = ObjectStore::s3_behind(heddle_tests::seed()).await else {
+async fn object_store_faults_do_not_damage_recordings() {
+    let Some((objects, proxy)) = ObjectStore::s3_behind(heddle_tests::seed()).await else {
         return skip("SeaweedFS is not installed");
     };
     let p = with_recording(&objects, "loom").await;
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
-    between.set(Weather::Rough);
+    proxy.set(Weather::Rough);
     archive(&p, &objects, &["push", "loom"]).await.expect(0);
     archive(&p, &objects, &["compact"]).await.expect(0);
     for _ in 0..3 {
@@ -121,39 +128,43 @@ async fn a_service_with_faults_keeps_recordings_whole() {
         archive(&p, &objects, &["pull", "loom"]).await.expect(0);
         archive(&p, &objects, &["push", "loom"]).await.expect(0);
     }
-    let faults = between.set(Weather::Fine);
-    assert!(faults > 5, "{faults} faults");
+    let faults = proxy.set(Weather::Fine);
+    assert!(faults > 5, "only {faults} faults were injected");
     archive(&p, &objects, &["verify", "loom"]).await.expect(0);
 
-    // What does not pass is said, and loses nothing.
+    // A permanent error is reported, and the recording stays readable.
     p.heddle(&["record", "builtin", "--name", "weft"]).await.expect(0);
     for (status, code) in [
         ("403 Forbidden", "ExpiredToken"),
         ("404 Not Found", "NoSuchBucket"),
         ("403 Forbidden", "QuotaExceeded"),
     ] {
-        between.set(Weather::Refusing(status, code));
+        proxy.set(Weather::Refusing(status, code));
         let refused = archive(&p, &objects, &["push", "weft"]).await;
-        let said = format!("{} {}", refused.out, refused.err);
-        assert!(refused.code != 0 && said.contains(code), "{code}: exit {}: {said}", refused.code);
-        assert!(said.lines().all(|line| line.matches(code).count() <= 1), "said twice: {said}");
+        let output = format!("{} {}", refused.out, refused.err);
+        assert!(refused.code != 0 && output.contains(code), "{code}: exit {}: {output}", refused.code);
+        assert!(
+            output.lines().all(|line| line.matches(code).count() <= 1),
+            "the error code is repeated: {output}"
+        );
         p.heddle(&["replay", "weft"]).await.expect(0);
     }
 
-    // An object that is there is refused before its bytes are read, and the reset can take each answer away.
-    let faults = between.set(Weather::Mute);
+    // The server rejects the upload of an existing object without reading the body, and the resulting
+    // connection reset can destroy the response on every retry.
+    let faults = proxy.set(Weather::Mute);
     archive(&p, &objects, &["push", "weft"]).await.expect(0);
-    assert!(between.set(Weather::Fine) > faults);
+    assert!(proxy.set(Weather::Fine) > faults);
     p.heddle(&["replay", "weft"]).await.expect(0);
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_hangs_is_made_again() {
-    let Some((mut objects, between)) = ObjectStore::s3_behind(0).await else {
+async fn hung_request_is_retried() {
+    let Some((mut objects, proxy)) = ObjectStore::s3_behind(0).await else {
         return skip("SeaweedFS is not installed");
     };
-    // With 3, an upload hangs for longer than refusals are borne.
+    // With a timeout of 3 s, an upload hangs for longer than the client keeps retrying errors.
     objects.environment.push(("HEDDLE_ARCHIVE_TIMEOUT".into(), count(1, 3).to_string()));
     let p = with_recording(&objects, "loom").await;
     // For about 20 s after its start, SeaweedFS delays every write but the first. The setup needs the default timeout.
@@ -166,17 +177,17 @@ async fn a_request_that_hangs_is_made_again() {
         ("GET", Hang::Halfway, "archive verify loom"),
     ];
     for (hangs, (method, hang, line)) in (1..).zip(steps) {
-        between.set(Weather::Hanging(method, hang));
+        proxy.set(Weather::Hanging(method, hang));
         let arguments: Vec<&str> = line.split(' ').collect();
         tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &arguments)).expect(0);
-        assert_eq!(between.set(Weather::Fine), hangs, "{line}");
+        assert_eq!(proxy.set(Weather::Fine), hangs, "{line}");
     }
     p.cluster.stop().await;
 }
 
-/// The old cluster may come back, and must not harm what the new one has.
+/// The old cluster may come back after the takeover, and must then not change the archive.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_takes_an_archive_over() {
+async fn new_cluster_takes_over_archive() {
     let objects = ObjectStore::directory();
     let old = with_recording(&objects, "loom").await;
     old.heddle(&["replay", "-l", "name=loom"]).await.expect(0);
@@ -187,13 +198,14 @@ async fn a_new_cluster_takes_an_archive_over() {
 
     let new = Processes::start(1, 3000).await;
     archive(&new, &objects, &["set", &objects.url]).await.expect(2);
-    // A first try finds no log, and leaves nothing behind that could pass for the recording.
-    let (data, away) = (objects.dir.path().join("archive/data"), objects.dir.path().join("away"));
-    std::fs::rename(&data, &away).unwrap();
+    // A restore that cannot find the log fails, and must not leave a partial recording.
+    let (data, hidden) = (objects.dir.path().join("archive/data"), objects.dir.path().join("away"));
+    std::fs::rename(&data, &hidden).unwrap();
     archive(&new, &objects, &["restore", &objects.url]).await.expect(1);
-    std::fs::rename(&away, &data).unwrap();
+    std::fs::rename(&hidden, &data).unwrap();
     assert!(new.row("loom").await.is_none());
-    // A restore that is killed does leave a remainder. It must not take the recording's place in the archive.
+    // A killed restore does leave a partial recording. Pushing it must not overwrite the complete one in the
+    // archive.
     let (row, store) = (old.row("loom").await.unwrap(), &new.client.store);
     let id = heddle_proto::RecordingId::from_slice(&row.recording).unwrap();
     let epoch = store.open(id, b"killed", &row.manifest, false).await.unwrap().epoch;
@@ -205,7 +217,7 @@ async fn a_new_cluster_takes_an_archive_over() {
     assert_eq!(row["archived"]["is_here"], false, "{row}");
     new.heddle(&["replay", "loom", "--spans", "3"]).await.expect(0);
 
-    // It still reads there.
+    // The old cluster can still read from the archive.
     old.heddle(&["replay", "loom"]).await.expect(0);
     old.heddle(&["label", "loom", "suite=old"]).await.expect(0);
     let refused = archive(&old, &objects, &["push", "loom"]).await;
@@ -218,13 +230,14 @@ async fn a_new_cluster_takes_an_archive_over() {
     archive(&old, &objects, &["sweep", "--older-than", "0s"]).await.expect(1);
     archive(&old, &objects, &["compact"]).await.expect(1);
     archive(&old, &objects, &["restore", &objects.url]).await.expect(1);
-    // As each start by `up --restore` does.
+    // Restoring again must work, because `up --restore` does so on every start.
     archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
     archive(&new, &objects, &["sweep", "--older-than", "0s"]).await.expect(0);
     archive(&new, &objects, &["verify", "loom"]).await.expect(0);
     new.heddle(&["replay", "loom"]).await.expect(0);
 
-    // What is deleted does not come back, and leaves nothing of either cluster's.
+    // A restore does not bring back a deleted recording, and a sweep removes the objects that either cluster
+    // wrote for it.
     new.heddle(&["delete", "recording", "loom"]).await.expect(0);
     archive(&new, &objects, &["restore", &objects.url]).await.expect(0);
     assert!(new.row("loom").await.is_none());
@@ -236,18 +249,18 @@ async fn a_new_cluster_takes_an_archive_over() {
     new.cluster.stop().await;
 }
 
-/// Parts that several recordings have are there once, and stay until the last of them goes.
+/// Packs that several recordings share are archived once, and are kept while any of those recordings exists.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_recordings_share_is_archived_once() {
+async fn shared_packs_are_archived_once() {
     let objects = ObjectStore::directory();
     let p = with_recording(&objects, "first").await;
     p.heddle(&["record", "builtin", "--name", "second", "--snapshot-every", "20M"]).await.expect(0);
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
     archive(&p, &objects, &["push", "first"]).await.expect(0);
-    // The second one still needs the packs here that the first has, too.
+    // The second recording is not archived yet, and still needs the packs that it shares with the first.
     p.heddle(&["replay", "second"]).await.expect(0);
-    let said = archive(&p, &objects, &["push", "second", "-o", "json"]).await.expect(0).out;
-    let second: Value = serde_json::from_str(said.lines().next().unwrap()).unwrap();
+    let output = archive(&p, &objects, &["push", "second", "-o", "json"]).await.expect(0).out;
+    let second: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
     let moved = second["moved_bytes"].as_u64().unwrap();
     assert!(moved < second["bytes"].as_u64().unwrap(), "nothing was shared: {second}");
     archive(&p, &objects, &["compact"]).await.expect(0);
@@ -258,11 +271,11 @@ async fn what_recordings_share_is_archived_once() {
     p.cluster.stop().await;
 }
 
-/// Debian 13's QEMU and libraries.
+/// The directory with Debian 13's QEMU and its libraries.
 const NEWER: &str = "target/qemu11";
 
-/// What a machine does on which QEMU, its firmware and the libraries that only it needs were never installed.
-const BARE_MACHINE: &str = r#"
+/// A script that hides QEMU, its firmware and its libraries, and then restores and replays a recording.
+const REPLAY_WITHOUT_QEMU: &str = r#"
 set -e
 mount --make-rprivate /
 for file in /usr/bin/qemu-* /usr/lib/*/libcapstone* /usr/lib/*/libfdt* /usr/lib/*/libslirp*; do
@@ -281,25 +294,27 @@ kill %1
 "#;
 
 #[test]
-fn a_machine_without_qemu_replays_what_qemu_recorded() {
+fn host_without_qemu_replays_with_archived_qemu() {
     if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
         return skip("qemu-system-x86_64 is not installed");
     }
-    a_bare_machine_replays("qemu-system-x86_64");
+    check_replay_without_installed_qemu("qemu-system-x86_64");
 }
 
 #[test]
-fn a_machine_with_another_releases_libraries_replays_it_too() {
+fn archived_qemu_of_another_debian_release_replays() {
     match count(0, 1) {
         0 => leave_out("HEDDLE_FULL is not set"),
-        _ => a_bare_machine_replays(root().join(NEWER).join("qemu-system-x86_64").to_str().unwrap()),
+        _ => check_replay_without_installed_qemu(
+            root().join(NEWER).join("qemu-system-x86_64").to_str().unwrap(),
+        ),
     }
 }
 
-fn a_bare_machine_replays(qemu: &str) {
+fn check_replay_without_installed_qemu(qemu: &str) {
     let unshared = run(Command::new("unshare").args(["-m", "mount", "--make-rprivate", "/"]), b"");
     if unshared.code != 0 {
-        return leave_out("this machine gives no mount namespace");
+        return leave_out("this host does not allow mount namespaces");
     }
     let (dir, old) = (tempfile::tempdir().unwrap(), Embedded::default());
     boot_sector::write(dir.path());
@@ -321,10 +336,10 @@ fn a_bare_machine_replays(qemu: &str) {
     drop(old);
     let mut bare = Command::new("unshare");
     bare.env("NEWER", root().join(NEWER))
-        .args(["-m", "bash", "-c", BARE_MACHINE, "bash"])
+        .args(["-m", "bash", "-c", REPLAY_WITHOUT_QEMU, "bash"])
         .arg(heddle_tests::program())
         .arg(dir.path())
         .arg(&url);
-    let said = run(&mut bare, b"").expect(0).json();
-    assert_eq!((&said["verdict"], &said["role_mismatches"]), (&"match".into(), &0.into()), "{said}");
+    let output = run(&mut bare, b"").expect(0).json();
+    assert_eq!((&output["verdict"], &output["role_mismatches"]), (&"match".into(), &0.into()), "{output}");
 }

@@ -1,4 +1,5 @@
-//! Recordings are archived, compacted, pulled back and deleted while parts of the cluster are killed: each stays whole.
+//! Tests that recordings stay intact when components are killed during pushes, compactions, pulls and
+//! deletions.
 
 use bytes::Bytes;
 use heddle_archive::Bucket;
@@ -14,21 +15,21 @@ use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-/// Recordings are acted upon by lots.
+/// The number of groups of recordings. Each command selects one group by the label `lot`.
 const LOTS: usize = 8;
-/// Pages that a recording has for itself.
+/// The number of pages that are unique to each recording.
 const OWN_PAGES: usize = 40;
 
-/// A recording, and what must be found of it.
-struct Kept {
+/// A recording and the contents that it must have.
+struct Expected {
     id: RecordingId,
     name: String,
     events: u64,
     pages: Vec<(Hash, Bytes)>,
 }
 
-impl Kept {
-    async fn is_whole(&self, store: &StoreClient) {
+impl Expected {
+    async fn assert_intact(&self, store: &StoreClient) {
         let chunks = store.read(self.id, 0, 0).await.unwrap_or_else(|error| panic!("{}: {error}", self.name));
         let events = chunks.last().map_or(0, |last| last.header.end_event());
         assert_eq!(events, self.events, "{}", self.name);
@@ -39,8 +40,8 @@ impl Kept {
     }
 }
 
-/// Copies of a recording that share its files and snapshots, and have some pages each.
-async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Kept> {
+/// Stores `count` copies of a recording. They share its files and snapshots, and each has some unique pages.
+async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Expected> {
     p.heddle(&["record", "builtin", "--name", "loom", "--snapshot-every", "50M"]).await.expect(0);
     let row = p.row("loom").await.unwrap();
     let id = RecordingId::from_slice(&row.recording).unwrap();
@@ -67,27 +68,28 @@ async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Kep
         };
         let pages: Vec<(Hash, Bytes)> = (0..OWN_PAGES).map(page).collect();
         p.client.store.put_blocks(id, pages.clone()).await.unwrap();
-        all.push(Kept { id, name, events: events.len() as u64, pages });
+        all.push(Expected { id, name, events: events.len() as u64, pages });
     }
     all
 }
 
-/// What the archive's folders of data have, and what its entries name.
-async fn there_and_named(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
-    let (mut named, mut entries) = (BTreeSet::new(), HashSet::new());
+/// Returns the data objects in the archive, the objects that its entries refer to, and the number of archived
+/// recordings.
+async fn stored_and_referenced(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
+    let (mut referenced, mut entries) = (BTreeSet::new(), HashSet::new());
     for name in entries::all(bucket).await.unwrap() {
         let entry = entries::read_one(bucket, &name).await.unwrap();
         entries.insert(name.recording);
-        named.extend(entry.packs.into_iter().map(|part| part.object));
-        named.extend(entry.log.into_iter().map(|part| part.object));
+        referenced.extend(entry.packs.into_iter().map(|part| part.object));
+        referenced.extend(entry.log.into_iter().map(|part| part.object));
     }
-    let there = [bucket.list("data").await.unwrap(), bucket.list("dense").await.unwrap()].concat();
-    let there = there.iter().map(|object| object_name(object.name.object().unwrap())).collect();
-    (there, named, entries.len())
+    let stored = [bucket.list("data").await.unwrap(), bucket.list("dense").await.unwrap()].concat();
+    let stored = stored.iter().map(|object| object_name(object.name.object().unwrap())).collect();
+    (stored, referenced, entries.len())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recordings_are_whole_whatever_is_killed() {
+async fn recordings_stay_intact_when_components_are_killed() {
     let mut random = StdRng::seed_from_u64(seed());
     let objects = ObjectStore::directory();
     let mut p = Processes::with_environment(2, &[]).await;
@@ -95,23 +97,23 @@ async fn recordings_are_whole_whatever_is_killed() {
     let mut kept = recordings(&p, count(24, 200) as usize, &mut random).await;
     p.heddle(&["archive", "set", &objects.url]).await.expect(0);
 
-    let parts = ["replica-1", "replica-2", "replica-3", "node-1", "node-2", "coordinator"];
+    let components = ["replica-1", "replica-2", "replica-3", "node-1", "node-2", "coordinator"];
     for round in 0..count(10, 60) {
         let lot = format!("lot={}", random.gen_range(0..LOTS));
         let step = ["push", "push", "pull"][random.gen_range(0..3)];
         let mut command = p.command();
         command.args(["archive", step, "-l", &lot]);
-        let acting = tokio::task::spawn_blocking(move || run(&mut command, b""));
-        // Beside it, and sparing nothing for being young.
+        let transfer = tokio::task::spawn_blocking(move || run(&mut command, b""));
+        // Run a compaction, or a sweep without a grace period, at the same time.
         let mut command = p.command();
         command
             .arg("archive")
             .args([&["compact"][..], &["sweep", "--older-than", "0s"]][random.gen_range(0..2)]);
-        let tidying = tokio::task::spawn_blocking(move || run(&mut command, b""));
+        let cleanup = tokio::task::spawn_blocking(move || run(&mut command, b""));
         tokio::time::sleep(Duration::from_millis(random.gen_range(0..900))).await;
-        let part = parts[random.gen_range(0..parts.len())];
-        println!("round {round}: {step} {lot}, kill -9 {part}");
-        p.cluster.kill(part).await.unwrap();
+        let component = components[random.gen_range(0..components.len())];
+        println!("round {round}: {step} {lot}, kill -9 {component}");
+        p.cluster.kill(component).await.unwrap();
         if random.gen_bool(0.3) {
             let gone = kept.swap_remove(random.gen_range(0..kept.len()));
             match p.client.store.delete(gone.id).await {
@@ -120,17 +122,17 @@ async fn recordings_are_whole_whatever_is_killed() {
             }
         }
         for _ in 0..3 {
-            kept[random.gen_range(0..kept.len())].is_whole(&p.client.store).await;
+            kept[random.gen_range(0..kept.len())].assert_intact(&p.client.store).await;
         }
-        p.cluster.start_component(part).unwrap();
-        // It may fail: the next one goes on.
-        acting.await.unwrap();
-        tidying.await.unwrap();
+        p.cluster.start_component(component).unwrap();
+        // Either command may fail. A later round resumes its work.
+        transfer.await.unwrap();
+        cleanup.await.unwrap();
     }
 
     p.cluster.kill("coordinator").await.unwrap();
-    let alone = p.heddle(&["archive", "push", "-l", "lot"]).await.expect(NO_QUORUM.into());
-    assert!(alone.err.contains("the coordinator does not answer"), "{}", alone.err);
+    let refused = p.heddle(&["archive", "push", "-l", "lot"]).await.expect(NO_QUORUM.into());
+    assert!(refused.err.contains("the coordinator does not answer"), "{}", refused.err);
     p.cluster.start_component("coordinator").unwrap();
     wait_ready(&p.cluster.file(), 2, Duration::from_secs(60)).await.unwrap();
 
@@ -139,9 +141,9 @@ async fn recordings_are_whole_whatever_is_killed() {
     p.heddle(&["archive", "sweep", "--older-than", "0s", "--remove-unreferenced"]).await.expect(0);
     p.heddle(&["archive", "verify", "-l", "lot"]).await.expect(0);
     for recording in &kept {
-        recording.is_whole(&p.client.store).await;
+        recording.assert_intact(&p.client.store).await;
     }
-    let (there, named, entries) = there_and_named(&Bucket::open(&objects.url).unwrap()).await;
-    assert_eq!((there, entries), (named, kept.len()));
+    let (stored, referenced, entries) = stored_and_referenced(&Bucket::open(&objects.url).unwrap()).await;
+    assert_eq!((stored, entries), (referenced, kept.len()));
     p.cluster.stop().await;
 }

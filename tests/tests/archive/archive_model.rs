@@ -60,7 +60,8 @@ enum Step {
 
 use Step::*;
 
-/// Sequences that put an accident before the commands that it endangers. Every run has each of them once.
+/// Sequences of steps in which an accident precedes the commands that it could break. Every run includes each
+/// sequence once.
 const EPISODES: [&[Step]; 10] = [
     &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
     &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
@@ -109,7 +110,7 @@ const SINGLE_STEPS: [Step; 28] = [
 fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
     let mut episodes: Vec<Vec<Step>> = EPISODES.iter().map(|episode| episode.to_vec()).collect();
     for _ in 0..single_steps {
-        // Most go between the episodes, and some interrupt one.
+        // Most single steps go between the episodes, and some interrupt an episode.
         let (step, at) = (*SINGLE_STEPS.choose(random).unwrap(), random.gen_range(0..episodes.len()));
         match random.gen_bool(0.1) {
             true => {
@@ -124,7 +125,7 @@ fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_sequence_of_commands_and_accidents_loses_a_recording() {
+async fn commands_and_accidents_never_lose_a_recording() {
     let first = seed();
     for seed in (0..count(1, 40)).map(|run| first.wrapping_add(run)) {
         eprintln!("HEDDLE_SEED={seed}");

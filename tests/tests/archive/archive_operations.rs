@@ -1,5 +1,5 @@
-//! What an operator does with an archive or a backup over the years: moves, takeovers, restores and repairs.
-//! `archive_model.rs` tests that no sequence of these loses data. These tests check what each one reports.
+//! Tests the output of the operator's commands on archives and backups: moves, takeovers, restores and
+//! repairs. The `model` module tests that no sequence of these commands loses data.
 
 mod recovery;
 mod site;
@@ -10,7 +10,7 @@ use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
 use heddle_tests::{Embedded, program, three_replicas};
 use serde_json::json;
-use site::{Site, assert_says, files};
+use site::{Site, assert_prints, files};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -21,24 +21,24 @@ use tempfile::TempDir;
 fn archive_moves_to_a_complete_copy_only() {
     let site = Site::archived(&["warp"]);
     site.heddle("archive compact --level 1").expect(0);
-    assert_says(site.heddle("archive set file://DIR//archive/"), 0, "already");
-    assert_says(site.heddle("backup DIR/archive/../archive"), 2, "the cluster's archive");
-    assert_says(site.heddle("archive set file:DIR/empty"), 2, "lacks data of 1 recording");
+    assert_prints(site.heddle("archive set file://DIR//archive/"), 0, "already");
+    assert_prints(site.heddle("backup DIR/archive/../archive"), 2, "the cluster's archive");
+    assert_prints(site.heddle("archive set file:DIR/empty"), 2, "lacks data of 1 recording");
 
     Stores::copy(&site.path("archive"), &site.path("copy"));
     let (object, bytes) = files(&site.path("copy/dense")).pop_first().unwrap();
     fs::write(&object, &bytes[..bytes.len() - 1]).unwrap();
-    assert_says(site.heddle("archive set file:DIR/copy"), 2, "(warp)");
+    assert_prints(site.heddle("archive set file:DIR/copy"), 2, "(warp)");
     fs::write(&object, bytes).unwrap();
     site.heddle("archive set file:DIR/copy").expect(0);
     fs::remove_dir_all(site.path("archive")).unwrap();
     site.heddle("replay warp").expect(0);
 
-    // An empty location will do once the replicas have everything.
+    // An empty location is accepted once the replicas have all the data again.
     site.heddle("archive pull warp").expect(0);
     site.heddle("archive set file:DIR/empty").expect(0);
     let other = Embedded::default();
-    assert_says(site.heddle_in(&other, "restore DIR/empty"), 0, "restored 1 of 1");
+    assert_prints(site.heddle_in(&other, "restore DIR/empty"), 0, "restored 1 of 1");
     site.heddle_in(&other, "replay warp").expect(0);
 }
 
@@ -46,11 +46,11 @@ fn archive_moves_to_a_complete_copy_only() {
 fn drill_only_reads_and_a_takeover_can_be_reversed() {
     let (site, drill) = (Site::archived(&["warp", "weft"]), Embedded::default());
     let before = files(&site.path("archive"));
-    assert_says(site.heddle_in(&drill, "restore DIR/archive -l name=weft"), 0, "restored 1 of 1");
+    assert_prints(site.heddle_in(&drill, "restore DIR/archive -l name=weft"), 0, "restored 1 of 1");
     site.heddle_in(&drill, "restore DIR/archive -l name=woof").expect(4);
     assert_eq!(site.heddle_in(&drill, "get recordings -o name").expect(0).out.trim(), "weft");
     assert!(files(&site.path("archive")) == before, "the drill changed the archive");
-    assert_says(
+    assert_prints(
         site.heddle_in(&drill, "backup DIR/archive --take-over"),
         2,
         "is the archive of another cluster",
@@ -64,14 +64,14 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     // Cleaning up after the drill is not a deletion of the archived recording.
     site.heddle_in(&drill, "backup DIR/drill-backup").expect(0);
     site.heddle_in(&drill, "delete recording weft").expect(0);
-    assert_says(site.heddle_in(&drill, "archive restore file:DIR/archive"), 0, "restored 2 of 2");
+    assert_prints(site.heddle_in(&drill, "archive restore file:DIR/archive"), 0, "restored 2 of 2");
     site.heddle_in(&drill, "label warp legal-hold=case-7 team=kernel").expect(0);
     site.heddle_in(&drill, "archive sweep --older-than 0s").expect(0);
     assert_eq!(site.state(), "fenced");
-    assert_says(site.heddle("label weft legal-hold=case-8"), 1, "not in the archive");
-    assert_says(site.heddle("archive restore file:DIR/archive"), 1, "--take-back");
+    assert_prints(site.heddle("label weft legal-hold=case-8"), 1, "not in the archive");
+    assert_prints(site.heddle("archive restore file:DIR/archive"), 1, "--take-back");
     // The sweep has removed the entry that would show which side changed the label "suite".
-    assert_says(site.heddle("archive restore file:DIR/archive --take-back"), 1, "set the right value");
+    assert_prints(site.heddle("archive restore file:DIR/archive --take-back"), 1, "set the right value");
     site.heddle("archive push warp").expect(0);
     site.heddle("archive restore file:DIR/archive").expect(0);
     assert_eq!(site.state(), "ok");
@@ -88,7 +88,7 @@ fn lost_owner_object_blocks_neither_push_nor_restore() {
     site.record("weft");
     site.heddle("archive push weft").expect(0);
     fs::remove_dir_all(site.path("archive/owners")).unwrap();
-    assert_says(
+    assert_prints(
         site.heddle_in(&Embedded::default(), "archive restore file:DIR/archive"),
         0,
         "restored 2 of 2",
@@ -116,10 +116,10 @@ fn unreferenced_recordings_are_removed_only_on_request() {
         (names.join(" "), swept["entries"].as_u64().unwrap())
     };
     assert_eq!(kept(""), ("evidence tuesday".into(), 0));
-    assert_says(site.heddle("archive set file:DIR/empty"), 2, "lacks data");
+    assert_prints(site.heddle("archive set file:DIR/empty"), 2, "lacks data");
     assert_eq!(kept(" --remove-unreferenced"), ("evidence".into(), 1));
-    assert_says(site.heddle("archive restore file:DIR/archive"), 0, "restored 1 of 1");
-    assert_eq!(kept(""), (String::new(), 1), "only the entry that the restore replaced goes");
+    assert_prints(site.heddle("archive restore file:DIR/archive"), 0, "restored 1 of 1");
+    assert_eq!(kept(""), (String::new(), 1), "only the entry that the restore replaced must be removed");
     site.heddle("replay -l name").expect(0);
 }
 
@@ -148,14 +148,14 @@ fn backup_continues_past_a_damaged_recording_and_keeps_its_copy() {
     ["saved", "lost"].iter().for_each(|name| fs::remove_file(site.log_object("archive", name)).unwrap());
     site.heddle("label saved suite=nightly").expect(0);
     site.record("healthy");
-    let said = site.heddle("backup DIR/backup -o json").expect(1);
-    assert_eq!((&said.json()["recordings"], &said.json()["failed"]), (&json!(2), &json!(1)));
-    assert!(said.err.contains("lost (") && said.err.contains("is not backed up"), "{}", said.err);
+    let output = site.heddle("backup DIR/backup -o json").expect(1);
+    assert_eq!((&output.json()["recordings"], &output.json()["failed"]), (&json!(2), &json!(1)));
+    assert!(output.err.contains("lost (") && output.err.contains("is not backed up"), "{}", output.err);
     let other = Embedded::default();
-    assert_says(site.heddle_in(&other, "restore DIR/backup"), 0, "restored 2 of 2");
+    assert_prints(site.heddle_in(&other, "restore DIR/backup"), 0, "restored 2 of 2");
     site.heddle_in(&other, "replay -l name").expect(0);
 
-    // Audits move on from a recording that cannot be verified.
+    // An audit does not select the same recording again after failing to verify it.
     site.heddle("replay healthy").expect(0);
     let next = || site.heddle("audit -l name!=saved --sample 1 --dry-run -o name").expect(0).out;
     assert_eq!(next().trim(), "lost");
@@ -199,14 +199,14 @@ fn backup_disks_rotate_at_one_mount_point() {
     assert!(site.path("mnt/turns/20240101").exists());
 
     let other = Embedded::default();
-    assert_says(site.heddle_in(&other, "backup DIR/mnt"), 2, "--take-over");
-    assert_says(
+    assert_prints(site.heddle_in(&other, "backup DIR/mnt"), 2, "--take-over");
+    assert_prints(
         site.heddle_in(&other, "backup DIR/mnt --take-over --remove-unreferenced"),
         0,
         "kept 1 recording",
     );
-    assert_says(site.heddle("backup DIR/mnt"), 1, "another cluster");
-    assert_says(site.heddle_in(&other, "restore DIR/mnt"), 0, "restored 1 of 1");
+    assert_prints(site.heddle("backup DIR/mnt"), 1, "another cluster");
+    assert_prints(site.heddle_in(&other, "restore DIR/mnt"), 0, "restored 1 of 1");
 }
 
 #[test]
@@ -214,15 +214,15 @@ fn locked_bucket_takes_pushes_and_keeps_deleted_recordings() {
     let (objects, google) = ObjectStore::google();
     let site = Site { environment: objects.environment.clone(), ..Site::new(&["warp", "weft"]) };
     google.state().refuses_deletes = true;
-    assert_says(site.heddle("archive set gs://heddle/archive"), 0, "refuses to delete");
+    assert_prints(site.heddle("archive set gs://heddle/archive"), 0, "refuses to delete");
     site.heddle("archive push warp").expect(0);
-    assert_says(site.heddle("archive compact --level 1"), 1, "permission to delete");
+    assert_prints(site.heddle("archive compact --level 1"), 1, "permission to delete");
     site.heddle("archive push weft").expect(0);
     site.heddle("delete recording warp").expect(0);
-    assert_says(site.heddle("archive sweep --older-than 0s"), 1, "deleting was refused");
+    assert_prints(site.heddle("archive sweep --older-than 0s"), 1, "deleting was refused");
     let other = Embedded::default();
-    assert_says(site.heddle_in(&other, "restore gs://heddle/archive"), 0, "restored 1 of 1");
-    assert_says(
+    assert_prints(site.heddle_in(&other, "restore gs://heddle/archive"), 0, "restored 1 of 1");
+    assert_prints(
         site.heddle_in(&other, "restore gs://heddle/archive --include-deleted"),
         0,
         "restored 1 of 1",
@@ -240,7 +240,7 @@ fn locked_bucket_takes_pushes_and_keeps_deleted_recordings() {
 }
 
 #[test]
-fn offline_object_is_named_and_not_repaired() {
+fn offline_object_is_reported_and_not_repaired() {
     let (objects, google) = ObjectStore::google();
     let site = Site { environment: objects.environment.clone(), ..Site::new(&["warp"]) };
     site.heddle("archive set gs://heddle/archive").expect(0);
@@ -248,9 +248,13 @@ fn offline_object_is_named_and_not_repaired() {
     let data = || Vec::from_iter(google.state().objects.keys().filter(|key| key.contains("/data/")).cloned());
     let before = data();
     google.state().offline.extend(before.clone());
-    let said = site.heddle("archive verify warp").expect(1);
-    assert!(said.out.contains("storage class GLACIER") && !said.out.contains("damaged"), "{}", said.out);
-    assert_says(site.heddle("archive compact"), 0, "skipped 1 offline object");
+    let output = site.heddle("archive verify warp").expect(1);
+    assert!(
+        output.out.contains("storage class GLACIER") && !output.out.contains("damaged"),
+        "{}",
+        output.out
+    );
+    assert_prints(site.heddle("archive compact"), 0, "skipped 1 offline object");
     assert_eq!(data(), before);
 }
 
@@ -272,8 +276,8 @@ async fn push_evicts_nothing_unless_every_replica_can_read_the_archive() {
     heddle(&["record", "builtin", "--name", "warp", "--until", "round 0"]).expect(0);
     let is_up = async || store.replicas().await.iter().all(|row| row.role != "unreachable").then_some(());
     heddle_tests::until("all replicas to be up", is_up).await;
-    assert_says(heddle(&["archive", "set", &objects.url]), 0, "cannot read the archive");
-    assert_says(heddle(&["archive", "push", "warp"]), 1, "stays on the replicas' disks");
+    assert_prints(heddle(&["archive", "set", &objects.url]), 0, "cannot read the archive");
+    assert_prints(heddle(&["archive", "push", "warp"]), 1, "stays on the replicas' disks");
     let is_evicted = async || store.list().await.unwrap()[0].archived.as_ref().unwrap().shelved;
     assert!(!is_evicted().await);
     cluster.kill("replica-3").await.unwrap();

@@ -1,11 +1,11 @@
-//! A cluster is copied to a directory while it is used, and from there into another one.
+//! Tests backups and restores, and the retention rules, repairs and audits of an archive.
 
 use heddle_tests::{Embedded, Processes, count, until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::cell::Cell;
 
 #[test]
-fn a_backup_has_all_and_takes_only_what_is_new() {
+fn backup_is_complete_and_incremental() {
     let (one, other, dir) = (Embedded::default(), Embedded::default(), tempfile::tempdir().unwrap());
     let to = dir.path().join("copy");
     let to = to.to_str().unwrap();
@@ -14,33 +14,33 @@ fn a_backup_has_all_and_takes_only_what_is_new() {
     }
     one.heddle(&["replay", "warp", "--spans", "2"]).expect(0);
     one.heddle(&["replay", "-l", "age<1d"]).expect(0);
-    let backup = |of: &Embedded| of.heddle(&["backup", to, "-o", "json"]);
+    let backup = |cluster: &Embedded| cluster.heddle(&["backup", to, "-o", "json"]);
     let first = backup(&one).expect(0).json();
     assert_eq!((&first["recordings"], &first["new"]), (&2.into(), &2.into()), "{first}");
     let all = first["bytes_written"].as_u64().unwrap();
     assert!(all > 100_000, "{first}");
 
-    // The log and the blocks are there.
+    // The backup already has the log and the blocks, so a label change copies no data.
     one.heddle(&["label", "weft", "suite=nightly"]).expect(0);
     let second = backup(&one).expect(0).json();
     assert_eq!((&second["recordings"], &second["bytes_written"]), (&2.into(), &0.into()), "{second}");
 
     let restored = other.heddle(&["restore", to, "-o", "json"]).expect(0).json();
     assert_eq!((&restored["recordings"], &restored["failed"]), (&2.into(), &0.into()), "{restored}");
-    let listed = |of: &Embedded, what: &str| of.heddle(&["get", what, "-o", "name"]).expect(0).out;
-    for what in ["recordings", "jobs", "batches"] {
-        assert!(!listed(&one, what).is_empty());
-        assert_eq!(listed(&one, what), listed(&other, what), "{what}");
+    let listed = |cluster: &Embedded, kind: &str| cluster.heddle(&["get", kind, "-o", "name"]).expect(0).out;
+    for kind in ["recordings", "jobs", "batches"] {
+        assert!(!listed(&one, kind).is_empty());
+        assert_eq!(listed(&one, kind), listed(&other, kind), "{kind}");
     }
     let weft = other.heddle(&["describe", "recording", "weft", "-o", "json"]).expect(0).json();
     assert_eq!(weft["labels"]["suite"], "nightly", "{weft}");
-    // Its bytes are the other cluster's own.
+    // The restored cluster has its own copy of the data, and does not need the backup.
     std::fs::remove_dir_all(to).unwrap();
     other.heddle(&["replay", "weft", "--spans", "2"]).expect(0);
 }
 
 #[test]
-fn a_backup_goes_with_its_cluster_alone() {
+fn backup_belongs_to_one_cluster() {
     let (one, other, dir) = (Embedded::default(), Embedded::default(), tempfile::tempdir().unwrap());
     let to = dir.path().to_str().unwrap();
     for name in ["warp", "weft"] {
@@ -56,7 +56,7 @@ fn a_backup_goes_with_its_cluster_alone() {
     let third = Embedded::default();
     third.heddle(&["restore", to]).expect(0);
     assert_eq!(third.heddle(&["get", "recordings", "-o", "name"]).expect(0).out.trim(), "warp");
-    // The same place on a new disk.
+    // Simulate a new, empty disk at the same path.
     for entry in std::fs::read_dir(to).unwrap() {
         std::fs::remove_dir_all(entry.unwrap().path()).unwrap();
     }
@@ -68,7 +68,7 @@ fn a_backup_goes_with_its_cluster_alone() {
 }
 
 #[test]
-fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
+fn retention_rules_apply_by_age_and_respect_legal_holds() {
     let (one, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     for name in ["warp", "weft", "selvedge"] {
         one.heddle(&["record", "builtin", "--name", name, "--label", "suite=nightly"]).expect(0);
@@ -79,8 +79,11 @@ fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
     one.heddle(&["archive", "set", &format!("file:{}", dir.path().display()), "--limit", "1G"]).expect(0);
     let archives = one.heddle(&["get", "archives", "-o", "json"]).expect(0).json();
     assert_eq!(archives[0]["bytes_per_second"], 1 << 30, "{archives}");
-    let would = apply(&["--after", "0s", "--keep", "1d", "--dry-run", "-o", "json"]).expect(0).json();
-    assert_eq!((would["archive"].as_array().unwrap().len(), &would["delete"]), (3, &serde_json::json!([])));
+    let dry_run = apply(&["--after", "0s", "--keep", "1d", "--dry-run", "-o", "json"]).expect(0).json();
+    assert_eq!(
+        (dry_run["archive"].as_array().unwrap().len(), &dry_run["delete"]),
+        (3, &serde_json::json!([]))
+    );
     apply(&["--after", "0s", "--keep", "1d"]).expect(0);
     let listed = || one.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
     assert!(
@@ -88,9 +91,9 @@ fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
         "{}",
         listed()
     );
-    // Nothing is left to do.
-    let would = apply(&["--after", "0s", "--dry-run", "-o", "json"]).expect(0).json();
-    assert_eq!(would["archive"], serde_json::json!([]), "{would}");
+    // All recordings are archived now, so the rule selects none.
+    let dry_run = apply(&["--after", "0s", "--dry-run", "-o", "json"]).expect(0).json();
+    assert_eq!(dry_run["archive"], serde_json::json!([]), "{dry_run}");
 
     let refused = one.heddle(&["delete", "recording", "selvedge"]);
     assert!(refused.code != 0 && refused.err.contains("legal-hold"), "{} {}", refused.code, refused.err);
@@ -102,7 +105,8 @@ fn rules_archive_and_delete_by_age_and_leave_what_is_held() {
     one.heddle(&["delete", "recording", "selvedge"]).expect(0);
 }
 
-/// A cluster with an archive in `archive` of the directory, and these recordings.
+/// Creates a cluster with these recordings and an empty archive. Returns the cluster, a temporary directory
+/// that contains the archive, and the archive's URL.
 fn with_archive(names: &[&str]) -> (Embedded, tempfile::TempDir, String) {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     for name in names {
@@ -114,10 +118,10 @@ fn with_archive(names: &[&str]) -> (Embedded, tempfile::TempDir, String) {
 }
 
 /// Changes a byte of every file below a directory.
-fn rot(dir: &std::path::Path) {
+fn corrupt_files(dir: &std::path::Path) {
     for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         let Ok(mut bytes) = std::fs::read(&path) else {
-            rot(&path);
+            corrupt_files(&path);
             continue;
         };
         let middle = bytes.len() / 2;
@@ -127,46 +131,46 @@ fn rot(dir: &std::path::Path) {
 }
 
 #[test]
-fn damage_is_mended_from_the_replicas_or_a_backup_or_named() {
+fn damage_is_repaired_from_replicas_or_backup_or_reported() {
     let (heddle, dir, url) = with_archive(&["warp"]);
     let (archive, backup) = (dir.path().join("archive"), dir.path().join("backup"));
-    let mends = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("were mended");
+    let repairs = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("were mended");
     heddle.heddle(&["archive", "push", "warp", "--keep-here"]).expect(0);
-    // The replicas let nothing go for a copy that has rotted since.
-    rot(&archive.join("data"));
-    assert!(mends(&["archive", "push", "warp"]));
+    // A push must repair a corrupt archived copy before the replicas evict their own copy.
+    corrupt_files(&archive.join("data"));
+    assert!(repairs(&["archive", "push", "warp"]));
     heddle.heddle(&["archive", "compact"]).expect(0);
     heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
-    // A backup writes again what it has lost.
-    rot(&backup.join("recordings"));
+    // A backup rewrites its corrupt and missing objects.
+    corrupt_files(&backup.join("recordings"));
     heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
     std::fs::remove_dir_all(backup.join("data")).unwrap();
     heddle.heddle(&["backup", backup.to_str().unwrap()]).expect(0);
     for folder in ["dense", "recordings", "data"] {
-        rot(&archive.join(folder));
+        corrupt_files(&archive.join(folder));
         if folder == "data" {
             heddle.heddle(&["archive", "pull", "warp"]).expect(1);
         }
-        assert!(mends(&["audit", "-l", "name=warp"]), "{folder}");
+        assert!(repairs(&["audit", "-l", "name=warp"]), "{folder}");
         heddle.heddle(&["archive", "sweep", "--older-than", "0s"]).expect(0);
-        assert!(!mends(&["archive", "verify", "warp"]), "{folder}");
+        assert!(!repairs(&["archive", "verify", "warp"]), "{folder}");
     }
     let other = Embedded::default();
     other.heddle(&["restore", &url]).expect(0);
     other.heddle(&["replay", "warp", "--spans", "2"]).expect(0);
     heddle.heddle(&["archive", "push", "warp"]).expect(0);
     std::fs::remove_dir_all(&backup).unwrap();
-    rot(&archive.join("data"));
+    corrupt_files(&archive.join("data"));
     let lost = heddle.heddle(&["archive", "verify", "warp"]).expect(1).out;
     assert!(lost.contains("warp") && lost.contains("cannot be repaired"), "{lost}");
 }
 
 #[test]
-fn the_oldest_make_room_as_far_as_the_quota_allows() {
+fn oldest_recordings_are_evicted_within_the_archive_quota() {
     let (heddle, _dir, url) = with_archive(&["old", "new"]);
     let described = |name| heddle.heddle(&["describe", "recording", name, "-o", "json"]).expect(0).json();
-    let room = described("new")["bytes_here"].to_string();
-    let apply = || heddle.heddle(&["archive", "apply", "-l", "name", "--room", &room, "--compact"]);
+    let capacity = described("new")["bytes_here"].to_string();
+    let apply = || heddle.heddle(&["archive", "apply", "-l", "name", "--room", &capacity, "--compact"]);
     heddle.heddle(&["archive", "set", &url, "--quota", "1K"]).expect(0);
     assert!(apply().expect(1).err.contains("quota"));
     assert!(described("old")["archived"].is_null());
@@ -177,7 +181,7 @@ fn the_oldest_make_room_as_far_as_the_quota_allows() {
 }
 
 #[test]
-fn shared_packs_leave_the_replicas_only_if_the_archive_has_them_whole() {
+fn shared_packs_are_repaired_before_eviction() {
     let (heddle, dir, _) = with_archive(&["warp", "weft"]);
     heddle.heddle(&["archive", "push", "warp"]).expect(0);
     for object in std::fs::read_dir(dir.path().join("archive/data")).unwrap().map(Result::unwrap) {
@@ -188,7 +192,7 @@ fn shared_packs_leave_the_replicas_only_if_the_archive_has_them_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn audits_come_to_each_recording_in_turn() {
+async fn audits_reach_every_recording() {
     let (heddle, _dir, _) = with_archive(&["warp", "weft"]);
     heddle.heddle(&["archive", "push", "-l", "age<1d"]).expect(0);
     heddle.heddle(&["audit", "-l", "name=warp"]).expect(0);
@@ -199,7 +203,7 @@ async fn audits_come_to_each_recording_in_turn() {
     assert_eq!(stalest()["name"], "weft");
     let mut audits =
         heddle.command().args(["audit", "-l", "age<1d", "--sample", "1", "--every", "1s"]).spawn().unwrap();
-    let weft = until("a round for each", async || {
+    let weft = until("both recordings to be audited", async || {
         Some(stalest()).filter(|row| row["name"] == "weft" && row["proved_by"].is_string())
     })
     .await;
@@ -209,7 +213,7 @@ async fn audits_come_to_each_recording_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_whole_though_recordings_come_and_go() {
+async fn backup_is_consistent_during_recording_and_deletion() {
     let (p, dir) = (Processes::start(0, 10_000).await, tempfile::tempdir().unwrap());
     let (to, is_done) = (dir.path().to_str().unwrap(), Cell::new(false));
     let record = async |name: &str| {

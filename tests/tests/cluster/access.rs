@@ -13,14 +13,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
-/// One user for each role, and `scoped`, an operator who is limited to the label `team=a`.
+/// One user for each role, and `scoped`, an operator with the label scope `team=a`.
 const EVERYONE: &str = "reader recorder replayer operator admin scoped";
 const UNSCOPED: &str = "reader recorder replayer operator admin";
 const RECORDERS: &str = "recorder operator admin scoped";
 const REPLAYERS: &str = "replayer operator admin scoped";
 const OPERATORS: &str = "operator admin";
 
-/// A command line, the users who may run it, and their exit code. Everybody else must get a refusal.
+/// A command line, the users who may run it, and their exit code. All other users must be refused.
 ///
 /// `{user}` is the user's name, `{passed}` a batch that matched, and `{diverged}` one that did not.
 const COMMANDS: &[(&str, &str, i32)] = &[
@@ -114,8 +114,8 @@ impl Users<'_> {
 
     /// Runs a batch, and returns its name.
     fn batch(&self, user: &str, line: &str, code: i32) -> String {
-        let said = self.run(user, &format!("{line} -o json")).expect(code);
-        let summary: Value = serde_json::from_str(said.out.lines().last().unwrap()).unwrap();
+        let output = self.run(user, &format!("{line} -o json")).expect(code);
+        let summary: Value = serde_json::from_str(output.out.lines().last().unwrap()).unwrap();
         summary["batch"].as_str().unwrap().into()
     }
 }
@@ -155,9 +155,9 @@ async fn each_user_gets_the_documented_access() {
 
 fn replayer_cannot_set_reserved_labels(users: &Users) {
     for key in ["legal-hold", "emulator", "template"] {
-        let said = users.run("replayer", &format!("rerun guest --fail-on round --label {key}=x"));
+        let output = users.run("replayer", &format!("rerun guest --fail-on round --label {key}=x"));
         let expected = format!("the label {key} needs the role recorder");
-        assert!(said.code != 0 && said.err.contains(&expected), "{}", said.err);
+        assert!(output.code != 0 && output.err.contains(&expected), "{}", output.err);
     }
 }
 
@@ -202,9 +202,9 @@ fn every_command(users: &Users) {
     let passed = users.batch("scoped", "replay -l name=guest", 0);
     let diverged = users.batch("scoped", "replay -l name=guest --against +flip:9000000:x10:3 --hunts 0", 3);
     for (user, has_warning) in [("scoped", true), ("reader", false)] {
-        let said = users.run(user, &format!("wait {diverged}")).expect(3);
-        assert_eq!(said.err.contains("accepted findings are not applied"), has_warning, "{}", said.err);
-        assert!(said.out.contains("1 recording diverged"), "{}", said.out);
+        let output = users.run(user, &format!("wait {diverged}")).expect(3);
+        assert_eq!(output.err.contains("accepted findings are not applied"), has_warning, "{}", output.err);
+        assert!(output.out.contains("1 recording diverged"), "{}", output.out);
     }
     users.run("admin", &format!("wait {diverged} --hunts 0")).expect(3);
     // These users cannot make the recording that they will try to delete.
@@ -217,15 +217,15 @@ fn every_command(users: &Users) {
         for user in EVERYONE.split(' ') {
             let line = template.replace("{user}", user).replace("{dir}", users.dir.to_str().unwrap());
             let line = line.replace("{passed}", &passed).replace("{diverged}", &diverged);
-            let said = users.run(user, &line);
+            let output = users.run(user, &line);
             let is_right = if allowed.split(' ').any(|name| name == user) {
-                said.code == *code
+                output.code == *code
             } else {
                 let reason = if user == "scoped" { "is limited to" } else { "needs the role" };
-                said.code == 1 && said.err.contains(reason)
+                output.code == 1 && output.err.contains(reason)
             };
             if !is_right {
-                failures.push(format!("{user}: heddle {line}: exit code {}: {}", said.code, said.err));
+                failures.push(format!("{user}: heddle {line}: exit code {}: {}", output.code, output.err));
             }
         }
     }
@@ -233,8 +233,8 @@ fn every_command(users: &Users) {
 
     // Retrying a batch needs the role that its original command needs.
     let push = users.batch("operator", "archive push held", 0);
-    let said = users.run("replayer", &format!("retry {push}")).expect(1);
-    assert!(said.err.contains("needs the role operator"), "{}", said.err);
+    let output = users.run("replayer", &format!("retry {push}")).expect(1);
+    assert!(output.err.contains("needs the role operator"), "{}", output.err);
 }
 
 fn audit_log_names_users_and_label_changes(users: &Users) {
@@ -280,9 +280,9 @@ async fn invalid_credentials_are_named(users: &Users<'_>) {
         for (user, reason) in
             [("expired", "expired/cert.pem: it expired on"), ("stranger", "token is not known")]
         {
-            let said = Users { dir: users.dir, coordinator: cluster.into() }.run(user, command);
-            let is_named = said.err.contains(reason) && !said.err.contains("answer");
-            assert!(said.code != 0 && is_named, "{user} at {cluster}: {command}: {}", said.err);
+            let output = Users { dir: users.dir, coordinator: cluster.into() }.run(user, command);
+            let is_named = output.err.contains(reason) && !output.err.contains("answer");
+            assert!(output.code != 0 && is_named, "{user} at {cluster}: {command}: {}", output.err);
         }
     }
 }

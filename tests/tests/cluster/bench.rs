@@ -1,12 +1,12 @@
-//! `heddle bench machine`, as small as it goes: every row is there, and none is an error. The rows
-//! of Linux need the files that `tests/riscv-guest` makes.
+//! Runs `heddle bench machine` at its smallest size, and checks that it reports every row without errors. The
+//! Linux rows need the files that `tests/riscv-guest` builds.
 
 use heddle_tests::{program, root, run, skip, surface};
 use serde_json::Value;
 use std::process::Command;
 
 #[test]
-fn the_bench_of_the_machine_measures_all_it_can() {
+fn machine_benchmark_reports_every_row() {
     let dir = tempfile::tempdir().unwrap();
     let mut bench = Command::new(program());
     bench.args([
@@ -21,11 +21,11 @@ fn the_bench_of_the_machine_measures_all_it_can() {
         "--idle-seconds",
         "1",
     ]);
-    // Not there: it goes without Linux.
+    // The guest directory is empty, so the benchmark skips the Linux rows.
     bench.arg("--guest").arg(dir.path());
-    let said = run(&mut bench, b"").expect(0);
-    assert!(said.err.contains("tests/riscv-guest makes it"), "{}", said.err);
-    let bench = said.json();
+    let output = run(&mut bench, b"").expect(0);
+    assert!(output.err.contains("tests/riscv-guest makes it"), "{}", output.err);
+    let bench = output.json();
     surface::assert_keys_kept("json-bench.txt", &surface::keys("bench", &bench));
     let rows = bench["rows"].as_array().unwrap();
     let named = |name: &str| -> Vec<&Value> {
@@ -40,7 +40,7 @@ fn the_bench_of_the_machine_measures_all_it_can() {
             "{name}: {bench}"
         );
     }
-    // These have a target; whether they keep it is for a machine that does nothing else.
+    // These rows have a target. The test does not require it to be met, because that needs an idle host.
     for name in ["idle guest, --sleep off, replayed", "idle guest, --sleep on, replayed"] {
         let found = named(name);
         assert!(found.len() == 1 && found[0]["target"] == "<= 0.05", "{name}: {bench}");
@@ -50,7 +50,7 @@ fn the_bench_of_the_machine_measures_all_it_can() {
         let found = named(name);
         assert!(!found.is_empty() && found.iter().all(|row| row["reason"].is_string()), "{name}: {bench}");
     }
-    // QEMU may be missing; but where it is, it has come to the same.
+    // QEMU may be missing. If it is installed, it must compute the same result as the built-in machine.
     let speed: Vec<&Value> = rows.iter().filter(|row| row["name"] == "compute guest").collect();
     assert_eq!(speed.len(), 3, "{bench}");
     let reasons = speed.iter().filter_map(|row| row["reason"].as_str());
@@ -58,10 +58,10 @@ fn the_bench_of_the_machine_measures_all_it_can() {
 }
 
 #[test]
-fn the_bench_boots_linux_and_seeks_in_it() {
+fn machine_benchmark_boots_linux_and_seeks() {
     let files = root().join("target/guests/riscv");
     if !files.join("stamp").exists() {
-        return skip(format_args!("{} is not there: tests/riscv-guest makes it", files.display()));
+        return skip(format_args!("{} is missing: run tests/riscv-guest", files.display()));
     }
     let mut bench = Command::new(program());
     bench.args(["bench", "machine", "-o", "json", "--runs", "1", "--part", "boot", "--part", "seek"]);
@@ -69,8 +69,8 @@ fn the_bench_boots_linux_and_seeks_in_it() {
     let bench = run(&mut bench, b"").expect(0).json();
     for name in ["Linux boot, recorded, its files stored", "Linux boot, state at a random icount"] {
         let row = bench["rows"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
-        // Without QEMU there is no peer of the first.
-        let is_told = row["ours"].as_f64() > Some(0.0) || row["reason"].is_string();
-        assert!(is_told && !row["reason"].as_str().unwrap_or_default().contains("error"), "{row}");
+        // Without QEMU, the first row has no baseline and gives a reason instead.
+        let is_reported = row["ours"].as_f64() > Some(0.0) || row["reason"].is_string();
+        assert!(is_reported && !row["reason"].as_str().unwrap_or_default().contains("error"), "{row}");
     }
 }

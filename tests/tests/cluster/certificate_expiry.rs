@@ -35,7 +35,7 @@ fn leaders(rows: &[v1::ReplicaRow]) -> Option<Vec<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_an_expired_certificate_is_replaced_and_rejoins_after_renewal() {
+async fn leader_with_expired_certificate_is_replaced_and_rejoins_after_renewal() {
     let dir = tempfile::tempdir().unwrap();
     let (authority, tls) = (dir.path().join("ca"), |id: u64| dir.path().join(format!("tls-{id}")));
     let renew = |id| issue(&authority, &tls(id), &[HOST.into()], &[], 1).unwrap();

@@ -1,4 +1,4 @@
-//! Planted defects, every one found; and a match again and again under load.
+//! Tests that hunts find every injected fault, and that replays match repeatedly under CPU load.
 
 use heddle_replay_engine::schedule::SeededRng;
 use heddle_replay_engine::{Build, Fault};
@@ -6,7 +6,7 @@ use heddle_tests::{Processes, count};
 use std::process::{Command, Stdio};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_planted_defect_is_found_or_shown_masked() {
+async fn every_injected_fault_is_found_or_reported_as_masked() {
     let p = Processes::start(2, 10_000).await;
     let recorded = p
         .heddle(&["record", "builtin", "--name", "guest", "--snapshot-every", "20000000", "-o", "json"])
@@ -23,22 +23,22 @@ async fn every_planted_defect_is_found_or_shown_masked() {
         let build = Build { fault: Some(fault), ..Build::default() }.to_string();
         let hunt = p.heddle(&["hunt", "guest", "--against", &build, "--timeout", "120", "-o", "json"]).await;
         assert_eq!(hunt.code, 3, "HEDDLE_SEED={seed} {fault:?}: {} {}", hunt.out, hunt.err);
-        let card = hunt.json();
-        assert_eq!(card["finding"]["icount"], fault.icount, "HEDDLE_SEED={seed} {fault:?}: {card}");
-        assert!(!card["finding"]["instruction"].as_str().unwrap().is_empty());
-        if card["finding"]["masked"].is_null() {
-            assert_eq!(card["repeated"]["same"], true, "HEDDLE_SEED={seed}");
+        let report = hunt.json();
+        assert_eq!(report["finding"]["icount"], fault.icount, "HEDDLE_SEED={seed} {fault:?}: {report}");
+        assert!(!report["finding"]["instruction"].as_str().unwrap().is_empty());
+        if report["finding"]["masked"].is_null() {
+            assert_eq!(report["repeated"]["same"], true, "HEDDLE_SEED={seed}");
             exact += 1;
         } else {
-            assert_eq!(card["finding"]["masked"]["from"], fault.icount, "HEDDLE_SEED={seed}");
+            assert_eq!(report["finding"]["masked"]["from"], fault.icount, "HEDDLE_SEED={seed}");
             masked += 1;
         }
     }
-    println!("{exact} found exactly, {masked} shown masked, against {}", Build::default());
+    println!("{exact} faults found exactly, {masked} reported as masked, against {}", Build::default());
     p.cluster.stop().await;
 }
 
-/// Kills what it started, however the test ends.
+/// A process that loads the CPU. It is killed on drop.
 struct Load(std::process::Child);
 
 impl Drop for Load {
@@ -49,11 +49,11 @@ impl Drop for Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_match_every_time_under_load() {
+async fn replays_match_under_cpu_load() {
     let p = Processes::start(2, 20_000).await;
     // Both cores are busy while recording and while replaying.
     let load = Command::new("stress").args(["--cpu", "2", "--timeout", "900"]).stdout(Stdio::null()).spawn();
-    let _load = Load(load.expect("apt install stress"));
+    let _load = Load(load.expect("cannot run `stress`: install it with `./test install`"));
     let recorded = p
         .heddle(&["record", "builtin", "--name", "guest", "--snapshot-every", "20000000", "-o", "json"])
         .await
@@ -64,7 +64,7 @@ async fn a_match_every_time_under_load() {
     for _ in 0..replays {
         let replay = p.heddle(&["replay", "guest", "--spans", "6", "-o", "json"]).await.expect(0).json();
         assert_eq!(replay["verdict"], "match");
-        // A span matches only if the digest at its end, where a snapshot stands, is equal.
+        // Each span ends at a snapshot, and matches only if its final digest equals the recorded one.
         let digests: Vec<String> =
             replay["spans"].as_array().unwrap().iter().map(|s| s["digest"].to_string()).collect();
         assert_eq!(digests.len(), 6);

@@ -1,4 +1,4 @@
-//! A batch on simulated nodes, whatever goes wrong. `HEDDLE_FULL=1` has a thousand of them, and more seeds.
+//! Simulates a batch on nodes that fail. `./test --full` uses 1,000 nodes and more seeds.
 
 use heddle_tests::sim::fleet::{Plan, run};
 
@@ -7,7 +7,7 @@ fn is_full() -> bool {
 }
 
 #[test]
-fn every_recording_has_one_result_whatever_goes_wrong() {
+fn every_recording_gets_one_result_despite_failures() {
     let seeds = if is_full() { 500 } else { 25 };
     let (mut twice, mut replaced) = (0, 0);
     for seed in 0..seeds {
@@ -16,25 +16,25 @@ fn every_recording_has_one_result_whatever_goes_wrong() {
         twice += outcome.twice;
         replaced += outcome.replaced;
     }
-    // Or nothing of it was tried.
+    // If either count is zero, the simulation did not exercise the failure handling.
     assert!(twice > 0 && replaced > 0, "{twice} {replaced}");
 }
 
 #[test]
-fn the_same_seed_does_the_same() {
+fn simulation_is_deterministic() {
     let plan = Plan { seed: 7, nodes: 10, recordings: 300, lost_percent: 300.0, is_rough: true };
     assert_eq!(run(plan), run(plan));
 }
 
 #[test]
-fn a_fleet_is_busy_to_the_end() {
+fn batch_finishes_close_to_the_lower_bound() {
     let (nodes, recordings) = if is_full() { (1000, 100_000) } else { (50, 5000) };
-    for (lost_percent, most) in [(0.0, 1.05), (1.0, 1.2)] {
+    for (lost_percent, max_ratio) in [(0.0, 1.05), (1.0, 1.2)] {
         let outcome = run(Plan { seed: 1, nodes, recordings, lost_percent, is_rough: false });
         let ratio = outcome.makespan_ms as f64 / outcome.bound_ms as f64;
         println!(
-            "{recordings} recordings on {nodes} nodes, {lost_percent} % of them lost an hour: {ratio:.3} of the lower bound"
+            "{recordings} recordings on {nodes} nodes, {lost_percent}% of nodes lost per hour: {ratio:.3} times the lower bound"
         );
-        assert!(ratio <= most, "{ratio}: {outcome:?}");
+        assert!(ratio <= max_ratio, "{ratio}: {outcome:?}");
     }
 }

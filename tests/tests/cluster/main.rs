@@ -1,4 +1,4 @@
-//! Whole clusters: jobs, batches, access control, telemetry, the demo and the benchmarks.
+//! Tests of whole clusters: jobs, batches, access control, telemetry, the demo and the benchmarks.
 #![allow(clippy::unwrap_used)]
 
 mod access;

@@ -78,19 +78,20 @@ async fn committed_prefix_replays_after_recorder_is_killed() {
     let acknowledged = p.committed(NAME, 60_000_000).await;
     until("a snapshot", async || p.row(NAME).await.filter(|row| !row.snapshots.is_empty())).await;
     recorder.kill().await.unwrap();
-    let cut =
-        until("the recording to be cut", async || p.row(NAME).await.filter(|row| row.state == "cut")).await;
-    assert!(cut.committed_events >= acknowledged.committed_events && !cut.snapshots.is_empty());
+    let truncated =
+        until("the recording to be truncated", async || p.row(NAME).await.filter(|row| row.state == "cut"))
+            .await;
+    assert!(truncated.committed_events >= acknowledged.committed_events && !truncated.snapshots.is_empty());
     for spans in ["1", "3"] {
         let replay = replay_in_spans(&p, spans).await;
         assert_eq!(replay["verdict"], "match", "{replay}");
-        assert_eq!(replay["events"], cut.committed_events);
-        assert_eq!(replay["instructions"], cut.committed_icount);
+        assert_eq!(replay["events"], truncated.committed_events);
+        assert_eq!(replay["instructions"], truncated.committed_icount);
     }
     // The recording is already sealed, so the store rejects the dead recorder's outbox. The file is renamed and kept.
     let more = p.heddle(&["record", "builtin", "--name", "second", "-o", "json"]).await.expect(0);
     assert!(more.err.contains(".refused is kept"), "{}", more.err);
-    assert_eq!(p.row(NAME).await.unwrap().committed_events, cut.committed_events);
+    assert_eq!(p.row(NAME).await.unwrap().committed_events, truncated.committed_events);
     p.cluster.stop().await;
 }
 

@@ -1,5 +1,5 @@
-//! Mutual TLS between real processes: who has no certificate of the cluster's authority gets
-//! no word out of it.
+//! Tests mutual TLS between real processes: a client without a certificate from the cluster's CA is refused,
+//! and other clients are limited to their roles and label scopes.
 
 use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
@@ -24,19 +24,19 @@ fn text(path: &Path) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_with_mutual_tls_works_and_is_closed_to_others() {
+async fn mutual_tls_admits_only_authorized_clients() {
     let dir = TempDir::new().unwrap();
     let tls = dir.path().join(TLS_DIR);
-    let log = dir.path().join("who-did-what");
+    let log = dir.path().join("audit.log");
     let audit = vec![("HEDDLE_AUDIT".to_string(), text(&log).to_string())];
-    let parts = ["replica-1", "replica-2", "replica-3", "replica-4", "coordinator"];
-    let environment = parts.map(|part| (part.to_string(), audit.clone())).into();
+    let components = ["replica-1", "replica-2", "replica-3", "replica-4", "coordinator"];
+    let environment = components.map(|component| (component.to_string(), audit.clone())).into();
     let config = LocalConfig { nodes: 1, tls: Some(tls.clone()), environment, ..three_replicas(dir.path()) };
     let mut cluster = LocalCluster::start(config).await.unwrap();
     let in_dir = ["--cluster", text(dir.path())];
     heddle(&[&in_dir[..], &["record", "builtin", "--name", "guest"]].concat()).await.expect(0);
     heddle(&[&in_dir[..], &["replay", "guest"]].concat()).await.expect(0);
-    // A part that comes back is let in again, and one that is new joins.
+    // A restarted replica can reconnect, and a new replica can join.
     cluster.kill("replica-2").await.unwrap();
     cluster.start_component("replica-2").unwrap();
     let (_, url) = cluster.add_replica(1).unwrap();
@@ -49,38 +49,38 @@ async fn a_cluster_with_mutual_tls_works_and_is_closed_to_others() {
         heddle(&[&["--tls", text(tls), "--cluster", &coordinator], &get[..]].concat()).await
     };
     get_with(&tls).await.expect(0);
-    // No credentials; in clear; of another authority.
-    let said = heddle(&[&["--cluster", &coordinator], &get[..]].concat()).await.expect(2);
-    assert!(said.err.contains("--tls DIR"), "{}", said.err);
-    let in_clear = coordinator.replace("https", "http");
-    let said = heddle(&[&["--cluster", &in_clear], &get[..]].concat()).await.expect(7);
-    assert!(said.err.contains("https://"), "{}", said.err);
+    // Refuse a client without credentials, a plaintext client, and a certificate from another CA.
+    let output = heddle(&[&["--cluster", &coordinator], &get[..]].concat()).await.expect(2);
+    assert!(output.err.contains("--tls DIR"), "{}", output.err);
+    let plaintext = coordinator.replace("https", "http");
+    let output = heddle(&[&["--cluster", &plaintext], &get[..]].concat()).await.expect(7);
+    assert!(output.err.contains("https://"), "{}", output.err);
     let (authority, other) = (dir.path().join("other-authority"), dir.path().join("other"));
     heddle(&["certificate", "--authority", text(&authority), text(&other)]).await.expect(0);
-    let said = get_with(&other).await.expect(7);
-    assert!(said.err.contains("certificate"), "{}", said.err);
-    // Ours by its authority's file, so that only the server can refuse it.
+    let output = get_with(&other).await.expect(7);
+    assert!(output.err.contains("certificate"), "{}", output.err);
+    // Make the client trust the cluster's CA, so that the refusal must come from the server.
     std::fs::copy(tls.join("ca.pem"), other.join("ca.pem")).unwrap();
     get_with(&other).await.expect(7);
-    // A part with credentials does not talk in clear.
+    // A component that has credentials refuses to connect in plaintext.
     let args =
-        ["--tls", text(&tls), "serve", "coordinator", "--listen", "127.0.0.1:0", "--replica", &in_clear];
-    let said = heddle(&args).await.expect(2);
-    assert!(said.err.contains("in clear"), "{}", said.err);
-    // A file that is none.
+        ["--tls", text(&tls), "serve", "coordinator", "--listen", "127.0.0.1:0", "--replica", &plaintext];
+    let output = heddle(&args).await.expect(2);
+    assert!(output.err.contains("in clear"), "{}", output.err);
+    // An invalid key file is named in the error.
     std::fs::write(other.join("key.pem"), b"nothing").unwrap();
-    let said = get_with(&other).await.expect(2);
-    assert!(said.err.contains("key.pem"), "{}", said.err);
-    roles(&cluster, dir.path()).await;
-    every_method(&cluster, dir.path()).await;
-    limits(&cluster, dir.path()).await;
-    who_did_what(&log);
-    renewal(&mut cluster, &tls).await;
+    let output = get_with(&other).await.expect(2);
+    assert!(output.err.contains("key.pem"), "{}", output.err);
+    check_roles(&cluster, dir.path()).await;
+    check_every_method(&cluster, dir.path()).await;
+    check_label_scopes(&cluster, dir.path()).await;
+    check_audit_log(&log);
+    check_renewal(&mut cluster, &tls).await;
     cluster.stop().await;
 }
 
-/// A certificate says what its holder may do.
-async fn roles(cluster: &LocalCluster, dir: &Path) {
+/// Checks that the roles in a certificate decide which commands its holder may run.
+async fn check_roles(cluster: &LocalCluster, dir: &Path) {
     let (authority, coordinator) = (dir.join(TLS_DIR).join("authority"), cluster.file().coordinator);
     let certificate = async |name: &str, more: &[&str]| {
         let out = dir.join(name);
@@ -89,8 +89,8 @@ async fn roles(cluster: &LocalCluster, dir: &Path) {
         heddle(&args).await.expect(0);
         out
     };
-    let run_as = async |who: &Path, args: &[&str]| {
-        heddle(&[&["--tls", who.to_str().unwrap(), "--cluster", &coordinator], args].concat()).await
+    let run_as = async |user: &Path, args: &[&str]| {
+        heddle(&[&["--tls", user.to_str().unwrap(), "--cluster", &coordinator], args].concat()).await
     };
     let reader = certificate("reader", &["--role", "reader"]).await;
     let recorder = certificate("recorder", &["--role", "recorder", "--role", "replayer"]).await;
@@ -99,29 +99,29 @@ async fn roles(cluster: &LocalCluster, dir: &Path) {
     run_as(&recorder, &["replay", "guest"]).await.expect(0);
     run_as(&reader, &["get", "recordings"]).await.expect(0);
     run_as(&reader, &["events", "guest", "-o", "name"]).await.expect(0);
-    for (who, args, role) in [
+    for (user, args, role) in [
         (&reader, &["record", "builtin", "--name", "other"][..], "recorder"),
         (&reader, &["replay", "guest"], "replayer"),
         (&recorder, &["delete", "recording", "guest"], "operator"),
         (&operator, &["replica", "drain", "3"], "admin"),
     ] {
-        let said = run_as(who, args).await;
+        let output = run_as(user, args).await;
         assert!(
-            said.code != 0 && said.err.contains(&format!("needs the role {role}")),
+            output.code != 0 && output.err.contains(&format!("needs the role {role}")),
             "{args:?}: {}",
-            said.err
+            output.err
         );
     }
     run_as(&operator, &["delete", "recording", "guest"]).await.expect(0);
-    // Who shows nothing sees whether a part lives, and no more.
+    // An unauthenticated client can read `/healthz`, but not `/metrics`.
     let replica = &cluster.file().replicas[0];
     assert_eq!(page(&format!("{replica}/healthz"), None).await.0, 200);
     assert_eq!(page(&format!("{replica}/metrics"), None).await.0, 403);
     assert_eq!(page(&format!("{replica}/metrics"), Some(&reader)).await.0, 200);
 }
 
-/// Who is limited to some recordings sees and touches no others, whatever it knows of them.
-async fn limits(cluster: &LocalCluster, dir: &Path) {
+/// Checks that a label-scoped user cannot list or access other recordings, even by id or block hash.
+async fn check_label_scopes(cluster: &LocalCluster, dir: &Path) {
     let (tls, file) = (dir.join(TLS_DIR), cluster.file());
     let (authority, holder) = (tls.join("authority"), dir.join("holder"));
     std::fs::create_dir(&holder).unwrap();
@@ -135,15 +135,18 @@ async fn limits(cluster: &LocalCluster, dir: &Path) {
     }
     let tokens = tls.join("tokens");
     let args = ["token", "--file", text(&tokens), "--role", "recorder", "--role", "replayer"];
-    let said = heddle(&[&args[..], &["--only", "team=kernel", "ann"]].concat()).await.expect(0);
-    std::fs::write(holder.join("token"), &said.out).unwrap();
-    assert!(!std::fs::read_to_string(&tokens).unwrap().contains(said.out.trim()), "it is kept as a hash");
+    let output = heddle(&[&args[..], &["--only", "team=kernel", "ann"]].concat()).await.expect(0);
+    std::fs::write(holder.join("token"), &output.out).unwrap();
+    assert!(
+        !std::fs::read_to_string(&tokens).unwrap().contains(output.out.trim()),
+        "the token must be stored only as a hash"
+    );
     heddle(&[&args[..], &["ann"]].concat()).await.expect(2);
     let as_ann = async |args: &[&str]| {
         heddle(&[&["--tls", text(&holder), "--cluster", &file.coordinator], args].concat()).await
     };
-    // The parts read the file again by and by.
-    until("the token to be known to all parts", async || {
+    // The components reload the token file periodically.
+    until("all components to accept the token", async || {
         for _ in 0..6 {
             if as_ann(&["get", "recordings"]).await.code != 0 {
                 return None;
@@ -156,11 +159,15 @@ async fn limits(cluster: &LocalCluster, dir: &Path) {
     assert!(listed.contains("kernel") && !listed.contains("firmware"), "{listed}");
     as_ann(&["replay", "kernel"]).await.expect(0);
     as_ann(&["record", "builtin", "--name", "more", "--label", "team=kernel"]).await.expect(0);
-    let said = as_ann(&["record", "builtin", "--name", "other"]).await;
-    assert!(said.code != 0 && said.err.contains("limited to recordings with team=kernel"), "{}", said.err);
-    let said = as_ann(&["scrub"]).await;
-    assert!(said.code != 0 && said.err.contains("all recordings"), "{}", said.err);
-    // By what it knows of another's recording: its id, and hashes of its blocks.
+    let output = as_ann(&["record", "builtin", "--name", "other"]).await;
+    assert!(
+        output.code != 0 && output.err.contains("limited to recordings with team=kernel"),
+        "{}",
+        output.err
+    );
+    let output = as_ann(&["scrub"]).await;
+    assert!(output.code != 0 && output.err.contains("all recordings"), "{}", output.err);
+    // Try to access another team's recording by its id and by the hashes of its blocks.
     let store = StoreClient::new(file.replicas.clone());
     let rows = store.list().await.unwrap();
     let row = |name: &str| {
@@ -181,19 +188,26 @@ async fn limits(cluster: &LocalCluster, dir: &Path) {
         || panic!("{} has no snapshots", manifest.name),
         |snapshot| Hash::from_slice(&snapshot.root).unwrap(),
     );
-    let asked = async |of: &v1::RecordingRow, hash: Hash| {
-        let request = v1::BlockHashes { hashes: vec![hash.to_vec().into()], recording: of.recording.clone() };
+    let requested = async |recording: &v1::RecordingRow, hash: Hash| {
+        let request =
+            v1::BlockHashes { hashes: vec![hash.to_vec().into()], recording: recording.recording.clone() };
         get_block(&file.replicas[0], &certificate, request).await
     };
     let own_root = Hash::from_slice(&own.snapshots[0].root).unwrap();
-    assert_eq!(asked(own, own_root).await, "ok");
-    assert!(asked(theirs, root).await.contains("limited to"), "of another's recording");
+    assert_eq!(requested(own, own_root).await, "ok");
+    assert!(
+        requested(theirs, root).await.contains("limited to"),
+        "a block was readable through another team's recording"
+    );
     if root != own_root {
-        assert!(asked(own, root).await.contains("no block"), "by one's own recording");
+        assert!(
+            requested(own, root).await.contains("no block"),
+            "another team's block was readable through the user's own recording"
+        );
     }
 }
 
-/// What a replica answers to a request for blocks.
+/// Requests blocks from a replica. Returns "ok" or the error message.
 async fn get_block(replica: &str, tls: &Path, request: v1::BlockHashes) -> String {
     match call(replica, "heddle.v1.LogStore/GetBlocks", tls, Some(request.encode_to_vec())).await {
         (Some(0), _) => "ok".into(),
@@ -201,7 +215,8 @@ async fn get_block(replica: &str, tls: &Path, request: v1::BlockHashes) -> Strin
     }
 }
 
-/// The status and message of a call, by curl: this process has credentials already.
+/// Makes a gRPC call, and returns its status and message. It uses curl because a process can have only one
+/// set of credentials.
 async fn call(server: &str, method: &str, tls: &Path, request: Option<Vec<u8>>) -> (Option<u32>, String) {
     let mut command = Command::new("curl");
     command.args(["-sS", "--http2", "--max-time", "10", "-D", "-", "-o", "/dev/null", "-X", "POST"]);
@@ -217,17 +232,18 @@ async fn call(server: &str, method: &str, tls: &Path, request: Option<Vec<u8>>) 
         command.arg(flag).arg(tls.join(file));
     }
     command.arg(format!("{server}/{method}"));
-    // Curl is not content with all streams that gRPC ends.
-    let said = tokio::task::spawn_blocking(move || run(&mut command, &message)).await.unwrap();
+    // Ignore the exit code, because curl reports an error for some of the ways in which gRPC ends a stream.
+    let output = tokio::task::spawn_blocking(move || run(&mut command, &message)).await.unwrap();
     let field = |name: &str| {
-        let line = said.out.lines().find_map(|line| line.strip_prefix(name));
+        let line = output.out.lines().find_map(|line| line.strip_prefix(name));
         line.map(|value| value.trim().replace("%20", " "))
     };
     let status = field("grpc-status:").and_then(|status| status.parse().ok());
-    (status, field("grpc-message:").unwrap_or_else(|| said.out.clone()))
+    (status, field("grpc-message:").unwrap_or_else(|| output.out.clone()))
 }
 
-/// Who may call what, as the page on roles has it. What is not here is the parts' own.
+/// The documented permissions: a service, some roles, and the methods that they may call. Only the cluster's
+/// components may call the other methods.
 const ALLOWED: [(&str, &[&str], &str); 9] = [
     (
         "LogStore",
@@ -252,8 +268,8 @@ const ALLOWED: [(&str, &[&str], &str); 9] = [
     ("Coordinator", &["recorder", "replayer", "operator", "admin"], "SubmitBatch Console"),
 ];
 
-/// Every role at every method.
-async fn every_method(cluster: &LocalCluster, dir: &Path) {
+/// Calls every gRPC method with every role, and compares the result with [`ALLOWED`].
+async fn check_every_method(cluster: &LocalCluster, dir: &Path) {
     let (authority, file) = (dir.join(TLS_DIR).join("authority"), cluster.file());
     let methods = FileDescriptorSet::decode(heddle_proto::DESCRIPTORS).unwrap().file.into_iter();
     let methods = methods.flat_map(|file| file.service).flat_map(|service| {
@@ -268,25 +284,29 @@ async fn every_method(cluster: &LocalCluster, dir: &Path) {
         heddle(&args).await.expect(0);
         for (service, method) in &methods {
             let server = if service == "Coordinator" { &file.coordinator } else { &file.replicas[0] };
-            // No message does nothing where it is let in; and curl loses an answer that comes before it has sent all.
+            // Send no request message, so that a permitted call has no effect. Also, curl loses a response
+            // that arrives before it has sent the whole request.
             let path = format!("heddle.v1.{service}/{method}");
-            let (status, said) = call(server, &path, &out, None).await;
-            let is_allowed = ALLOWED.iter().any(|(of, roles, names)| {
-                of == service && roles.contains(&role) && names.split(' ').any(|name| name == method)
+            let (status, output) = call(server, &path, &out, None).await;
+            let is_allowed = ALLOWED.iter().any(|(allowed_service, roles, names)| {
+                allowed_service == service
+                    && roles.contains(&role)
+                    && names.split(' ').any(|name| name == method)
             });
-            let is_refused = status == Some(Code::PermissionDenied as u32) && said.contains("needs the role");
-            assert_eq!(is_refused, !is_allowed, "{role} at {service}/{method}: {status:?} {said}");
+            let is_refused =
+                status == Some(Code::PermissionDenied as u32) && output.contains("needs the role");
+            assert_eq!(is_refused, !is_allowed, "{role} at {service}/{method}: {status:?} {output}");
         }
     }
 }
 
-/// A line for what each user did, and none for the parts.
-fn who_did_what(log: &Path) {
+/// Checks that the audit log has the users' calls, and not those of the cluster's components.
+fn check_audit_log(log: &Path) {
     let text = std::fs::read_to_string(log).unwrap();
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let has = |who: &str, method: &str, outcome: &str| {
+    let has = |user: &str, method: &str, outcome: &str| {
         lines.iter().any(|line| {
-            line["who"] == who
+            line["who"] == user
                 && line["method"] == method
                 && line["outcome"].as_str().unwrap().starts_with(outcome)
                 && (outcome != "ok" || line["what"].is_string())
@@ -296,17 +316,19 @@ fn who_did_what(log: &Path) {
     assert!(has("reader", "LogStore/FindBlocks", "PermissionDenied"), "{text}");
     assert!(has("operator", "LogStore/Delete", "ok"), "{text}");
     assert!(lines.iter().all(|line| line["unix_ms"].as_u64() > Some(0)));
-    // Users were refused it; the nodes, which lease all the time, are parts.
+    // Nodes call `Lease` all the time but are not audited, and users were refused, so no successful call is
+    // logged.
     assert!(!lines.iter().any(|line| line["method"] == "Coordinator/Lease" && line["outcome"] == "ok"));
 }
 
-/// Each part's files are replaced under load: the next connections have what they hold then.
-async fn renewal(cluster: &mut LocalCluster, tls: &Path) {
+/// Replaces the certificate files of a running cluster, and checks that new connections use the new
+/// certificate.
+async fn check_renewal(cluster: &mut LocalCluster, tls: &Path) {
     let authority = tls.join("authority");
     let store = StoreClient::new(cluster.file().replicas);
     let serial = |text: &str| text.lines().find(|line| line.starts_with("serial=")).unwrap().to_string();
     let address = cluster.file().replicas[0].replace("https://", "");
-    let shown = async || {
+    let served_serial = async || {
         let mut command = Command::new("sh");
         let script = format!(
             "openssl s_client -connect {address} </dev/null 2>/dev/null | openssl x509 -noout -serial"
@@ -314,21 +336,21 @@ async fn renewal(cluster: &mut LocalCluster, tls: &Path) {
         command.args(["-c", &script]);
         serial(&tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap().out)
     };
-    let before = shown().await;
+    let before = served_serial().await;
     let args = ["certificate", "--authority", authority.to_str().unwrap(), "--host", "localhost", "--host"];
     heddle(&[&args[..], &["127.0.0.1", tls.to_str().unwrap()]].concat()).await.expect(0);
-    let mut asked = 0;
-    until("the new certificate to be shown", async || {
+    let mut requested = 0;
+    until("the new certificate to be served", async || {
         store.list().await.unwrap();
-        asked += 1;
-        (shown().await != before).then_some(())
+        requested += 1;
+        (served_serial().await != before).then_some(())
     })
     .await;
-    assert!(asked > 0);
-    // A part that comes back is let in by the others, which were not started again.
+    assert!(requested > 0);
+    // The other replicas, which kept running, accept a restarted replica.
     cluster.kill("replica-2").await.unwrap();
     cluster.start_component("replica-2").unwrap();
-    until("all replicas", async || {
+    until("all replicas to be reachable", async || {
         let rows = store.replicas().await;
         rows.iter().all(|row| row.role != "unreachable").then_some(())
     })

@@ -1,5 +1,5 @@
-//! What operators rely on: one port for calls, probes and metrics; traces that lead from a command through every
-//! part. Roles and certificates are in `mtls`.
+//! Tests coordinator failover, readiness probes, metrics and traces. The `mtls` module tests roles and
+//! certificates.
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::stores::free_port;
@@ -32,7 +32,7 @@ async fn heddle(environment: &[(String, String)], args: &[&str]) -> Said {
     tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
 }
 
-/// What was received of a trace and of metrics.
+/// An OTLP collector that keeps the spans and the metric names that it receives.
 #[derive(Clone, Default)]
 struct Collector {
     spans: Arc<Mutex<Vec<Span>>>,
@@ -65,7 +65,7 @@ impl MetricsService for Collector {
 }
 
 impl Collector {
-    /// Serves; where.
+    /// Starts the collector's server and returns its URL.
     async fn start(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
@@ -76,7 +76,8 @@ impl Collector {
         address
     }
 
-    /// The trace whose root has this name, once it has all of these spans: one root, and no orphan.
+    /// Waits until the trace with the root span `root` has all `wanted` spans and no span without a parent,
+    /// and returns it.
     async fn trace(&self, root: &str, wanted: &[&str]) -> Vec<Span> {
         let limit = Instant::now() + Duration::from_secs(30);
         loop {
@@ -100,22 +101,22 @@ impl Collector {
     }
 }
 
-/// Two coordinators: one leads, the other stands by, and takes over with all that was begun.
+/// When the active coordinator is killed, the standby takes over and finishes the running jobs.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_takes_over_from_one_that_was_killed() {
+async fn standby_coordinator_takes_over() {
     let dir = TempDir::new().unwrap();
     let config = LocalConfig { nodes: 0, ..three_replicas(dir.path()) };
     let mut cluster = LocalCluster::start(config).await.unwrap();
     cluster.kill("coordinator").await.unwrap();
     let replicas = cluster.file().replicas;
     let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
-    let serve = |part: &[&str]| {
+    let serve = |arguments: &[&str]| {
         let mut command = Command::new(program());
-        command.arg("serve").args(part).stderr(Stdio::null()).stdout(Stdio::null());
+        command.arg("serve").args(arguments).stderr(Stdio::null()).stdout(Stdio::null());
         for replica in &replicas {
             command.args(["--replica", replica]);
         }
-        Ended(command.spawn().unwrap())
+        KillOnDrop(command.spawn().unwrap())
     };
     let coordinator =
         |at: usize| serve(&["coordinator", "--standby", "--lease-ms", "2000", "--listen", &addresses[at]]);
@@ -128,36 +129,36 @@ async fn a_coordinator_takes_over_from_one_that_was_killed() {
     let both = format!("http://{},http://{}", addresses[0], addresses[1]);
     let _node = serve(&["node", "--name", "n", "--listen", &addresses[2], "--coordinator", &both]);
     let heddle_at = async |args: &[&str]| heddle(&[], &[&["--cluster", &both], args].concat()).await;
-    until("the node to be heard", async || {
+    until("the node to register", async || {
         heddle_at(&["get", "nodes"]).await.out.contains("ready").then_some(())
     })
     .await;
     heddle_at(&["record", "builtin", "--name", "guest"]).await.expect(0);
     let replay = async || heddle_at(&["replay", "guest", "--spans", "4", "-o", "json"]).await;
     replay().await.expect(0);
-    let began = Instant::now();
-    let (said, ()) = tokio::join!(replay(), async {
+    let started = Instant::now();
+    let (output, ()) = tokio::join!(replay(), async {
         tokio::time::sleep(Duration::from_millis(30)).await;
         drop(first);
     });
-    assert_eq!(said.expect(0).json()["verdict"], "match");
+    assert_eq!(output.expect(0).json()["verdict"], "match");
     until("the second to lead", async || (is_ready(1).await.0 == 200).then_some(())).await;
-    assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "the takeover took {:?}", started.elapsed());
     replay().await.expect(0);
-    // Who comes back stands by, and the jobs are all there, once each.
+    // The restarted coordinator becomes the standby, and no job is lost or duplicated.
     let first = coordinator(0);
     until("the first to stand by", async || is_ready(0).await.1.contains("stands by for").then_some(()))
         .await;
     assert_eq!(is_ready(1).await.0, 200);
     let jobs = heddle_at(&["get", "jobs", "-o", "json"]).await.expect(0).json();
     assert_eq!(jobs.as_array().unwrap().len(), 3, "{jobs}");
-    // One address for both, which has not noticed yet that the first leads no more.
+    // Imitate a Kubernetes Service that still sends the first connection to the former leader.
     let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, behind) = (format!("http://{}", service.local_addr().unwrap()), addresses.clone());
+    let (url, backends) = (format!("http://{}", service.local_addr().unwrap()), addresses.clone());
     tokio::spawn(async move {
         for at in std::iter::once(0).chain(std::iter::repeat(1)) {
             let (mut caller, _) = service.accept().await.unwrap();
-            let mut called = tokio::net::TcpStream::connect(&behind[at]).await.unwrap();
+            let mut called = tokio::net::TcpStream::connect(&backends[at]).await.unwrap();
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut caller, &mut called).await });
         }
     });
@@ -167,9 +168,9 @@ async fn a_coordinator_takes_over_from_one_that_was_killed() {
 }
 
 /// A process that is killed when it is dropped.
-struct Ended(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -177,7 +178,7 @@ impl Drop for Ended {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_trace_leads_from_a_command_through_every_part() {
+async fn one_trace_covers_a_command_and_every_component() {
     let collector = Collector::default();
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.start().await),
@@ -186,9 +187,9 @@ async fn one_trace_leads_from_a_command_through_every_part() {
     ];
     let variables = variables.map(|(name, value)| (name.to_string(), value));
     let dir = TempDir::new().unwrap();
-    let parts = ["replica-1", "replica-2", "replica-3", "coordinator", "node-1"];
+    let components = ["replica-1", "replica-2", "replica-3", "coordinator", "node-1"];
     let environment: BTreeMap<String, Vec<(String, String)>> =
-        parts.iter().map(|part| (part.to_string(), variables.to_vec())).collect();
+        components.iter().map(|component| (component.to_string(), variables.to_vec())).collect();
     let config = LocalConfig { nodes: 1, environment, ..three_replicas(dir.path()) };
     let cluster = LocalCluster::start(config).await.unwrap();
     let cluster_dir = dir.path().to_str().unwrap();
@@ -200,15 +201,19 @@ async fn one_trace_leads_from_a_command_through_every_part() {
     let wanted =
         ["heddle.v1.Coordinator/Submit", "lease", "task", "fetch", "run", "heddle.v1.Coordinator/Report"];
     let trace = collector.trace("heddle replay", &wanted).await;
-    assert_eq!(trace.iter().filter(|span| span.name == "task").count(), 3, "one for each part");
+    assert_eq!(
+        trace.iter().filter(|span| span.name == "task").count(),
+        3,
+        "each replay span must have one task"
+    );
     for pair in wanted.windows(2) {
-        let begins = |name: &str| {
+        let start_time = |name: &str| {
             let spans = trace.iter().filter(|span| span.name == name);
             spans.map(|span| span.start_time_unix_nano).min().unwrap()
         };
-        assert!(begins(pair[0]) <= begins(pair[1]), "{} begins behind {}", pair[0], pair[1]);
+        assert!(start_time(pair[0]) <= start_time(pair[1]), "{} starts after {}", pair[0], pair[1]);
     }
-    let known = until("metrics of all parts", async || {
+    let known = until("metrics from all components", async || {
         let known = collector.metrics.lock().unwrap().clone();
         ["heddle.store.append.duration", "heddle.coordinator.tasks", "heddle.replay.instructions"]
             .iter()
@@ -217,7 +222,8 @@ async fn one_trace_leads_from_a_command_through_every_part() {
     })
     .await;
     assert!(known.iter().all(|name| name.starts_with("heddle.")), "{known:?}");
-    // The same by Prometheus, at the port that answers calls. One of the replicas has taken the appends.
+    // Prometheus can scrape the metrics from the gRPC port. Only the replica that handled the appends has all
+    // of them.
     let mut texts = String::new();
     for replica in cluster.file().replicas {
         let (status, text) = page(&format!("{replica}/metrics"), None).await;
@@ -236,41 +242,41 @@ async fn one_trace_leads_from_a_command_through_every_part() {
     cluster.stop().await;
 }
 
-/// What Prometheus' own tool says of them, where `tests/chart` has installed it.
+/// Checks a metrics page with `promtool`, if `tests/chart` has installed it.
 fn check_metrics(text: &str) {
     let promtool = root().join("target/tools/usr/bin/promtool");
     if !promtool.exists() {
         return leave_out("promtool is not installed");
     }
-    let said = run(Command::new(promtool).args(["check", "metrics"]), text.as_bytes()).expect(0);
-    assert_eq!(said.err.trim(), "");
+    let output = run(Command::new(promtool).args(["check", "metrics"]), text.as_bytes()).expect(0);
+    assert_eq!(output.err.trim(), "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_that_cannot_serve_says_why_it_is_not_ready() {
+async fn readiness_probe_reports_the_reason() {
     let dir = TempDir::new().unwrap();
     let mut cluster =
         LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
     let home = dir.path().to_str().unwrap();
     let nodes = heddle(&[], &["--cluster", home, "get", "nodes", "-o", "json"]).await.expect(0).json();
     let (file, node) = (cluster.file(), nodes[0]["address"].as_str().unwrap());
-    let says = async |part: &str, wanted: u16, why: &str| {
+    let wait_for_readiness = async |url: &str, wanted: u16, why: &str| {
         until(why, async || {
-            let (status, text) = page(&format!("{part}/readyz"), None).await;
+            let (status, text) = page(&format!("{url}/readyz"), None).await;
             (status == wanted && text.contains(why)).then_some(())
         })
         .await;
     };
-    for part in [&file.replicas[0], &file.coordinator, node] {
-        says(part, 200, "ready").await;
+    for url in [&file.replicas[0], &file.coordinator, node] {
+        wait_for_readiness(url, 200, "ready").await;
     }
     cluster.kill("replica-2").await.unwrap();
     cluster.kill("replica-3").await.unwrap();
-    says(&file.replicas[0], 503, "no leader").await;
-    says(&file.coordinator, 503, "waits for the store").await;
+    wait_for_readiness(&file.replicas[0], 503, "no leader").await;
+    wait_for_readiness(&file.coordinator, 503, "waits for the store").await;
     cluster.start_component("replica-2").unwrap();
-    says(&file.coordinator, 200, "ready").await;
+    wait_for_readiness(&file.coordinator, 200, "ready").await;
     cluster.kill("coordinator").await.unwrap();
-    says(node, 503, "waits for a coordinator").await;
+    wait_for_readiness(node, 503, "waits for a coordinator").await;
     cluster.stop().await;
 }

@@ -1,5 +1,5 @@
-//! What teams have a cluster for: the rare failure caught and named, a batch that is right whatever is killed, faults
-//! found at their instructions, and a user's patched emulator judged. `HEDDLE_FULL=1` has the large counts.
+//! Tests the regression-testing workflows: catching a rare failure, running a batch while components are
+//! killed, locating injected faults, and verifying a patched emulator. `./test --full` uses larger counts.
 
 mod findings;
 
@@ -23,7 +23,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// A guest that counts down, two instructions a step, and switches the machine off. Steps are thousands of 4,096.
+/// Returns a guest that runs a two-instruction loop `steps` × 4,096 times and then powers off.
 fn countdown(steps: u32) -> Vec<u8> {
     let code = [
         steps << 12 | 0x2b7, // lui t0, steps
@@ -38,8 +38,8 @@ fn countdown(steps: u32) -> Vec<u8> {
     code.iter().flat_map(|word| word.to_le_bytes()).collect()
 }
 
-fn lines(said: &Said) -> Vec<Value> {
-    said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+fn lines(output: &Said) -> Vec<Value> {
+    output.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 async fn heddle(cluster: &Path, args: &[&str]) -> Said {
@@ -49,10 +49,10 @@ async fn heddle(cluster: &Path, args: &[&str]) -> Said {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_race_that_is_lost_once_in_300_boots_is_caught_and_named() {
+async fn rare_race_is_caught_and_identified() {
     let gcc = "riscv64-unknown-elf-gcc";
     if Command::new(gcc).arg("--version").output().is_err() {
-        return skip(format_args!("{gcc} is not there"));
+        return skip(format_args!("{gcc} is missing"));
     }
     let processes = Processes::start(2, 10_000).await;
     let guest = processes.cluster.dir().join("race.elf");
@@ -66,10 +66,11 @@ async fn a_race_that_is_lost_once_in_300_boots_is_caught_and_named() {
     let guest = guest.display().to_string();
     let record =
         ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "race"];
-    // One in 5 thousand million times it is not lost in so many.
+    // The guest loses the race once in 300 boots, so the chance that 6,000 boots all pass is below one in 100
+    // million.
     let repeat = ["--on-cluster", "--repeat", "6000", "--until-fail", "-o", "json"];
-    let said = processes.heddle(&[&record[..], &repeat].concat()).await.expect(3);
-    let runs = lines(&said);
+    let output = processes.heddle(&[&record[..], &repeat].concat()).await.expect(3);
+    let runs = lines(&output);
     let bad = runs.iter().find(|run| run["failure"].is_string()).unwrap();
     assert!(bad["failure"].as_str().unwrap().contains("BUG: "), "{bad}");
     println!("it failed in run {}", bad["recording"].as_str().unwrap());
@@ -83,25 +84,25 @@ async fn a_race_that_is_lost_once_in_300_boots_is_caught_and_named() {
     assert_eq!(diff["only_bad"]["text"], "BUG: an update was lost", "{diff}");
     assert_eq!(diff["functions"], serde_json::json!(["report_lost"]), "{diff}");
     processes.heddle(&["diff", good[0], good[1], good[1]]).await.expect(0);
-    // What was the guest alone went with the batch.
+    // The template recording, which held only the guest's files, was deleted when the batch ended.
     let left = processes.heddle(&["get", "recordings", "-o", "json"]).await.json();
     assert!(left.as_array().unwrap().iter().all(|row| row["committed_events"] != 0), "{left}");
     processes.cluster.stop().await;
 }
 
-/// The recordings that have events, by their names.
+/// Returns the id, manifest and instruction count of each recording that has events.
 async fn recorded(processes: &Processes) -> Vec<(RecordingId, Manifest, u64)> {
     let rows = processes.client.store.list().await.unwrap();
     let rows = rows.iter().filter(|row| row.committed_events > 0);
-    let of = |row: &v1::RecordingRow| {
+    let summarize = |row: &v1::RecordingRow| {
         let manifest = Manifest::decode(&row.manifest).unwrap();
         (manifest.id, manifest, row.committed_icount)
     };
-    rows.map(of).collect()
+    rows.map(summarize).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_is_right_whatever_is_killed() {
+async fn batch_results_are_correct_when_components_are_killed() {
     let (total, faults) = (count(60, 300) as usize, count(10, 30) as usize);
     let mut processes = Processes::start(2, 2000).await;
     let guest = processes.cluster.dir().join("guest");
@@ -122,14 +123,14 @@ async fn a_batch_is_right_whatever_is_killed() {
             .await
             .expect(0);
     }
-    // Five causes: where the fault comes, and in what.
+    // Five distinct causes, each an instruction of the loop and the register that the fault changes.
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let causes = [(0, "x5"), (1, "x5"), (0, "x10"), (1, "x10"), (0, "x11")];
     let mut recordings = recorded(&processes).await;
     recordings.shuffle(&mut rng);
     recordings.sort_by_key(|(_, manifest, _)| manifest.qemu().is_some());
     let mut builds: Vec<String> = vec![];
-    let mut planted = vec![];
+    let mut injected = vec![];
     let entries = recordings.iter().enumerate().map(|(number, (id, manifest, instructions))| {
         let mut build = |name: String| {
             let at = builds.iter().position(|known| *known == name).unwrap_or(builds.len());
@@ -143,7 +144,7 @@ async fn a_batch_is_right_whatever_is_killed() {
             true => {
                 let (odd, register) = causes[number % causes.len()];
                 let icount = rng.gen_range(500_000..4_500_000) * 2 + odd;
-                planted.push((*id, icount));
+                injected.push((*id, icount));
                 format!("{}+flip:{icount}:{register}:7", manifest.build)
             }
         };
@@ -159,54 +160,55 @@ async fn a_batch_is_right_whatever_is_killed() {
     let entries: Vec<v1::BatchEntry> = entries.collect();
     let mut plan = v1::BatchPlan { id: "chaos".into(), kind: JobKind::Replay.into(), ..Default::default() };
     ReplayOptions { hunts: faults }.write_to(&mut plan);
-    let told = v1::BatchRequest { plan: Some(plan), builds, entries };
+    let request = v1::BatchRequest { plan: Some(plan), builds, entries };
     let url = processes.cluster.file().coordinator.clone();
     let mut coordinator = CoordinatorClient::new(connect(&url).unwrap());
-    coordinator.submit_batch(tokio_stream::iter([told])).await.unwrap();
+    coordinator.submit_batch(tokio_stream::iter([request])).await.unwrap();
     let dir = processes.cluster.dir().to_path_buf();
     let junit = dir.join("report.xml").display().to_string();
     let waiting =
         tokio::spawn(async move { heddle(&dir, &["wait", "chaos", "--junit", &junit, "-o", "json"]).await });
-    let parts = ["node-1", "node-2", "replica-1", "replica-2", "replica-3", "coordinator"];
-    // One part of each kind dies as soon as there is a result: a fast machine ends the batch within a few random pauses.
-    let judged = until("a first result", async || {
-        let told = coordinator.batches(v1::BatchesRequest { id: "chaos".into() }).await.unwrap();
-        told.get_ref().batches.first().map(|row| row.matched + row.diverged).filter(|judged| *judged > 0)
+    let components = ["node-1", "node-2", "replica-1", "replica-2", "replica-3", "coordinator"];
+    // Kill one component of each kind as soon as there is a result, because a fast host finishes the batch
+    // within a few random pauses.
+    let verified = until("a first result", async || {
+        let reply = coordinator.batches(v1::BatchesRequest { id: "chaos".into() }).await.unwrap();
+        reply.get_ref().batches.first().map(|row| row.matched + row.diverged).filter(|verified| *verified > 0)
     })
     .await;
     let first = ["coordinator", "node-1", "replica-1"];
-    for part in first {
-        processes.cluster.kill(part).await.unwrap();
+    for component in first {
+        processes.cluster.kill(component).await.unwrap();
     }
     assert!(
-        (judged as usize) < total && !waiting.is_finished(),
+        (verified as usize) < total && !waiting.is_finished(),
         "the batch ended before anything was killed"
     );
-    for part in first {
-        processes.cluster.start_component(part).unwrap();
+    for component in first {
+        processes.cluster.start_component(component).unwrap();
     }
     let mut killed = first.len();
     while !waiting.is_finished() {
-        let part = parts.choose(&mut rng).unwrap();
-        processes.cluster.kill(part).await.unwrap();
+        let component = components.choose(&mut rng).unwrap();
+        processes.cluster.kill(component).await.unwrap();
         tokio::time::sleep(Duration::from_millis(rng.gen_range(50..800))).await;
-        processes.cluster.start_component(part).unwrap();
+        processes.cluster.start_component(component).unwrap();
         killed += 1;
         tokio::time::sleep(Duration::from_millis(rng.gen_range(500..3000))).await;
     }
-    let said = waiting.await.unwrap().expect(3);
-    let mut results = lines(&said);
+    let output = waiting.await.unwrap().expect(3);
+    let mut results = lines(&output);
     let all = results.pop().unwrap();
     println!("{killed} killed: {} recordings, {} diverged", all["recordings"], all["diverged"]);
-    assert_eq!(results.len(), recordings.len(), "one result each: {all}");
+    assert_eq!(results.len(), recordings.len(), "each recording must have one result: {all}");
     let mut ids: Vec<&str> = results.iter().map(|result| result["id"].as_str().unwrap()).collect();
     ids.sort_unstable();
     ids.dedup();
-    assert_eq!(ids.len(), recordings.len(), "none twice");
+    assert_eq!(ids.len(), recordings.len(), "a recording has several results");
     for result in &results {
         let id = result["id"].as_str().unwrap();
-        let is_planted = planted.iter().any(|(planted, _)| planted.to_string() == id);
-        assert_eq!(result["verdict"], if is_planted { "diverged" } else { "match" }, "{result}");
+        let has_fault = injected.iter().any(|(injected, _)| injected.to_string() == id);
+        assert_eq!(result["verdict"], if has_fault { "diverged" } else { "match" }, "{result}");
     }
     let findings = all["findings"].as_array().unwrap();
     assert_eq!(findings.len(), causes.len(), "{}", all["findings"]);
@@ -215,9 +217,9 @@ async fn a_batch_is_right_whatever_is_killed() {
         report.contains(&format!("tests=\"{}\" failures=\"{faults}\" errors=\"0\"", recordings.len())),
         "{report}"
     );
-    // Each at its instruction.
+    // Each hunt must find its fault at the exact instruction.
     let hunted = coordinator.jobs(v1::JobsRequest::default()).await.unwrap().into_inner().jobs;
-    for (id, icount) in &planted {
+    for (id, icount) in &injected {
         let job =
             hunted.iter().find(|job| job.kind == JobKind::Hunt && job.recording == id.to_vec()).unwrap();
         let JobResult::Hunt { hunted, .. } = serde_json::from_slice(&job.result).unwrap() else {
@@ -229,7 +231,7 @@ async fn a_batch_is_right_whatever_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_oldest_results_go_when_there_are_too_many() {
+async fn oldest_results_are_deleted_beyond_the_retention_limit() {
     let mut processes = Processes::start(1, 10_000).await;
     processes.heddle(&["record", "builtin", "--name", "a", "--label", "suite=s"]).await.expect(0);
     for _ in 0..2 {
@@ -252,15 +254,15 @@ async fn the_oldest_results_go_when_there_are_too_many() {
         }
         rows
     };
-    // Each batch has its row, its entries and its results.
+    // Each batch has three rows: the batch itself, its entries and its results.
     assert_eq!(kept().await, [6, 2, 1]);
     coordinator.sweep_once(Keeps::default()).await.unwrap();
     assert_eq!(kept().await, [6, 2, 1]);
     coordinator.sweep_once(Keeps { results: 2, ..Keeps::default() }).await.unwrap();
-    assert_eq!(kept().await, [3, 1, 1], "the newest two stay");
+    assert_eq!(kept().await, [3, 1, 1], "the newest two results must be kept");
     tokio::time::sleep(Duration::from_millis(5)).await;
     coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
-    assert_eq!(kept().await, [0, 0, 1], "a recording keeps its proof");
+    assert_eq!(kept().await, [0, 0, 1], "a recording must keep its last verification time");
     let id = heddle_proto::RecordingId::from_slice(&processes.row("a").await.unwrap().recording).unwrap();
     processes.client.store.delete(id).await.unwrap();
     coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
@@ -269,8 +271,8 @@ async fn the_oldest_results_go_when_there_are_too_many() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn faults_are_found_at_their_instructions_in_little_more_than_a_pass() {
-    // Of a thousand million instructions, or a fifth of that.
+async fn hunts_locate_faults_in_little_more_than_one_pass() {
+    // The recording has a billion instructions with `--full`, and 200 million otherwise.
     let (steps, faults) = if count(0, 1) == 1 { (0x1dcd6, 100) } else { (0x5f5e, 4) };
     let processes = Processes::start(2, 10_000).await;
     let guest = processes.cluster.dir().join("guest");
@@ -281,25 +283,27 @@ async fn faults_are_found_at_their_instructions_in_little_more_than_a_pass() {
     processes.heddle(&[&record[..], &["--snapshot-every", "20000000"]].concat()).await.expect(0);
     let instructions = processes.row("long").await.unwrap().committed_icount;
     let mut rng = ChaCha8Rng::seed_from_u64(1);
-    let (mut passes, mut most) = (0.0, 0.0f64);
+    let (mut passes, mut max_passes) = (0.0, 0.0f64);
     for _ in 0..faults {
         let icount = rng.gen_range(1_000..instructions - 1_000);
         let against = format!("+flip:{icount}:x{}:{}", rng.gen_range(5..32), rng.gen_range(0..32));
-        let card =
+        let report =
             processes.heddle(&["hunt", "long", "--against", &against, "-o", "json"]).await.expect(3).json();
-        assert_eq!(card["finding"]["icount"], icount, "{against}: {card}");
-        let replayed = card["replayed_instructions"].as_f64().unwrap() / instructions as f64;
+        assert_eq!(report["finding"]["icount"], icount, "{against}: {report}");
+        let replayed = report["replayed_instructions"].as_f64().unwrap() / instructions as f64;
         passes += replayed / f64::from(faults);
-        most = most.max(replayed);
+        max_passes = max_passes.max(replayed);
     }
-    println!("{faults} faults in {instructions} instructions: {passes:.2} passes each, {most:.2} at most");
+    println!(
+        "{faults} faults in {instructions} instructions: {passes:.2} passes each, {max_passes:.2} at most"
+    );
     assert!(passes < 1.3, "{passes}");
     processes.cluster.stop().await;
 }
 
-/// A node that is asked to stop says how far its replay is, and another one goes on there.
+/// A node that is asked to stop reports the progress of its replay, and another node resumes from there.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_goes_on_where_its_node_has_stopped() {
+async fn replay_resumes_on_another_node() {
     let dir = TempDir::new().unwrap();
     let config = LocalConfig { nodes: 0, lease_ms: 10_000, ..three_replicas(&dir.path().join("cluster")) };
     let cluster = LocalCluster::start(config).await.unwrap();
@@ -324,8 +328,8 @@ async fn a_replay_goes_on_where_its_node_has_stopped() {
     })
     .await;
     let replay = async || heddle(&at, &["replay", "long", "--timeout", "100", "-o", "json"]).await;
-    let (said, _second) = tokio::join!(replay(), async {
-        until("the first node to be at work", async || {
+    let (output, _second) = tokio::join!(replay(), async {
+        until("the first node to be busy", async || {
             let nodes = heddle(&at, &["get", "nodes", "-o", "json"]).await.json();
             nodes.as_array().unwrap().iter().any(|node| node["busy"] == 1).then_some(())
         })
@@ -334,31 +338,31 @@ async fn a_replay_goes_on_where_its_node_has_stopped() {
         first.stop().await;
         node("second")
     });
-    let said = said.expect(0).json();
-    let span = &said["spans"][0];
+    let output = output.expect(0).json();
+    let span = &output["spans"][0];
     assert_eq!(
         (&span["node"], &span["attempt"], &span["from"]),
         (&"second".into(), &2.into(), &0.into()),
-        "{said}"
+        "{output}"
     );
-    assert!(said["proof"] == "spans" && said["instructions"] == span["to"], "{said}");
+    assert!(output["proof"] == "spans" && output["instructions"] == span["to"], "{output}");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_patched_emulator_is_judged_by_the_recordings_that_notice_it() {
+async fn patched_emulator_diverges_on_affected_recordings() {
     let (original, modules) =
         (Path::new("/usr/bin/qemu-system-x86_64"), Path::new("/usr/lib/x86_64-linux-gnu/qemu"));
     let Ok(mut program) = std::fs::read(original) else {
-        return skip(format_args!("{} is not there", original.display()));
+        return skip(format_args!("{} is missing", original.display()));
     };
     if let Err(error) = heddle_node::qemu::install::uploaded::check_namespaces() {
         return skip(format_args!("{error:#}"));
     }
-    // Whether a byte has an even number of ones: what x86's parity flag says. Of zero that is wrong now.
+    // Find QEMU's lookup table for the x86 parity flag, and make its entry for zero wrong.
     let parity: Vec<u8> = (0..=255u8).map(|byte| if byte.count_ones() % 2 == 0 { 4 } else { 0 }).collect();
     let Some(at) = program.windows(parity.len()).position(|window| window == parity) else {
-        return skip(format_args!("the table of parities is not found in {}", original.display()));
+        return skip(format_args!("cannot find the parity table in {}", original.display()));
     };
     program[at] = 0;
     let dir = TempDir::new().unwrap();
@@ -377,11 +381,11 @@ async fn a_patched_emulator_is_judged_by_the_recordings_that_notice_it() {
     heddle(&[&record[..], &["-m", "16", "-nographic", "-nic", "none", "-kernel", &tick]].concat())
         .await
         .expect(0);
-    // As it would be where it was unpacked.
+    // Lay out the files like an unpacked QEMU package.
     let (bin, lib) = (dir.path().join("bin"), dir.path().join("lib/x86_64-linux-gnu/qemu"));
     std::fs::create_dir_all(&bin).unwrap();
     std::fs::create_dir_all(&lib).unwrap();
-    // Debian's has its translator in a module.
+    // Debian's QEMU has its TCG accelerator in a module.
     let translator = "accel-tcg-x86_64.so";
     if modules.join(translator).exists() {
         std::fs::copy(modules.join(translator), lib.join(translator)).unwrap();
@@ -392,18 +396,19 @@ async fn a_patched_emulator_is_judged_by_the_recordings_that_notice_it() {
     let (patched, original) = (patched.display().to_string(), original.display().to_string());
     let refused = heddle(&["replay", "tick", "--against", &original]).await.expect(1);
     assert!(refused.err.contains("team=compiler"), "{}", refused.err);
-    let of_team = ["--label", "team=compiler", "-o", "json"];
-    let said =
-        heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &of_team].concat()).await.expect(3);
-    let all = lines(&said).pop().unwrap();
+    let team_flags = ["--label", "team=compiler", "-o", "json"];
+    let output = heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &team_flags].concat())
+        .await
+        .expect(3);
+    let all = lines(&output).pop().unwrap();
     let finding = &all["findings"][0];
     assert_eq!(finding["recordings"], serde_json::json!(["tick"]), "{all}");
     assert!(finding["instruction"].as_str().is_some_and(|text| !text.is_empty()), "{all}");
-    assert!(finding["differs"].as_array().unwrap().iter().any(|what| what == "EFL"), "{all}");
-    // Known from now on: only others count.
+    assert!(finding["differs"].as_array().unwrap().iter().any(|register| register == "EFL"), "{all}");
+    // Once the finding is accepted, it no longer fails a batch.
     let batch = all["batch"].as_str().unwrap();
     heddle(&["accept", "batch", batch]).await.expect(0);
-    heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &of_team].concat()).await.expect(0);
+    heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &team_flags].concat()).await.expect(0);
     heddle(&["accept", "batch", batch, "--undo"]).await.expect(0);
     heddle(&["diff", "batch", batch, batch]).await.expect(0);
     cluster.stop().await;

@@ -1,5 +1,5 @@
-//! Heddle as a guest of its host: what it takes of the machine, and what it shows the machine's other
-//! users.
+//! Tests Heddle's behaviour on a shared host: its use of ports, files, CPU and memory, and its isolation from
+//! other users.
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_store::StoreClient;
@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A program run as a user who has nothing here.
+/// Returns a command that runs `program` as the user `nobody`.
 fn as_nobody(program: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--reuid=65534", "--regid=65534", "--clear-groups", program]);
@@ -23,7 +23,7 @@ fn as_nobody(program: &str) -> Command {
     command
 }
 
-/// Everything below `dir`.
+/// Returns the paths of all files and directories below `dir`.
 fn files(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut all = vec![];
     for entry in std::fs::read_dir(dir).unwrap().flatten() {
@@ -36,19 +36,19 @@ fn files(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_users_of_the_machine_are_kept_out() {
+async fn other_local_users_are_refused() {
     if !geteuid().is_root() {
-        return leave_out("only root can try it as another user");
+        return leave_out("switching to another user needs root");
     }
     let p = Processes::start(1, 10_000).await;
     p.heddle(&["record", "builtin", "--name", "mine", "--until", "round 1"]).await.expect(0);
     for path in files(p.cluster.dir()) {
         let mode = std::fs::metadata(&path).unwrap().mode();
-        // What this test itself has written in the place of `heddle up`.
-        let is_tests = path.parent() == Some(p.cluster.dir()) && path.is_file();
-        assert!(is_tests || mode & 0o077 == 0, "{} has mode {mode:o}", path.display());
+        // The test harness writes the top-level files, which `heddle up` would otherwise write.
+        let is_from_harness = path.parent() == Some(p.cluster.dir()) && path.is_file();
+        assert!(is_from_harness || mode & 0o077 == 0, "{} has mode {mode:o}", path.display());
     }
-    // The binary may lie where nobody else comes.
+    // Copy the binary, because other users may not be able to reach the build directory.
     let shared = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o755)).tempdir().unwrap();
     let copy = shared.path().join("heddle");
     std::fs::copy(program(), &copy).unwrap();
@@ -57,66 +57,72 @@ async fn other_users_of_the_machine_are_kept_out() {
     for arguments in [&["get", "recordings"][..], &["delete", "recording", "mine"], &["get", "nodes"]] {
         let mut command = as_nobody(copy);
         command.args(["--cluster", &file.coordinator]).args(arguments);
-        let said = run(&mut command, b"");
-        assert!(said.code != 0 && said.err.contains("--mtls"), "{arguments:?}: {} {}", said.out, said.err);
+        let output = run(&mut command, b"");
+        assert!(
+            output.code != 0 && output.err.contains("--mtls"),
+            "{arguments:?}: {} {}",
+            output.out,
+            output.err
+        );
     }
-    // Who started it, and root, are served by the same address.
-    let said = run(Command::new(copy).args(["--cluster", &file.coordinator, "get", "recordings"]), b"");
-    assert!(said.code == 0 && said.out.contains("mine"), "{}", said.err);
+    // The user who started the cluster (here root) is served at the same address.
+    let output = run(Command::new(copy).args(["--cluster", &file.coordinator, "get", "recordings"]), b"");
+    assert!(output.code == 0 && output.out.contains("mine"), "{}", output.err);
     p.cluster.stop().await;
 }
 
-async fn is_listening(port: u16) {
+async fn wait_until_listening(port: u16) {
     drop(
         until("the replica to listen", async || std::net::TcpStream::connect(("127.0.0.1", port)).ok()).await,
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_is_one_stores_alone() {
+async fn replica_fails_if_its_port_is_in_use() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     let _first = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
-    is_listening(port).await;
+    wait_until_listening(port).await;
     let mut second = Store::start(&dir.path().join("2"), 1, &[port], &[], &[]);
-    let (status, said) = (second.ended().await, second.said());
+    let (status, output) = (second.ended().await, second.said());
     assert!(
-        !status.success() && said.contains("in use") && said.contains(&port.to_string()),
-        "{status}: {said}"
+        !status.success() && output.contains("in use") && output.contains(&port.to_string()),
+        "{status}: {output}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_is_one_coordinators_or_nodes_alone() {
+async fn coordinator_and_node_fail_if_their_port_is_in_use() {
     let p = Processes::start(0, 10_000).await;
     let file = p.cluster.file();
     let taken = file.coordinator.trim_start_matches("http://");
-    for part in [&["coordinator"][..], &["node", "--name", "second", "--coordinator", &file.coordinator]] {
+    for component in [&["coordinator"][..], &["node", "--name", "second", "--coordinator", &file.coordinator]]
+    {
         let mut second = Command::new(program());
-        second.arg("serve").args(part).args(["--listen", taken, "--replica", &file.replicas[0]]);
-        let said = run(&mut second, b"");
-        assert!(said.code != 0 && said.err.contains("in use"), "{part:?}: {}", said.err);
+        second.arg("serve").args(component).args(["--listen", taken, "--replica", &file.replicas[0]]);
+        let output = run(&mut second, b"");
+        assert!(output.code != 0 && output.err.contains("in use"), "{component:?}: {}", output.err);
     }
     p.heddle(&["get", "jobs"]).await.expect(0);
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_without_descriptors_says_so_and_waits() {
+async fn replica_reports_and_survives_file_descriptor_exhaustion() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     let mut store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:64"], &[]);
     let client = || StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
     let idle = Vec::from_iter((0..80).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap()));
-    rest(&[store.child.id()], 0.1).await;
+    wait_until_idle(&[store.child.id()], 0.1).await;
     drop(idle);
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
     assert!(store.stop().await.success());
-    let said = store.said();
-    assert!(said.contains("Too many open files") && !said.contains("disk space"), "{said}");
+    let output = store.said();
+    assert!(output.contains("Too many open files") && !output.contains("disk space"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_end_though_the_clock_is_set_back() {
+async fn leases_expire_when_the_clock_is_set_back() {
     let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     if !Path::new(&library).exists() {
         return skip("libfaketime is not installed");
@@ -141,31 +147,35 @@ async fn leases_end_though_the_clock_is_set_back() {
         command.arg("--cluster").arg(dir.path()).args(arguments);
         command
     };
-    let state = |of| run(&mut heddle(&["get", of, "-o", "json"]), b"").expect(0).json()[0]["state"].clone();
+    let state =
+        |kind| run(&mut heddle(&["get", kind, "-o", "json"]), b"").expect(0).json()[0]["state"].clone();
     let mut recorder =
         heddle(&["record", "builtin", "--kernel"]).arg(kernel).stdin(Stdio::piped()).spawn().unwrap();
     let are_alive = || [state("nodes") == "ready", state("recordings") == "recording"];
-    until("node and recorder", async || (are_alive() == [true; 2]).then_some(())).await;
+    until("the node and the recorder to be alive", async || (are_alive() == [true; 2]).then_some(())).await;
     recorder.kill().unwrap();
     recorder.wait().unwrap();
     cluster.kill("node-1").await.unwrap();
     std::fs::write(&clock, "-1h").unwrap();
-    until("both to be missed", async || (are_alive() == [false; 2]).then_some(())).await;
+    until("the leases of the node and the recorder to expire", async || {
+        (are_alive() == [false; 2]).then_some(())
+    })
+    .await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_may_open_as_many_files_as_the_system_allows() {
+async fn replica_raises_its_open_file_limit() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     let store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:3000"], &[]);
-    is_listening(port).await;
+    wait_until_listening(port).await;
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", store.child.id())).unwrap();
     let files = limits.lines().find(|line| line.starts_with("Max open files")).unwrap();
     assert_eq!(files.split_whitespace().nth(3), Some("3000"), "{files}");
 }
 
 #[test]
-fn mistakes_on_serve_are_refused_with_the_reason() {
+fn serve_rejects_invalid_arguments_with_a_reason() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();
     let storage = ["storage", "--id", "2", "--listen", "127.0.0.1:0", "--dir", dir, "--peer"];
@@ -175,14 +185,14 @@ fn mistakes_on_serve_are_refused_with_the_reason() {
         (&storage[..], "2=127.0.0.1:7402", "invalid address"),
         (&coordinator[..], "127.0.0.1:7401", "invalid address"),
     ] {
-        let said = run(Command::new(program()).arg("serve").args(arguments).arg(last), b"");
-        assert!(said.code == 2 && said.err.contains(expected), "{arguments:?} {last}: {}", said.err);
+        let output = run(Command::new(program()).arg("serve").args(arguments).arg(last), b"");
+        assert!(output.code == 2 && output.err.contains(expected), "{arguments:?} {last}: {}", output.err);
     }
-    assert!(std::fs::read_dir(dir).unwrap().next().is_none(), "nothing is made");
+    assert!(std::fs::read_dir(dir).unwrap().next().is_none(), "a refused command must not create files");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_says_that_it_waits_for_its_store() {
+async fn coordinator_logs_that_it_waits_for_the_store() {
     for more in [&[][..], &["--standby"]] {
         let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
         let (log, store) = (dir.path().join("log"), format!("http://127.0.0.1:{port}"));
@@ -191,30 +201,32 @@ async fn a_coordinator_says_that_it_waits_for_its_store() {
         command.args(["serve", "coordinator", "--listen", &listen, "--replica", &store]).args(more);
         let _coordinator = Store { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap() };
         until("the coordinator to name the store", async || {
-            let said = std::fs::read_to_string(&log).unwrap();
-            said.lines()
+            let output = std::fs::read_to_string(&log).unwrap();
+            output
+                .lines()
                 .any(|line| line.contains("waiting for a majority") && line.contains(&store))
                 .then_some(())
         })
         .await;
         let _store = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
         let ready = format!("http://{listen}/readyz");
-        until("it to serve", async || (page(&ready, None).await.0 == 200).then_some(())).await;
+        until("the coordinator to be ready", async || (page(&ready, None).await.0 == 200).then_some(()))
+            .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_says_that_it_keeps_its_shards() {
+async fn replica_warns_that_the_shard_count_is_fixed() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
-    for (shards, is_said) in [("2", false), ("5", true), ("2", false)] {
+    for (shards, is_warned) in [("2", false), ("5", true), ("2", false)] {
         let mut store = Store::start(dir.path(), 1, &[port], &[], &["--shards", shards]);
         StoreClient::new(vec![format!("http://127.0.0.1:{port}")]).list().await.unwrap();
         store.stop().await;
-        assert_eq!(store.said().contains("keeps its 2 shards"), is_said, "--shards {shards}");
+        assert_eq!(store.said().contains("keeps its 2 shards"), is_warned, "--shards {shards}");
     }
 }
 
-/// An ELF that waits for an interrupt which comes in a thousand years.
+/// Returns an ELF file that waits for a timer interrupt which is thousands of years away.
 fn waiting_guest() -> Vec<u8> {
     const BASE: u64 = 0x8000_0000;
     let code: [u32; 8] = [
@@ -242,34 +254,34 @@ fn waiting_guest() -> Vec<u8> {
     elf
 }
 
-/// User and system time of a process so far.
+/// Returns the user and system CPU time that a process has used.
 fn cpu(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<u64> = stat.rsplit(')').next().unwrap().split_whitespace().flat_map(str::parse).collect();
-    // Behind the name and the state: ten numbers, then the two in ticks.
+    // After the name and the state come ten numbers, and then the user and system time in clock ticks.
     Duration::from_secs_f64((fields[10] + fields[11]) as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Waits for a second in which these processes take less than this share of a core.
-async fn rest(pids: &[u32], share: f64) {
+/// Waits for a second in which the processes together use less than the fraction `share` of a core.
+async fn wait_until_idle(pids: &[u32], share: f64) {
     let all = || pids.iter().map(|pid| cpu(*pid)).sum::<Duration>();
-    until("a second without work", async || {
-        let (before, began) = (all(), Instant::now());
+    until("the processes to be idle for a second", async || {
+        let (before, started) = (all(), Instant::now());
         tokio::time::sleep(Duration::from_secs(1)).await;
-        ((all() - before).as_secs_f64() < share * began.elapsed().as_secs_f64()).then_some(())
+        ((all() - before).as_secs_f64() < share * started.elapsed().as_secs_f64()).then_some(())
     })
     .await;
 }
 
-/// Memory that a process has, its share of what it has with others included.
+/// Returns the proportional set size of a process in MiB, which includes its share of shared memory.
 fn memory_mib(pid: u32) -> u64 {
     let all = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap();
     let line = all.lines().find_map(|line| line.strip_prefix("Pss:")).unwrap();
     line.trim_end_matches("kB").trim().parse::<u64>().unwrap() >> 10
 }
 
-/// Records a guest that waits; once its recording is one of `open`.
-async fn waits(heddle: &Embedded, dir: &Path, name: &str, open: usize) -> Child {
+/// Starts recording an idle guest, and waits until at least `open` recordings are open.
+async fn record_idle_guest(heddle: &Embedded, dir: &Path, name: &str, open: usize) -> Child {
     let kernel = dir.join("waits.elf");
     std::fs::write(&kernel, waiting_guest()).unwrap();
     let mut command = heddle.command();
@@ -284,10 +296,10 @@ async fn waits(heddle: &Embedded, dir: &Path, name: &str, open: usize) -> Child 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_ends_while_others_use_its_cluster() {
+async fn command_exits_while_others_use_its_embedded_cluster() {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
-    let mut first = waits(&heddle, dir.path(), "first", 1).await;
-    let mut second = waits(&heddle, dir.path(), "second", 2).await;
+    let mut first = record_idle_guest(&heddle, dir.path(), "first", 1).await;
+    let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
     kill_process(Pid::from_child(&first), Signal::INT).unwrap();
     until("the first to end", async || first.try_wait().unwrap()).await;
     assert_eq!(second.try_wait().unwrap(), None);
@@ -298,21 +310,24 @@ async fn a_command_ends_while_others_use_its_cluster() {
     assert_eq!(second.wait().unwrap().code(), Some(130));
     assert!(replays("second"));
     let lock = File::open(heddle.path().join("lock")).unwrap();
-    until("nobody to serve", async || flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()).await;
+    until("the embedded cluster to stop", async || {
+        flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn guests_that_wait_take_little() {
+async fn idle_guests_use_little_cpu_and_memory() {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let (count, mut children) = (count(10, 100), vec![]);
     for number in 1..=count as usize {
-        children.push(waits(&heddle, dir.path(), &format!("waits-{number}"), number).await);
+        children.push(record_idle_guest(&heddle, dir.path(), &format!("waits-{number}"), number).await);
     }
     let pids = Vec::from_iter(children.iter().map(Child::id));
-    // They have come to their WFI once a whole second took next to nothing. They never do if a guest's threads
-    // wake each other.
-    rest(&pids, 0.1 + 0.002 * count as f64).await;
-    // The first has the store.
+    // All guests have reached their WFI once they use almost no CPU for a second. That never happens if a
+    // guest's threads keep waking each other.
+    wait_until_idle(&pids, 0.1 + 0.002 * count as f64).await;
+    // Skip the first process, because it also runs the embedded store.
     let memory = pids[1..].iter().map(|pid| memory_mib(*pid)).sum::<u64>() / (count - 1);
     assert!(memory < 24, "{memory} MiB for each guest");
     for child in children.iter_mut().rev() {

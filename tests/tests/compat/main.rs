@@ -1,4 +1,4 @@
-//! Compatibility with released versions and with other hosts.
+//! Tests compatibility with released versions, and behaviour on a shared host.
 #![allow(clippy::unwrap_used)]
 
 mod host;

@@ -1,4 +1,5 @@
-//! What released versions stored and offered works in this one: `tests/released/README.md`.
+//! Tests that this version reads the data and keeps the interfaces of released versions. See
+//! `tests/released/README.md`.
 
 mod cluster;
 mod interfaces;
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The build that made the QEMU recordings of release 0.5.0.
+/// The emulator version that made the QEMU recordings of release 0.5.0.
 const QEMU_0_5_0: &str = "qemu-x86_64-7.2.22-70defc5b0745";
 
 /// Returns the path of a sample such as `0.4.0/loom.heddle`.
@@ -20,15 +21,16 @@ fn sample(name: &str) -> PathBuf {
     root().join("tests/released").join(name)
 }
 
-/// Imports an exported recording and replays it; then again in a cluster that has it from the first one's archive.
-fn is_kept(file: &Path, name: &str, spans: u32) {
+/// Imports an exported recording and replays it. Then archives it, and replays it in a cluster restored from
+/// that archive.
+fn check_exported(file: &Path, name: &str, spans: u32) {
     let (heddle, archive) = (Embedded::default(), tempfile::tempdir().unwrap());
     heddle.heddle(&["import", file.to_str().unwrap()]).expect(0);
     replays(&heddle, name, &[1, spans]);
     replays(&restored(|| heddle.command(), name, archive.path()), name, &[spans]);
 }
 
-/// A new cluster, which has taken over the archive that `heddle` has put a recording in.
+/// Archives a recording with `heddle`, and returns a new cluster that has taken over the archive.
 fn restored(heddle: impl Fn() -> Command, name: &str, archive: &Path) -> Embedded {
     let (new, url) = (Embedded::default(), format!("file:{}", archive.display()));
     for step in [&["set", &url][..], &["push", name]] {
@@ -41,13 +43,13 @@ fn restored(heddle: impl Fn() -> Command, name: &str, archive: &Path) -> Embedde
 fn replays(heddle: &Embedded, name: &str, spans: &[u32]) {
     for spans in BTreeSet::from_iter(spans) {
         let spans = spans.to_string();
-        let said = heddle.heddle(&["replay", name, "--spans", &spans, "-o", "json"]).expect(0).json();
+        let output = heddle.heddle(&["replay", name, "--spans", &spans, "-o", "json"]).expect(0).json();
         assert_eq!(
-            (&said["verdict"], &said["role_mismatches"]),
+            (&output["verdict"], &output["role_mismatches"]),
             (&"match".into(), &0.into()),
-            "{name}: {said}"
+            "{name}: {output}"
         );
-        assert!(said["role_checked"].as_u64().unwrap() > 100, "{name}: {said}");
+        assert!(output["role_checked"].as_u64().unwrap() > 100, "{name}: {output}");
     }
     println!("{name} replays to a match");
 }
@@ -61,7 +63,7 @@ fn exported_recordings_replay_to_a_match() {
         ("loom", "0.5.0/loom", 5),
         ("uboot", "0.5.0/uboot", 7),
     ] {
-        is_kept(&sample(&format!("{file}.heddle")), name, spans);
+        check_exported(&sample(&format!("{file}.heddle")), name, spans);
     }
 }
 
@@ -74,22 +76,23 @@ fn unpack(archive: &Path, dir: &Path) {
     std::fs::remove_file(tar).unwrap();
 }
 
-/// Large samples lie outside of the repository.
+/// Returns the path of a large sample, which is stored outside the repository. Reports a skipped test if it
+/// is missing.
 fn large(name: &str) -> Option<PathBuf> {
     let dir = std::env::var_os("HEDDLE_RELEASED").map(PathBuf::from);
     let file = dir.map(|dir| dir.join(name)).filter(|file| file.exists());
     if file.is_none() {
-        leave_out(format_args!("HEDDLE_RELEASED names no directory with {name}"));
+        leave_out(format_args!("{name} is not in the directory that HEDDLE_RELEASED names"));
     }
     file
 }
 
-/// Looks at all recordings of the released data directory; their names.
-fn all_are_whole(heddle: &Embedded) -> Vec<String> {
+/// Checks every recording of the released data directory, and returns their names.
+fn check_all_recordings(heddle: &Embedded) -> Vec<String> {
     let recordings = heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
-    // The archive has put an emulator beside them.
-    let is_one = |recording: &&Value| recording["labels"]["emulator"].is_null();
-    let recordings: Vec<&Value> = recordings.as_array().unwrap().iter().filter(is_one).collect();
+    // Archiving adds a stored emulator, which is listed like a recording.
+    let is_guest = |recording: &&Value| recording["labels"]["emulator"].is_null();
+    let recordings: Vec<&Value> = recordings.as_array().unwrap().iter().filter(is_guest).collect();
     assert_eq!(recordings.len(), 5);
     for recording in &recordings {
         let name = recording["name"].as_str().unwrap();
@@ -103,45 +106,45 @@ fn all_are_whole(heddle: &Embedded) -> Vec<String> {
 }
 
 #[test]
-fn a_data_directory_opens_whole() {
+fn data_directory_of_0_4_0_opens() {
     let heddle = Embedded::default();
     unpack(&sample("0.4.0/embedded-store.tar.zst"), heddle.path().parent().unwrap());
     let jobs = heddle.heddle(&["get", "jobs", "-o", "json"]).expect(0).json();
     assert_eq!(jobs.as_array().unwrap().len(), 4);
-    all_are_whole(&heddle);
-    // What it keeps is nobody else's business.
+    check_all_recordings(&heddle);
+    // Opening the directory makes it private to its owner.
     use std::os::unix::fs::MetadataExt;
     let mode = std::fs::metadata(heddle.path()).unwrap().mode();
     assert_eq!(mode & 0o077, 0, "{mode:o}");
 }
 
 #[test]
-fn a_data_directory_can_be_archived_and_restored() {
+fn data_directory_of_0_4_0_can_be_archived_and_restored() {
     let (heddle, new) = (Embedded::default(), Embedded::default());
     unpack(&sample("0.4.0/embedded-store.tar.zst"), heddle.path().parent().unwrap());
     let dir = tempfile::tempdir().unwrap();
     let url = format!("file:{}", dir.path().display());
     heddle.heddle(&["archive", "set", &url]).expect(0);
-    for name in all_are_whole(&heddle) {
+    for name in check_all_recordings(&heddle) {
         heddle.heddle(&["archive", "push", &name]).expect(0);
     }
     heddle.heddle(&["archive", "compact"]).expect(0);
-    all_are_whole(&heddle);
+    check_all_recordings(&heddle);
     let copy = tempfile::tempdir().unwrap();
     heddle.heddle(&["backup", copy.path().to_str().unwrap()]).expect(0);
     new.heddle(&["archive", "restore", &url]).expect(0);
-    all_are_whole(&new);
+    check_all_recordings(&new);
 }
 
 #[test]
-fn a_linux_with_all_its_devices_replays_to_a_match() {
+fn linux_recording_of_0_4_0_replays() {
     let Some(file) = large("0.4.0/linux.heddle") else { return };
-    is_kept(&file, "linux", 6);
+    check_exported(&file, "linux", 6);
 }
 
-/// The QEMU that made it comes along, and has firmware beside it that came later.
+/// Uses the QEMU that made the recording, with an additional firmware file that did not exist at that time.
 #[test]
-fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
+fn qemu_recording_of_0_4_0_replays_with_added_firmware() {
     let Some(archive) = large("0.4.0/qemu-x86_64-7.2.22.tar.zst") else { return };
     let dir = tempfile::tempdir().unwrap();
     unpack(&archive, dir.path());
@@ -153,8 +156,8 @@ fn a_qemu_recording_replays_whatever_firmware_has_come_since() {
     heddle.heddle(&["import", sample("0.4.0/seabios.heddle").to_str().unwrap()]).expect(0);
     let with_qemu = |heddle: &Embedded| heddle.finding(&links.join("qemu-system-x86_64"));
     let replays = |heddle: &Embedded| {
-        let said = run(with_qemu(heddle).args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
-        assert_eq!(said["verdict"], "match", "{said}");
+        let output = run(with_qemu(heddle).args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
+        assert_eq!(output["verdict"], "match", "{output}");
     };
     replays(&heddle);
     replays(&restored(|| with_qemu(&heddle), "seabios", &dir.path().join("archive")));
@@ -174,14 +177,14 @@ fn qemu_recording_of_0_5_0_replays_on_the_installed_qemu() {
 }
 
 #[test]
-fn exit_codes_mean_what_they_meant() {
+fn exit_codes_are_unchanged() {
     use heddle_cli::exit::*;
     let codes = [OK, UNEXPECTED, USAGE, DIVERGED, NOTHING, CORRUPT, INCOMPATIBLE, NO_QUORUM, TIMEOUT];
     assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7, 8]);
 }
 
 #[test]
-fn a_clusters_file_is_read_by_old_and_new() {
+fn cluster_file_keeps_its_format() {
     let before = r#"{"replicas": ["http://127.0.0.1:1"], "coordinator": "http://127.0.0.1:2"}"#;
     let read: ClusterFile = serde_json::from_str(before).unwrap();
     let written = serde_json::to_value(&read).unwrap();

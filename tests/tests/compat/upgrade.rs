@@ -37,7 +37,7 @@ struct Stored {
     pages: Vec<(Hash, Bytes)>,
 }
 
-/// A sealed recording with pages of its own.
+/// Stores a sealed recording with unique pages.
 async fn store(client: &StoreClient, number: u8) -> Stored {
     let id = new_id();
     let epoch = client.open(id, b"writer", b"{}", false).await.unwrap().epoch;
@@ -51,21 +51,21 @@ async fn store(client: &StoreClient, number: u8) -> Stored {
     Stored { id, chunks, pages }
 }
 
-/// All of it is there, as each replica alone says.
+/// Checks that each replica on its own returns all the recordings and pages.
 async fn check(stores: &Stores, all: &[Stored]) {
     for port in &stores.ports {
-        let alone = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+        let direct = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
         for Stored { id, chunks, pages } in all {
-            let found = until("the recording", async || alone.read(*id, 0, 0).await.ok()).await;
+            let found = until("the recording", async || direct.read(*id, 0, 0).await.ok()).await;
             assert!(found == *chunks);
             let hashes: Vec<Hash> = pages.iter().map(|(hash, _)| *hash).collect();
-            let found = alone.reading(*id).get_blocks(&hashes).await.unwrap();
+            let found = direct.reading(*id).get_blocks(&hashes).await.unwrap();
             assert!(found.iter().zip(pages).all(|(found, (_, page))| found == page));
         }
     }
 }
 
-async fn takes_packs(client: &StoreClient) -> bool {
+async fn accepts_packs(client: &StoreClient) -> bool {
     let owner = new_id().to_vec().into();
     let request = v1::FindRequest { owner, hashes: vec![0; 32].into(), ..Default::default() };
     client.leader(Route::Shard(0)).unwrap().find_blocks(request).await.is_ok()
@@ -87,7 +87,7 @@ async fn upgrade_replicas(release: &Release) {
     let mut stores = Stores::of(&old, 3, &[]);
     let client = stores.client();
     let mut all = vec![store(&client, 1).await];
-    // One goes, comes back, and goes again; the others follow.
+    // Upgrade replicas 1 and 2, then downgrade replica 1 and upgrade it again.
     for (number, (id, program)) in
         [(1, program()), (2, program()), (1, old.clone()), (1, program())].into_iter().enumerate()
     {
@@ -95,11 +95,15 @@ async fn upgrade_replicas(release: &Release) {
         stores.start_of(&program, id, &[]);
         all.push(store(&client, 2 + number as u8).await);
         check(&stores, &all).await;
-        assert_eq!(takes_packs(&client).await, release.level >= PACKS, "replica 3 limits the feature level");
+        assert_eq!(
+            accepts_packs(&client).await,
+            release.level >= PACKS,
+            "replica 3 limits the feature level"
+        );
     }
     stores.stop(3).await;
     stores.start(3, &[]);
-    until("packs to be taken", async || takes_packs(&client).await.then_some(())).await;
+    until("the store to accept packs", async || accepts_packs(&client).await.then_some(())).await;
     all.push(store(&client, 9).await);
     check(&stores, &all).await;
     stores.stop(2).await;
@@ -109,24 +113,24 @@ async fn upgrade_replicas(release: &Release) {
     } else {
         // The old release refuses a directory that it cannot read, and the other replicas continue.
         let ended = stores.one(2).ended().await;
-        let said = stores.one(2).said();
-        assert!(!ended.success() && said.contains("has version"), "{ended}: {said}");
+        let output = stores.one(2).said();
+        assert!(!ended.success() && output.contains("has version"), "{ended}: {output}");
         all.push(store(&client, 10).await);
         stores.start(2, &[]);
     }
     check(&stores, &all).await;
 }
 
-/// A part that ends with the test.
-struct Part(Child);
+/// The process of a component. It is killed on drop.
+struct Component(Child);
 
-impl Part {
-    fn start(program: &Path, arguments: &[&str]) -> Part {
-        Part(Command::new(program).args(arguments).stdin(Stdio::null()).spawn().unwrap())
+impl Component {
+    fn start(program: &Path, arguments: &[&str]) -> Component {
+        Component(Command::new(program).args(arguments).stdin(Stdio::null()).spawn().unwrap())
     }
 }
 
-impl Drop for Part {
+impl Drop for Component {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -153,11 +157,11 @@ async fn mix_components(release: &Release) {
         let address = format!("127.0.0.1:{}", free_port());
         let cluster = format!("http://{address}");
         let listen = ["serve", "coordinator", "--listen", &address, "--replica", &replica];
-        let _coordinator = Part::start(coordinator, &listen);
+        let _coordinator = Component::start(coordinator, &listen);
         let address = format!("127.0.0.1:{}", free_port());
         let mut work = vec!["serve", "node", "--name", "a", "--listen", &address, "--replica", &replica];
         work.extend(["--coordinator", &cluster]);
-        let _node = Part::start(node, &work);
+        let _node = Component::start(node, &work);
         let heddle = |program: &Path, arguments: &[&str]| {
             let mut command = Command::new(program);
             run(command.args(["--cluster", &cluster]).args(arguments), b"")
@@ -174,8 +178,9 @@ async fn mix_components(release: &Release) {
                 if !release.reads_new_recordings && *recorder == new && (*replayer == old || *node == old) {
                     continue;
                 }
-                let said = heddle(replayer, &["replay", name, "--spans", "3", "-o", "json"]).expect(0).json();
-                assert_eq!(said["verdict"], "match", "{said}");
+                let output =
+                    heddle(replayer, &["replay", name, "--spans", "3", "-o", "json"]).expect(0).json();
+                assert_eq!(output["verdict"], "match", "{output}");
             }
         }
     }

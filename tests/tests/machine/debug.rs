@@ -1,4 +1,4 @@
-//! A real gdb on a recording of the built-in machine, forwards and backwards; states; parts.
+//! Tests `heddle debug` with a real gdb, `heddle state`, and partial replays on the built-in machine.
 
 use heddle_replay_engine::Build;
 use heddle_tests::Processes;
@@ -6,12 +6,12 @@ use heddle_tests::gdb::{Session, icounts, values};
 use serde_json::{Value, json};
 
 const NAME: &str = "guest";
-/// Instructions before the guest's own first one.
+/// The number of instructions in the reset vector, which runs before the guest's first instruction.
 const RESET_VECTOR: u64 = 6;
-/// Somewhere in the guest's first rounds, past its beginning.
+/// An arbitrary icount in the first rounds of the bundled guest, after its initialization.
 const AT: u64 = 30_000_123;
 
-/// A cluster that has recorded the bundled guest.
+/// Starts a cluster and records the bundled guest.
 async fn recorded() -> Processes {
     let p = Processes::start(1, 10_000).await;
     p.heddle(&["record", "builtin", "--name", NAME, "--snapshot-every", "20000000"]).await.expect(0);
@@ -27,7 +27,7 @@ async fn state(p: &Processes, at: u64, more: &[&str]) -> Value {
     p.heddle(&[&["state", NAME, "--at", &at, "-o", "json"], more].concat()).await.expect(0).json()
 }
 
-/// The value of a register of a state.
+/// Returns the value of a register in the output of `heddle state`.
 fn register<'a>(state: &'a Value, group: &str, name: &str) -> &'a str {
     let registers = state[group].as_array().unwrap();
     let found = registers.iter().find(|register| register["name"] == name);
@@ -35,10 +35,10 @@ fn register<'a>(state: &'a Value, group: &str, name: &str) -> &'a str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gdb_steps_forwards_and_back_to_where_it_was() {
+async fn gdb_steps_forwards_and_backwards() {
     let p = recorded().await;
     let session = debug(&p, AT, &[]);
-    let said = session
+    let output = session
         .gdb(&[
             "monitor icount",
             "p/x $pc",
@@ -58,22 +58,22 @@ async fn gdb_steps_forwards_and_back_to_where_it_was() {
             "info registers ra",
         ])
         .await;
-    assert_eq!(icounts(&said), [AT, AT + 3, AT], "{said}");
-    let values = values(&said);
-    assert_eq!(values.len(), 5, "{said}");
-    assert_eq!((values[0], values[1]), (values[3], values[4]), "{said}");
-    assert_eq!(values[0], session.pc(), "{said}");
+    assert_eq!(icounts(&output), [AT, AT + 3, AT], "{output}");
+    let values = values(&output);
+    assert_eq!(values.len(), 5, "{output}");
+    assert_eq!((values[0], values[1]), (values[3], values[4]), "{output}");
+    assert_eq!(values[0], session.pc(), "{output}");
     assert_eq!(
-        said.lines().filter(|line| line.contains("0x8000") && line.contains(":\t")).count(),
+        output.lines().filter(|line| line.contains("0x8000") && line.contains(":\t")).count(),
         4,
-        "{said}"
+        "{output}"
     );
     let state = state(&p, AT, &[]).await;
     assert_eq!(register(&state, "registers", "sp"), values[1]);
     let ra = register(&state, "registers", "ra");
-    assert!(said.lines().any(|line| line.starts_with("ra ") && line.contains(ra)), "{ra}: {said}");
-    // The next gdb finds the session where the last has left it, and can't change the replay.
-    let said = session
+    assert!(output.lines().any(|line| line.starts_with("ra ") && line.contains(ra)), "{ra}: {output}");
+    // A second gdb continues at the position where the first one left, and cannot modify the replay.
+    let output = session
         .gdb(&[
             "monitor where",
             "set var $a0 = 1",
@@ -82,20 +82,20 @@ async fn gdb_steps_forwards_and_back_to_where_it_was() {
             "monitor icount",
         ])
         .await;
-    assert!(said.contains(&format!("icount {AT}, event ")), "{said}");
-    assert!(said.contains("Cannot access memory at address 0x80001000"), "{said}");
-    assert_eq!(icounts(&said), [AT + 1], "{said}");
+    assert!(output.contains(&format!("icount {AT}, event ")), "{output}");
+    assert!(output.contains("Cannot access memory at address 0x80001000"), "{output}");
+    assert_eq!(icounts(&output), [AT + 1], "{output}");
     drop(session);
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gdb_runs_to_breakpoints_and_back_through_the_same_ones() {
+async fn gdb_hits_the_same_breakpoints_in_both_directions() {
     let p = recorded().await;
     let trap_entry = register(&state(&p, AT, &[]).await, "csrs", "mtvec").to_string();
     let session = debug(&p, AT, &["--listen", "127.0.0.1:0"]);
     let stop = format!("break *{trap_entry}");
-    let said = session
+    let output = session
         .gdb(&[
             &stop,
             "continue",
@@ -113,14 +113,14 @@ async fn gdb_runs_to_breakpoints_and_back_through_the_same_ones() {
             "monitor icount",
         ])
         .await;
-    let at = icounts(&said);
-    assert_eq!(at.len(), 4, "{said}");
-    assert!(AT < at[0] && at[0] < at[1], "{said}");
-    assert_eq!((at[2], at[3]), (at[0], RESET_VECTOR), "{said}");
-    assert!(values(&said).iter().all(|pc| *pc == trap_entry), "{said}");
-    // The handler makes room on the stack, then saves ra there: watched from both sides. gdb
-    // itself goes over an access in the way it goes.
-    let said = session
+    let at = icounts(&output);
+    assert_eq!(at.len(), 4, "{output}");
+    assert!(AT < at[0] && at[0] < at[1], "{output}");
+    assert_eq!((at[2], at[3]), (at[0], RESET_VECTOR), "{output}");
+    assert!(values(&output).iter().all(|pc| *pc == trap_entry), "{output}");
+    // The trap handler grows the stack and then saves `ra` there. Watch that store from both directions.
+    // After a watchpoint hit, gdb steps over the access in the direction of execution.
+    let output = session
         .gdb(&[
             &stop,
             "continue",
@@ -134,21 +134,21 @@ async fn gdb_runs_to_breakpoints_and_back_through_the_same_ones() {
             "monitor icount",
         ])
         .await;
-    let at = icounts(&said);
-    assert_eq!(at[1..], [at[0] + 2, at[0] + 1], "{said}");
-    // The end, and the way back from it.
+    let at = icounts(&output);
+    assert_eq!(at[1..], [at[0] + 2, at[0] + 1], "{output}");
+    // Run to the end of the recording, and step back from there.
     let end = p.row(NAME).await.unwrap().committed_icount;
-    let said = session
+    let output = session
         .gdb(&["continue", "monitor icount", "monitor where", "reverse-stepi", "monitor icount"])
         .await;
-    assert_eq!(icounts(&said), [end, end - 1], "{said}");
-    assert!(said.contains("the guest ends here, with exit code 0"), "{said}");
+    assert_eq!(icounts(&output), [end, end - 1], "{output}");
+    assert!(output.contains("the guest ends here, with exit code 0"), "{output}");
     drop(session);
     p.cluster.stop().await;
 }
 
-/// Each hart counts to 4096, with a `pause` every time; the first one then switches off. The
-/// reset vector leaves the hart's number in a0.
+/// Each hart counts to 4096 with a `pause` in each iteration, and then hart 0 powers off. The reset vector
+/// leaves the hart's number in `a0`.
 const TAKING_TURNS: [u32; 11] = [
     0x0000_0293, //  0  li t0, 0
     0x0012_8293, //  4  addi t0, t0, 1
@@ -163,20 +163,21 @@ const TAKING_TURNS: [u32; 11] = [
     0x0000_006f, // 28  j 0x28
 ];
 
-/// An ELF of one segment at the beginning of RAM, and of no sections.
+/// Returns an ELF file with no sections and one segment at the start of RAM.
 fn elf(code: &[u32]) -> Vec<u8> {
     const BASE: u64 = 0x8000_0000;
     let bytes: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
     let len = bytes.len() as u64;
     let mut elf = b"\x7fELF\x02\x01\x01".to_vec();
     elf.resize(16, 0);
-    let halves = |of: &[u16]| of.iter().flat_map(|half| half.to_le_bytes()).collect::<Vec<u8>>();
-    let words = |of: &[u32]| of.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
-    let longs = |of: &[u64]| of.iter().flat_map(|long| long.to_le_bytes()).collect::<Vec<u8>>();
-    // Executable, RISC-V, version 1, entry, the segments' place; then sizes and counts.
+    let halves = |values: &[u16]| values.iter().flat_map(|half| half.to_le_bytes()).collect::<Vec<u8>>();
+    let words = |values: &[u32]| values.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
+    let longs = |values: &[u64]| values.iter().flat_map(|long| long.to_le_bytes()).collect::<Vec<u8>>();
+    // The ELF header: executable, RISC-V, version 1, entry point and program header offset, followed by sizes
+    // and counts.
     elf.extend([halves(&[2, 243]), words(&[1]), longs(&[BASE, 64, 0]), words(&[0])].concat());
     elf.extend(halves(&[64, 56, 1, 0, 0, 0]));
-    // To load, readable and executable; where in the file, where in memory, and how much.
+    // The program header: a readable and executable load segment, with its file offset, addresses and sizes.
     elf.extend([words(&[1, 5]), longs(&[120, BASE, BASE, len, len, 4]), bytes].concat());
     elf
 }
@@ -198,26 +199,27 @@ async fn gdb_sees_each_hart_as_a_thread() {
     for thread in ["thread 1", "thread 2", "thread 3"] {
         steps.extend([thread, "p/x $a0"]);
     }
-    let said = session.gdb(&steps).await;
-    let mut found = values(&said);
-    assert_eq!(found.len(), 9, "{said}");
-    // Whoever's turn it is stops, though gdb steps over the breakpoint with one thread alone.
+    let output = session.gdb(&steps).await;
+    let mut found = values(&output);
+    assert_eq!(found.len(), 9, "{output}");
+    // Every hart stops at the breakpoint in its time slice, although gdb steps over the breakpoint with only
+    // one thread.
     found[..3].sort_unstable();
-    assert_eq!(found[..3], ["0x0", "0x1", "0x2"], "{said}");
-    // The hart that is stepped is shown, though it is another's turn then.
-    assert_eq!(found[3..6], ["0x80000008", "0x8000000c", "0x80000008"], "{said}");
+    assert_eq!(found[..3], ["0x0", "0x1", "0x2"], "{output}");
+    // After a step, gdb shows the stepped hart, although another hart's time slice has started.
+    assert_eq!(found[3..6], ["0x80000008", "0x8000000c", "0x80000008"], "{output}");
     found[6..].sort_unstable();
-    assert_eq!(found[6..], ["0x0", "0x1", "0x2"], "{said}");
-    let at = icounts(&said);
-    assert_eq!(at[1..], [at[0] + 1, at[0]], "{said}");
-    assert!(said.contains(": pc 0x80000008 on hart "), "{said}");
+    assert_eq!(found[6..], ["0x0", "0x1", "0x2"], "{output}");
+    let at = icounts(&output);
+    assert_eq!(at[1..], [at[0] + 1, at[0]], "{output}");
+    assert!(output.contains(": pc 0x80000008 on hart "), "{output}");
     drop(session);
-    each_hart_has_its_state(&p).await;
+    check_hart_states(&p).await;
     p.cluster.stop().await;
 }
 
-/// Of a recording of [`TAKING_TURNS`] on three harts.
-async fn each_hart_has_its_state(p: &Processes) {
+/// Checks `heddle state --hart` on a recording of [`TAKING_TURNS`] with three harts.
+async fn check_hart_states(p: &Processes) {
     let current = state(p, 1000, &[]).await;
     let turn = current["turn"].as_u64().unwrap();
     assert_eq!(current["hart"], turn);
@@ -227,14 +229,14 @@ async fn each_hart_has_its_state(p: &Processes) {
         assert_eq!((&shown["hart"], &shown["turn"]), (&json!(hart), &json!(turn)));
         assert_eq!((&shown["digest"], &shown["leaves"]), (&current["digest"], &current["leaves"]));
         assert_eq!(register(&shown, "registers", "a0"), format!("{hart:#x}"));
-        let place = &shown["harts"][hart];
-        assert_eq!((&place["pc"], &place["mode"]), (&shown["pc"], &shown["mode"]));
+        let summary = &shown["harts"][hart];
+        assert_eq!((&summary["pc"], &summary["mode"]), (&shown["pc"], &shown["mode"]));
         let leaf = &shown["leaves"][format!("hart-{hart}")]["value"];
         assert_eq!((&leaf["pc"], &leaf["x"][10]), (&shown["pc"], &json!(format!("{hart:#x}"))));
         if hart as u64 == turn {
             assert_eq!(shown["registers"], current["registers"]);
         }
-        // Whoever it is runs in machine mode.
+        // Every hart runs in machine mode, so its virtual addresses are physical addresses.
         let code = ["--hart", &number, "--memory", "0x80000000:8", "--virtual"];
         assert_eq!(state(p, 1000, &code).await["memory"]["bytes"], "9302000093821200");
         let table = p.heddle(&["state", NAME, "--at", "1000", "--hart", &number]).await.expect(0).out;
@@ -245,7 +247,7 @@ async fn each_hart_has_its_state(p: &Processes) {
     assert!(refused.contains("--hart 3: the recording's machine has 3 harts, numbers 0 to 2"), "{refused}");
 }
 
-/// The leaves of a state of the bundled guest, behind its beginning.
+/// Checks the digest leaves of a state of the bundled guest after its initialization.
 fn check_leaves(state: &Value) {
     let leaves = &state["leaves"];
     for (name, leaf) in leaves.as_object().unwrap() {
@@ -276,17 +278,17 @@ fn check_leaves(state: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_is_the_replays_and_a_part_is_judged_alone() {
+async fn state_and_partial_replay_agree_with_the_recording() {
     let p = recorded().await;
     let row = p.row(NAME).await.unwrap();
     let end = row.committed_icount;
-    // The digest at a snapshot is the recorded one.
+    // The digest at a snapshot equals the recorded digest.
     let snapshot = &row.snapshots[1];
     let shown = state(&p, snapshot.icount, &["--memory", "0x80000000:32"]).await;
     let digest: String = snapshot.digest.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(shown["digest"], digest.as_str());
     assert_eq!(shown["event"], snapshot.event);
-    // The guest runs in machine mode: both kinds of address are the same there.
+    // The guest runs in machine mode, where virtual and physical addresses are the same.
     let same = state(&p, snapshot.icount, &["--memory", "0x80000000:32", "--virtual"]).await;
     assert_eq!(same["memory"]["bytes"], shown["memory"]["bytes"]);
     assert_eq!(shown["memory"]["bytes"].as_str().unwrap().len(), 64);
@@ -296,10 +298,10 @@ async fn a_state_is_the_replays_and_a_part_is_judged_alone() {
     assert!(table.contains("0000000080000000  ") && !table.contains("mtimecmp"), "{table}");
     assert!(table.contains("\n  virtual clock "), "{table}");
     let table = p.heddle(&["state", NAME, "--at", "1000", "--leaves"]).await.expect(0).out;
-    for held in ["\"harts\":[{\"msip\":", "\"mtimecmp\":\"0x", "\"next_available\":", "\"fifo\":\"\""] {
-        assert!(table.contains(held), "{held}: {table}");
+    for text in ["\"harts\":[{\"msip\":", "\"mtimecmp\":\"0x", "\"next_available\":", "\"fifo\":\"\""] {
+        assert!(table.contains(text), "{text}: {table}");
     }
-    // One hart has no number in reports, but is one.
+    // On a machine with one hart, the output omits the hart number, but `--hart 0` is accepted.
     let alone = state(&p, 1000, &["--hart", "0"]).await;
     assert!(alone["hart"].is_null() && alone["virtual_ns"].is_i64(), "{alone}");
     assert_eq!(alone, state(&p, 1000, &[]).await);
@@ -322,29 +324,31 @@ async fn a_state_is_the_replays_and_a_part_is_judged_alone() {
     let past = (end + 1).to_string();
     p.heddle(&["state", NAME, "--at", &past]).await.expect(2);
 
-    // A part, of which neither end is a snapshot.
+    // Replay a range that neither starts nor ends at a snapshot.
     let (from, to) = (AT.to_string(), (AT + 25_000_000).to_string());
-    let part = p.heddle(&["replay", NAME, "--from", &from, "--to", &to, "-o", "json"]).await.expect(0).json();
-    assert_eq!(part["verdict"], "match");
-    assert_eq!((part["instructions"].as_u64(), part["proof"].as_str()), (Some(25_000_000), Some("spans")));
-    assert_eq!(part["spans"][0]["from"].as_u64(), Some(AT));
-    assert_eq!(part["spans"][0]["to"].as_u64(), Some(AT + 25_000_000));
-    assert_eq!(part["digest"], state(&p, AT + 25_000_000, &[]).await["digest"]);
+    let range =
+        p.heddle(&["replay", NAME, "--from", &from, "--to", &to, "-o", "json"]).await.expect(0).json();
+    assert_eq!(range["verdict"], "match");
+    assert_eq!((range["instructions"].as_u64(), range["proof"].as_str()), (Some(25_000_000), Some("spans")));
+    assert_eq!(range["spans"][0]["from"].as_u64(), Some(AT));
+    assert_eq!(range["spans"][0]["to"].as_u64(), Some(AT + 25_000_000));
+    assert_eq!(range["digest"], state(&p, AT + 25_000_000, &[]).await["digest"]);
     let rest = p.heddle(&["replay", NAME, "--from", &from, "-o", "json"]).await.expect(0).json();
     let whole = p.heddle(&["replay", NAME, "-o", "json"]).await.expect(0).json();
     assert_eq!(rest["digest"], whole["digest"]);
     assert_eq!(rest["instructions"].as_u64(), Some(end - AT));
-    // Another build, in whose part nothing differs, and one with the fault in it.
+    // A fault that is injected after the range causes a divergence only if the range is extended to include
+    // it.
     let late = format!("{}+flip:{}:x2:4", Build::default(), AT + 40_000_000);
     let within = ["replay", NAME, "--from", &from, "--to", &to, "--against", &late];
     p.heddle(&within).await.expect(0);
     p.heddle(&["replay", NAME, "--from", &from, "--against", &late]).await.expect(3);
-    // One that can't be, told by this process and by a node.
+    // An invalid fault is refused both by a local replay and by a node.
     let none = format!("{}+flip:{AT}:x32:4", Build::default());
     p.heddle(&["replay", NAME, "--from", &from, "--against", &none]).await.expect(6);
     p.heddle(&["replay", NAME, "--against", &none]).await.expect(6);
     p.heddle(&["replay", NAME, "--from", &to, "--to", &from]).await.expect(2);
-    // Between two checks there is nothing to compare with.
+    // A range between two check events has nothing to compare.
     let near = (AT + 2).to_string();
     let none = p.heddle(&["replay", NAME, "--from", &(AT + 1).to_string(), "--to", &near]).await.expect(4);
     assert!(none.err.contains("nothing was compared"), "{}", none.err);
@@ -354,13 +358,13 @@ async fn a_state_is_the_replays_and_a_part_is_judged_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshots_made_afterwards_serve_as_recorded_ones() {
+async fn indexed_snapshots_work_like_recorded_snapshots() {
     let p = Processes::start(2, 10_000).await;
     let record = ["record", "builtin", "--name", NAME, "--snapshot-every", "0", "-o", "json"];
     let done = p.heddle(&record).await.expect(0).json();
     let row = p.row(NAME).await.unwrap();
     assert!(row.snapshots.is_empty());
-    // Near the end, where the last snapshot will be the nearest.
+    // Choose a position near the end, where the last snapshot will be the nearest one.
     let end = row.committed_icount;
     let at = end - end / 8;
     let from_power_on = state(&p, at, &[]).await;
@@ -368,11 +372,11 @@ async fn snapshots_made_afterwards_serve_as_recorded_ones() {
     let index = ["index", NAME, "--snapshots", "3", "-o", "json"];
     let made = p.heddle(&index).await.expect(0).json();
     let snapshots = p.row(NAME).await.unwrap().snapshots;
-    let places: Vec<u64> = snapshots.iter().map(|snapshot| snapshot.icount).collect();
-    assert_eq!(made["snapshots"], json!(places), "{made}");
-    assert_eq!(places.len(), 3, "{made}");
-    for (part, icount) in (1..).zip(&places) {
-        assert!((end * part / 4).abs_diff(*icount) <= 1_000_000 / 2, "{icount} of {end}");
+    let icounts_of_snapshots: Vec<u64> = snapshots.iter().map(|snapshot| snapshot.icount).collect();
+    assert_eq!(made["snapshots"], json!(icounts_of_snapshots), "{made}");
+    assert_eq!(icounts_of_snapshots.len(), 3, "{made}");
+    for (quarter, icount) in (1..).zip(&icounts_of_snapshots) {
+        assert!((end * quarter / 4).abs_diff(*icount) <= 1_000_000 / 2, "{icount} of {end}");
     }
 
     let replay = ["replay", NAME, "--spans", "4", "-o", "json"];
@@ -389,12 +393,12 @@ async fn snapshots_made_afterwards_serve_as_recorded_ones() {
     let from = at.to_string();
     let rest = p.heddle(&["replay", NAME, "--from", &from, "-o", "json"]).await.expect(0).json();
     assert_eq!((&rest["verdict"], &rest["digest"]), (&json!("match"), &done["digest"]));
-    let session = debug(&p, places[2], &[]);
-    let said = session.gdb(&["monitor icount", "reverse-stepi", "monitor icount"]).await;
-    assert_eq!(icounts(&said), [places[2], places[2] - 1], "{said}");
+    let session = debug(&p, icounts_of_snapshots[2], &[]);
+    let output = session.gdb(&["monitor icount", "reverse-stepi", "monitor icount"]).await;
+    assert_eq!(icounts(&output), [icounts_of_snapshots[2], icounts_of_snapshots[2] - 1], "{output}");
     drop(session);
 
-    // Again it has nothing to make; more of them are added to those.
+    // Indexing again creates nothing. Requesting more snapshots adds to the existing ones.
     let again = p.heddle(&index).await.expect(0).json();
     assert_eq!(again["snapshots"], json!([]), "{again}");
     let more = p.heddle(&["index", NAME, "--snapshots", "7", "-o", "json"]).await.expect(0).json();

@@ -1,9 +1,7 @@
-//! A real gdb in Debian's Linux: at the kernel's virtual addresses, forwards and backwards over
-//! a snapshot.
+//! Tests a real gdb on Debian's Linux, at kernel virtual addresses, in both directions across a snapshot.
 //!
-//! What gdb is to find is known from single steps of the same recording, so no address of the
-//! kernel is written down here. `tests/riscv-guest` makes the guest. Where it can't be had, this
-//! says so and is skipped.
+//! The test finds the expected stops by single-stepping the same recording, so it contains no kernel
+//! addresses. It is skipped if `tests/riscv-guest` has not built the guest.
 
 use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::debug::RecordingOrigin;
@@ -17,37 +15,37 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 const NAME: &str = "linux";
-/// The initramfs's own script, without the line that starts a shell and waits for it.
+/// A kernel command line that runs the initramfs's script without its interactive shell.
 const APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/bin/busybox -- sh -c \
 \"/bin/busybox sed /cttyhack/d /init > /run.sh; exec /bin/busybox sh /run.sh\"";
 const IMAGES: [(&str, &str); 3] = [("bios", "fw_dynamic.bin"), ("kernel", "Image"), ("initrd", "initrd")];
 const SNAPSHOT_EVERY: &str = "50000000";
-/// So many instructions before a snapshot, and behind it, are stepped through. The kernel's
-/// functions are shorter than that.
+/// The number of instructions that are single-stepped before and after a snapshot. Kernel functions are
+/// shorter than this.
 const AROUND: u64 = 30_000;
-/// Most words that are tried of a stack: each costs a few restores.
+/// The maximum number of stack words to try. Each costs a few snapshot restores.
 const WORDS_MAX: usize = 4;
-/// Bytes of an instruction and what is behind it.
+/// The number of code bytes that are compared, starting at an instruction.
 const CODE_BYTES: usize = 8;
 const PAGE: usize = 4096;
 const WORD: usize = 8;
-/// `x2`.
+/// The number of the stack pointer register, `x2`.
 const SP: usize = 2;
-/// Page numbers have 44 bits.
+/// The mask of a 44-bit physical page number.
 const PPN: u64 = (1 << 44) - 1;
 
-/// What single steps show around a snapshot.
+/// The result of single-stepping across a snapshot.
 struct Walk {
     from: u64,
-    /// Of every instruction, before it runs: its pc, and whether it is the kernel's.
+    /// The pc of each instruction, and whether it runs in the kernel.
     steps: Vec<(u64, bool)>,
-    /// Words of the stack's page: by address, which instructions have changed them.
+    /// The icounts of the instructions that changed each word of the stack page, by the word's address.
     changes: BTreeMap<u64, Vec<u64>>,
 }
 
 impl Walk {
     fn new(replay: &mut Replay, from: u64, to: u64) -> Walk {
-        arrive(replay, from);
+        seek(replay, from);
         let page = replay.machine().hart().x[SP] & !(PAGE as u64 - 1);
         let mut walk = Walk { from, steps: vec![], changes: BTreeMap::new() };
         let (mut before, mut now): (Option<[u8; PAGE]>, [u8; PAGE]) = (None, [0; PAGE]);
@@ -63,7 +61,7 @@ impl Walk {
         walk
     }
 
-    /// Notes what the instruction before `icount` has changed.
+    /// Records which words the instruction before `icount` changed.
     fn compare(&mut self, page: u64, before: &[u8; PAGE], now: &[u8; PAGE], icount: u64) {
         if before == now {
             return;
@@ -79,37 +77,38 @@ impl Walk {
         self.steps[(icount - self.from) as usize].0
     }
 
-    /// Whether the kernel executes this instruction and its neighbours one behind the other:
-    /// no trap comes between them, and nothing jumps.
-    fn is_plain(&self, icount: u64) -> bool {
+    /// Returns whether the kernel executes this instruction and its two neighbours in sequence, without a
+    /// trap or a jump.
+    fn is_sequential(&self, icount: u64) -> bool {
         let first = (icount - self.from).checked_sub(1).map(|first| first as usize);
         let Some(three) = first.and_then(|first| self.steps.get(first..first + 3)) else { return false };
-        let is_behind = |pair: &[(u64, bool)]| matches!(pair[1].0.wrapping_sub(pair[0].0), 2 | 4);
-        three.iter().all(|step| step.1) && three.windows(2).all(is_behind)
+        let is_next = |pair: &[(u64, bool)]| matches!(pair[1].0.wrapping_sub(pair[0].0), 2 | 4);
+        three.iter().all(|step| step.1) && three.windows(2).all(is_next)
     }
 
-    /// The first instruction behind `second` whose pc has not been there since `first`.
-    fn new_place(&self, first: u64, second: u64) -> Option<u64> {
+    /// Returns the icount of the first instruction after `second` whose pc has not been executed since
+    /// `first`.
+    fn first_new_pc(&self, first: u64, second: u64) -> Option<u64> {
         let is_new = |at: &u64| (first..*at).all(|before| self.pc(before) != self.pc(*at));
         let end = self.from + self.steps.len() as u64;
-        (second + 1..end).filter(|at| self.is_plain(*at)).find(is_new)
+        (second + 1..end).filter(|at| self.is_sequential(*at)).find(is_new)
     }
 }
 
-/// Where gdb is to stop.
+/// The positions at which gdb is expected to stop.
 struct Plan {
-    /// The kernel's addresses.
+    /// The single-step trace, which has the pc for each position.
     walk: Walk,
-    /// A word of the kernel's stack, and the two instructions that change it: one before the
-    /// snapshot, the next one behind it. Nothing else writes it meanwhile.
+    /// The address of a word on the kernel stack. The instruction at `first` changes it before the snapshot,
+    /// and the next write is at `second`, after the snapshot.
     word: u64,
     first: u64,
     second: u64,
-    /// The first one between them that reads it.
+    /// The icount of the first read of the word between the two writes.
     read: u64,
-    /// Behind them, at a place where the replay has not been since the first one.
-    place: u64,
-    /// Where in physical memory the second one is.
+    /// An icount after `second` whose pc has not been executed since `first`.
+    breakpoint: u64,
+    /// The physical address of the instruction at `second`.
     physical: u64,
 }
 
@@ -118,7 +117,7 @@ impl Plan {
         let mut replay = Replay::new(Box::new(origin)).unwrap();
         let is_within = |snapshot: &&u64| **snapshot > AROUND && **snapshot + AROUND < end;
         let plan = snapshots.iter().filter(is_within).find_map(|at| Plan::around(&mut replay, *at));
-        plan.expect("of no snapshot the kernel's stack is written on both sides")
+        plan.expect("no snapshot has writes to a kernel stack word both before and after it")
     }
 
     fn around(replay: &mut Replay, snapshot: u64) -> Option<Plan> {
@@ -127,36 +126,36 @@ impl Plan {
             .changes
             .iter()
             .filter_map(|(word, changes)| {
-                let behind = changes.partition_point(|change| *change < snapshot);
-                let (first, second) = (*changes.get(behind.checked_sub(1)?)?, *changes.get(behind)?);
-                // gdb begins one instruction before the first one, and with what was there then.
-                let is_alone = behind < 2 || changes[behind - 2] + 1 < first;
-                let is_plain = walk.is_plain(first) && walk.is_plain(second);
+                let after = changes.partition_point(|change| *change < snapshot);
+                let (first, second) = (*changes.get(after.checked_sub(1)?)?, *changes.get(after)?);
+                // gdb starts one instruction before the first write, so the word must not change there.
+                let is_alone = after < 2 || changes[after - 2] + 1 < first;
+                let is_sequential = walk.is_sequential(first) && walk.is_sequential(second);
                 let is_in_page = walk.pc(second) as usize % PAGE <= PAGE - CODE_BYTES;
-                (is_alone && is_plain && is_in_page).then_some((*word, first, second))
+                (is_alone && is_sequential && is_in_page).then_some((*word, first, second))
             })
             .take(WORDS_MAX)
             .collect();
         let (word, first, second, read) = candidates.into_iter().find_map(|(word, first, second)| {
             let read = next_access(replay, word, AccessKind::Read, first + 1, second)?;
             let write = next_access(replay, word, AccessKind::Write, first + 1, second + 1)?;
-            (write == second && walk.is_plain(read)).then_some((word, first, second, read))
+            (write == second && walk.is_sequential(read)).then_some((word, first, second, read))
         })?;
-        let place = walk.new_place(first, second)?;
-        arrive(replay, second);
+        let breakpoint = walk.first_new_pc(first, second)?;
+        seek(replay, second);
         let physical = translate(replay.machine(), walk.pc(second));
-        Some(Plan { walk, word, first, second, read, place, physical })
+        Some(Plan { walk, word, first, second, read, breakpoint, physical })
     }
 }
 
-fn arrive(replay: &mut Replay, icount: u64) {
+fn seek(replay: &mut Replay, icount: u64) {
     assert_eq!(replay.goto(icount), Ok(Stop::Reached));
     replay.settle();
 }
 
-/// The first instruction of `from..to` that accesses a word.
+/// Returns the icount of the first instruction in `from..to` that accesses a word.
 fn next_access(replay: &mut Replay, word: u64, kind: AccessKind, from: u64, to: u64) -> Option<u64> {
-    arrive(replay, from);
+    seek(replay, from);
     let watchpoints = vec![Watchpoint { address: word, bytes: WORD as u64, kind }];
     replay.points = StopPoints { watchpoints, ..StopPoints::default() };
     let stop = replay.run_forward(to, &mut || false).unwrap();
@@ -164,7 +163,7 @@ fn next_access(replay: &mut Replay, word: u64, kind: AccessKind, from: u64, to: 
     matches!(stop, Stop::Found(_)).then(|| replay.icount())
 }
 
-/// Where a virtual address is in physical memory, by the page table as this test reads it.
+/// Translates a virtual address by walking the page table, independently of the machine's MMU.
 fn translate(machine: &Machine, address: u64) -> u64 {
     let satp = machine.hart().satp;
     let levels = match satp >> 60 {
@@ -180,34 +179,34 @@ fn translate(machine: &Machine, address: u64) -> u64 {
         let entry = machine.ram().load::<8>(at - RAM_BASE).unwrap();
         assert_eq!(entry & 1, 1, "{address:#x} is not mapped: {entry:#x} at {at:#x}");
         table = (entry >> 10 & PPN) << 12;
-        // A page of any size can be read, written or executed; a table can't.
+        // An entry with a read, write or execute bit is a leaf. Other entries point to the next table.
         if entry & 0b1110 != 0 {
             let offset = (1 << shift) - 1;
             return table & !offset | address & offset;
         }
     }
-    panic!("the tables of {address:#x} have no end")
+    panic!("the page table has no leaf entry for {address:#x}")
 }
 
-/// The recording's state, and the memory there that is asked for.
+/// Returns the output of `heddle state` at an icount, including the requested memory.
 async fn state(p: &Processes, at: u64, memory: &[&str]) -> Value {
     let at = at.to_string();
-    let asked = ["state", NAME, "--at", &at, "-o", "json", "--memory"];
-    p.heddle(&[&asked[..], memory].concat()).await.expect(0).json()
+    let command = ["state", NAME, "--at", &at, "-o", "json", "--memory"];
+    p.heddle(&[&command[..], memory].concat()).await.expect(0).json()
 }
 
-/// What gdb has printed by `x/8xb`, as `heddle state` would.
-fn bytes(said: &str) -> String {
-    let lines = said.lines().filter_map(|line| line.split_once(":\t"));
+/// Converts the output of gdb's `x/8xb` to the hex format of `heddle state`.
+fn bytes(output: &str) -> String {
+    let lines = output.lines().filter_map(|line| line.split_once(":\t"));
     lines.flat_map(|(_, bytes)| bytes.split_whitespace()).map(|byte| byte.trim_start_matches("0x")).collect()
 }
 
-/// A cluster that has recorded the guest from power-on to poweroff; none, and why, if its files
-/// are not there.
+/// Starts a cluster and records the guest from power-on to poweroff. Reports a skipped test and returns
+/// `None` if the guest's files are missing.
 async fn recorded() -> Option<Processes> {
     let files = root().join("target/guests/riscv");
     if !files.join("stamp").exists() {
-        skip(format_args!("{} is not there: tests/riscv-guest makes it", files.display()));
+        skip(format_args!("{} is missing: run tests/riscv-guest", files.display()));
         return None;
     }
     let p = Processes::start(1, 20_000).await;
@@ -217,13 +216,13 @@ async fn recorded() -> Option<Processes> {
     for (option, file) in IMAGES {
         record.arg(format!("--{option}")).arg(files.join(file));
     }
-    let said = tokio::task::spawn_blocking(move || run(&mut record, b"")).await.unwrap().expect(0);
-    assert!(said.out.contains("reboot: Power down"), "{}", said.out);
+    let output = tokio::task::spawn_blocking(move || run(&mut record, b"")).await.unwrap().expect(0);
+    assert!(output.out.contains("reboot: Power down"), "{}", output.out);
     Some(p)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gdb_stops_in_the_kernel_forwards_and_backwards_over_a_snapshot() {
+async fn gdb_stops_in_the_kernel_in_both_directions_across_a_snapshot() {
     let Some(p) = recorded().await else { return };
     let row = p.row(NAME).await.unwrap();
     let id = Manifest::decode(&row.manifest).unwrap().id;
@@ -232,9 +231,9 @@ async fn gdb_stops_in_the_kernel_forwards_and_backwards_over_a_snapshot() {
     let snapshots: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
     let end = row.committed_icount;
     let plan = tokio::task::spawn_blocking(move || Plan::new(origin, &snapshots, end)).await.unwrap();
-    let Plan { walk, word, first, second, read, place, physical } = &plan;
+    let Plan { walk, word, first, second, read, breakpoint, physical } = &plan;
 
-    // What the kernel's page table says is where it says: both kinds of address have the same.
+    // Reading by virtual address must return the same bytes as reading at the translated physical address.
     let pc = walk.pc(*second);
     let by_kernel = state(&p, *second, &[&format!("{pc:#x}:{CODE_BYTES}"), "--virtual"]).await;
     let by_ram = state(&p, *second, &[&format!("{physical:#x}:{CODE_BYTES}")]).await;
@@ -245,8 +244,8 @@ async fn gdb_stops_in_the_kernel_forwards_and_backwards_over_a_snapshot() {
     let session = Session::start(p.command(), NAME, first - 1, &[]);
     let watch = format!("watch -l *(long *){word:#x}");
     let rwatch = format!("rwatch -l *(long *){word:#x}");
-    let hbreak = format!("hbreak *{:#x}", walk.pc(*place));
-    // gdb itself goes over an access, in the way it goes.
+    let hbreak = format!("hbreak *{:#x}", walk.pc(*breakpoint));
+    // After a watchpoint hit, gdb steps over the access in the direction of execution.
     let moves: [(&[&str], u64); 8] = [
         (&[], first - 1),
         (&[&watch, "continue"], first + 1),
@@ -255,16 +254,16 @@ async fn gdb_stops_in_the_kernel_forwards_and_backwards_over_a_snapshot() {
         (&["delete", &watch, "continue"], second + 1),
         (&["reverse-continue", "x/8xb $pc"], *second),
         (&["reverse-continue"], *first),
-        (&["delete", &hbreak, "continue"], *place),
+        (&["delete", &hbreak, "continue"], *breakpoint),
     ];
     let steps: Vec<&str> =
         moves.iter().flat_map(|(steps, _)| [*steps, &["monitor icount", "p/x $pc"]].concat()).collect();
-    let said = session.gdb(&steps).await;
-    let icounts = icounts(&said);
+    let output = session.gdb(&steps).await;
+    let icounts = icounts(&output);
     let pcs = moves.map(|(_, icount)| format!("{:#x}", walk.pc(icount)));
-    assert_eq!(icounts, moves.map(|(_, icount)| icount), "{said}");
-    assert_eq!(values(&said), pcs, "{said}");
-    assert_eq!(by_kernel["memory"]["bytes"], bytes(&said), "{said}");
+    assert_eq!(icounts, moves.map(|(_, icount)| icount), "{output}");
+    assert_eq!(values(&output), pcs, "{output}");
+    assert_eq!(by_kernel["memory"]["bytes"], bytes(&output), "{output}");
     drop(session);
     p.cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Real firmware that nobody here wrote: Debian's OpenSBI and U-Boot.
+//! Records and replays third-party firmware: Debian's OpenSBI and U-Boot.
 
 use heddle_tests::{Embedded, run};
 use std::path::Path;
@@ -8,9 +8,12 @@ const UBOOT: &str = "/usr/lib/u-boot/qemu-riscv64_smode/u-boot.bin";
 const TYPED: &[u8] =
     b"\nversion\nsetenv loom warp\nprintenv loom\nmd.l 0x80200000 2\nsleep 1\nvirtio info\npoweroff\n";
 
-fn boots(firmware: &str) {
+fn check_uboot(firmware: &str) {
     let bios = format!("{OPENSBI}/{firmware}");
-    assert!(Path::new(&bios).exists() && Path::new(UBOOT).exists(), "apt install opensbi u-boot-qemu");
+    assert!(
+        Path::new(&bios).exists() && Path::new(UBOOT).exists(),
+        "OpenSBI or U-Boot is missing: run `./test install`"
+    );
     let embedded = Embedded::default();
     let disk = embedded.path().with_extension("disk");
     std::fs::write(&disk, vec![7; 1 << 20]).unwrap();
@@ -32,7 +35,7 @@ fn boots(firmware: &str) {
         assert!(recorded.out.contains(text), "{text:?} is not on the console:\n{}", recorded.out);
     }
     let replayed = embedded.heddle(&["replay", "uboot", "--console"]).expect(0);
-    assert_eq!(replayed.out, recorded.out, "the console of the replay is another");
+    assert_eq!(replayed.out, recorded.out, "the replay printed different console output");
     for spans in ["1", "4"] {
         let verdict = embedded.heddle(&["replay", "uboot", "--spans", spans, "-o", "json"]).expect(0).json();
         assert_eq!(verdict["verdict"], "match");
@@ -41,33 +44,33 @@ fn boots(firmware: &str) {
         assert_eq!(verdict["spans"].as_array().unwrap().len().to_string(), spans);
     }
     let typed = embedded.heddle(&["events", "uboot", "--kind", "char", "-o", "json"]).expect(0).json();
-    assert!(typed.as_array().unwrap().len() >= 8, "what was typed is recorded as async char events");
+    assert!(typed.as_array().unwrap().len() >= 8, "the typed input must be recorded as async char events");
     let listed = embedded.heddle(&["get", "recordings", "-l", "kind=firmware", "-o", "name"]).expect(0);
     assert_eq!(listed.out, "uboot\n");
 }
 
 #[test]
 fn uboot_under_fw_jump_takes_commands_and_replays() {
-    boots("fw_jump.bin");
+    check_uboot("fw_jump.bin");
 }
 
 #[test]
 fn uboot_under_fw_dynamic_takes_commands_and_replays() {
-    boots("fw_dynamic.elf");
+    check_uboot("fw_dynamic.elf");
 }
 
 #[test]
-fn firmware_is_named_as_in_qemu() {
+fn bios_accepts_default_and_none_as_in_qemu() {
     let embedded = Embedded::default();
     let record = |bios, kernel: &str, until| {
         embedded
             .heddle(&["record", "builtin", "--bios", bios, "--kernel", kernel, "--until", until])
             .expect(0)
     };
-    let said = record("default", UBOOT, "autoboot");
-    assert!(said.out.contains("OpenSBI") && said.out.contains("U-Boot"), "{}", said.out);
-    // The guest stands in the middle of a line.
-    assert!(said.out.ends_with('\n') || said.err.contains("\nrecorded "), "{:?}", said.err);
-    let said = record("none", &format!("{OPENSBI}/fw_jump.elf"), "Boot HART ID");
-    assert_eq!(said.out.matches("OpenSBI v").count(), 1, "{}", said.out);
+    let output = record("default", UBOOT, "autoboot");
+    assert!(output.out.contains("OpenSBI") && output.out.contains("U-Boot"), "{}", output.out);
+    // The guest stops in the middle of a line, but the summary must start on a new line.
+    assert!(output.out.ends_with('\n') || output.err.contains("\nrecorded "), "{:?}", output.err);
+    let output = record("none", &format!("{OPENSBI}/fw_jump.elf"), "Boot HART ID");
+    assert_eq!(output.out.matches("OpenSBI v").count(), 1, "{}", output.out);
 }

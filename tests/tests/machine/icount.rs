@@ -1,12 +1,13 @@
-//! The built-in machine beside QEMU's `virt`, to the instruction.
+//! Compares the built-in machine with QEMU's `virt` board, instruction for instruction.
 //!
-//! QEMU records a Linux boot; its log says at which icount each byte was printed and where the
-//! guest was switched off. The built-in machine runs the same files with the same device tree,
-//! seed and rules, and must do the same at the same icounts, from the reset vector to poweroff:
-//! half a billion instructions with their page faults, timer and UART interrupts.
+//! QEMU records a Linux boot, and its log gives the icount of each printed byte and of the poweroff. The
+//! built-in machine runs the same files with the same device tree, seed and clock rules. It must do the same
+//! at the same icounts, over half a billion instructions with their page faults, timer interrupts and UART
+//! interrupts.
 //!
-//! icounts here are QEMU's: without the instructions that could not be done (see
-//! `Machine::faults`), with what it counts and does not execute. `tests/riscv-guest` makes kernel and initramfs.
+//! This file counts instructions as QEMU does: it excludes those that faulted (see `Machine::faults`), and
+//! includes those that QEMU counts without executing them. `tests/riscv-guest` builds the kernel and the
+//! initramfs.
 
 use bytes::Bytes;
 use heddle_proto::manifest::{MachineSpec, Sleep};
@@ -21,23 +22,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Programs that fault, sleep and print through the UART's interrupts.
+/// A kernel command line that runs programs which cause page faults, sleep, and print using UART interrupts.
 const APPEND: &str = "console=ttyS0 cryptomgr.notests rdinit=/bin/busybox -- sh -c \
 \"B=/bin/busybox; $B mkdir -p /proc; $B mount -t proc proc /proc; $B cat /proc/cpuinfo /proc/interrupts; \
 $B seq 1 2000 | $B sha256sum; $B sleep 1; $B poweroff -f\"";
-/// QEMU's hart without what the built-in one has not.
-/// With Ssaia it takes the pending interrupt that the specification has first, otherwise the one
-/// with the lowest number.
+/// QEMU's CPU options, which disable the features that the built-in hart lacks. Ssaia makes QEMU take pending
+/// interrupts in the specification's priority order, instead of lowest number first.
 const CPU: &str = "rv64,h=off,v=off,zbc=on,zba=on,zbb=on,zbs=on,sstc=on,debug=off,pmu-num=0,\
 x-ssaia=on,Zfh=off,Zfhmin=off,Zihintpause=on,svinval=off,svnapot=off,svpbmt=off,marchid=0,mimpid=0";
-/// Both machines' wall clock at power-on, 2026-01-01.
+/// The wall-clock time of both machines at power-on, 2026-01-01.
 const EPOCH_NS: i64 = 1_767_225_600_000_000_000;
 const MEMORY: u64 = 256 << 20;
-/// What the device tree says; the firmware's own lies behind it.
+/// The memory size in the device tree. The firmware uses the memory above it.
 const MEMORY_OF_LINUX: &str = "248M";
-/// QEMU counts a block of instructions when it enters it: up to so many more than are executed,
-/// where one ends in the middle.
-const OF_A_BLOCK: u64 = 8;
+/// The maximum difference between QEMU's icount and the executed instructions. QEMU counts a whole
+/// translation block on entry, even if execution stops in the middle of it.
+const BLOCK_OVERCOUNT_MAX: u64 = 8;
 
 struct Files {
     dir: TempDir,
@@ -52,7 +52,7 @@ impl Files {
         let (gcc, qemu) = ("riscv64-unknown-elf-gcc", "qemu-system-riscv64");
         let is_there = |program: &str| Command::new(program).arg("--version").output().is_ok();
         if !guest.join("stamp").exists() || !is_there(gcc) || !is_there(qemu) {
-            skip(format_args!("{gcc}, {qemu} or {} is not there", guest.display()));
+            skip(format_args!("{gcc}, {qemu} or {} is missing", guest.display()));
             return None;
         }
         let dir = TempDir::new().unwrap();
@@ -71,7 +71,7 @@ impl Files {
         self.dir.path().join(name)
     }
 
-    /// QEMU with the built-in machine's device tree, as it would have it for this memory.
+    /// Returns a QEMU command that uses the built-in machine's device tree.
     fn qemu(&self, machine: &str) -> Command {
         let mut qemu = Command::new("qemu-system-riscv64");
         qemu.args(["-M", machine, "-cpu", CPU, "-m", "256M", "-seed", "7", "-append", APPEND]);
@@ -87,7 +87,8 @@ impl Files {
         }
     }
 
-    /// Records on QEMU, and leaves behind the device tree that its guest got.
+    /// Records the boot on QEMU and returns the log's events. Writes the device tree that the guest received
+    /// to `theirs.dtb`.
     fn record(&self, shift: u32) -> Vec<Located> {
         let mut dump = Embedded::default().command();
         dump.args(["record", "builtin", "--memory", MEMORY_OF_LINUX, "--append", APPEND]);
@@ -103,12 +104,13 @@ impl Files {
         let rr = format!("shift={shift},sleep=off,rr=record,rrfile={}", log.display());
         run(qemu.args(["-icount", &rr]), b"").expect(0);
         let events = events(&log);
-        // The seed is another one after the reset than when the tree was made.
-        let drawn = |event: &Located| match &event.body {
+        // QEMU generates a new seed at reset, so replace the seed in the dumped tree with the second one in
+        // the log.
+        let random_bytes = |event: &Located| match &event.body {
             Body::Qemu(QemuEvent::Random { data, .. }) => Some(data.clone()),
             _ => None,
         };
-        let seeds: Vec<Vec<u8>> = events.iter().filter_map(drawn).collect();
+        let seeds: Vec<Vec<u8>> = events.iter().filter_map(random_bytes).collect();
         let mut tree = std::fs::read(&dtb).unwrap();
         let at = tree.windows(32).position(|bytes| bytes == seeds[0]).expect("the tree has a seed");
         tree[at..at + 32].copy_from_slice(&seeds[1]);
@@ -139,12 +141,12 @@ fn events(log: &Path) -> Vec<Located> {
     events
 }
 
-/// A guest of the built-in machine, whose icount is counted as QEMU counts.
+/// A guest on the built-in machine whose instructions are counted as QEMU counts them.
 struct Twin {
     guest: Standalone,
-    /// What QEMU has counted and the guest did not execute: a WFI that sleeps leaves its block,
-    /// of which QEMU has counted the rest. No virtual time is gained by it, since the sleep ends
-    /// when it ends.
+    /// The number of instructions that QEMU counted but did not execute. A WFI that sleeps leaves a block
+    /// that QEMU has already counted in full. This adds no virtual time, because the sleep ends at a fixed
+    /// deadline.
     skipped: u64,
 }
 
@@ -153,7 +155,7 @@ impl Twin {
         self.guest.machine().icount() - self.guest.machine().faults() + self.skipped
     }
 
-    /// Runs to where QEMU's icount is `to`.
+    /// Runs until the icount, as QEMU counts it, reaches `to`.
     fn run_to(&mut self, to: u64) {
         while self.icount() < to && self.advance(to) {}
     }
@@ -162,19 +164,19 @@ impl Twin {
         self.guest.advance(to + self.guest.machine().faults() - self.skipped).is_none()
     }
 
-    /// Runs to the WFI in which QEMU sleeps behind so many instructions.
+    /// Runs to the WFI in which QEMU sleeps at icount `at`.
     fn sleep_at(&mut self, at: u64) {
         while !self.guest.machine().is_idle() && self.icount() < at && self.advance(at) {}
         let here = self.icount();
-        let is_asleep = self.guest.machine().is_idle() && (here..=here + OF_A_BLOCK).contains(&at);
-        assert!(is_asleep, "QEMU sleeps at {at}; here {}", self.place());
+        let is_asleep = self.guest.machine().is_idle() && (here..=here + BLOCK_OVERCOUNT_MAX).contains(&at);
+        assert!(is_asleep, "QEMU sleeps at {at}, but the built-in machine is at {}", self.position());
         self.skipped += at - here;
-        // Over the time, and then what is due.
+        // Skip the idle time, and then process the timers that are due.
         self.advance(at + 1);
         self.advance(at);
     }
 
-    fn place(&self) -> String {
+    fn position(&self) -> String {
         format!("{}, pc {:#x}", self.icount(), self.guest.machine().hart().pc)
     }
 }
@@ -195,12 +197,12 @@ fn boots_as_on_qemu(files: &Files, shift: u32) {
                     "byte {} is printed at {icount} on QEMU; here {early:?} before and {now:?} then, at {}, \
                      after:\n{}",
                     printed.len(),
-                    twin.place(),
+                    twin.position(),
                     String::from_utf8_lossy(&printed)
                 );
                 printed.extend(now);
             }
-            // Its main loop may say so twice.
+            // QEMU's main loop may log the same sleep twice.
             Body::Checkpoint(CheckpointKind::ClockWarpStart) if asleep_at != Some(*icount) => {
                 asleep_at = Some(*icount);
                 twin.sleep_at(*icount);
@@ -210,12 +212,15 @@ fn boots_as_on_qemu(files: &Files, shift: u32) {
             _ => {}
         }
     }
-    let end = end.expect("QEMU's guest switched it off");
+    let end = end.expect("QEMU's log has no shutdown event");
     twin.run_to(end);
     let here = twin.icount();
-    assert_eq!(twin.guest.machine().shutdown(), Some(0), "{}", twin.place());
-    // Up to the end of the block that switched it off.
-    assert!((here..=here + OF_A_BLOCK).contains(&end), "off at {here}, on QEMU at {end}");
+    assert_eq!(twin.guest.machine().shutdown(), Some(0), "{}", twin.position());
+    // QEMU's count includes the rest of the block that powered the machine off.
+    assert!(
+        (here..=here + BLOCK_OVERCOUNT_MAX).contains(&end),
+        "powered off at {here}, but on QEMU at {end}"
+    );
     assert_eq!(printed, std::fs::read(files.path("console")).unwrap());
     let text = String::from_utf8_lossy(&printed);
     assert!(text.contains("reboot: Power down") && sleeps > 0, "{sleeps} sleeps:\n{text}");
@@ -229,7 +234,7 @@ fn boots_as_on_qemu(files: &Files, shift: u32) {
 }
 
 #[test]
-fn linux_boots_as_on_qemu_to_the_instruction() {
+fn linux_boot_matches_qemu_instruction_counts() {
     let Some(files) = Files::new() else { return };
     boots_as_on_qemu(&files, 0);
     boots_as_on_qemu(&files, 3);

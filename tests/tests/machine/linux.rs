@@ -1,7 +1,6 @@
-//! Debian's Linux on the built-in machine: typed at, written to disk, on a network, replayed.
+//! Records and replays Debian's Linux on the built-in machine, with typed input, a disk and a network.
 //!
-//! `tests/riscv-guest` makes the guest's files. Where they can't be had, this says so and
-//! is skipped.
+//! The tests are skipped if `tests/riscv-guest` has not built the guest's files.
 
 use heddle_tests::lan::Neighbour;
 use heddle_tests::{Embedded, Processes, root, run, skip};
@@ -9,26 +8,27 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Each line is typed once the shell asks for one. Unmounting drops the file's pages, so that
-/// what is read afterwards comes from the disk.
+/// The console input. Each line is typed at a shell prompt. Unmounting drops the page cache, so the later
+/// read comes from the disk.
 const TYPED: &str = "\
 mount /dev/vda /mnt && cat /mnt/hello
 seq 3000 > /mnt/woven && sync && umount /mnt
 time sleep 2
 mount /dev/vda /mnt && sha256sum /mnt/woven
 ";
-/// `seq 3000 | sha256sum`.
+/// The output of `seq 3000 | sha256sum`.
 const WOVEN: &str = "2e57c67a8bbe706a08d6638ec67da02b67b3743ae7d35948cbcf8d1f45cae0a5  /mnt/woven";
 const PROMPT: &str = "heddle# ";
 const APPEND: &str = "console=ttyS0 quiet cryptomgr.notests";
 const SNAPSHOT_EVERY: u64 = 100_000_000;
 
-/// Adds the arguments that record the guest; `false`, and why, if its files are not there.
-/// `initrd` is one of the two: `initrd.gz` is the same, to be unpacked by the guest.
+/// Adds the arguments that record the guest. Reports a skipped test and returns `false` if the guest's files
+/// are missing. `initrd` is "initrd" or "initrd.gz", which has the same contents but makes the guest
+/// decompress them.
 fn boot(command: &mut Command, initrd: &str, append: &str, more: &[&str]) -> bool {
     let files = root().join("target/guests/riscv");
     if !files.join("stamp").exists() {
-        skip(format_args!("{} is not there: tests/riscv-guest makes it", files.display()));
+        skip(format_args!("{} is missing: run tests/riscv-guest", files.display()));
         return false;
     }
     command.args(["record", "builtin", "--name", "linux", "--memory", "256M", "--prompt", PROMPT]);
@@ -50,7 +50,7 @@ fn expect_console(console: &str, ending: &str) {
         line.trim().strip_prefix("real\t0m ")?.strip_suffix('s')?.parse().ok()
     };
     let slept = console.lines().find_map(seconds);
-    assert!(slept.is_some_and(|seconds| seconds >= 2.0), "it slept for {slept:?} seconds:\n{console}");
+    assert!(slept.is_some_and(|seconds| seconds >= 2.0), "the guest slept for {slept:?} seconds:\n{console}");
 }
 
 fn expect_match(replayed: &Value, spans: usize) {
@@ -60,25 +60,26 @@ fn expect_match(replayed: &Value, spans: usize) {
     assert_eq!(replayed["spans"].as_array().unwrap().len(), spans, "{replayed}");
 }
 
-/// How many spans to ask for to have one from every snapshot. The planner spreads its borders
-/// evenly and takes the snapshot nearest to each: of so many, each snapshot has one near.
+/// Returns a span count that makes every snapshot the start of a span. The planner spaces the boundaries
+/// evenly and moves each to the nearest snapshot, so four boundaries per snapshot are enough to reach all of
+/// them.
 fn all_spans(recording: &Value) -> String {
     (4 * (recording["snapshots"].as_array().unwrap().len() + 1)).to_string()
 }
 
-/// From power-on and from every snapshot, each to the next one's digest, and no snapshot is
-/// missing. `recording` is what `heddle describe` says of it.
+/// Checks that no snapshot is missing, and that a matching span starts at power-on and at every snapshot.
+/// `recording` is the output of `heddle describe`.
 fn expect_spans(replayed: &Value, recording: &Value) {
-    let places = |of: &Value, key: &str| -> Vec<u64> {
-        of.as_array().unwrap().iter().map(|row| row[key].as_u64().unwrap()).collect()
+    let column = |rows: &Value, key: &str| -> Vec<u64> {
+        rows.as_array().unwrap().iter().map(|row| row[key].as_u64().unwrap()).collect()
     };
     let end = recording["committed_icount"].as_u64().unwrap();
-    let mut borders: Vec<u64> = (0..end).step_by(SNAPSHOT_EVERY as usize).collect();
-    assert_eq!(places(&recording["snapshots"], "icount"), borders[1..], "{recording}");
-    assert_eq!(places(&replayed["spans"], "from"), borders, "{replayed}");
-    expect_match(replayed, borders.len());
-    borders.push(end);
-    assert_eq!(places(&replayed["spans"], "to"), borders[1..], "{replayed}");
+    let mut boundaries: Vec<u64> = (0..end).step_by(SNAPSHOT_EVERY as usize).collect();
+    assert_eq!(column(&recording["snapshots"], "icount"), boundaries[1..], "{recording}");
+    assert_eq!(column(&replayed["spans"], "from"), boundaries, "{replayed}");
+    expect_match(replayed, boundaries.len());
+    boundaries.push(end);
+    assert_eq!(column(&replayed["spans"], "to"), boundaries[1..], "{replayed}");
     let mut spans = replayed["spans"].as_array().unwrap().iter();
     assert!(spans.all(|span| span["verdict"] == "match" && span["digest"].is_string()), "{replayed}");
 }
@@ -97,21 +98,21 @@ fn linux_boots_takes_commands_writes_its_disk_and_replays() {
     assert!(std::fs::read(&disk).ok() == before, "the drive's file was written");
 
     let replayed = embedded.heddle(&["replay", "linux", "--console"]).expect(0);
-    assert!(replayed.out == recorded.out, "the console of the replay is another:\n{}", replayed.out);
+    assert!(replayed.out == recorded.out, "the replay printed different console output:\n{}", replayed.out);
     let whole = embedded.heddle(&["replay", "linux", "-o", "json"]).expect(0).json();
     expect_match(&whole, 1);
     assert!(whole["instructions"].as_u64().unwrap() > 400_000_000, "{whole}");
 
     let events = |kind| {
-        let said = embedded.heddle(&["events", "linux", "--kind", kind, "-o", "json"]).expect(0);
-        said.json().as_array().unwrap().len()
+        let output = embedded.heddle(&["events", "linux", "--kind", kind, "-o", "json"]).expect(0);
+        output.json().as_array().unwrap().len()
     };
-    assert!(events("char") >= 4, "what was typed is recorded");
-    assert!(events("block") >= 20, "requests of the disk are recorded");
+    assert!(events("char") >= 4, "the typed input must be recorded");
+    assert!(events("block") >= 20, "the disk requests must be recorded");
 }
 
-/// After `TYPED`, with the disk mounted: all harts write it at once. What is printed is not
-/// what is typed, which is echoed.
+/// Input that follows `TYPED`, while the disk is mounted, and makes all harts write to it at once. The
+/// expected output differs from the typed text, because the console echoes the input.
 const TYPED_TO_FOUR: &str = "\
 nproc && cat /sys/devices/system/cpu/online
 for n in 1 2 3 4; do (i=0; while [ $i -lt 2000 ]; do i=$((i+1)); done; seq ${n}000 > /mnt/weft-$n; echo woven-$((n*11))) & done; wait
@@ -119,7 +120,7 @@ sync && umount /mnt && mount /dev/vda /mnt && cat /mnt/weft-? | sha256sum
 echo processors-$(grep -c ^processor /proc/cpuinfo)
 poweroff -f
 ";
-/// `for n in 1 2 3 4; do seq ${n}000; done | sha256sum`.
+/// The output of `for n in 1 2 3 4; do seq ${n}000; done | sha256sum`.
 const WEFT: &str = "f2b053b6632d9734c8b0477706f646f1a719d1a65babe5c306181944be67115c  -";
 
 #[test]
@@ -142,7 +143,7 @@ fn linux_writes_its_disk_from_four_harts_and_replays_whole_and_in_spans() {
     expect_spans(&replayed, &recording);
 }
 
-/// Typed at the virtio console, whose shell it is.
+/// Input for a shell on the virtio console.
 const TYPED_AT_HVC0: &str = "\
 tty
 ip link set eth0 up && ip addr add 10.0.0.2/24 dev eth0
@@ -152,20 +153,20 @@ poweroff -f
 ";
 
 #[test]
-fn linux_pings_draws_entropy_on_a_virtio_console_and_replays_without_them() {
+fn linux_replays_network_entropy_and_virtio_console() {
     let embedded = Embedded::default();
-    let (card, peer) = (embedded.path().with_extension("card"), embedded.path().with_extension("peer"));
-    let netdev = format!("unix:{},peer={}", card.display(), peer.display());
+    let (nic_socket, peer) = (embedded.path().with_extension("card"), embedded.path().with_extension("peer"));
+    let netdev = format!("unix:{},peer={}", nic_socket.display(), peer.display());
     let devices = ["--netdev", &netdev, "--rng", "--virtio-console"];
     let mut record = embedded.command();
-    // The last console named is the shell's.
+    // The shell runs on the last console of the kernel command line.
     if !boot(&mut record, "initrd.gz", &format!("{APPEND} console=hvc0"), &devices) {
         return;
     }
     let neighbour = Neighbour::new(peer);
     let recorded = run(&mut record, TYPED_AT_HVC0.as_bytes()).expect(0);
     let frames = neighbour.leave();
-    assert!(!card.exists(), "the card's socket goes with the recording");
+    assert!(!nic_socket.exists(), "the NIC's socket must be removed when recording ends");
     for text in ["/dev/hvc0", "3 packets received", "reboot: Power down"] {
         assert!(recorded.out.contains(text), "{text:?} is not on the console:\n{}", recorded.out);
     }
@@ -176,34 +177,38 @@ fn linux_pings_draws_entropy_on_a_virtio_console_and_replays_without_them() {
     expect_spans(&replayed, &recording);
 
     let logged = |kind: &str, body: &str| -> Vec<Vec<u8>> {
-        let said = embedded.heddle(&["events", "linux", "--kind", kind, "-o", "json"]).expect(0).json();
+        let output = embedded.heddle(&["events", "linux", "--kind", kind, "-o", "json"]).expect(0).json();
         let data = |event: &Value| serde_json::from_value(event["body"]["Qemu"][body]["data"].clone());
-        said.as_array().unwrap().iter().map(|event| data(event).unwrap()).collect()
+        output.as_array().unwrap().iter().map(|event| data(event).unwrap()).collect()
     };
-    assert!(frames.len() >= 4, "an answer to ARP and three to ping: {frames:?}");
+    assert!(frames.len() >= 4, "expected one ARP reply and three ping replies: {frames:?}");
     assert_eq!(logged("net", "Net"), frames);
     assert_eq!(String::from_utf8(logged("char-read", "CharRead").concat()).unwrap(), TYPED_AT_HVC0);
     let dumped = recorded.out.lines().find_map(|line| line.strip_prefix("00000000  ")).unwrap();
     let digits = dumped.split_whitespace().take(16);
-    let drawn: Vec<u8> = digits.map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
+    let entropy: Vec<u8> = digits.map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
     let is_logged =
-        logged("random", "Random").iter().any(|given| given.windows(16).any(|part| part == drawn));
-    assert!(is_logged, "what the guest drew is not in the log: {dumped}");
+        logged("random", "Random").iter().any(|given| given.windows(16).any(|part| part == entropy));
+    assert!(is_logged, "the random bytes that the guest read are not in the log: {dumped}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn linux_recorded_until_a_text_replays_in_spans_on_two_nodes() {
     let p = Processes::start(2, 20_000).await;
     let mut record = p.command();
-    // The sum as it is printed: what is typed is echoed, so that a typed text would end it too.
-    // Without real time: the sleep is jumped over.
+    // Stop at the printed checksum, because the console echoes typed text, which would match too early.
+    // `--sleep off` skips the guest's sleep.
     if !boot(&mut record, "initrd", APPEND, &["--sleep", "off", "--until", WOVEN]) {
         return p.cluster.stop().await;
     }
     let recorded =
         tokio::task::spawn_blocking(move || run(&mut record, TYPED.as_bytes())).await.unwrap().expect(0);
     expect_console(&recorded.out, PROMPT);
-    assert!(!recorded.out.contains("Power down"), "it went on after the text:\n{}", recorded.out);
+    assert!(
+        !recorded.out.contains("Power down"),
+        "the guest continued after the --until text:\n{}",
+        recorded.out
+    );
     let recording = p.heddle(&["describe", "recording", "linux", "-o", "json"]).await.expect(0).json();
     assert_eq!(recording["state"], "sealed");
 

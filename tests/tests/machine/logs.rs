@@ -1,5 +1,5 @@
-//! Changed logs, their hashes made good again: named by `diff` without a replay,
-//! and by `hunt` between the last good check and the first bad one.
+//! Tests logs that were modified and then rehashed. `diff` must find the change without a replay, and `hunt`
+//! must locate it between the last good check and the first bad one.
 
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, v1};
 use heddle_tests::{Processes, copy};
@@ -16,7 +16,7 @@ fn middle(events: &[Event], is: impl Fn(&Event) -> bool) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changed_logs_are_named() {
+async fn diff_and_hunt_locate_changed_events() {
     let p = Processes::start(2, 60_000).await;
     p.heddle(&["record", "builtin", "--name", "good", "--snapshot-every", "20000000", "-o", "json"])
         .await
@@ -36,7 +36,8 @@ async fn changed_logs_are_named() {
     changed.remove(dropped);
     copy(&p.client.store, &row, "dropped", &changed, |event| event - u64::from(event > dropped as u64)).await;
 
-    // Two neighbours of one icount: a completion before the bottom half that began it, say.
+    // Swap two adjacent events with the same icount, for example a completion and the bottom half that
+    // started it.
     let swapped = (events.len() / 2..)
         .find(|i| {
             events[*i].icount == events[i + 1].icount
@@ -60,16 +61,16 @@ async fn changed_logs_are_named() {
             hunt["interval"]["to"]["event"].as_u64().unwrap(),
         );
         assert!(from <= at as u64 && at as u64 <= to, "{name}: event {at} is not in {from}..={to}");
-        assert!(to - from < 200, "{name}: {from}..={to} is no narrow interval");
+        assert!(to - from < 200, "{name}: the interval {from}..={to} is too wide");
         let listed: Vec<u64> =
             hunt["events"].as_array().unwrap().iter().map(|e| e["event"].as_u64().unwrap()).collect();
-        assert!(listed.contains(&(at as u64)), "{name}: the events of the interval are listed");
+        assert!(listed.contains(&(at as u64)), "{name}: the changed event is not listed");
         assert_eq!(hunt["repeated"]["same"], true, "{name}: {}", hunt["repeated"]);
     }
     p.heddle(&["diff", "good", "good"]).await.expect(0);
     p.heddle(&["hunt", "good"]).await.expect(0);
 
-    // The role of one checkpoint flipped: at once, by name, with both roles.
+    // A flipped role on one checkpoint is reported at that event, with the checkpoint's name and both roles.
     let at = middle(&events, |e| e.body == Body::Checkpoint(CheckpointKind::ClockWarpStart));
     let mut changed = events.clone();
     changed[at].role = changed[at].role.other();
@@ -84,33 +85,33 @@ async fn changed_logs_are_named() {
     assert_eq!(divergence["position"]["event"], at);
     assert!(divergence["expected"]["what"].as_str().unwrap().contains("ClockWarpStart"));
     assert_eq!(replay["role_mismatches"], 1);
-    // There is no state behind it.
-    let behind = divergence["position"]["icount"].as_u64().unwrap() + 1;
-    let refused = p.heddle(&["state", "role", "--at", &behind.to_string()]).await.expect(3).err;
+    // `heddle state` cannot show a position after the divergence.
+    let after = divergence["position"]["icount"].as_u64().unwrap() + 1;
+    let refused = p.heddle(&["state", "role", "--at", &after.to_string()]).await.expect(3).err;
     assert!(refused.contains("the replay diverges"), "{refused}");
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_there_is_said_with_its_exit_code() {
+async fn errors_have_the_documented_exit_codes() {
     let p = Processes::start(1, 5000).await;
     p.heddle(&["replay", "nobody"]).await.expect(4);
     p.heddle(&["get", "recordings", "nobody"]).await.expect(4);
     p.heddle(&["events", "nobody"]).await.expect(4);
     p.heddle(&["get", "nothing"]).await.expect(2);
-    // The code stays, where the error can't be written.
-    let mut unheard = std::process::Command::new(heddle_tests::program());
-    unheard.arg("--cluster").arg(p.cluster.dir()).args(["events", "nobody"]);
-    unheard.stderr(std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap());
-    assert_eq!(unheard.status().unwrap().code(), Some(4));
+    // The exit code is the same when the error message cannot be written.
+    let mut full_stderr = std::process::Command::new(heddle_tests::program());
+    full_stderr.arg("--cluster").arg(p.cluster.dir()).args(["events", "nobody"]);
+    full_stderr.stderr(std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap());
+    assert_eq!(full_stderr.status().unwrap().code(), Some(4));
     p.heddle(&["record", "builtin", "--name", "x", "--kernel", "/no/such/file"]).await.expect(2);
     let nonsense = p.cluster.dir().join("nonsense");
     std::fs::write(&nonsense, b"\x7fELF but no more").unwrap();
-    let said = p
+    let output = p
         .heddle(&["record", "builtin", "--name", "x", "--kernel", nonsense.to_str().unwrap()])
         .await
         .expect(2);
-    assert!(said.err.contains("ELF"), "{}", said.err);
+    assert!(output.err.contains("ELF"), "{}", output.err);
     p.heddle(&["record", "builtin", "--name", "one", "--snapshot-every", "0", "-o", "name"]).await.expect(0);
     p.heddle(&["replay", "one", "--against", "qemu-99"]).await.expect(6);
     let events = p

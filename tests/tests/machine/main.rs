@@ -1,4 +1,4 @@
-//! The built-in machine through the command line, with real firmware, Linux and gdb.
+//! Tests the built-in machine through the command line, with real firmware, Linux and gdb.
 #![allow(clippy::unwrap_used)]
 
 mod debug;

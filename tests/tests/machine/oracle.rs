@@ -1,8 +1,8 @@
-//! The built-in machine against unicorn, which is QEMU's interpreter of RISC-V: random
-//! programs, then registers, flags and memory compared.
+//! Runs random programs on the built-in machine and on Unicorn, a RISC-V emulator derived from QEMU, and
+//! compares registers, flags and memory.
 //!
-//! `HEDDLE_SEED` runs one program again. `./test` puts unicorn into `target/venv`; without
-//! it, there is nothing to compare with, and the test is skipped.
+//! `HEDDLE_SEED=N` repeats one program. `./test` installs Unicorn in `target/venv`, and the test is skipped
+//! without it.
 
 mod encoding;
 mod program;
@@ -15,15 +15,16 @@ use program::{CODE, CODE_BYTES, PAGE, Program, SCRATCH, State};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// Where exceptions go: no program is so long.
+/// The address of the trap handler, which is past the end of every program.
 const TRAPS: u64 = CODE + 0x8000;
 const WFI: u32 = 0x1050_0073;
-/// More than a program can execute that goes back as often as it may.
+/// An instruction limit above what any program can execute, even if it takes every backward jump.
 const INSTRUCTIONS_MAX: u64 = 20_000;
 const BOX: u64 = 0xffff_ffff << 32;
 
-/// What `code` leaves behind on the built-in machine; an error says why it did not end.
-fn on_ours(code: &[u8], before: &State) -> Result<State, String> {
+/// Runs `code` on the built-in machine. Returns the final state, or the reason why the program did not reach
+/// its end.
+fn run_builtin(code: &[u8], before: &State) -> Result<State, String> {
     let mut ram = Ram::new(CODE_BYTES as usize + PAGE);
     ram.write(0, code).unwrap();
     ram.write(code.len() as u64, &WFI.to_le_bytes()).unwrap();
@@ -50,7 +51,7 @@ fn on_ours(code: &[u8], before: &State) -> Result<State, String> {
     })
 }
 
-/// The other side: one process that runs program after program.
+/// A Unicorn process that runs one program after another.
 struct Unicorn {
     child: Child,
     requests: ChildStdin,
@@ -58,11 +59,11 @@ struct Unicorn {
 }
 
 impl Unicorn {
-    /// Starts it; an error says why it can't be had.
+    /// Starts the process, or returns the reason why Unicorn is unavailable.
     fn start() -> Result<Unicorn, String> {
         let python = root().join("target/venv/bin/python");
         if !python.exists() {
-            return Err(format!("{} is not there: ./test installs it", python.display()));
+            return Err(format!("{} is missing: run ./test install", python.display()));
         }
         let mut child = Command::new(python)
             .arg(root().join("tests/oracle.py"))
@@ -81,7 +82,7 @@ impl Unicorn {
         Ok(Unicorn { child, requests, answers })
     }
 
-    /// What `code` leaves behind on unicorn; `None` is an exception.
+    /// Runs `code` on Unicorn. Returns the final state, or `None` after an exception.
     fn run(&mut self, code: &[u8], before: &State) -> Option<State> {
         let mut request = (code.len() as u32).to_le_bytes().to_vec();
         request.extend_from_slice(code);
@@ -114,7 +115,7 @@ impl Drop for Unicorn {
     }
 }
 
-/// Where the two differ; ours first.
+/// Describes each difference between the built-in machine's state (`ours`) and Unicorn's (`theirs`).
 fn differences(ours: &State, theirs: &State) -> Vec<String> {
     let mut found = vec![];
     let mut compare = |name: String, ours: u64, theirs: u64| {
@@ -129,7 +130,7 @@ fn differences(ours: &State, theirs: &State) -> Vec<String> {
         compare(format!("f{n}"), ours.f[n], theirs.f[n]);
     }
     for n in 16..32 {
-        // Unicorn has no boxes; ours must be whole.
+        // Unicorn does not NaN-box binary32 values, but the built-in machine must.
         compare(format!("f{n}"), ours.f[n], theirs.f[n] | BOX);
     }
     compare("fcsr".into(), ours.fcsr, theirs.fcsr);
@@ -140,40 +141,42 @@ fn differences(ours: &State, theirs: &State) -> Vec<String> {
     found
 }
 
-/// Runs the first `items` of a program on both sides.
+/// Runs the first `items` items of a program on both emulators, and returns the differences.
 fn check(unicorn: &mut Unicorn, program: &Program, items: usize) -> Vec<String> {
     let code = program.code(items);
-    match (on_ours(&code, &program.state), unicorn.run(&code, &program.state)) {
+    match (run_builtin(&code, &program.state), unicorn.run(&code, &program.state)) {
         (Ok(ours), Some(theirs)) => differences(&ours, &theirs),
-        (Err(why), Some(_)) => vec![format!("ours does not end: {why}")],
-        (Ok(_), None) => vec!["unicorn's does not end".into()],
-        (Err(why), None) => vec![format!("neither ends: the program is not what it should be; {why}")],
+        (Err(why), Some(_)) => vec![format!("the program did not finish on the built-in machine: {why}")],
+        (Ok(_), None) => vec!["the program did not finish on Unicorn".into()],
+        (Err(why), None) => {
+            vec![format!("the program finished on neither emulator, so the generator is wrong: {why}")]
+        }
     }
 }
 
 #[test]
-fn random_programs_leave_the_same_behind_as_on_unicorn() {
+fn random_programs_match_unicorn() {
     let mut unicorn = match Unicorn::start() {
         Ok(unicorn) => unicorn,
         Err(why) => return skip(why),
     };
     let given = std::env::var("HEDDLE_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
-    // The sample is the same each time, `--full` another one.
+    // A normal run always uses the same programs, and `--full` uses random ones.
     let first = given.unwrap_or_else(|| count(1, u64::from(rand::random::<u32>())));
     let programs = if given.is_some() { 1 } else { count(2_000, 100_000) };
-    eprintln!("{programs} programs from seed {first} on");
+    eprintln!("running {programs} programs, starting at seed {first}");
     for seed in first..first + programs {
         let program = Program::new(seed);
         let found = check(&mut unicorn, &program, program.items());
         if found.is_empty() {
             continue;
         }
-        // The shortest beginning that shows it has the culprit at its end.
+        // The shortest prefix that shows a difference ends with the faulty instruction.
         let shortest = (1..=program.items()).find(|items| !check(&mut unicorn, &program, *items).is_empty());
         let items = shortest.unwrap_or(program.items());
         let culprit = CODE + program.code(items - 1).len() as u64;
         panic!(
-            "HEDDLE_SEED={seed} shows it again; first by what begins at {culprit:#x} or is jumped to there:\n{}\n{}",
+            "the first difference comes from the item at {culprit:#x} or a jump to it; repeat with HEDDLE_SEED={seed}:\n{}\n{}",
             program.listing(),
             found.join("\n")
         );

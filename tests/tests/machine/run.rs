@@ -1,4 +1,4 @@
-//! `heddle run`: bare programs, how they end, and what is said when they can't.
+//! Tests `heddle run` on bare-metal programs: exit codes, output, and errors.
 
 mod linked;
 
@@ -8,7 +8,7 @@ use heddle_tests::{Embedded, Said, run};
 use std::path::Path;
 use tempfile::TempDir;
 
-/// `tohost` and `fromhost` as RISC-V's own suites have them: on a page of their own.
+/// Defines `tohost` and `fromhost` on a separate page, as the official RISC-V test suites do.
 const HTIF: &str = "
     .section .tohost, \"aw\"
     .balign 4096
@@ -38,22 +38,23 @@ fn heddle(elf: &Path, more: &[&str], typed: &[u8]) -> Said {
 
 const BASE: u64 = 0x8000_0000;
 
-/// Ends by this store to the test finisher.
+/// Returns code that exits by storing `value` to the test finisher.
 fn finisher(value: u64) -> String {
     format!("li t0, 0x100000\nli t1, {value:#x}\nsw t1, 0(t0)\nj .")
 }
 
-/// Ends by this store to `tohost`.
+/// Returns code that exits by storing `value` to `tohost`.
 fn htif(value: u64) -> String {
     format!("la t0, tohost\nli t1, {value:#x}\nsd t1, 0(t0)\nj .\n{HTIF}")
 }
 
 #[test]
-fn the_exit_code_is_the_guests() {
+fn exits_with_the_guest_exit_code() {
     let Some(assembler) = Assembler::new() else { return };
     let halves = format!("la t0, tohost\nli t1, 7\nsw t1, 0(t0)\nsw zero, 4(t0)\nj .\n{HTIF}");
     let lower = format!("la t0, tohost\nli t1, 9\n1: sw t1, 0(t0)\nj 1b\n{HTIF}");
-    // In machine mode on hart 0, with a device tree: its magic is at a1.
+    // Checks that the guest starts in machine mode on hart 0, with `a1` pointing to the device tree's magic
+    // number.
     let entry = format!(
         "csrr t0, mhartid\nor t0, t0, a0\nbnez t0, 1f\nlw t1, 0(a1)\nli t2, 0xffffffffedfe0dd0\nbne t1, t2, 1f
         {}\n1: {}\n{HTIF}",
@@ -94,16 +95,16 @@ fn the_exit_code_is_the_guests() {
         ("entry", entry, 0, ""),
         ("unknown-device", htif(7 << 56 | 2), 1, "no command 0 of device 7"),
     ];
-    for (name, code, expected, said) in cases {
+    for (name, code, expected, message) in cases {
         let ended = heddle(&assembler.elf(name, BASE, &code), &["--max-instructions", "100000"], b"");
         let ended = ended.expect(expected);
-        assert!(ended.err.contains(said), "{name}: {}", ended.err);
-        assert_eq!(ended.err.is_empty(), said.is_empty(), "{name}: {}", ended.err);
+        assert!(ended.err.contains(message), "{name}: {}", ended.err);
+        assert_eq!(ended.err.is_empty(), message.is_empty(), "{name}: {}", ended.err);
     }
 }
 
 #[test]
-fn recorded_it_ends_with_the_same_exit_code() {
+fn recording_exits_with_the_guest_exit_code() {
     let Some(assembler) = Assembler::new() else { return };
     let embedded = Embedded::default();
     let cases = [
@@ -124,7 +125,7 @@ fn recorded_it_ends_with_the_same_exit_code() {
 }
 
 #[test]
-fn a_recording_without_a_name_is_called_by_its_id() {
+fn unnamed_recording_is_named_after_its_id() {
     let Some(assembler) = Assembler::new() else { return };
     let (embedded, elf) = (Embedded::default(), assembler.elf("nameless", BASE, &finisher(0x5555)));
     let record = ["record", "builtin", "--kernel", elf.to_str().unwrap()];
@@ -137,7 +138,7 @@ fn a_recording_without_a_name_is_called_by_its_id() {
 }
 
 #[test]
-fn a_test_has_accessed_and_dirty_to_itself() {
+fn architectural_tests_start_with_adue_off() {
     let Some(assembler) = Assembler::new() else { return };
     // The exit code is menvcfg.ADUE.
     let bit = "csrr t0, 0x30a\nsrli t0, t0, 61\nandi t0, t0, 1";
@@ -151,7 +152,7 @@ fn a_test_has_accessed_and_dirty_to_itself() {
 }
 
 #[test]
-fn what_a_test_leaves_is_written_granule_by_granule() {
+fn signature_is_written_with_the_requested_granularity() {
     let Some(assembler) = Assembler::new() else { return };
     let results = ".data\n.balign 16\n.globl begin_signature, end_signature
         begin_signature: .dword 0\n.word 0\nend_signature:";
@@ -176,7 +177,8 @@ fn what_a_test_leaves_is_written_granule_by_granule() {
         heddle(&assembler.elf("passes", BASE, &code(1)), &more, b"").expect(0);
         assert_eq!(std::fs::read_to_string(&file).unwrap(), expected, "{granularity:?}");
     }
-    // A test that fails leaves one, too; one that has none is refused before it runs.
+    // A failing test also writes its signature. A program without signature symbols is refused before it
+    // runs.
     std::fs::remove_file(&file).unwrap();
     let more = ["--signature", file.to_str().unwrap(), "--signature-granularity", "4"];
     heddle(&assembler.elf("fails", BASE, &code(7)), &more, b"").expect(3);
@@ -188,7 +190,7 @@ fn what_a_test_leaves_is_written_granule_by_granule() {
 }
 
 #[test]
-fn what_the_guest_prints_is_on_standard_output() {
+fn guest_output_goes_to_stdout() {
     let Some(assembler) = Assembler::new() else { return };
     let end = "la t0, tohost\nli t1, 1\nsd t1, 0(t0)\nj .";
     let code = format!(
@@ -199,14 +201,14 @@ fn what_the_guest_prints_is_on_standard_output() {
     );
     let elf = assembler.elf("prints", BASE, &code);
     assert_eq!(heddle(&elf, &[], b"").expect(0).out, "uabcall");
-    // Recorded, it ends at the same place, and so does its replay.
+    // The same program prints the same when it is recorded, and its replay matches.
     let embedded = Embedded::default();
     let path = elf.to_str().unwrap();
     let recorded = embedded.heddle(&["record", "builtin", "--name", "bare", "--kernel", path]).expect(0);
     assert!(recorded.out.contains("uabcall"), "{}", recorded.out);
     let replayed = embedded.heddle(&["replay", "bare", "-o", "json"]).expect(0).json();
     assert_eq!(replayed["verdict"], "match");
-    // What is typed comes back, until its line ends.
+    // This guest echoes its input up to the first newline.
     let echo = "li t0, 0x10000000\n1: lbu t1, 5(t0)\nandi t1, t1, 1\nbeqz t1, 1b\nlbu t2, 0(t0)\nsb t2, 0(t0)
         li t3, 10\nbne t2, t3, 1b\nli t0, 0x100000\nli t1, 0x5555\nsw t1, 0(t0)\nj .";
     let echoed = heddle(&assembler.elf("echo", BASE, echo), &["--console"], b"typed\n").expect(0);
@@ -214,11 +216,11 @@ fn what_the_guest_prints_is_on_standard_output() {
 }
 
 #[test]
-fn a_timer_wakes_an_idle_guest_and_nothing_else_does() {
+fn idle_guest_wakes_only_on_a_timer() {
     let Some(assembler) = Assembler::new() else { return };
     let forever = heddle(&assembler.elf("idle", BASE, "wfi\nj ."), &[], b"").expect(1);
     assert!(forever.err.contains("is waiting forever"), "{}", forever.err);
-    // An hour from now, by the CLINT: idle time is jumped over.
+    // Set the CLINT timer an hour ahead. The machine skips the idle time.
     let timer = "li t0, 0x2004000\nli t1, 36000000000\nsd t1, 0(t0)\nli t1, 128\ncsrw mie, t1\nwfi
         li t0, 0x100000\nli t1, 0x5555\nsw t1, 0(t0)\nj .";
     heddle(&assembler.elf("timer", BASE, timer), &[], b"").expect(0);
@@ -228,9 +230,10 @@ fn a_timer_wakes_an_idle_guest_and_nothing_else_does() {
 }
 
 #[test]
-fn an_hour_of_sleep_is_recorded_and_replayed_in_a_few_instructions() {
+fn hour_of_sleep_takes_few_instructions_and_events() {
     let Some(assembler) = Assembler::new() else { return };
-    // By its clock the hour has passed, or it fails. Whoever waited for that would take an hour.
+    // The guest fails unless its clock has advanced by an hour. If the recorder really slept, the test would
+    // take an hour.
     let code = format!(
         "li t0, 0x2004000\nli t1, 36000000000\nsd t1, 0(t0)\nli t2, 128\ncsrw mie, t2\nwfi
         li t0, 0x200bff8\nld t2, 0(t0)\nbltu t2, t1, 1f\n{}\n1: {}",
@@ -242,16 +245,16 @@ fn an_hour_of_sleep_is_recorded_and_replayed_in_a_few_instructions() {
     let recorded = embedded.heddle(&[&record[..], &[elf.to_str().unwrap()]].concat()).expect(0).json();
     let replayed = embedded.heddle(&["replay", "sleeper", "-o", "json"]).expect(0).json();
     assert_eq!(replayed["verdict"], "match", "{replayed}");
-    for said in [recorded, replayed] {
-        assert!(said["instructions"].as_u64().unwrap() < 100, "{said}");
-        assert!(said["events"].as_u64().unwrap() < 100, "{said}");
+    for output in [recorded, replayed] {
+        assert!(output["instructions"].as_u64().unwrap() < 100, "{output}");
+        assert!(output["events"].as_u64().unwrap() < 100, "{output}");
     }
 }
 
 #[test]
-fn as_many_harts_run_as_are_asked_for() {
+fn runs_the_requested_number_of_harts() {
     let Some(assembler) = Assembler::new() else { return };
-    // Each counts itself; the first one waits for three.
+    // Each hart increments a counter, and hart 0 waits until the counter is 3.
     let code = format!(
         "csrr t0, mhartid\nbne t0, a0, 3f\nla t1, count\nli t2, 1\namoadd.w zero, t2, (t1)\nbeqz a0, 2f
         1: wfi\nj 1b\n2: .word 0x0100000f\nlw t3, 0(t1)\nli t4, 3\nbne t3, t4, 2b\n{}\n3: {}
@@ -277,7 +280,8 @@ fn as_many_harts_run_as_are_asked_for() {
     embedded.heddle(&[&record[..], &["--kernel", path]].concat()).expect(0);
     assert_eq!(embedded.heddle(&["replay", "three", "-o", "json"]).expect(0).json()["verdict"], "match");
     assert_eq!(embedded.heddle(&["get", "recordings", "three", "-o", "json"]).expect(0).json()["harts"], 3);
-    // Six instructions of the reset vector each. Who waits has passed its turn on; the first one's comes again and again.
+    // Each hart runs the six instructions of the reset vector. By icount 46 the other harts are idle, so hart
+    // 0 gets every time slice.
     let state = embedded.heddle(&["state", "three", "--at", "46", "-o", "json"]).expect(0).json();
     assert_eq!(state["hart"], 0, "{state}");
     let harts = state["harts"].as_array().unwrap();
@@ -295,10 +299,10 @@ fn as_many_harts_run_as_are_asked_for() {
 }
 
 #[test]
-fn a_seed_is_in_the_device_tree_and_a_replay_has_it_from_the_manifest() {
+fn seed_reaches_the_device_tree_in_record_and_replay() {
     let Some(assembler) = Assembler::new() else { return };
     let word = |at: usize| i32::from_le_bytes(rng_seed(7)[at..at + 4].try_into().unwrap());
-    // Looks for the first eight bytes, through 64 KiB from the tree on.
+    // The guest searches the 64 KiB from the start of the device tree for the seed's first eight bytes.
     let code = format!(
         "li t1, {}\nli t2, {}\nli t3, 16384
         1: lw t4, 0(a1)\nlw t5, 4(a1)\naddi a1, a1, 4\nbne t4, t1, 2f\nbeq t5, t2, 3f
@@ -321,7 +325,7 @@ fn a_seed_is_in_the_device_tree_and_a_replay_has_it_from_the_manifest() {
 }
 
 #[test]
-fn a_seed_is_for_the_machines_own_device_tree_alone() {
+fn seed_conflicts_with_a_custom_device_tree() {
     let (embedded, dir) = (Embedded::default(), TempDir::new().unwrap());
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_string();
     let builtin = |option: &str, value: &str, more: &[&str]| {
@@ -338,25 +342,28 @@ fn a_seed_is_for_the_machines_own_device_tree_alone() {
     assert!(!has(&plain, b"rng-seed"));
     let both = ["--seed", "7", "--dtb", plain.as_str()];
     for (option, value) in [("--dump-dtb", file("both.dtb")), ("--name", "both".to_string())] {
-        let said = builtin(option, &value, &both).expect(2).err;
-        assert!(said.contains("--seed 7") && said.contains(&plain) && said.contains("/chosen"), "{said}");
+        let output = builtin(option, &value, &both).expect(2).err;
+        assert!(
+            output.contains("--seed 7") && output.contains(&plain) && output.contains("/chosen"),
+            "{output}"
+        );
     }
 }
 
 #[test]
-fn the_bundled_guest_has_its_own_harts_memory_and_files() {
+fn bundled_guest_rejects_machine_options() {
     let (embedded, dir) = (Embedded::default(), TempDir::new().unwrap());
     let tree = dir.path().join("tree.dtb");
     for option in [["--harts", "2"], ["--memory", "1G"], ["--append", "quiet"], ["--initrd", "initrd"]] {
         let record = ["record", "builtin", "--dump-dtb", tree.to_str().unwrap()];
-        let said = embedded.heddle(&[&record[..], &option[..]].concat()).expect(2).err;
-        assert!(said.contains(option[0]) && said.contains("the bundled guest has"), "{said}");
+        let output = embedded.heddle(&[&record[..], &option[..]].concat()).expect(2).err;
+        assert!(output.contains(option[0]) && output.contains("the bundled guest has"), "{output}");
         assert!(!tree.exists());
     }
 }
 
 #[test]
-fn a_guest_that_cannot_be_is_refused_by_its_options_and_nothing_is_recorded() {
+fn invalid_machine_options_are_rejected_before_recording() {
     let (embedded, dir) = (Embedded::default(), TempDir::new().unwrap());
     let file = dir.path().join("zeros");
     std::fs::write(&file, [0; 64]).unwrap();
@@ -367,20 +374,20 @@ fn a_guest_that_cannot_be_is_refused_by_its_options_and_nothing_is_recorded() {
         (["--bios", zeros, "--dtb", zeros], "device tree"),
         (["--kernel", zeros, "--memory", "16M"], "--bios"),
     ];
-    for (options, says) in cases {
+    for (options, expected) in cases {
         let record = ["record", "builtin", "--name", "none"];
-        let said = embedded.heddle(&[&record[..], &options].concat()).expect(2).err;
-        assert!(said.contains(says), "{said}");
+        let output = embedded.heddle(&[&record[..], &options].concat()).expect(2).err;
+        assert!(output.contains(expected), "{output}");
     }
     assert_eq!(embedded.heddle(&["get", "recordings", "-o", "name"]).expect(0).out.trim(), "");
 }
 
 #[test]
-fn what_cannot_run_is_refused_with_what_and_where() {
+fn invalid_program_is_rejected_with_path_and_reason() {
     let Some(assembler) = Assembler::new() else { return };
     let refused = |path: &Path, text: &str| {
-        let said = heddle(path, &[], b"").expect(2);
-        assert!(said.err.contains(text) && said.err.contains(path.to_str().unwrap()), "{}", said.err);
+        let output = heddle(path, &[], b"").expect(2);
+        assert!(output.err.contains(text) && output.err.contains(path.to_str().unwrap()), "{}", output.err);
     };
     let text = assembler.file("text");
     std::fs::write(&text, "hello").unwrap();

@@ -1,5 +1,5 @@
-//! Debian's Linux on the architectures that QEMU emulates: typed at, with a disk, replayed whole and in spans, stepped
-//! backwards. The table of `docs/qemu-machines.md` is this one.
+//! Records Debian's Linux with typed input and a disk on each architecture, replays it whole and in spans,
+//! and steps it backwards. The results must match the table in `docs/qemu-machines.md`.
 
 mod upstream;
 
@@ -8,24 +8,24 @@ use heddle_tests::{Embedded, leave_out, root, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What of a recording replays.
+/// How well a recording replays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Replays {
-    /// Whole, and from snapshots.
+    /// Replays from power-on and from every snapshot.
     InSpans,
-    /// From some snapshots: it depends on where the guest stood.
+    /// Replays from only some snapshots, depending on the guest's state at the snapshot.
     InPart,
-    /// From power-on alone: QEMU's snapshots lack some of the machine's state.
+    /// Replays only from power-on, because QEMU's snapshots lack some of the machine's state.
     Whole,
-    /// Its events, and no state at its end.
+    /// The events replay, but there is no final state to compare.
     Events,
-    /// It does not.
+    /// Does not replay.
     No,
 }
 
 use Replays::{Events, InPart, InSpans, No, Whole};
 
-/// Debian's name, and QEMU's target and command line.
+/// Debian's name of each architecture, QEMU's target and arguments, and the expected result.
 const ARCHITECTURES: [(&str, &str, Replays); 6] = [
     ("arm64", "aarch64 -M virt -cpu cortex-a57 -append console=ttyAMA0", InSpans),
     ("armhf", "arm -M virt,highmem=off -append console=ttyAMA0", InSpans),
@@ -35,12 +35,13 @@ const ARCHITECTURES: [(&str, &str, Replays); 6] = [
     ("s390x", "s390x -M s390-ccw-virtio -append console=ttysclp0", InPart),
 ];
 
-/// Enough for a branch, its delay slot and its target.
+/// The number of instructions to step, enough for a branch, its delay slot and its target.
 const STEPS: usize = 3;
 
-/// The QEMU of a target, if it is installed. It is QEMU 10 for the boards that 7.2 can't record or save, for the newest
-/// pseries, and for a MIPS whose guest sets the timer, in which 7.2 can hang.
-fn program_of(arch: &str, board: &str, is_linux: bool) -> Option<PathBuf> {
+/// Returns the path of the QEMU for a target, if it is installed. Uses QEMU 10 for boards that 7.2 cannot
+/// record or snapshot, for the newest pseries, and for Linux on MIPS, where 7.2 can hang when the guest sets
+/// the timer.
+fn qemu_program(arch: &str, board: &str, is_linux: bool) -> Option<PathBuf> {
     let is_newer = |word| ["s390-ccw-virtio", "pseries", "powernv", "clipper"].contains(&word);
     let dir = if board.split(' ').any(is_newer) || (is_linux && arch.starts_with("mips")) {
         root().join("target/qemu10")
@@ -50,13 +51,13 @@ fn program_of(arch: &str, board: &str, is_linux: bool) -> Option<PathBuf> {
     Some(dir.join(format!("qemu-system-{arch}"))).filter(|program| program.exists())
 }
 
-/// The directory of an architecture's kernel and initramfs.
-fn linux_of(name: &str) -> PathBuf {
+/// Builds an architecture's kernel and initramfs if necessary, and returns their directory.
+fn linux_dir(name: &str) -> PathBuf {
     run(Command::new(root().join("tests/foreign-guests")).arg(name), b"").expect(0);
     root().join("target/guests").join(name)
 }
 
-/// How the recording `guest` replays.
+/// Determines how well the recording `guest` replays.
 fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
     let heddle = |line: &str| {
         run(embedded.finding(qemu).args(line.split(' ')).args(["--timeout", "400", "-o", "json"]), b"")
@@ -67,28 +68,28 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
         return No;
     }
     if whole.json()["spans"][0]["digest"].is_null() {
-        let said = run(embedded.finding(qemu).args(["replay", "guest"]), b"").expect(0).out;
-        assert!(said.contains("only events were compared"), "{said}");
+        let output = run(embedded.finding(qemu).args(["replay", "guest"]), b"").expect(0).out;
+        assert!(output.contains("only events were compared"), "{output}");
         return Events;
     }
     heddle("index guest --snapshots 2").expect(0);
-    let said = heddle("replay guest --spans 3").expect(0);
-    print!("{}", said.err);
-    let spans = said.json();
+    let output = heddle("replay guest --spans 3").expect(0);
+    print!("{}", output.err);
+    let spans = output.json();
     let spans = spans["spans"].as_array().unwrap();
-    // A span that diverges behind a snapshot and not from power-on begins there.
-    let cut = spans.iter().filter(|span| span["from"] != 0).count();
-    assert_eq!(said.err.contains("were replayed from power-on"), cut + 1 < spans.len());
-    match cut {
+    // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
+    let from_snapshots = spans.iter().filter(|span| span["from"] != 0).count();
+    assert_eq!(output.err.contains("were replayed from power-on"), from_snapshots + 1 < spans.len());
+    match from_snapshots {
         0 => Whole,
-        _ if cut + 1 < spans.len() => InPart,
+        _ if from_snapshots + 1 < spans.len() => InPart,
         _ => InSpans,
     }
 }
 
-fn found(name: &str, line: &str) -> Option<Replays> {
+fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
     let (arch, line) = line.split_once(' ').unwrap();
-    let (qemu, guest) = (program_of(arch, line, true)?, linux_of(name));
+    let (qemu, guest) = (qemu_program(arch, line, true)?, linux_dir(name));
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
     let mut record = heddle.finding(&qemu);
@@ -105,57 +106,61 @@ fn found(name: &str, line: &str) -> Option<Replays> {
     record.args(["-drive", "file=disk.img,format=raw,if=virtio"]);
     record.arg("-kernel").arg(guest.join("kernel")).arg("-initrd").arg(guest.join("initrd"));
     let recorded = run(&mut record, b"warp and weft\n").expect(0);
-    for said in ["you typed warp and weft", "guest: block 3", "guest: done"] {
-        assert!(recorded.out.contains(said), "{name}: no {said:?} in {}", recorded.out);
+    for text in ["you typed warp and weft", "guest: block 3", "guest: done"] {
+        assert!(recorded.out.contains(text), "{name}: no {text:?} in {}", recorded.out);
     }
     let found = replays(&heddle, &qemu);
     let described = heddle.heddle(&["describe", "recording", "guest", "-o", "json"]).expect(0).json();
-    // In the kernel: most of a pseries' boot is its firmware's, which is big-endian.
+    // Choose a position in the kernel. Most of a pseries boot runs in the firmware, which is big-endian.
     let at = described["committed_icount"].as_u64().unwrap() / 100 * if arch == "ppc64" { 95 } else { 70 };
-    steps_back(&heddle, &qemu, at);
+    check_reverse_steps(&heddle, &qemu, at);
     Some(found)
 }
 
-/// gdb steps on, and the same way back, at an icount of the recording `guest`.
-fn steps_back(heddle: &Embedded, qemu: &Path, at: u64) {
+/// Steps gdb forwards from icount `at` of the recording `guest`, and checks that stepping back visits the
+/// same addresses.
+fn check_reverse_steps(heddle: &Embedded, qemu: &Path, at: u64) {
     let session = Session::start(heddle.finding(qemu), "guest", at, &[]);
     let (on, back) = (["stepi", "p/x $pc"].repeat(STEPS), ["reverse-stepi", "p/x $pc"].repeat(STEPS));
-    let (said, pc) = (session.gdb_after(&[], &[vec!["p/x $pc"], on, back].concat()), session.pc());
-    let way = values(&said);
-    assert!(way.len() == 2 * STEPS + 1 && way[0] == pc, "{qemu:?} at {pc}: {said}");
-    assert!(way.iter().any(|next| *next != pc) && way.iter().eq(way.iter().rev()), "{qemu:?}: {said}");
+    let (output, pc) = (session.gdb_after(&[], &[vec!["p/x $pc"], on, back].concat()), session.pc());
+    let pcs = values(&output);
+    assert!(pcs.len() == 2 * STEPS + 1 && pcs[0] == pc, "{qemu:?} at {pc}: {output}");
+    assert!(pcs.iter().any(|next| *next != pc) && pcs.iter().eq(pcs.iter().rev()), "{qemu:?}: {output}");
 }
 
-/// Tries the rows of a table: the quick ones, all with `--full`, or those that `HEDDLE_ROWS` names.
+/// Checks rows of a table: the quick rows by default, all rows with `--full`, or the rows that `HEDDLE_ROWS`
+/// names.
 fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() -> Option<Replays>)>) {
     let (is_full, named) = (std::env::var_os("HEDDLE_FULL").is_some(), std::env::var("HEDDLE_ROWS").ok());
-    let (mut others, mut tried) = (vec![], 0);
+    let (mut mismatches, mut tried) = (vec![], 0);
     for (name, expected, is_quick, found) in rows {
         if !named.as_ref().map_or(is_full || is_quick, |named| named.split(',').any(|row| row == name)) {
             continue;
         }
         tried += 1;
         let first = found();
-        // Where some snapshots fail, both of one recording may.
+        // If only some snapshots of a machine work, both snapshots of one recording may fail by chance, so
+        // try once more.
         let found = if (first, expected) == (Some(Whole), InPart) { found() } else { first };
         match found.inspect(|found| println!("{name}: {found:?}")) {
             None => leave_out(format!("no QEMU for {name} is installed")),
             Some(InSpans) if expected == InPart => {}
             Some(InPart) if expected == Whole => {}
-            Some(found) if found != expected => others.push(format!("{name}: {found:?}, not {expected:?}")),
+            Some(found) if found != expected => {
+                mismatches.push(format!("{name}: {found:?}, not {expected:?}"))
+            }
             Some(_) => {}
         }
     }
     if tried == 0 {
-        leave_out("its rows need HEDDLE_FULL");
+        leave_out("no row is selected: use --full or HEDDLE_ROWS");
     }
-    assert!(others.is_empty(), "{}", others.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[test]
-fn debian_replays_on_the_architectures_of_the_table() {
-    check(
-        ARCHITECTURES
-            .map(|(name, line, expected)| (name, expected, name == "arm64", move || found(name, line))),
-    );
+fn architectures_replay_as_documented() {
+    check(ARCHITECTURES.map(|(name, line, expected)| {
+        (name, expected, name == "arm64", move || record_and_classify(name, line))
+    }));
 }

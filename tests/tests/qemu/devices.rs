@@ -1,27 +1,27 @@
-//! Which of a PC's devices replay: its firmware boots from each disk and each network card, and a boot sector reads and
-//! writes. The table of `docs/qemu-machines.md` is this one.
+//! Tests which PC devices replay. The firmware boots from each disk controller and network card, and a boot
+//! sector reads and writes the disk. The results must match the table in `docs/qemu-machines.md`.
 
 use heddle_tests::{Embedded, boot_sector, run, skip};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// What of a recording with a device replays, the best first.
+/// How well a recording with a device replays, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 enum Replays {
-    /// Whole, and from snapshots.
+    /// Replays from power-on and from snapshots.
     InSpans,
-    /// From power-on alone: snapshots lack some of the device's state.
+    /// Replays only from power-on, because snapshots lack some of the device's state.
     Whole,
-    /// It does not.
+    /// Does not replay.
     No,
 }
 
 use Replays::{InSpans, No, Whole};
 
-/// Recordings of a device that replays better than the table says.
+/// The maximum number of recordings to make of a device that replays better than expected.
 const TRIES: usize = 5;
 
-/// A device, what is on the command line for it, and whether `./test` tries it without `--full`.
+/// Each device's name, its arguments, the expected result, and whether it is tested without `--full`.
 const DEVICES: [(&str, &str, Replays, bool); 31] = [
     ("ide-hd", "-device ide-hd,drive=d", InSpans, false),
     ("ahci", "-device ahci,id=a -device ide-hd,drive=d,bus=a.0", InSpans, true),
@@ -56,7 +56,7 @@ const DEVICES: [(&str, &str, Replays, bool); 31] = [
     ("i6300esb", "IDE -device i6300esb", InSpans, false),
 ];
 
-fn found(heddle: &Embedded, dir: &Path, name: &str, device: &str) -> Replays {
+fn record_and_classify(heddle: &Embedded, dir: &Path, name: &str, device: &str) -> Replays {
     const IDE: &str = "-device ide-hd,drive=d";
     let device = match device.split_once(' ') {
         Some(("CARD", card)) => format!("{IDE} -netdev user,id=n -device {card},netdev=n,bootindex=0"),
@@ -71,9 +71,9 @@ fn found(heddle: &Embedded, dir: &Path, name: &str, device: &str) -> Replays {
         command.current_dir(dir).args(arguments.split_whitespace()).stdin(Stdio::null());
         run(&mut command, b"")
     };
-    let said = heddle(&format!("record qemu --name {name} -- {line}"));
-    if said.code != 0 || !said.out.contains("disk: ok") {
-        println!("{name} is not recorded: {} {}", said.out, said.err);
+    let output = heddle(&format!("record qemu --name {name} -- {line}"));
+    if output.code != 0 || !output.out.contains("disk: ok") {
+        println!("cannot record {name}: {} {}", output.out, output.err);
         return No;
     }
     let whole = heddle(&format!("replay {name} --timeout 60"));
@@ -83,19 +83,19 @@ fn found(heddle: &Embedded, dir: &Path, name: &str, device: &str) -> Replays {
     }
     let index = heddle(&format!("index {name} --snapshots 2 --timeout 60"));
     let spans = heddle(&format!("replay {name} --spans 3 --timeout 60 -o json"));
-    // A span that diverges behind a snapshot and not from power-on begins there.
-    let is_cut = spans.code == 0
+    // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
+    let is_split = spans.code == 0
         && spans.json()["spans"]
             .as_array()
             .is_some_and(|spans| spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0));
-    if !is_cut {
+    if !is_split {
         println!("{name}: {} {} {} {}", index.out, index.err, spans.out, spans.err);
     }
-    if is_cut { InSpans } else { Whole }
+    if is_split { InSpans } else { Whole }
 }
 
 #[test]
-fn devices_replay_as_the_table_says() {
+fn devices_replay_as_documented() {
     if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
         return skip("qemu-system-x86_64 is not installed");
     }
@@ -103,20 +103,20 @@ fn devices_replay_as_the_table_says() {
     boot_sector::write(dir.path());
     let heddle = Embedded::default();
     let is_full = std::env::var_os("HEDDLE_FULL").is_some();
-    let mut others = vec![];
+    let mut mismatches = vec![];
     for (number, (name, device, expected, _)) in
         DEVICES.iter().enumerate().filter(|(_, (.., is_quick))| is_full || *is_quick)
     {
-        // What fails by a race of QEMU's threads can go well once.
-        let mut tries =
-            (0..TRIES).map(|at| found(&heddle, dir.path(), &format!("device-{number}-{at}"), device));
+        // A device that fails because of a race between QEMU's threads can succeed by chance, so retry.
+        let mut tries = (0..TRIES)
+            .map(|at| record_and_classify(&heddle, dir.path(), &format!("device-{number}-{at}"), device));
         let first = tries.next().unwrap();
         let found =
             if first < *expected { tries.find(|found| found >= expected).unwrap_or(first) } else { first };
         println!("{name}: {found:?}");
         if found != *expected {
-            others.push(format!("{name}: {found:?}, not {expected:?}"));
+            mismatches.push(format!("{name}: {found:?}, not {expected:?}"));
         }
     }
-    assert!(others.is_empty(), "{}", others.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }

@@ -1,4 +1,4 @@
-//! QEMU's command lines as people have them, guests of other targets, and logs of plain QEMU.
+//! Tests real-world QEMU command lines, guests of other targets, and logs that QEMU wrote without Heddle.
 
 use heddle_replay_engine::guest;
 use heddle_tests::gdb::{Session, values};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const X86: &str = "qemu-system-x86_64";
-/// What the self-test guest prints as it ends.
+/// The last line that the self-test guest prints.
 const DONE: &str = "tick: done";
 
 struct Guests {
@@ -32,7 +32,7 @@ impl Guests {
         self.dir.path().join(name)
     }
 
-    /// A command in the directory of the guests' files.
+    /// Runs a `heddle` command line in the directory of the guest files.
     fn run(&self, line: &str) -> Said {
         let mut command = self.heddle.command();
         run(command.current_dir(self.dir.path()).args(line.split_whitespace()), b"")
@@ -45,14 +45,15 @@ impl Guests {
         command
     }
 
-    /// Plain QEMU saves a guest that is ready: as `booted` into its disk, and into the file `state`.
+    /// Boots a guest on plain QEMU until it prints "ready", and saves its state as the disk snapshot `booted`
+    /// and as the file `state`.
     fn save(&self, line: &str) {
         let saving =
             format!("{line} -serial file:printed -monitor unix:m,server=on,wait=off -icount shift=5");
         let mut saving = self.plain(&saving).spawn().unwrap();
         let limit = Instant::now() + Duration::from_secs(30);
         while std::fs::read(self.path("printed")).unwrap_or_default() != b"ready\n" {
-            assert!(Instant::now() < limit, "the guest is not ready");
+            assert!(Instant::now() < limit, "the guest did not print ready within 30 s");
             std::thread::sleep(Duration::from_millis(5));
         }
         let mut monitor = UnixStream::connect(self.path("m")).unwrap();
@@ -60,17 +61,18 @@ impl Guests {
         assert!(saving.wait().unwrap().success());
     }
 
-    /// Records, and replays to a match.
+    /// Records a guest, checks that its replay matches, and returns the recorder's output.
     fn check(&self, name: &str, options: &str, line: &str) -> Said {
-        let said = self.run(&format!("record qemu --name {name} {options} -- {line}")).expect(0);
+        let output = self.run(&format!("record qemu --name {name} {options} -- {line}")).expect(0);
         self.run(&format!("replay {name} --timeout 60")).expect(0);
-        said
+        output
     }
 }
 
-/// Plain QEMU's options for recording, KVM, several CPUs, the host's CPU, a window, a monitor.
+/// The command line has QEMU's own recording options, KVM, several CPUs, the host CPU model, a window and a
+/// monitor.
 #[test]
-fn a_line_is_recorded_as_it_is() {
+fn typical_command_line_records_with_warnings() {
     let guests = Guests::new();
     let disk = guests.plain("qemu-img create -q -f qcow2 below.qcow2 8M").status().unwrap().success()
         && guests
@@ -78,7 +80,7 @@ fn a_line_is_recorded_as_it_is() {
             .status()
             .unwrap()
             .success();
-    assert!(disk, "qemu-img works");
+    assert!(disk, "qemu-img failed");
     let line = format!(
         "{X86} -M pc,accel=kvm -enable-kvm -cpu host -smp 2 -m 64M -snapshot -kernel tick.elf -serial stdio \
          -display gtk -icount shift=7,rr=record,rrfile=old.log -drive file=d.qcow2,if=none,snapshot=on,id=below \
@@ -97,7 +99,7 @@ fn a_line_is_recorded_as_it_is() {
     let mut monitor = loop {
         match UnixStream::connect(guests.path("m")) {
             Ok(monitor) => break monitor,
-            Err(_) => assert!(Instant::now() < limit, "the monitor does not listen"),
+            Err(_) => assert!(Instant::now() < limit, "the monitor did not listen within 30 s"),
         }
         std::thread::sleep(Duration::from_millis(5));
     };
@@ -107,8 +109,8 @@ fn a_line_is_recorded_as_it_is() {
     let ended = recorder.wait_with_output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
     assert!(ended.status.success() && out.contains(DONE), "{out} {err}");
-    for said in ["-smp 2:", "-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
-        assert!(err.contains(said), "{said} in {err}");
+    for option in ["-smp 2:", "-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
+        assert!(err.contains(option), "no warning about {option} in {err}");
     }
     guests.run("replay line --timeout 60").expect(0);
     let refused = guests.run(&format!("record qemu --strict -- {line}")).expect(2);
@@ -116,7 +118,7 @@ fn a_line_is_recorded_as_it_is() {
 }
 
 #[test]
-fn a_log_of_plain_qemu_comes_in_and_goes_out_as_it_was() {
+fn plain_qemu_log_round_trips_through_import_and_export() {
     let guests = Guests::new();
     let line = format!("{X86} -M pc -m 16 -display none -nic none -kernel tick.elf");
     let record =
@@ -129,25 +131,26 @@ fn a_log_of_plain_qemu_comes_in_and_goes_out_as_it_was() {
     guests.run("replay old --timeout 60").expect(0);
     guests.run("index old --snapshots 2 --timeout 60").expect(0);
     guests.run("hunt old --timeout 60").expect(0);
-    let by = guests.run("export old --qemu-log new.log").expect(0).out;
+    let replay_command = guests.run("export old --qemu-log new.log").expect(0).out;
     let bytes = |name: &str| std::fs::read(guests.path(name)).unwrap();
-    assert!(bytes("old.log") == bytes("new.log"), "the log is another one");
-    // QEMU's own replay of a guest that switches itself off is a race at its end: what it printed counts.
-    guests.plain(&format!("timeout 20 {}", by.trim())).status().unwrap();
+    assert!(bytes("old.log") == bytes("new.log"), "the exported log differs from the imported log");
+    // Plain QEMU has a race at the end of a replay in which the guest powers off, so check only the console
+    // output.
+    guests.plain(&format!("timeout 20 {}", replay_command.trim())).status().unwrap();
     assert_eq!(std::fs::read_to_string(guests.path("serial0")).unwrap(), printed);
     std::fs::write(guests.path("no.log"), [7; 64]).unwrap();
     let refused = guests.run(&format!("import --qemu-log no.log -- {line}")).expect(5);
     assert!(refused.err.contains("07070707"), "{}", refused.err);
 }
 
-/// Says that it is ready, and sends back one byte that it gets.
+/// A guest that prints "ready" and then echoes one byte.
 const ECHO: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $t,%esi\n1: lodsb\ntest %al,%al\njz 2f\n\
                     mov $0x3f8,%dx\nout %al,%dx\njmp 1b\n2: mov $0x3fd,%dx\n3: in %dx,%al\ntest $1,%al\njz 3b\n\
                     mov $0x3f8,%dx\nin %dx,%al\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n4: hlt\njmp 4b\n\
                     t: .asciz \"ready\\n\"\n";
 
 #[test]
-fn a_recording_begins_in_a_saved_state() {
+fn recording_starts_from_a_saved_state() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), ECHO);
     assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
@@ -157,15 +160,19 @@ fn a_recording_begins_in_a_saved_state() {
     for (name, begin) in [("saved", "-loadvm booted"), ("sent", "-incoming file:state")] {
         let line = format!("record qemu --name {name} -- {line} -serial stdio -icount shift=5 {begin}");
         let mut command = guests.heddle.command();
-        let said = run(command.current_dir(guests.dir.path()).args(line.split_whitespace()), b"x").expect(0);
-        assert_eq!(said.out, "x", "{}", said.err);
+        let output =
+            run(command.current_dir(guests.dir.path()).args(line.split_whitespace()), b"x").expect(0);
+        assert_eq!(output.out, "x", "{}", output.err);
         guests.run(&format!("replay {name} --timeout 60")).expect(0);
     }
     let session = Session::start(guests.heddle.command(), "saved", 2, &[]);
-    let said = session.gdb_after(&[], &["reverse-stepi", "p/x $pc", "stepi", "p/x $pc"]);
-    assert!(matches!(values(&said)[..], [back, again] if back != again && again == session.pc()), "{said}");
+    let output = session.gdb_after(&[], &["reverse-stepi", "p/x $pc", "stepi", "p/x $pc"]);
+    assert!(
+        matches!(values(&output)[..], [back, again] if back != again && again == session.pc()),
+        "{output}"
+    );
     drop(session);
-    // The state goes wherever the recording does, and other runs begin there, too.
+    // An export includes the saved state, and a rerun also starts from that state.
     let elsewhere = Guests::new();
     let file = std::fs::File::create(elsewhere.path("saved.heddle")).unwrap();
     assert!(guests.heddle.command().args(["export", "saved"]).stdout(file).status().unwrap().success());
@@ -176,7 +183,7 @@ fn a_recording_begins_in_a_saved_state() {
     assert!(refused.err.contains("no disk has a snapshot other"), "{}", refused.err);
 }
 
-/// Seventeen instructions that print, and wait for ever.
+/// Returns AArch64 code that prints "ready" and then waits forever.
 fn ready_on_arm() -> Vec<u8> {
     let mut words = vec![0xd2a1_2000u32];
     words.extend(b"ready\n".iter().flat_map(|byte| [0x5280_0001 | u32::from(*byte) << 5, 0x3900_0001]));
@@ -185,23 +192,23 @@ fn ready_on_arm() -> Vec<u8> {
 }
 
 #[test]
-fn a_guest_of_another_target_replays_from_its_snapshots() {
+fn aarch64_guest_replays_from_snapshots() {
     let guests = Guests::new();
     if Command::new("qemu-system-aarch64").arg("--version").output().is_err() {
         return skip("qemu-system-aarch64 is not installed");
     }
     std::fs::write(guests.path("a.bin"), ready_on_arm()).unwrap();
-    let said = guests.check(
+    let output = guests.check(
         "arm",
         "--until ready",
         "qemu-system-aarch64 -M virt -cpu cortex-a57 -nographic -kernel a.bin",
     );
-    assert!(!said.err.contains("lost"), "{}", said.err);
+    assert!(!output.err.contains("lost"), "{}", output.err);
     guests.run("index arm --snapshots 2").expect(0);
     guests.run("replay arm --spans 3 --timeout 60").expect(0);
 }
 
-/// Prints that it is ready, sends back one byte that it gets, and switches the board off.
+/// Returns AArch64 code that prints "ready", echoes one byte and powers off.
 fn echo_on_arm() -> Vec<u8> {
     let mut code = ready_on_arm();
     code.truncate(code.len() - 8);
@@ -218,22 +225,23 @@ fn echo_on_arm() -> Vec<u8> {
     code
 }
 
-/// A saved state has the board's own network card, which the line does not name.
+/// A saved state includes the board's default network card, although the command line does not mention it.
 #[test]
-fn boards_have_their_own_network_cards() {
+fn boards_keep_their_default_network_cards() {
     let guests = Guests::new();
     std::fs::write(guests.path("a.bin"), echo_on_arm()).unwrap();
     assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
     let line = "qemu-system-aarch64 -M virt -cpu cortex-a57 -display none -kernel a.bin -drive file=d.qcow2";
     guests.save(line);
     let line = format!("record qemu --name saved -- {line} -serial stdio -icount shift=5 -loadvm booted");
-    let said =
+    let output =
         run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"x").expect(0);
-    assert_eq!(said.out, "x", "{}", said.err);
+    assert_eq!(output.out, "x", "{}", output.err);
     guests.run("replay saved --timeout 60").expect(0);
     let untimed = guests.run("events saved --from 1ms").expect(4);
     assert!(untimed.err.contains("counted from power-on"), "{}", untimed.err);
-    // No PCI here: mov r0, #0x10000000; orr r0, r0, #0x9000; mov r1, #'V'; strb r1, [r0]; 1: wfi; b 1b
+    // This board has no PCI. The code is `mov r0, #0x10000000; orr r0, r0, #0x9000; mov r1, #'V'; strb r1,
+    // [r0]; 1: wfi; b 1b`.
     let words = [0xe3a0_0201_u32, 0xe380_0a09, 0xe3a0_1056, 0xe5c0_1000, 0xe320_f003, 0xeaff_fffd];
     std::fs::write(guests.path("v.bin"), words.map(u32::to_le_bytes).concat()).unwrap();
     guests.check(
@@ -243,13 +251,13 @@ fn boards_have_their_own_network_cards() {
     );
 }
 
-/// Prints whether the virtio disk in slot 4 is read-only, as 0 or P.
+/// A guest that prints `P` if the virtio disk in slot 4 is read-only, and `0` otherwise.
 const READ_ONLY: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x80002010,%eax\nmov $0xcf8,%dx\n\
     out %eax,%dx\nmov $0xcfc,%dx\nin %dx,%eax\nand $0xfffc,%eax\nmov %eax,%edx\nin %dx,%al\nand $0x20,%al\n\
     add $0x30,%al\nmov $0x3f8,%dx\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n1: hlt\njmp 1b\n";
 
 #[test]
-fn a_drive_that_is_read_only_is_that_to_the_guest() {
+fn read_only_drive_is_read_only_for_the_guest() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), READ_ONLY);
     std::fs::write(guests.path("d"), vec![0; 1 << 20]).unwrap();
@@ -264,9 +272,9 @@ fn a_drive_that_is_read_only_is_that_to_the_guest() {
     }
 }
 
-/// It writes exceptions to the log as fast as it can, and leaves QEMU no time to answer.
+/// The guest fills the log with exceptions so quickly that QEMU has no time to answer monitor commands.
 #[test]
-fn a_guest_that_only_traps_can_be_ended() {
+fn guest_in_a_trap_loop_can_be_interrupted() {
     let guests = Guests::new();
     std::fs::write(guests.path("zero.bin"), [0; 4096]).unwrap();
     let program = heddle_tests::program().display().to_string();
@@ -275,36 +283,36 @@ fn a_guest_that_only_traps_can_be_ended() {
          -nographic"
     );
     let mut command = guests.plain(&line);
-    // As its own commands have it.
+    // Use the environment of the embedded cluster.
     command.envs(guests.heddle.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let began = Instant::now();
+    let started = Instant::now();
     command.output().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     let row = guests.run("get recordings -o json").expect(0).json();
     assert_eq!(row[0]["name"], "trap", "{row}");
 }
 
-/// QEMU pads its last page with what the heap has there.
+/// QEMU pads the kernel's last page with uninitialized heap memory.
 #[test]
-fn a_kernel_that_does_not_fill_its_last_page_replays() {
+fn kernel_with_a_partial_last_page_replays() {
     let guests = Guests::new();
     let source = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $t,%esi\n1: lodsb\ntest %al,%al\njz 2f\n\
                   mov $0x3f8,%dx\nout %al,%dx\njmp 1b\n2: hlt\njmp 2b\nt: .asciz \"ready\\n\"\n";
     multiboot(guests.dir.path(), source);
-    // Offered without being named, too.
+    // This also checks that the node finds `qemu-system-i386` without being configured for it.
     guests.check("padded", "--until ready", "qemu-system-i386 -nographic -nic none -kernel k.elf");
 }
 
-/// Prints 200,000 bytes, each once the port is free, and ends.
+/// A guest that prints 200,000 bytes, waiting for the serial port before each, and then exits.
 const FLOOD: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $200000,%ecx\n1: mov $0x3fd,%dx\n\
                      in %dx,%al\ntest $0x20,%al\njz 1b\nmov $0x3f8,%dx\nout %al,%dx\nloop 1b\n\
                      mov $0xfe,%al\nout %al,$0x64\n2: hlt\njmp 2b\n";
 
 #[test]
-fn a_guest_whose_console_nobody_reads_replays() {
+fn guest_with_an_unread_console_replays() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), FLOOD);
-    let _deaf = std::os::unix::net::UnixListener::bind(guests.path("console")).unwrap();
+    let _unread_socket = std::os::unix::net::UnixListener::bind(guests.path("console")).unwrap();
     guests.check(
         "flood",
         "",
@@ -312,7 +320,8 @@ fn a_guest_whose_console_nobody_reads_replays() {
     );
 }
 
-/// Prints the last but one byte of its disk's first sector, and a byte that it has programmed into its flash.
+/// A guest that prints the second-to-last byte of its disk's first sector, and a byte that it has written to
+/// its flash.
 const DISK_AND_FLASH: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start:\n\
     mov $0x1f2,%dx\n.irp byte,1,0,0,0,0xe0,0x20\nmov $\\byte,%al\nout %al,%dx\ninc %dx\n.endr\ndec %dx\n\
     1: in %dx,%al\ntest $0x80,%al\njnz 1b\nmov $0x1f0,%dx\nmov $256,%ecx\n2: in %dx,%ax\nloop 2b\n\
@@ -320,7 +329,7 @@ const DISK_AND_FLASH: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_st
     mov 0xfffb0000,%al\nout %al,%dx\n3: hlt\njmp 3b\n";
 
 #[test]
-fn a_directory_is_a_disk_and_flash_is_written_in_the_recording_alone() {
+fn directory_drive_and_flash_replay_without_changing_host_files() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), DISK_AND_FLASH);
     std::fs::create_dir(guests.path("files")).unwrap();
@@ -336,7 +345,7 @@ fn a_directory_is_a_disk_and_flash_is_written_in_the_recording_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_in_by_a_forwarded_port_is_recorded() {
+async fn traffic_to_a_forwarded_port_is_recorded() {
     let (guests, port) = (Guests::new(), free_port());
     multiboot(guests.dir.path(), ECHO);
     let line = format!(
@@ -356,29 +365,34 @@ async fn what_comes_in_by_a_forwarded_port_is_recorded() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_at_the_start() {
+fn unsupported_guests_are_rejected_before_recording() {
     let guests = Guests::new();
     std::fs::write(guests.path("empty"), "").unwrap();
     for file in ["empty", "/dev/zero", "missing"] {
         for line in ["record builtin --bios".into(), "run".into(), format!("record qemu -- {X86} -kernel")] {
-            let said = guests.run(&format!("{line} {file}"));
-            assert!(said.code == 2 && said.err.contains(file), "{line} {file}: {}: {}", said.code, said.err);
+            let output = guests.run(&format!("{line} {file}"));
+            assert!(
+                output.code == 2 && output.err.contains(file),
+                "{line} {file}: {}: {}",
+                output.code,
+                output.err
+            );
         }
     }
-    let said = guests
+    let output = guests
         .run(&format!("record qemu --snapshot-every 1M -- {X86} -kernel tick.elf -device nvme,serial=1"));
-    assert!(said.code == 1 && said.err.contains("cannot save"), "{}: {}", said.code, said.err);
-    let said = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
-    assert!(said.err.contains("several CPUs"), "{}", said.err);
+    assert!(output.code == 1 && output.err.contains("cannot save"), "{}: {}", output.code, output.err);
+    let output = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
+    assert!(output.err.contains("several CPUs"), "{}", output.err);
     assert_eq!(guests.run("get recordings -o name").out.trim(), "");
 }
 
-/// Prints an A on the second serial line and a Z on the first, and ends.
+/// A guest that prints `A` on the second serial port and `Z` on the first, and then exits.
 const TWO_LINES: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x2f8,%dx\nmov $0x41,%al\n\
     out %al,%dx\nmov $0x3f8,%dx\nmov $0x5a,%al\nout %al,%dx\nmov $0xfe,%al\nout %al,$0x64\n1: hlt\njmp 1b\n";
 
 #[test]
-fn a_console_may_be_a_file_or_a_character_device() {
+fn console_can_be_a_file_or_a_character_device() {
     let guests = Guests::new();
     let line = format!("{X86} -no-reboot -nic none -kernel k.elf");
     multiboot(guests.dir.path(), TWO_LINES);
@@ -393,24 +407,25 @@ fn a_console_may_be_a_file_or_a_character_device() {
     let line = format!(
         "record qemu --name typed --prompt ready -- {line} -m 16 -chardev stdio,id=s -serial chardev:s"
     );
-    let said =
+    let output =
         run(guests.heddle.command().current_dir(guests.dir.path()).args(line.split(' ')), b"\n").expect(0);
-    assert_eq!(said.out, "ready\n\n");
-    assert_eq!(guests.run("replay typed --console").expect(0).out, said.out);
+    assert_eq!(output.out, "ready\n\n");
+    assert_eq!(guests.run("replay typed --console").expect(0).out, output.out);
 }
 
-/// A guest that counts, and prints a dot at first and a `k` for each byte of the keyboard.
+/// A guest that prints a dot, and then prints `k` for each byte from the keyboard.
 const KEYS: &str = ".globl _start; .long 0x1badb002, 0, -0x1badb002
 _start: movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
 1: incl %ebx; testw %bx, %bx; jnz 1b; inb $0x64, %al; testb $1, %al; jz 1b
 inb $0x60, %al; movb $'k', %al; outb %al, %dx; jmp 1b\n";
 
-/// A recorder of the recording `guest`, once its guest has printed a byte. It says what it says into the file `said`.
+/// Starts recording `guest`, and waits until the guest prints a byte. The recorder's stderr goes to the file
+/// `stderr`.
 fn recorder(guests: &Guests, options: &str, line: &str) -> Store {
     let mut command = guests.heddle.command();
     command.args(format!("record qemu --name guest {options} -- {line} -m 16 -serial stdio").split(' '));
     command.current_dir(guests.dir.path()).env("TMPDIR", guests.dir.path());
-    command.stderr(std::fs::File::create(guests.path("said")).unwrap());
+    command.stderr(std::fs::File::create(guests.path("stderr")).unwrap());
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     Store { child }
@@ -428,54 +443,57 @@ async fn keys_from_a_monitor_are_recorded() {
     assert_eq!(guests.run("replay guest --console --timeout 60").expect(0).out, ".kk");
 }
 
-/// An ARM's main loop does not read the host's clock, and the saving of its state does.
+/// On ARM, QEMU's main loop does not read the host clock, but saving a snapshot does.
 #[tokio::test]
-async fn a_snapshot_that_fails_spoils_no_log() {
+async fn failed_snapshot_does_not_corrupt_the_log() {
     let guests = Guests::new();
     // `mov x1, 0x9000000; mov w0, '.'; strb w0, [x1]; 1: add x0, x0, 1; b 1b`
     let code = [0xd2a1_2001u32, 0x5280_05c0, 0x3900_0020, 0x9100_0400, 0x17ff_ffff];
     std::fs::write(guests.path("code"), code.map(u32::to_le_bytes).concat()).unwrap();
     let mut recorder =
         recorder(&guests, "--snapshot-every 20M", "qemu-system-aarch64 -M virt -cpu cortex-a57 -bios code");
-    // QEMU goes on saving to the file, and nobody can read it.
+    // Unlink the state file. QEMU keeps writing to it, but the recorder cannot read it.
     let dirs = std::fs::read_dir(guests.dir.path()).unwrap().flatten();
     assert_eq!(dirs.filter(|dir| std::fs::remove_file(dir.path().join("vm-state")).is_ok()).count(), 1);
-    let lost =
-        || std::fs::read_to_string(guests.path("said")).unwrap().matches("cannot capture a snapshot").count();
+    let lost = || {
+        std::fs::read_to_string(guests.path("stderr")).unwrap().matches("cannot capture a snapshot").count()
+    };
     until("snapshots to be lost", async || (lost() >= 2).then_some(())).await;
     recorder.stop().await;
-    let said = guests.run("replay guest --timeout 60").expect(0).out;
-    assert!(said.contains("only events were compared"), "{said}");
+    let output = guests.run("replay guest --timeout 60").expect(0).out;
+    assert!(output.contains("only events were compared"), "{output}");
 }
 
-/// A guest that prints a dot, and counts while its PIT ticks a thousand times a second.
+/// A guest that prints a dot, and then counts while its PIT ticks 1,000 times per second.
 const TICKING: &str = ".globl _start; .long 0x1badb002, 0, -0x1badb002
 _start: movb $0x36, %al; outb %al, $0x43; movb $4, %al; outb %al, $0x40; outb %al, $0x40
 movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
 1: incl %ebx; jmp 1b\n";
 
-/// Most stops come where a timer is due: only there the vCPU thread lets go of the log.
+/// Most snapshots stop the guest where a timer is due, because the vCPU thread releases the replay lock only
+/// there.
 #[tokio::test]
 async fn no_timer_fires_while_a_snapshot_is_saved() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), TICKING);
     let mut recorder = recorder(&guests, "--snapshot-every 1M", &format!("{X86} -kernel k.elf"));
     until("snapshots", async || {
-        // Seldom: QEMU's two threads race only while each has a core.
+        // Poll rarely, because QEMU's two threads race only while each has a core.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let described = guests.run("describe recording guest -o json");
         (described.code == 0 && described.json()["snapshots"].as_array()?.len() >= 80).then_some(())
     })
     .await;
     recorder.stop().await;
-    // A guest that runs accounts for its sleep before it fires timers.
+    // A running guest logs `ClockWarpAccount` before it fires timers, so a timer without that event fired
+    // during a pause.
     let (mut running_at, mut fired) = (None, 0);
     for event in guests.run("events guest --role vcpu").expect(0).out.lines() {
         let icount = event.split_whitespace().nth(1);
         if event.ends_with("ClockWarpAccount") {
             running_at = icount;
         } else if event.ends_with("ClockVirtual") {
-            assert_eq!(icount, running_at, "in a pause: {event}");
+            assert_eq!(icount, running_at, "a timer fired during a pause: {event}");
             fired += 1;
         }
     }
@@ -484,7 +502,7 @@ async fn no_timer_fires_while_a_snapshot_is_saved() {
 }
 
 #[test]
-fn a_qemu_whose_timers_cannot_be_held_says_so() {
+fn warns_if_qemu_timers_cannot_be_paused() {
     let guests = Guests::new();
     let mut program = std::fs::read(format!("/usr/bin/{X86}")).unwrap();
     let name = program.windows(14).position(|name| name == b"timerlist_new\0").unwrap();
@@ -500,7 +518,7 @@ fn a_qemu_whose_timers_cannot_be_held_says_so() {
     for (qemu, shift, warns) in [(own, "auto", true), (own, "3", false), (X86, "auto", false)] {
         let line =
             format!("record qemu --snapshot-every 1M -- {qemu} -m 16 -kernel tick.elf -icount shift={shift}");
-        let said = guests.run(&line).expect(0).err;
-        assert_eq!(said.contains("use a fixed shift"), warns, "{line}: {said}");
+        let output = guests.run(&line).expect(0).err;
+        assert_eq!(output.contains("use a fixed shift"), warns, "{line}: {output}");
     }
 }

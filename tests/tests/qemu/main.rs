@@ -1,4 +1,4 @@
-//! Recording and replaying real QEMU.
+//! Tests recording and replaying with real QEMU.
 #![allow(clippy::unwrap_used)]
 
 mod architectures;

@@ -1,7 +1,7 @@
-//! Real QEMU on the cluster: recorded, streamed live, replayed in spans, hunted.
+//! Records real QEMU on a cluster, replays it in spans, and hunts divergences.
 //!
-//! Guests: Debian's Linux with typed input and a disk (`tests/linux-guest` makes it), and
-//! the self-test guests that `heddle doctor` uses.
+//! The guests are Debian's Linux, which `tests/linux-guest` builds, and the self-test guests of `heddle
+//! doctor`.
 
 mod modules;
 mod tap;
@@ -45,7 +45,7 @@ impl Files {
 
 fn linux(files: &Files, append: &str) -> Vec<String> {
     let guests = root().join("target/guests");
-    assert!(guests.join("initrd").exists(), "tests/linux-guest has not been run: run ./test");
+    assert!(guests.join("initrd").exists(), "the Linux guest is missing: run tests/linux-guest");
     let mut line: Vec<String> =
         [X86, "-M", "pc", "-m", "256", "-nographic", "-nic", "none"].map(String::from).into();
     let disk = format!("file={},if=virtio,format=raw", files.path("disk.img"));
@@ -57,7 +57,7 @@ fn linux(files: &Files, append: &str) -> Vec<String> {
     line
 }
 
-/// `heddle record qemu`, ready to be started.
+/// Returns a `heddle record qemu` command.
 fn recorder(p: &Processes, name: &str, options: &[&str], line: &[String]) -> Command {
     let mut command = p.command();
     command.args(["record", "qemu", "--name", name]).args(options).arg("--").args(line);
@@ -70,9 +70,9 @@ async fn record(p: &Processes, name: &str, options: &[&str], line: &[String], ty
 }
 
 async fn replay(p: &Processes, name: &str, more: &[&str]) -> Value {
-    let said = p.heddle(&[&["replay", name, "--timeout", "120", "-o", "json"], more].concat()).await;
-    assert!([0, 3].contains(&said.code), "{} {}", said.out, said.err);
-    said.json()
+    let output = p.heddle(&[&["replay", name, "--timeout", "120", "-o", "json"], more].concat()).await;
+    assert!([0, 3].contains(&output.code), "{} {}", output.out, output.err);
+    output.json()
 }
 
 async fn events_of(p: &Processes, name: &str) -> Vec<Event> {
@@ -81,8 +81,8 @@ async fn events_of(p: &Processes, name: &str) -> Vec<Event> {
     heddle_cli::commands::recordings::events(&p.client.store, id).await.unwrap()
 }
 
-/// Processes of QEMU's that belong to this test: they have its directory in their arguments.
-fn qemus(of: &str) -> Vec<u32> {
+/// Returns the ids of the QEMU processes whose parent has `cluster_dir` in its command line.
+fn qemu_pids(cluster_dir: &str) -> Vec<u32> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return vec![] };
     let ids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
     ids.filter(|id| {
@@ -99,7 +99,7 @@ fn qemus(of: &str) -> Vec<u32> {
             .unwrap_or("0")
             .to_string();
         let line = std::fs::read(format!("/proc/{parent}/cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&line).contains(of)
+        String::from_utf8_lossy(&line).contains(cluster_dir)
     })
     .collect()
 }
@@ -108,24 +108,24 @@ fn qemus(of: &str) -> Vec<u32> {
 async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
     let (p, files) = (Processes::start(2, 10_000).await, Files::new());
     let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
-    let said = record(&p, "linux", &options, &linux(&files, "quiet"), b"hello\n").await.expect(0);
+    let output = record(&p, "linux", &options, &linux(&files, "quiet"), b"hello\n").await.expect(0);
     for part in ["guest: block 3", "guest: you typed hello", "guest: done"] {
-        assert!(said.out.contains(part), "{part}: {}", said.out);
+        assert!(output.out.contains(part), "{part}: {}", output.out);
     }
     let row = p.row("linux").await.unwrap();
     assert!(row.state == "sealed" && row.snapshots.len() >= 4, "{} snapshots", row.snapshots.len());
 
     let whole = p.heddle(&["replay", "linux", "--console"]).await.expect(0);
-    assert!(whole.out == said.out, "the replay printed something else");
+    assert!(whole.out == output.out, "the replay printed different console output");
 
     let spans = replay(&p, "linux", &["--spans", "4"]).await;
     assert_eq!(spans["verdict"], "match", "{spans}");
     assert_eq!(spans["role_mismatches"], 0);
     assert!(spans["role_checked"].as_u64().unwrap() > 10_000, "{spans}");
-    let parts = spans["spans"].as_array().unwrap();
-    let nodes: BTreeSet<&str> = parts.iter().map(|span| span["node"].as_str().unwrap()).collect();
-    assert!(parts.len() >= 3 && nodes.len() == 2, "{spans}");
-    assert!(parts.iter().all(|span| span["digest"].is_string()), "{spans}");
+    let span_rows = spans["spans"].as_array().unwrap();
+    let nodes: BTreeSet<&str> = span_rows.iter().map(|span| span["node"].as_str().unwrap()).collect();
+    assert!(span_rows.len() >= 3 && nodes.len() == 2, "{spans}");
+    assert!(span_rows.iter().all(|span| span["digest"].is_string()), "{spans}");
     let roles = &spans["checkpoints"];
     assert!(
         roles["ClockWarpAccount"]["vcpu"].as_u64() > Some(0)
@@ -133,13 +133,14 @@ async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
     );
 
     if count(0, 1) == 1 {
-        a_changed_initrd_is_found(&p, &files).await;
+        check_hunt_with_changed_initrd(&p, &files).await;
     }
-    assert_eq!(qemus(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
+    assert_eq!(qemu_pids(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
 }
 
-/// What is unlike in two files of one name is found, or listed as an input. It takes many boots.
-async fn a_changed_initrd_is_found(p: &Processes, files: &Files) {
+/// Checks that a hunt with a modified initrd finds the first effect, and lists the changed input. This takes
+/// many boots.
+async fn check_hunt_with_changed_initrd(p: &Processes, files: &Files) {
     let initrd = root().join("target/guests/initrd");
     let mut bytes = std::fs::read(&initrd).unwrap();
     let at = bytes.windows(9).position(|part| part == b"guest: up").unwrap();
@@ -148,23 +149,23 @@ async fn a_changed_initrd_is_found(p: &Processes, files: &Files) {
     std::fs::write(&changed, bytes).unwrap();
     let with = format!("initrd={}", changed.display());
     let hunted = p.heddle(&["hunt", "linux", "--with", &with, "--timeout", "560", "-o", "json"]).await;
-    let card = hunted.expect(3).json();
-    let inputs = card["finding"]["inputs"].as_array().unwrap();
-    assert!(inputs[0].as_str().unwrap().starts_with("initrd: 1 bytes differ"), "{card}");
-    assert!(inputs.len() > 1, "the pages that hold the changed byte are listed: {card}");
-    assert!(card["finding"]["icount"].as_u64() > Some(1_000_000), "{card}");
-    assert!(!card["finding"]["instruction"].as_str().unwrap().is_empty(), "{card}");
+    let report = hunted.expect(3).json();
+    let inputs = report["finding"]["inputs"].as_array().unwrap();
+    assert!(inputs[0].as_str().unwrap().starts_with("initrd: 1 bytes differ"), "{report}");
+    assert!(inputs.len() > 1, "the pages that hold the changed byte are listed: {report}");
+    assert!(report["finding"]["icount"].as_u64() > Some(1_000_000), "{report}");
+    assert!(!report["finding"]["instruction"].as_str().unwrap().is_empty(), "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_in_the_middle_the_durable_prefix_replays() {
+async fn committed_prefix_replays_after_qemu_or_recorder_is_killed() {
     let (p, files) = (Processes::start(1, 1500).await, Files::new());
     let dir = p.cluster.dir().display().to_string();
-    // QEMU is killed: the recorder delivers what it had logged.
+    // If QEMU is killed, the recorder stores the events that QEMU had logged.
     let mut child = recorder(&p, "killed", &[], &linux(&files, "quiet"));
     let mut child = child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     p.committed("killed", 60_000_000).await;
-    for id in qemus(&dir) {
+    for id in qemu_pids(&dir) {
         assert!(Command::new("kill").args(["-9", &id.to_string()]).status().unwrap().success());
     }
     let status = tokio::task::spawn_blocking(move || child.wait()).await.unwrap().unwrap();
@@ -175,22 +176,23 @@ async fn killed_in_the_middle_the_durable_prefix_replays() {
     assert_eq!(value["verdict"], "match", "{value}");
     assert_eq!(value["instructions"].as_u64(), Some(row.committed_icount));
 
-    // The recorder is killed: QEMU dies with it, and the next one finds what it left.
+    // If the recorder is killed, QEMU exits too, and the next recorder recovers the outbox.
     let mut child = recorder(&p, "left", &[], &linux(&files, "quiet"));
     let mut child = child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     p.committed("left", 60_000_000).await;
     child.kill().unwrap();
     child.wait().unwrap();
-    until("QEMU to die with its node", async || qemus(&dir).is_empty().then_some(())).await;
-    let said = record(&p, "next", &[], &files.tick(), b"").await.expect(0);
-    assert!(said.err.contains("sealed as truncated") || said.err.contains("is kept"), "{}", said.err);
-    until("the recording to be cut", async || p.row("left").await.filter(|row| row.state == "cut")).await;
+    until("QEMU to die with its node", async || qemu_pids(&dir).is_empty().then_some(())).await;
+    let output = record(&p, "next", &[], &files.tick(), b"").await.expect(0);
+    assert!(output.err.contains("sealed as truncated") || output.err.contains("is kept"), "{}", output.err);
+    until("the recording to be truncated", async || p.row("left").await.filter(|row| row.state == "cut"))
+        .await;
     let value = replay(&p, "left", &[]).await;
     assert_eq!(value["verdict"], "match", "{value}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guest_without_events_is_judged_by_its_position() {
+async fn guest_without_events_is_verified_by_instruction_count() {
     let (p, files) = (Processes::start(1, 10_000).await, Files::new());
     let (source, image) = (files.path("still.S"), files.path("still.elf"));
     let program = ".globl _start\n_start: li t0, 40000000\n1: addi t0, t0, -1\n bnez t0, 1b\n li t0, 0x100000\n li t1, 0x5555\n sw t1, 0(t0)\n2: j 2b\n";
@@ -210,18 +212,18 @@ async fn a_guest_without_events_is_judged_by_its_position() {
     assert!(built.unwrap().success());
     let line = format!("{RISCV} -M virt -m 16 -nographic -bios none -kernel {image}");
     let line: Vec<String> = line.split(' ').map(String::from).collect();
-    let said = record(&p, "still", &["-o", "json"], &line, b"").await.expect(0).json();
-    assert!(said["instructions"].as_u64() > Some(80_000_000), "{said}");
+    let output = record(&p, "still", &["-o", "json"], &line, b"").await.expect(0).json();
+    assert!(output["instructions"].as_u64() > Some(80_000_000), "{output}");
     let value = replay(&p, "still", &[]).await;
     assert_eq!(value["verdict"], "match", "{value}");
-    // All but the store that makes this QEMU exit.
-    let all = said["instructions"].as_u64().unwrap();
-    assert!((all - 2..=all).contains(&value["instructions"].as_u64().unwrap()), "{value} {said}");
-    // Snapshots can be made afterwards, and have digests.
+    // The replay executes everything except the final store, which makes QEMU exit.
+    let all = output["instructions"].as_u64().unwrap();
+    assert!((all - 2..=all).contains(&value["instructions"].as_u64().unwrap()), "{value} {output}");
+    // A RISC-V guest that has events also replays to a match, with the same console output.
     let line =
         format!("{RISCV} -M virt -m 16 -nographic -bios none -kernel {}", files.path("tick-riscv.elf"));
     let line: Vec<String> = line.split(' ').map(String::from).collect();
-    let said = record(&p, "rv", &[], &line, b"").await.expect(0);
+    let output = record(&p, "rv", &[], &line, b"").await.expect(0);
     let value = replay(&p, "rv", &[]).await;
     assert_eq!(
         (value["verdict"].as_str(), value["role_mismatches"].as_u64()),
@@ -229,7 +231,7 @@ async fn a_guest_without_events_is_judged_by_its_position() {
         "{value}"
     );
     let again = p.heddle(&["replay", "rv", "--console"]).await.expect(0);
-    assert!(again.out == said.out && said.out.contains("tick: done"), "{} {}", again.out, said.out);
+    assert!(again.out == output.out && output.out.contains("tick: done"), "{} {}", again.out, output.out);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -245,11 +247,15 @@ async fn u_boot_on_riscv64_with_typed_input_and_a_reset() {
     let typed = b"echo 0123456789abcdefghijklmnopqrstuvwxyz\nreset\nversion\npoweroff\n";
     for run in 0..count(1, 10) {
         let name = format!("uboot-{run}");
-        let said = record(&p, &name, &["--prompt", "=> "], &line, typed).await.expect(0);
-        assert!(said.out.contains("\n0123456789abcdefghijklmnopqrstuvwxyz"), "{}", said.out);
-        assert!(said.out.matches("OpenSBI v").count() == 2 && said.out.contains("U-Boot 20"), "{}", said.out);
+        let output = record(&p, &name, &["--prompt", "=> "], &line, typed).await.expect(0);
+        assert!(output.out.contains("\n0123456789abcdefghijklmnopqrstuvwxyz"), "{}", output.out);
+        assert!(
+            output.out.matches("OpenSBI v").count() == 2 && output.out.contains("U-Boot 20"),
+            "{}",
+            output.out
+        );
         let whole = p.heddle(&["replay", &name, "--console"]).await.expect(0);
-        assert!(whole.out == said.out, "the replay printed something else");
+        assert!(whole.out == output.out, "the replay printed different console output");
         let value = replay(&p, &name, &[]).await;
         assert_eq!((&value["verdict"], &value["role_mismatches"]), (&"match".into(), &0.into()), "{value}");
     }
@@ -257,16 +263,17 @@ async fn u_boot_on_riscv64_with_typed_input_and_a_reset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn qemu_10_replays_whole_in_spans_and_indexed() {
-    a_newer_qemu_replays(10).await;
+    check_newer_qemu(10).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn qemu_11_replays_whole_in_spans_and_indexed() {
-    a_newer_qemu_replays(11).await;
+    check_newer_qemu(11).await;
 }
 
-/// `./test --full` unpacks it beside the installed one, behind a wrapper that names its firmware.
-async fn a_newer_qemu_replays(version: u32) {
+/// Tests a newer QEMU. `./test --full` unpacks it under `target/`, with a wrapper script that sets its
+/// firmware directory.
+async fn check_newer_qemu(version: u32) {
     if std::env::var_os("HEDDLE_FULL").is_none() {
         return leave_out("HEDDLE_FULL is not set");
     }
@@ -275,27 +282,29 @@ async fn a_newer_qemu_replays(version: u32) {
     let mut line = linux(&files, "quiet");
     line[0] = program.display().to_string();
     let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
-    let said = record(&p, "newer", &options, &line, b"hello\n").await.expect(0);
+    let output = record(&p, "newer", &options, &line, b"hello\n").await.expect(0);
     let manifest = Manifest::decode(&p.row("newer").await.unwrap().manifest).unwrap();
     assert!(manifest.qemu().unwrap().version.starts_with(&format!("{version}.")), "{}", manifest.build);
     assert!(p.row("newer").await.unwrap().snapshots.len() >= 4);
     let whole = p.heddle(&["replay", "newer", "--console", "--qemu", &line[0]]).await.expect(0);
-    assert!(whole.out == said.out, "the replay printed something else");
+    assert!(whole.out == output.out, "the replay printed different console output");
     let value = replay(&p, "newer", &["--spans", "4"]).await;
     assert_eq!((&value["verdict"], &value["role_mismatches"]), (&"match".into(), &0.into()), "{value}");
     assert!(value["spans"].as_array().unwrap().iter().all(|span| span["digest"].is_string()), "{value}");
-    // A span whose snapshot fails it begins at power-on.
-    let is_cut = |value: &Value| value["spans"].as_array().unwrap()[1..].iter().all(|span| span["from"] != 0);
-    assert!(is_cut(&value), "{value}");
+    // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
+    let is_split =
+        |value: &Value| value["spans"].as_array().unwrap()[1..].iter().all(|span| span["from"] != 0);
+    assert!(is_split(&value), "{value}");
     p.heddle(&["index", "newer", "--snapshots", "3"]).await.expect(0);
     let value = replay(&p, "newer", &["--spans", "8"]).await;
-    assert!(is_cut(&value), "{value}");
+    assert!(is_split(&value), "{value}");
     assert_eq!((&value["verdict"], &value["role_mismatches"]), (&"match".into(), &0.into()), "{value}");
 }
 
-/// A set-group-id copy: the dynamic linker loads no tap into it, as into a static build.
+/// Uses a set-group-ID copy of QEMU. As with a static binary, the dynamic linker does not preload the tap
+/// into it.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_tap_roles_go_by_rule_when_asked() {
+async fn roles_can_be_inferred_without_the_tap() {
     use std::os::unix::fs::PermissionsExt;
     let files = Files::new();
     let program = files.0.path().join("qemu-system-riscv64");
@@ -311,7 +320,7 @@ async fn without_the_tap_roles_go_by_rule_when_asked() {
     let line: Vec<String> = line.split(' ').map(String::from).collect();
     let refused = record(&p, "refused", &[], &line, b"").await.expect(6);
     assert!(refused.err.contains("--roles infer"), "{}", refused.err);
-    // Ended in its middle: at its own end this guest makes QEMU leave without a last state.
+    // Stop the guest early, because its own exit makes QEMU quit before the final state can be captured.
     record(&p, "rule", &["--roles", "by-rule", "--until", "..."], &line, b"").await.expect(0);
     let value = replay(&p, "rule", &[]).await;
     assert_eq!((&value["verdict"], &value["role_checked"]), (&"match".into(), &0.into()), "{value}");
@@ -326,7 +335,7 @@ async fn without_the_tap_roles_go_by_rule_when_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn indexed_debugged_drawn_and_examined() {
+async fn index_debug_plot_and_doctor_work_on_qemu() {
     let (p, files) = (Processes::start(2, 10_000).await, Files::new());
     record(&p, "tick", &["--label", "suite=tick"], &files.tick(), b"").await.expect(0);
     let value = p.heddle(&["index", "tick", "--snapshots", "3", "-o", "json"]).await.expect(0).json();
@@ -338,7 +347,7 @@ async fn indexed_debugged_drawn_and_examined() {
         "{spans}"
     );
 
-    // gdb goes forwards and back to where it was.
+    // Stepping forwards and then backwards returns to the same pc.
     let mut debug = p.command();
     debug
         .args(["debug", "tick", "--at", "9000000", "-o", "json"])
@@ -358,12 +367,12 @@ async fn indexed_debugged_drawn_and_examined() {
     steps.iter().for_each(|step| {
         gdb.args(["-ex", step]);
     });
-    let said = tokio::task::spawn_blocking(move || run(&mut gdb, b"")).await.unwrap();
-    let pcs: Vec<&str> = said.out.lines().filter(|line| line.starts_with('$')).collect();
+    let output = tokio::task::spawn_blocking(move || run(&mut gdb, b"")).await.unwrap();
+    let pcs: Vec<&str> = output.out.lines().filter(|line| line.starts_with('$')).collect();
     let values: Vec<&str> = pcs.iter().filter_map(|line| line.split(" = ").nth(1)).collect();
-    assert_eq!(values.len(), 2, "{} {}", said.out, said.err);
-    assert_eq!(values[0], values[1], "{}", said.out);
-    assert_eq!(values[0], format!("{:#x}", value["pc"].as_u64().unwrap()), "{}", said.out);
+    assert_eq!(values.len(), 2, "{} {}", output.out, output.err);
+    assert_eq!(values[0], values[1], "{}", output.out);
+    assert_eq!(values[0], format!("{:#x}", value["pc"].as_u64().unwrap()), "{}", output.out);
     session.kill().unwrap();
     session.wait().unwrap();
 
@@ -380,27 +389,27 @@ async fn indexed_debugged_drawn_and_examined() {
         "json",
         "/usr/bin/qemu-system-x86_64",
     ]);
-    let said = tokio::task::spawn_blocking(move || run(&mut doctor, b"")).await.unwrap().expect(0).json();
+    let output = tokio::task::spawn_blocking(move || run(&mut doctor, b"")).await.unwrap().expect(0).json();
     let states: Vec<&str> =
-        said.as_array().unwrap().iter().map(|row| row["state"].as_str().unwrap()).collect();
-    assert_eq!(states, ["ok"; 3], "{said}");
-    surface::assert_keys_kept("json-doctor.txt", &surface::keys("doctor", &said));
+        output.as_array().unwrap().iter().map(|row| row["state"].as_str().unwrap()).collect();
+    assert_eq!(states, ["ok"; 3], "{output}");
+    surface::assert_keys_kept("json-doctor.txt", &surface::keys("doctor", &output));
 
-    // Kept only if it fails, refused by name, and deleted.
+    // Check `--keep-if fail`, the error of `--strict`, and deletion.
     let kept =
         record(&p, "gone", &["--keep-if", "fail", "-o", "json"], &files.tick(), b"").await.expect(0).json();
     assert_eq!((kept["kept"].as_bool(), p.row("gone").await.is_none()), (Some(false), true));
     let mut refused = files.tick();
     refused.extend(["-smp".into(), "2".into()]);
-    let said = record(&p, "refused", &["--strict"], &refused, b"").await.expect(2);
-    assert!(said.err.contains("-smp 2") && said.err.contains("one CPU"), "{}", said.err);
+    let output = record(&p, "refused", &["--strict"], &refused, b"").await.expect(2);
+    assert!(output.err.contains("-smp 2") && output.err.contains("one CPU"), "{}", output.err);
     p.heddle(&["delete", "recording", "tick"]).await.expect(0);
     assert!(p.row("tick").await.is_none());
-    assert_eq!(qemus(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
+    assert_eq!(qemu_pids(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
 }
 
-/// Where a guest is stopped for a snapshot, and at its end, QEMU's two threads race: recorded
-/// again and again, several at once, so that the host interrupts them everywhere.
+/// QEMU's two threads race when the guest stops for a snapshot and when it exits. Several recordings run at
+/// once, so that the host preempts the threads at many different points.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_recordings_match_every_time() {
     let (p, files) = (Processes::start(2, 10_000).await, Files::new());
@@ -416,7 +425,7 @@ async fn short_recordings_match_every_time() {
     }
 }
 
-/// A log as QEMU itself writes it, without the tap.
+/// Records a guest with plain QEMU, without the tap, and returns the log.
 fn plain_log(dir: &Path, program: &str, line: &[&str], image: &[u8]) -> Vec<u8> {
     let (log, kernel): (PathBuf, PathBuf) = (dir.join("log"), dir.join("guest.elf"));
     std::fs::File::create(&kernel).unwrap().write_all(image).unwrap();
@@ -433,16 +442,16 @@ fn plain_log(dir: &Path, program: &str, line: &[&str], image: &[u8]) -> Vec<u8> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn real_logs_are_decoded_without_loss_and_follow_the_rule() {
+async fn real_logs_round_trip_and_match_the_inferred_roles() {
     let dir = tempfile::tempdir().unwrap();
     let x86: &[&str] = &["-M", "pc", "-m", "16"];
     let riscv: &[&str] = &["-M", "virt", "-m", "16", "-bios", "none"];
     for (program, line, image) in [(X86, x86, guest::TICK_ELF), (RISCV, riscv, guest::TICK_RISCV_ELF)] {
         let log = plain_log(dir.path(), program, line, image);
         let events = &log[HEADER_BYTES as usize..];
-        for cut in [events.len(), events.len() - 1, events.len() / 2, events.len() / 3 + 1] {
+        for length in [events.len(), events.len() - 1, events.len() / 2, events.len() / 3 + 1] {
             let mut decoder = Decoder::new(Dialect::Qemu7, HEADER_BYTES, 0);
-            decoder.push(&events[..cut]);
+            decoder.push(&events[..length]);
             let located = decoder.finish();
             let list: Vec<Event> = located
                 .iter()
@@ -450,14 +459,14 @@ async fn real_logs_are_decoded_without_loss_and_follow_the_rule() {
                 .collect();
             let mut again = vec![];
             encode(&mut again, &mut 0, &list).unwrap();
-            assert!(again == events[..cut], "{program}, cut at {cut}");
+            assert!(again == events[..length], "{program}, truncated at {length}");
             let is_raw = |l: &&Located| matches!(l.body, Body::Qemu(QemuEvent::Raw { .. }));
-            // Only a record that was cut in its middle.
-            assert!(located.iter().filter(is_raw).count() <= usize::from(cut < events.len()), "{program}");
+            // Only a truncated last record may remain undecoded.
+            assert!(located.iter().filter(is_raw).count() <= usize::from(length < events.len()), "{program}");
         }
     }
-    // The roles that the tap saw are those of the grammar, clock reads aside: either
-    // thread makes them.
+    // The roles that the tap observed must equal the inferred roles, except for clock reads, which either
+    // thread can make.
     let (p, files) = (Processes::start(1, 10_000).await, Files::new());
     record(&p, "tick", &[], &files.tick(), b"").await.expect(0);
     let events = events_of(&p, "tick").await;
@@ -471,16 +480,16 @@ async fn real_logs_are_decoded_without_loss_and_follow_the_rule() {
     assert!(compared > 300, "{compared}");
 }
 
-/// What a recording's command line names is the recording's: a file of the host's is neither read nor
-/// written, whoever replays it where.
+/// The command line of an imported recording must not be able to read or write files of the host that replays
+/// it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_from_elsewhere_reaches_no_file_of_the_host() {
+async fn imported_recording_cannot_access_host_files() {
     let (p, files) = (Processes::start(1, 10_000).await, Files::new());
     record(&p, "tick", &["--until", "round 2"], &files.tick(), b"").await.expect(0);
     let (row, events) = (p.row("tick").await.unwrap(), events_of(&p, "tick").await);
     let (elsewhere, home) = (Embedded::default(), tempfile::tempdir().unwrap());
     let target = home.path().join("written");
-    // From a directory for temporary files, or from any other.
+    // This relative path reaches the target from any working directory of up to five levels.
     let up = format!("../../../../..{}", target.display());
     let lines = [
         ["-chardev".to_string(), format!("null,id=c,logfile={up}")],
@@ -501,8 +510,8 @@ async fn a_recording_from_elsewhere_reaches_no_file_of_the_host() {
         elsewhere.heddle(&["import", exported.to_str().unwrap()]).expect(0);
         let mut replay = elsewhere.command();
         replay.env("HOME", home.path()).args(["replay", &name]);
-        let said = tokio::task::spawn_blocking(move || run(&mut replay, b"")).await.unwrap();
-        assert!(said.code != 0 && said.err.contains(&line[0]), "{line:?}: {} {}", said.out, said.err);
+        let output = tokio::task::spawn_blocking(move || run(&mut replay, b"")).await.unwrap();
+        assert!(output.code != 0 && output.err.contains(&line[0]), "{line:?}: {} {}", output.out, output.err);
         assert!(!target.exists(), "{line:?} has written a file of the host");
     }
     p.cluster.stop().await;

@@ -1,72 +1,72 @@
-//! The last part of a guest alone: `--keep-last`.
+//! Tests `--keep-last`, which keeps only the end of a recording.
 
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_tests::{Embedded, Processes, run, until};
 use std::process::Stdio;
 
-/// The recordings that there are.
+/// Returns the number of recordings.
 fn count(heddle: &Embedded) -> usize {
     heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json().as_array().unwrap().len()
 }
 
 #[test]
-fn the_last_part_replays_and_is_all_that_is_left() {
+fn only_the_tail_is_kept_and_replays() {
     let heddle = Embedded::default();
     let record = "record builtin --name soak --keep-last 60M --snapshot-every 10M -o json";
-    let said = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
-    let (begin, end) = (said["begins_at"].as_u64().unwrap(), said["instructions"].as_u64().unwrap());
-    assert!(end - begin >= 60_000_000 && begin >= 60_000_000, "{said}");
+    let output = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
+    let (begin, end) = (output["begins_at"].as_u64().unwrap(), output["instructions"].as_u64().unwrap());
+    assert!(end - begin >= 60_000_000 && begin >= 60_000_000, "{output}");
     assert_eq!(count(&heddle), 1);
 
     let whole = heddle.heddle(&["replay", "soak", "-o", "json"]).expect(0).json();
     assert_eq!(
         (&whole["instructions"], &whole["digest"]),
-        (&(end - begin).into(), &said["digest"]),
+        (&(end - begin).into(), &output["digest"]),
         "{whole}"
     );
     heddle.heddle(&["replay", "soak", "--spans", "4"]).expect(0);
     heddle.heddle(&["index", "soak", "--snapshots", "5"]).expect(0);
     heddle.heddle(&["replay", "soak", "--spans", "9"]).expect(0);
-    // Any place in it, and none before.
+    // Positions within the tail are accessible, and earlier ones are not.
     let first = heddle.heddle(&["state", "soak", "--at", "0", "-o", "json"]).expect(0).json();
     assert_eq!(first["icount"], begin);
     heddle.heddle(&["state", "soak", "--at", "end-1M"]).expect(0);
     let refused = heddle.heddle(&["state", "soak", "--at", "5M"]).expect(2);
     assert!(refused.err.contains("before the beginning"), "{}", refused.err);
-    // Run again, the guest begins at power-on.
+    // A rerun starts at power-on.
     heddle.heddle(&["rerun", "soak"]).expect(0);
-    // A guest that ends before has all of itself.
-    let said = heddle.heddle(&["record", "builtin", "--keep-last", "1h", "-o", "json"]).expect(0).json();
-    assert_eq!(said["begins_at"], 0);
+    // A guest that exits within the limit is kept in full.
+    let output = heddle.heddle(&["record", "builtin", "--keep-last", "1h", "-o", "json"]).expect(0).json();
+    assert_eq!(output["begins_at"], 0);
 }
 
 #[test]
-fn the_last_part_can_be_measured_in_bytes() {
+fn limit_can_be_given_in_bytes() {
     let heddle = Embedded::default();
-    for (size, is_cut) in [("100KB", true), ("1GB", false)] {
+    for (size, is_trimmed) in [("100KB", true), ("1GB", false)] {
         let record = format!("record builtin --name {size} --keep-last {size} --snapshot-every 10M -o json");
-        let said = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
-        assert_eq!(said["begins_at"] != 0, is_cut, "{said}");
+        let output = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
+        assert_eq!(output["begins_at"] != 0, is_trimmed, "{output}");
     }
     heddle.heddle(&["replay", "100KB"]).expect(0);
     assert_eq!(count(&heddle), 2);
 }
 
-/// Computes for some seconds, and resets the machine.
+/// A guest that computes for a few seconds and then resets the machine.
 const BUSY: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $0x200000,%edi\nmov $200,%ebx\n\
                     1: mov $1000000,%ecx\n2: add %ecx,(%edi,%ecx,4)\ndec %ecx\njnz 2b\nmov $0x3f8,%dx\n\
                     mov $0x2e,%al\nout %al,%dx\ndec %ebx\njnz 1b\nmov $0xfe,%al\nout %al,$0x64\n3: hlt\njmp 3b\n";
 
 #[test]
-fn the_last_part_of_a_qemu_replays() {
+fn tail_of_a_qemu_recording_replays() {
     let heddle = Embedded::default();
     let dir = tempfile::tempdir().unwrap();
     heddle_tests::multiboot(dir.path(), BUSY);
     let line = "record qemu --name soak --keep-last 150M -o json -- qemu-system-x86_64 -M pc -m 16 -no-reboot \
                 -display none -nic none -serial null -kernel k.elf -icount shift=5";
     let mut command = heddle.command();
-    let said = run(command.current_dir(dir.path()).args(line.split_whitespace()), b"").expect(0).json();
-    assert!(said["begins_at"].as_u64().unwrap() > 0, "{said}");
+    let output = run(command.current_dir(dir.path()).args(line.split_whitespace()), b"").expect(0).json();
+    assert!(output["begins_at"].as_u64().unwrap() > 0, "{output}");
     heddle.heddle(&["replay", "soak", "--timeout", "60"]).expect(0);
     heddle.heddle(&["index", "soak", "--snapshots", "2"]).expect(0);
     heddle.heddle(&["replay", "soak", "--spans", "3", "--timeout", "60"]).expect(0);
@@ -74,7 +74,7 @@ fn the_last_part_of_a_qemu_replays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_recorder_leaves_the_last_part() {
+async fn killed_recorder_leaves_a_replayable_tail() {
     let p = Processes::start(1, 800).await;
     let mut command: tokio::process::Command = p.command().into();
     let options = "record builtin --name soak --keep-last 40M --snapshot-every 10M";
@@ -82,7 +82,7 @@ async fn a_lost_recorder_leaves_the_last_part() {
         command.args(options.split(' ')).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let all = async || p.client.store.list().await.unwrap_or_default();
     let is_tail = |row: &v1::RecordingRow| Manifest::decode(&row.manifest).unwrap().is_tail;
-    until("a recording of the last part to have begun", async || {
+    until("a tail recording to start", async || {
         all()
             .await
             .iter()
@@ -91,7 +91,7 @@ async fn a_lost_recorder_leaves_the_last_part() {
     })
     .await;
     recorder.kill().await.unwrap();
-    let left = until("what it has left to be sealed", async || {
+    let left = until("the remaining recordings to be sealed", async || {
         Some(all().await).filter(|all| all.iter().all(|row| row.state != "recording"))
     })
     .await;

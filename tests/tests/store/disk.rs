@@ -1,5 +1,5 @@
-//! A disk that is full, or that fails: nothing acknowledged is lost, whoever can goes on,
-//! and with the cause the trouble goes.
+//! Tests full and failing disks: no acknowledged data is lost, the unaffected replicas continue, and the
+//! store recovers when the disk does.
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::wire::RecordingState;
@@ -15,17 +15,17 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-/// A small device, and what is taken away of it at first: what is left holds the segments
-/// that a replica keeps ready, and fills up within seconds.
+/// The size of a small device. A ballast file initially takes part of it. The remainder holds a replica's
+/// preallocated segments, and fills up within seconds.
 const DEVICE_BYTES: u64 = 640 << 20;
 const BALLAST_BYTES: u64 = 384 << 20;
-const ROOM_BYTES: u64 = DEVICE_BYTES - BALLAST_BYTES;
+const FREE_BYTES: u64 = DEVICE_BYTES - BALLAST_BYTES;
 const CHUNK_BYTES: usize = 512 << 10;
 const TOKEN: &[u8] = b"disk";
 const MANIFEST: &[u8] = b"{}";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_whose_disk_is_full_catches_up_once_it_is_not() {
+async fn replica_with_full_disk_catches_up_after_space_is_freed() {
     if !may_mount() {
         return;
     }
@@ -35,25 +35,25 @@ async fn a_replica_whose_disk_is_full_catches_up_once_it_is_not() {
     let mut cluster = LocalCluster::start(three_replicas(&home)).await.unwrap();
     let store = StoreClient::new(cluster.file().replicas);
     let mut recording = Recording::open(&store).await;
-    // More than it has room for, unless it leads and refuses.
-    let enough = ROOM_BYTES + (32 << 20);
+    // Append more than fits on replica 2, unless that replica is the leader and refuses first.
+    let enough = FREE_BYTES + (32 << 20);
     while recording.bytes() < enough && recording.append(&store).await.is_ok() {}
     eprintln!("{} MiB appended, {} MiB free", recording.bytes() >> 20, device.free_bytes() >> 20);
     if recording.bytes() < enough {
-        // Nobody else may refuse for it.
+        // No other replica may report a full disk.
         assert!(store.replicas().await.iter().all(|row| !row.full || row.id == 2));
     }
     recording.check(&store).await;
-    all_go_on(&mut cluster);
+    assert_all_running(&mut cluster);
     device.release();
-    until("appends to be taken", async || recording.append(&store).await.ok()).await;
+    until("the store to accept appends", async || recording.append(&store).await.ok()).await;
     recording.check_everywhere(&store).await;
-    all_go_on(&mut cluster);
+    assert_all_running(&mut cluster);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_store_refuses_and_goes_on_once_there_is_room() {
+async fn full_store_refuses_appends_until_space_is_freed() {
     if !may_mount() {
         return;
     }
@@ -67,36 +67,36 @@ async fn a_full_store_refuses_and_goes_on_once_there_is_room() {
         command
     };
     let [warp, weft] = [(); 2].map(|()| {
-        let said = run(&mut heddle("record builtin --until round -o json"), b"").expect(0).json();
-        said["id"].as_str().unwrap().to_string()
+        let log = run(&mut heddle("record builtin --until round -o json"), b"").expect(0).json();
+        log["id"].as_str().unwrap().to_string()
     });
     let store = StoreClient::new(cluster.file().replicas);
     let mut recording = Recording::open(&store).await;
     let refused = loop {
-        assert!(recording.bytes() < ROOM_BYTES, "more was acknowledged than there is room for");
+        assert!(recording.bytes() < FREE_BYTES, "the store acknowledged more data than fits on its disks");
         if let Err(status) = recording.append(&store).await {
             break status;
         }
     };
     eprintln!("{} MiB appended, then: {}", recording.bytes() >> 20, refused.message());
     let mut replay = heddle(&format!("replay {warp} --timeout 120")).spawn().unwrap();
-    // It is asked again and again, and what is refused leaves nothing behind.
+    // Repeated refused appends must leave no data behind.
     for _ in 0..count(20, 500) {
         let _ = recording.append(&store).await;
     }
     recording.check(&store).await;
-    // The cure works, with a job that waits.
+    // Deleting a recording works on a full store, even while a job is waiting.
     run(&mut heddle(&format!("delete recording {weft}")), b"").expect(0);
     assert_eq!(store.list().await.unwrap().len(), 2);
-    all_go_on(&mut cluster);
+    assert_all_running(&mut cluster);
     devices.iter().for_each(Device::release);
     assert!(replay.wait().unwrap().success());
-    until("appends to be taken", async || recording.append(&store).await.ok()).await;
+    until("the store to accept appends", async || recording.append(&store).await.ok()).await;
     for _ in 0..20 {
         recording.append(&store).await.unwrap();
     }
     recording.check_everywhere(&store).await;
-    all_go_on(&mut cluster);
+    assert_all_running(&mut cluster);
     cluster.stop().await;
 }
 
@@ -128,26 +128,28 @@ async fn archiving_frees_a_full_disk() {
     until("the store to accept appends", async || filler.append(&store).await.ok()).await;
     filler.check(&store).await;
     heddle("replay first").expect(0);
-    all_go_on(&mut cluster);
+    assert_all_running(&mut cluster);
     cluster.stop().await;
 }
 
-/// Both parts start on a disk without room for the catalog, or for a coordinator's signs of life.
+/// The disk has no space for the replica's catalog or for the coordinator's heartbeats.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
+async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     if !may_mount() {
         return;
     }
     let (dir, port, listen) = (TempDir::new().unwrap(), free_port(), format!("127.0.0.1:{}", free_port()));
-    let device = Device::new(dir.path(), "small", ROOM_BYTES);
+    let device = Device::new(dir.path(), "small", FREE_BYTES);
     let (address, url) = (format!("http://127.0.0.1:{port}"), format!("http://{listen}"));
     let start = async || {
         let replica = Store::start(&device.path().join("replica"), 1, &[port], &[], &[]);
         let mut command = Command::new(program());
         command.args(["serve", "coordinator", "--standby", "--listen", &listen, "--replica", &address]);
         let coordinator = Store { child: command.args(["--lease-ms", "800"]).spawn().unwrap() };
-        until("it to lead", async || (page(&format!("{url}/readyz"), None).await.0 == 200).then_some(()))
-            .await;
+        until("the coordinator to become leader", async || {
+            (page(&format!("{url}/readyz"), None).await.0 == 200).then_some(())
+        })
+        .await;
         (replica, coordinator)
     };
     let heddle =
@@ -169,7 +171,8 @@ async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
     device.release();
     device.fill(device.free_bytes() - (1 << 20));
     let (mut replica, _coordinator) = start().await;
-    // Nobody hears that it leads, so a recorder may show its life to another coordinator.
+    // The coordinator cannot store its leadership, so a recorder may be sending heartbeats to another
+    // coordinator. It must therefore not truncate the recording.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(store.get(recording.id).await.unwrap().state, RecordingState::Recording);
     recording.check(&store).await;
@@ -179,9 +182,9 @@ async fn a_store_and_a_coordinator_start_on_a_full_disk_and_delete() {
     assert!(replica.said().contains("no disk space for the catalog"));
 }
 
-/// What overwrites a file lies elsewhere on btrfs, but for files that say otherwise.
+/// On btrfs, overwriting a file needs new space unless the file disables copy-on-write.
 #[tokio::test(flavor = "multi_thread")]
-async fn on_btrfs_a_segment_has_the_room_that_it_was_made_with() {
+async fn preallocated_segment_stays_writable_on_full_btrfs() {
     if !may_mount() {
         return;
     }
@@ -192,21 +195,22 @@ async fn on_btrfs_a_segment_has_the_room_that_it_was_made_with() {
     let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     let (mut first, mut recording) = (Recording::open(&store).await, Recording::open(&store).await);
     first.append(&store).await.unwrap();
-    // Somebody else takes all that is left.
+    // Another file takes all the remaining space.
     let mut ballast = std::fs::File::create(device.path().join("ballast")).unwrap();
     let mut random = vec![0; 1 << 20];
     rand::thread_rng().fill_bytes(&mut random);
     for piece in [&random[..], &random[..4096]] {
         while std::io::Write::write_all(&mut ballast, piece).and_then(|()| ballast.sync_data()).is_ok() {}
     }
-    // The catalog has no room of its own, and goes to memory, however young the replica is.
+    // The catalog has no preallocated space, so the replica must move it to memory, even this soon after
+    // starting.
     let (epoch, mut key) = (store.meta_acquire("test").await.unwrap(), 0);
-    until("the catalog to find no room", async || {
+    until("the catalog to run out of space", async || {
         key += 1;
         let row = v1::MetaRow { key: format!("{key:0100}"), value: vec![7].into() };
         let _may_be_refused = store.meta_write(epoch, vec![row], vec![]).await;
         assert!(replica.child.try_wait().unwrap().is_none(), "{}", replica.said());
-        has_started_again(&replica)
+        has_reexecuted(&replica)
     })
     .await;
     let refused = loop {
@@ -215,20 +219,20 @@ async fn on_btrfs_a_segment_has_the_room_that_it_was_made_with() {
         }
     };
     eprintln!("{} MiB appended, then: {}", recording.bytes() >> 20, refused.message());
-    // Deletions go on, and so does the replica.
+    // Deletions still work, and the replica keeps running.
     let last = first.acked[0].id();
     store.seal(first.id, first.epoch, 1, last, false).await.unwrap();
     store.delete(first.id).await.unwrap();
     recording.check(&store).await;
     drop(ballast);
     device.release();
-    until("appends to be taken", async || recording.append(&store).await.ok()).await;
+    until("the store to accept appends", async || recording.append(&store).await.ok()).await;
     recording.check(&store).await;
     assert!(replica.stop().await.success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_write_or_sync_stops_that_replica_alone() {
+async fn failed_write_or_sync_stops_only_that_replica() {
     let dir = TempDir::new().unwrap();
     let home = home(&dir);
     let library = faulty_disk(dir.path());
@@ -247,7 +251,7 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
     let mut cluster = LocalCluster::start(config).await.unwrap();
     let store = StoreClient::new(cluster.file().replicas);
     let mut recording = Recording::open(&store).await;
-    for (what, leads) in [("sync", false), ("sync", true), ("write", false), ("write", true)] {
+    for (operation, leads) in [("sync", false), ("sync", true), ("write", false), ("write", true)] {
         recording.append(&store).await.unwrap();
         let victim = until("a replica of that role", async || {
             let replicas = store.replicas().await;
@@ -255,7 +259,7 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
             replicas.iter().find(|row| row.role == role).map(|row| format!("replica-{}", row.id))
         })
         .await;
-        std::fs::write(trigger(&victim), what).unwrap();
+        std::fs::write(trigger(&victim), operation).unwrap();
         let (ended, why) = until("the replica to stop", async || {
             recording.append(&store).await.unwrap();
             cluster.failed_component()
@@ -264,7 +268,7 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
         assert_eq!(ended, victim, "{why}");
         let named = home.join(&victim).join("journal").display().to_string();
         for part in [named.as_str(), ".seg", "Input/output error"] {
-            assert!(why.contains(part), "{what}, leader: {leads}: no {part:?} in {why}");
+            assert!(why.contains(part), "{operation}, leader: {leads}: no {part:?} in {why}");
         }
         for _ in 0..10 {
             recording.append(&store).await.unwrap();
@@ -273,13 +277,13 @@ async fn a_failed_write_or_sync_stops_that_replica_alone() {
         std::fs::remove_file(trigger(&victim)).unwrap();
         cluster.start_component(&victim).unwrap();
         recording.check_everywhere(&store).await;
-        all_go_on(&mut cluster);
+        assert_all_running(&mut cluster);
     }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catalog_that_fails_in_use_is_made_anew() {
+async fn failed_catalog_is_rebuilt() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     let (home, trigger) = (home(&dir), dir.path().join("fails"));
     let variables = [
@@ -292,36 +296,37 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
     let mut replica = start();
     let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     let mut recording = Recording::open(&store).await;
-    // A start would not come upon every fault: nothing of the old catalog may stay.
+    // The whole old catalog must be removed, because opening it would not detect every fault. This marker
+    // file shows that.
     let old = home.join("catalog/old");
-    // One small row is all the load there is.
+    // Injects a fault, and triggers it by writing one small row.
     let fail = async |kind: &str| {
         std::fs::write(&old, "").unwrap();
         std::fs::write(&trigger, format!("catalog {kind}")).unwrap();
         let _may_have_ended =
             store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
     };
-    // As under a quota: the disk says that it has room, and the catalog would fail again and again.
+    // Imitate a quota: the disk reports free space, but writing the catalog would fail every time.
     fail("full").await;
-    until("it to start again", async || has_started_again(&replica)).await;
+    until("the replica to restart itself", async || has_reexecuted(&replica)).await;
     recording.append(&store).await.unwrap();
     assert!(replica.stop().await.success());
     assert!(replica.said().contains("keeping it in memory until the next start"));
     replica = start();
-    // A replica whose catalog fails so soon blames the disk, and ends.
+    // If the catalog fails this soon after startup, the replica assumes that the disk is faulty and exits.
     for kind in ["write", "range", "sync"] {
         recording.append(&store).await.unwrap();
         fail(kind).await;
         assert!(!replica.ended().await.success() && !old.exists(), "{kind}");
-        let said = replica.said();
-        assert!(said.contains("Input/output error"), "{kind}: {said}");
+        let log = replica.said();
+        assert!(log.contains("Input/output error"), "{kind}: {log}");
         replica = start();
         recording.check(&store).await;
     }
     if count(0, 1) == 1 {
         tokio::time::sleep(Duration::from_secs(31)).await;
         fail("sync").await;
-        until("it to start again", async || has_started_again(&replica)).await;
+        until("the replica to restart itself", async || has_reexecuted(&replica)).await;
         assert!(!old.exists());
     }
     recording.append(&store).await.unwrap();
@@ -329,20 +334,20 @@ async fn a_catalog_that_fails_in_use_is_made_anew() {
     assert!(replica.stop().await.success());
 }
 
-/// Whether it has put itself in its own place.
-fn has_started_again(replica: &Store) -> Option<()> {
+/// Returns `Some` if the replica has restarted itself with `exec`.
+fn has_reexecuted(replica: &Store) -> Option<()> {
     let line = std::fs::read(format!("/proc/{}/cmdline", replica.child.id())).ok()?;
     line.starts_with(b"/proc/self/exe").then_some(())
 }
 
-/// Where the cluster is, by its real name.
+/// Creates the cluster's directory and returns its canonical path.
 fn home(dir: &TempDir) -> PathBuf {
     let home = dir.path().join("cluster");
     std::fs::create_dir(&home).unwrap();
     home.canonicalize().unwrap()
 }
 
-/// A small device that will have this replica's directory.
+/// Creates a small device and links a replica's directory to it.
 fn small_device(dir: &TempDir, home: &Path, replica: u64) -> Device {
     let name = format!("replica-{replica}");
     let device = Device::new(dir.path(), &name, DEVICE_BYTES);
@@ -353,7 +358,7 @@ fn small_device(dir: &TempDir, home: &Path, replica: u64) -> Device {
     device
 }
 
-/// The library that makes a disk fail, compiled.
+/// Compiles the preload library that injects disk faults, and returns its path.
 fn faulty_disk(dir: &Path) -> PathBuf {
     let library = dir.join("faulty_disk.so");
     let mut command = Command::new("cc");
@@ -363,7 +368,7 @@ fn faulty_disk(dir: &Path) -> PathBuf {
     library
 }
 
-fn all_go_on(cluster: &mut LocalCluster) {
+fn assert_all_running(cluster: &mut LocalCluster) {
     if let Some((_, why)) = cluster.failed_component() {
         panic!("{why}");
     }
@@ -375,7 +380,7 @@ struct Recording {
     epoch: u64,
     builder: ChunkBuilder,
     acked: Vec<Chunk>,
-    /// The one that was refused, to be tried next.
+    /// The chunk that the store last refused, which the next append retries.
     refused: Option<Chunk>,
 }
 
@@ -386,34 +391,34 @@ impl Recording {
         Recording { id, epoch, builder: ChunkBuilder::new(id), acked: vec![], refused: None }
     }
 
-    /// Appends a chunk, whoever leads. An error: the store has no room for it.
+    /// Appends a chunk, retrying across leader changes. Returns an error if the store has no space for it.
     async fn append(&mut self, store: &StoreClient) -> Result<(), Status> {
         let chunk = match self.refused.take() {
             Some(chunk) => chunk,
             None => self.next_chunk(),
         };
         let (id, epoch) = (self.id, self.epoch);
-        let said = until("an answer to an append", async || {
+        let result = until("an answer to an append", async || {
             let attempt = append_once(store, epoch, std::slice::from_ref(&chunk));
             match tokio::time::timeout(Duration::from_secs(5), attempt).await {
                 Ok(Ok(_)) => return Some(Ok(())),
                 Ok(Err(status)) if status.code() == Code::ResourceExhausted => return Some(Err(status)),
                 Ok(Err(status)) => match StoreError::from(status) {
                     StoreError::Unavailable(_) => {}
-                    other => panic!("the store refuses what it should take: {other}"),
+                    other => panic!("the store refused a valid append: {other}"),
                 },
                 Err(_) => {}
             }
-            // This finds who leads now.
+            // Reopening makes the client find the current leader.
             let _ = store.open(id, TOKEN, MANIFEST, false).await;
             None
         })
         .await;
-        match said {
+        match result {
             Ok(()) => self.acked.push(chunk),
             Err(_) => self.refused = Some(chunk),
         }
-        said
+        result
     }
 
     fn next_chunk(&mut self) -> Chunk {
@@ -429,20 +434,23 @@ impl Recording {
         self.acked.iter().map(|chunk| chunk.bytes.len() as u64).sum()
     }
 
-    /// All that was acknowledged is read back.
+    /// Checks that every acknowledged chunk can be read back.
     async fn check(&self, store: &StoreClient) {
         let found = until("the recording", async || match store.read(self.id, 0, 0).await {
             Err(StoreError::Unavailable(_)) => None,
             read => Some(read.unwrap()),
         })
         .await;
-        let (acked, there) = (self.acked.len(), found.len());
-        assert!(acked <= there, "{acked} chunks were acknowledged, {there} are there");
+        let (acked, stored) = (self.acked.len(), found.len());
+        assert!(acked <= stored, "{acked} chunks were acknowledged, but only {stored} are stored");
         let mut both = found.iter().zip(&self.acked);
-        assert!(both.all(|(found, acked)| found.bytes == acked.bytes), "a chunk has other bytes");
+        assert!(
+            both.all(|(found, acked)| found.bytes == acked.bytes),
+            "a stored chunk differs from the acknowledged chunk"
+        );
     }
 
-    /// The same, from each replica alone, once it has caught up.
+    /// Checks that each replica on its own has every acknowledged chunk, once it has caught up.
     async fn check_everywhere(&self, store: &StoreClient) {
         for address in store.addresses() {
             self.check(&StoreClient::new(vec![address.clone()])).await;

@@ -1,4 +1,5 @@
-//! Every format under seeded mutations of valid examples; `fuzz/` has the same checks.
+//! Tests every format's decoder with seeded mutations of valid examples. The targets in `fuzz/` run the same
+//! checks.
 
 use bytes::Bytes;
 use heddle_replay_engine::guest;
@@ -13,24 +14,26 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of an input that are shown.
+/// The maximum number of input bytes to print after a panic.
 const SHOWN_BYTES: usize = 2048;
 
-/// Runs one input; `None` if the check panicked, which says the input and how to run it alone.
-fn run(format: &Format, what: &str, bytes: &[u8]) -> Option<bool> {
-    let taken = catch_unwind(AssertUnwindSafe(|| (format.check)(bytes)));
-    if taken.is_err() {
+/// Checks one input, and returns whether the decoder accepted it. After a panic, prints the input and returns
+/// `None`.
+fn run(format: &Format, description: &str, bytes: &[u8]) -> Option<bool> {
+    let accepted = catch_unwind(AssertUnwindSafe(|| (format.check)(bytes)));
+    if accepted.is_err() {
         let hex: String = bytes.iter().take(SHOWN_BYTES).map(|byte| format!("{byte:02x}")).collect();
         let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
-        println!("{} panicked at {what}: {} bytes {hex}{more}", format.name, bytes.len());
+        println!("{} panicked at {description}: {} bytes {hex}{more}", format.name, bytes.len());
     }
-    taken.ok()
+    accepted.ok()
 }
 
-/// Mutations of a format on two threads; how many were taken, and the seeds that panicked.
+/// Checks `count` mutations on two threads. Returns the number of accepted inputs and the seeds that caused a
+/// panic.
 fn mutations(format: &Format, from: u64, count: u64) -> (u64, Vec<u64>) {
     let seeds = (format.seeds)();
-    let (next, taken, failed) = (AtomicU64::new(from), AtomicU64::new(0), Mutex::new(vec![]));
+    let (next, accepted, failed) = (AtomicU64::new(from), AtomicU64::new(0), Mutex::new(vec![]));
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -41,7 +44,7 @@ fn mutations(format: &Format, from: u64, count: u64) -> (u64, Vec<u64>) {
                     }
                     let bytes = mutate(&mut ChaCha8Rng::seed_from_u64(seed), &seeds);
                     match run(format, &format!("seed {seed}"), &bytes) {
-                        Some(true) => _ = taken.fetch_add(1, Ordering::Relaxed),
+                        Some(true) => _ = accepted.fetch_add(1, Ordering::Relaxed),
                         Some(false) => {}
                         None => failed.lock().unwrap().push(seed),
                     }
@@ -49,62 +52,62 @@ fn mutations(format: &Format, from: u64, count: u64) -> (u64, Vec<u64>) {
             });
         }
     });
-    (taken.into_inner(), failed.into_inner().unwrap())
+    (accepted.into_inner(), failed.into_inner().unwrap())
 }
 
 #[test]
-fn what_the_encoders_make_is_taken() {
+fn decoders_accept_encoder_output() {
     for format in FORMATS {
         let seeds = (format.seeds)();
         assert!(!seeds.is_empty(), "{} has no example", format.name);
         for (i, seed) in seeds.iter().enumerate() {
-            let taken = run(format, &format!("example {i}"), seed);
-            assert_eq!(taken, Some(true), "{}: example {i} is refused", format.name);
+            let accepted = run(format, &format!("example {i}"), seed);
+            assert_eq!(accepted, Some(true), "{}: example {i} is refused", format.name);
         }
     }
 }
 
 #[test]
-fn examples_of_elfs_have_the_symbols_of_an_architectural_test() {
+fn elf_examples_have_architectural_test_symbols() {
     let format = FORMATS.iter().find(|format| format.name == "elf").unwrap();
     let mut found = 0;
     for seed in (format.seeds)().into_iter().filter(|seed| loader::signature(seed).is_some()) {
         let images = Images { kernel: Some(Bytes::from(seed)), ..Images::default() };
         let mut machine = loader::build(MachineVersion::NEWEST, &guest::spec(), &images).unwrap();
         while machine.run(100, &mut NullHost) == Exit::Work {}
-        assert_eq!(machine.exit_code(), Some(0), "it ends by tohost");
+        assert_eq!(machine.exit_code(), Some(0), "the example must exit through tohost");
         found += 1;
     }
     assert!(found > 0);
 }
 
 #[test]
-fn no_bytes_make_a_decoder_panic() {
-    let alone: Option<u64> = std::env::var("HEDDLE_SEED").ok().map(|seed| seed.parse().unwrap());
+fn decoders_do_not_panic_on_mutated_input() {
+    let only_seed: Option<u64> = std::env::var("HEDDLE_SEED").ok().map(|seed| seed.parse().unwrap());
     let all = count(3_000, 200_000);
     let mut found = vec![];
     for format in FORMATS {
-        let (from, count) = alone.map_or((0, all / format.cost), |seed| (seed, 1));
-        let (taken, failed) = mutations(format, from, count);
-        println!("{}: {count} mutations, {taken} taken", format.name);
+        let (from, count) = only_seed.map_or((0, all / format.cost), |seed| (seed, 1));
+        let (accepted, failed) = mutations(format, from, count);
+        println!("{}: {count} mutations, {accepted} accepted", format.name);
         found.extend(failed.into_iter().map(|seed| format!("{} at seed {seed}", format.name)));
     }
-    let again = "one alone: HEDDLE_SEED=N cargo test --release -p heddle-tests --test formats";
+    let again = "to repeat one seed, run HEDDLE_SEED=N ./test decoders_do_not_panic_on_mutated_input";
     assert!(found.is_empty(), "{}; {again}", found.join(", "));
 }
 
 #[test]
-fn nothing_and_garbage_are_refused_quietly() {
+fn decoders_do_not_panic_on_empty_or_garbage_input() {
     for format in FORMATS {
         for bytes in [vec![], vec![0; 100_000], vec![0xff; 100_000], vec![b'['; 10_000]] {
-            let what = format!("{} times {:?}", bytes.len(), bytes.first());
-            assert!(run(format, &what, &bytes).is_some(), "{}: {what}", format.name);
+            let description = format!("{} times {:?}", bytes.len(), bytes.first());
+            assert!(run(format, &description, &bytes).is_some(), "{}: {description}", format.name);
         }
     }
 }
 
-/// In `HEDDLE_CORPUS`, a directory seen from the workspace's root; otherwise just to see that
-/// it can be done.
+/// Writes the fuzzing corpus to `HEDDLE_CORPUS`, a path relative to the workspace root, or to a temporary
+/// directory if that is unset.
 #[test]
 fn seeds_are_written() {
     let temporary = tempfile::tempdir().unwrap();
@@ -116,7 +119,7 @@ fn seeds_are_written() {
         for (i, seed) in (format.seeds)().iter().enumerate() {
             std::fs::write(dir.join(format!("seed-{i}")), seed).unwrap();
         }
-        assert!(std::fs::read_dir(&dir).unwrap().count() > 0, "{}: nothing to begin with", format.name);
+        assert!(std::fs::read_dir(&dir).unwrap().count() > 0, "{}: the corpus is empty", format.name);
     }
 }
 

@@ -1,5 +1,5 @@
-//! What must not grow with a store or a log: the memory and the reading of a restart, one replica's share of the
-//! readers, the memory of commands. The kernel counts them.
+//! Tests costs that must not grow with the size of a store or a log: the memory and reads of a restart, each
+//! replica's share of the reads, and the memory of commands. The measurements come from `/proc`.
 
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
 use heddle_store::StoreClient;
@@ -9,21 +9,21 @@ use std::process::{Child, Stdio};
 
 const MIB: u64 = 1 << 20;
 
-/// A number of `/proc/PID/FILE`, while the process runs.
-fn counted(child: &Child, file: &str, key: &str) -> Option<u64> {
+/// Returns the number after `key` in `/proc/PID/FILE`, or `None` if the process has exited.
+fn proc_value(child: &Child, file: &str, key: &str) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{}/{file}", child.id())).ok()?;
     text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
 }
 
 fn read_bytes(child: &Child) -> u64 {
-    counted(child, "io", "rchar:").unwrap()
+    proc_value(child, "io", "rchar:").unwrap()
 }
 
 fn peak_bytes(child: &Child) -> Option<u64> {
-    counted(child, "status", "VmHWM:").map(|kib| kib << 10)
+    proc_value(child, "status", "VmHWM:").map(|kib| kib << 10)
 }
 
-/// A recording whose pages take so many bytes, and the pages' names.
+/// Stores a recording with about `bytes` bytes of pages. Returns its id and the hashes of the pages.
 async fn fill(store: &StoreClient, bytes: u64) -> (RecordingId, Vec<Hash>) {
     let (id, mut hashes) = (new_id(), vec![]);
     store.open(id, b"writer", b"{}", false).await.unwrap();
@@ -36,8 +36,8 @@ async fn fill(store: &StoreClient, bytes: u64) -> (RecordingId, Vec<Hash>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_holds_little_and_after_a_clean_stop_reads_little() {
-    // Less than a running replica writes between two checkpoints.
+async fn restart_uses_little_memory_and_reads_little_after_a_clean_stop() {
+    // This is less than a running replica writes between two checkpoints.
     const STORED: u64 = 440 * MIB;
     let mut stores = Stores::new(1);
     let (id, hashes) = fill(&stores.client(), STORED).await;
@@ -55,18 +55,18 @@ async fn a_restart_holds_little_and_after_a_clean_stop_reads_little() {
     assert!(held < STORED / 4);
     stores.stop(1).await;
     let (read, _) = restart(&mut stores).await;
-    // The newest segment is read twice, and the one that is ready once.
+    // The restart reads the newest segment twice, and the preallocated segment once.
     assert!(read < 3 * 64 * MIB + 8 * MIB);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_of_blocks_are_spread_over_the_replicas() {
+async fn block_reads_are_spread_over_the_replicas() {
     const STORED: u64 = 4 * MIB;
     let mut stores = Stores::new(3);
     let (id, hashes) = fill(&stores.client(), STORED).await;
     let read = |stores: &mut Stores| [1, 2, 3].map(|id| read_bytes(&stores.one(id).child));
     let before = read(&mut stores);
-    // Each chooses by chance: that a replica gets fewer than three happens once in 20 million runs.
+    // Each client picks a replica at random. A replica gets fewer than three clients once in 20 million runs.
     for _ in 0..60 {
         stores.client().reading(id).get_blocks(&hashes).await.unwrap();
     }
@@ -76,7 +76,7 @@ async fn readers_of_blocks_are_spread_over_the_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_and_diff_hold_no_whole_log() {
+async fn events_and_diff_do_not_load_the_whole_log() {
     const EVENTS: u64 = 3_000_000;
     let p = Processes::start(0, 3_600_000).await;
     p.heddle(&["record", "builtin", "--name", "real", "--until", "round 1"]).await.expect(0);

@@ -1,4 +1,4 @@
-//! The replicated store: simulation, real processes, and disk and network faults.
+//! Tests the replicated store in simulation, with real processes, and under disk and network faults.
 #![allow(clippy::unwrap_used)]
 
 mod disk;

@@ -1,4 +1,4 @@
-//! The store's members as real processes: replicas come and go, and what they hold is whole.
+//! Tests membership changes and repair with real processes. The stored data must stay intact.
 
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role};
 use heddle_store::StoreClient;
@@ -14,7 +14,7 @@ fn events(count: u64) -> Vec<Event> {
     (0..count).map(|i| Event { icount: i * 10, role: Role::Vcpu, body: body(i) }).collect()
 }
 
-/// Recordings with blocks of their own, sealed.
+/// Stores `count` sealed recordings, each with unique blocks.
 async fn fill(
     store: &StoreClient,
     count: usize,
@@ -39,14 +39,14 @@ async fn fill(
     all
 }
 
-/// All of it is there, as the replica at `address` alone says.
+/// Checks that the replica at `address` on its own returns all the chunks and blocks.
 async fn check(address: &str, all: &[(RecordingId, Vec<Chunk>, Vec<(Hash, bytes::Bytes)>)]) {
-    let alone = StoreClient::new(vec![address.to_string()]);
+    let direct = StoreClient::new(vec![address.to_string()]);
     for (id, chunks, blocks) in all {
-        let found = until("the replica to answer", async || alone.read(*id, 0, 0).await.ok()).await;
+        let found = until("the replica to answer", async || direct.read(*id, 0, 0).await.ok()).await;
         assert!(found == *chunks, "{id} at {address}");
         let hashes: Vec<Hash> = blocks.iter().map(|(hash, _)| *hash).collect();
-        let found = alone.get_blocks(&hashes).await.unwrap();
+        let found = direct.get_blocks(&hashes).await.unwrap();
         assert!(found.iter().zip(blocks).all(|(found, (_, bytes))| found == bytes), "{id} at {address}");
     }
 }
@@ -56,11 +56,11 @@ async fn shards(p: &Processes) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_comes_another_goes_and_the_bytes_are_all_there() {
+async fn replacing_a_replica_keeps_all_data() {
     let mut p = Processes::start(0, 3_600_000).await;
     let store = p.client.store.clone();
     let mut all = fill(&store, 6).await;
-    // One is lost with its disk; another takes its place under an id of its own.
+    // Replica 2 loses its disk, and a replica with a new id replaces it.
     p.cluster.kill("replica-2").await.unwrap();
     std::fs::remove_dir_all(p.cluster.dir().join("replica-2")).unwrap();
     let (id, url) = p.cluster.add_replica(1).unwrap();
@@ -74,45 +74,45 @@ async fn a_replica_comes_another_goes_and_the_bytes_are_all_there() {
         assert_eq!(voters, [1, 3, 4], "{shard}");
     }
     check(&url, &all).await;
-    // Now the new one counts: with one of the old it is a majority.
+    // The new replica votes, so it forms a majority with one of the old replicas.
     p.cluster.kill("replica-1").await.unwrap();
     all.extend(fill(&store, 1).await);
-    // It starts again without the replica by which it came in.
+    // The new replica can restart while the replica through which it joined is down.
     p.cluster.kill("replica-4").await.unwrap();
     p.cluster.start_component("replica-4").unwrap();
     check(&url, &all).await;
     p.cluster.start_component("replica-1").unwrap();
     check(&url, &all).await;
-    // An id that is gone stays gone.
+    // The id of a removed replica cannot be reused.
     let back = p.heddle(&["replica", "add", "2=http://127.0.0.1:1"]).await.expect(1);
     assert!(back.err.contains("a new replica needs a new id"), "{}", back.err);
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_votes_that_is_not_reached() {
+async fn unreachable_replica_does_not_become_a_voter() {
     let mut p = Processes::start(0, 3_600_000).await;
     let add = async |p: &Processes, replica: String| {
-        let said = p.heddle(&["replica", "add", &replica, "--timeout", "4"]).await;
-        said.expect(heddle_cli::exit::TIMEOUT.into()).err
+        let output = p.heddle(&["replica", "add", &replica, "--timeout", "4"]).await;
+        output.expect(heddle_cli::exit::TIMEOUT.into()).err
     };
     let nowhere = || format!("http://127.0.0.1:{}", free_port());
     add(&p, format!("4={}", nowhere())).await;
     for shard in shards(&p).await {
         assert_eq!(shard["voters"].as_array().unwrap().len(), 3, "{shard}");
     }
-    // Two are still a majority.
+    // Two replicas are still a majority, because the unreachable one was not added as a voter.
     p.cluster.kill("replica-3").await.unwrap();
     fill(&p.client.store, 3).await;
-    let said = add(&p, format!("3={}", nowhere())).await;
-    assert!(said.contains("does not answer at"), "{said}");
+    let output = add(&p, format!("3={}", nowhere())).await;
+    assert!(output.contains("does not answer at"), "{output}");
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_are_spread_and_leave_a_drained_replica() {
     let p = Processes::start(0, 3_600_000).await;
-    // Even in the cluster's first moments, when the store has no row of it yet.
+    // Draining must work right after startup, before the store has a membership row for the replica.
     p.heddle(&["replica", "drain", "3"]).await.expect(0);
     p.heddle(&["replica", "undrain", "3"]).await.expect(0);
     let leaders = async || {
@@ -126,39 +126,39 @@ async fn leaders_are_spread_and_leave_a_drained_replica() {
     p.heddle(&["replica", "drain", "3"]).await.expect(0);
     assert!(leaders().await.is_none_or(|led| !led.contains(&3)));
     p.heddle(&["replica", "undrain", "3"]).await.expect(0);
-    until("it leads again", async || leaders().await.filter(|led| led.contains(&3))).await;
+    until("replica 3 to lead a shard again", async || leaders().await.filter(|led| led.contains(&3))).await;
     p.cluster.stop().await;
 }
 
-/// A bit rots on one replica's disk: reads still get what was written, and scrub mends it.
+/// After bit flips on one replica's disk, reads still return the written data, and a scrub repairs the rest.
 #[tokio::test(flavor = "multi_thread")]
-async fn rotten_bytes_are_mended_from_another_replica() {
+async fn corrupt_bytes_are_repaired_from_another_replica() {
     let p = Processes::start(0, 3_600_000).await;
     let store = p.client.store.clone();
     let all = fill(&store, 3).await;
     let dir = p.cluster.dir().join("replica-1/journal");
     let segment = dir.join("0000000000000001.seg");
     let file = std::fs::OpenOptions::new().read(true).write(true).open(&segment).unwrap();
-    let mut rotten = 0;
+    let mut corrupted = 0;
     for (_, chunks, _) in &all {
         let chunk = &chunks[3].bytes[..];
-        // Others may have acknowledged it before this replica has written it.
-        let at = until("the replica to have stored it", async || {
+        // The other replicas may have acknowledged the chunk before this replica wrote it.
+        let at = until("the replica to store the chunk", async || {
             let content = std::fs::read(&segment).unwrap();
             content.windows(chunk.len()).position(|window| window == chunk)
         })
         .await;
         let at = at + chunk.len() - 5;
         file.write_all_at(&[chunk[chunk.len() - 5] ^ 0x20], at as u64).unwrap();
-        rotten += 1;
+        corrupted += 1;
     }
-    // The first is asked for, and mended on the way.
+    // Reading the first recording repairs its chunk.
     let address = store.addresses()[0].clone();
     check(&address, &all[..1]).await;
-    let said = p.heddle(&["scrub", "--rate", "0", "-o", "json"]).await.expect(0).json();
-    let row = &said[0];
-    assert_eq!(row["damaged"], row["mended"], "{said}");
-    assert!(row["damaged"].as_u64().unwrap() >= rotten - 1, "{said}");
+    let output = p.heddle(&["scrub", "--rate", "0", "-o", "json"]).await.expect(0).json();
+    let row = &output[0];
+    assert_eq!(row["damaged"], row["mended"], "{output}");
+    assert!(row["damaged"].as_u64().unwrap() >= corrupted - 1, "{output}");
     check(&address, &all).await;
     let again = p.heddle(&["scrub", "--rate", "0", "-o", "json"]).await.expect(0).json();
     assert!(again.as_array().unwrap().iter().all(|row| row["damaged"] == 0), "{again}");
@@ -166,7 +166,7 @@ async fn rotten_bytes_are_mended_from_another_replica() {
 }
 
 #[test]
-fn a_new_cluster_or_replica_does_not_overwrite_the_users_files() {
+fn new_cluster_or_replica_does_not_overwrite_user_files() {
     let port = free_port();
     let up = "up --mtls --data";
     let serve =
@@ -182,8 +182,8 @@ fn a_new_cluster_or_replica_does_not_overwrite_the_users_files() {
         let path = dir.path().join(file);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, "the user's").unwrap();
-        let said = run(Command::new(program()).args(line.split(' ')).arg(dir.path()), b"").expect(code);
-        assert!(said.err.contains("would overwrite"), "{}", said.err);
+        let output = run(Command::new(program()).args(line.split(' ')).arg(dir.path()), b"").expect(code);
+        assert!(output.err.contains("would overwrite"), "{}", output.err);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "the user's");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }

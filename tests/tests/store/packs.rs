@@ -1,4 +1,4 @@
-//! Blocks in packs: recordings share them, and clients of 0.4.0 find them.
+//! Tests that recordings share packs of blocks, and that clients of release 0.4.0 can read blocks from packs.
 
 use bytes::Bytes;
 use heddle_proto::slabs::Slabs;
@@ -10,15 +10,15 @@ use heddle_tests::stores::{Store, Stores, free_port};
 use heddle_tests::{new_id, pages, until};
 use std::time::Duration;
 
-/// Bytes of the journal that are still referred to.
+/// Returns the number of journal bytes that are still referenced.
 async fn live_bytes(store: &StoreClient) -> u64 {
     let mut client = store.leader(Route::Shard(0)).unwrap();
     client.replicas(v1::ReplicasRequest {}).await.unwrap().into_inner().me.unwrap().live_bytes
 }
 
-/// A store takes packs as soon as its replicas have heard of each other.
-async fn taking_packs(store: &StoreClient) {
-    until("the store to take packs", async || {
+/// Waits until the store accepts packs, which it does once all replicas know each other's feature level.
+async fn wait_for_pack_support(store: &StoreClient) {
+    until("the store to accept packs", async || {
         let owner = new_id().to_vec().into();
         let request = v1::FindRequest { owner, hashes: vec![0; 32].into(), ..Default::default() };
         store.leader(Route::Shard(0)).unwrap().find_blocks(request).await.ok()
@@ -27,10 +27,10 @@ async fn taking_packs(store: &StoreClient) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recordings_share_packs_that_they_use_and_the_last_one_takes_them_along() {
+async fn packs_are_shared_and_freed_with_their_last_recording() {
     let stores = Stores::new(3);
     let store = stores.client();
-    taking_packs(&store).await;
+    wait_for_pack_support(&store).await;
     let before = live_bytes(&store).await;
     let all = pages(1, 3000);
     let hashes: Vec<Hash> = all.iter().map(|(hash, _)| *hash).collect();
@@ -43,20 +43,25 @@ async fn recordings_share_packs_that_they_use_and_the_last_one_takes_them_along(
     }
     let (sent, bytes) = store.put_blocks(ids[0], all.clone()).await.unwrap();
     assert!(sent == 3000 && bytes > 3000 * 2048, "{sent} blocks, {bytes} bytes");
-    assert_eq!(store.put_blocks(ids[0], all.clone()).await.unwrap(), (0, 0), "nothing is sent twice");
-    // Another client, which knows nothing of it, and begins elsewhere.
+    assert_eq!(
+        store.put_blocks(ids[0], all.clone()).await.unwrap(),
+        (0, 0),
+        "stored blocks must not be sent again"
+    );
+    // A new client, which has no cached state, stores the same pages in a different order.
     let (other, more) = (stores.client(), pages(2, 10));
-    let turned = [&all[700..], &all[..700], &more].concat();
-    assert_eq!(other.put_blocks(ids[1], turned).await.unwrap().0, 10, "the others' packs are referred to");
-    // Who needs a tenth of each pack keeps none of them.
+    let rotated = [&all[700..], &all[..700], &more].concat();
+    assert_eq!(other.put_blocks(ids[1], rotated).await.unwrap().0, 10, "the existing packs must be reused");
+    // A recording that needs only a tenth of each pack uploads its own copies instead of referencing the
+    // packs.
     let tenth: Vec<(Hash, Bytes)> = all.iter().step_by(10).cloned().collect();
     assert_eq!(other.put_blocks(ids[2], tenth.clone()).await.unwrap().0, 300);
     for port in &stores.ports {
-        let alone = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
-        let found = alone.reading(ids[1]).get_blocks(&hashes).await.unwrap();
+        let direct = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+        let found = direct.reading(ids[1]).get_blocks(&hashes).await.unwrap();
         assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
-        // As a client of 0.4.0 asks: it does not say whose they are.
-        let found = alone.get_blocks(&hashes).await.unwrap();
+        // A client of release 0.4.0 does not name the recording that owns the blocks.
+        let found = direct.get_blocks(&hashes).await.unwrap();
         assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
     }
     for (at, (id, epoch)) in ids.iter().zip(epochs).enumerate() {
@@ -72,17 +77,17 @@ async fn recordings_share_packs_that_they_use_and_the_last_one_takes_them_along(
             assert!(found.iter().zip(wanted).all(|(found, (_, page))| found == page));
         }
     }
-    until("the packs to be let go", async || (live_bytes(&store).await <= before).then_some(())).await;
+    until("the packs to be freed", async || (live_bytes(&store).await <= before).then_some(())).await;
     let gone = stores.client().reading(ids[0]).get_blocks(&hashes[..1]).await;
     assert!(matches!(gone, Err(StoreError::NotFound(_))), "{:?}", gone.map(|blocks| blocks.len()));
 }
 
-/// What a program written for 0.4.0 does.
+/// Stores blocks individually, as a client of release 0.4.0 does.
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_that_are_put_one_by_one_are_there_beside_packs() {
+async fn individual_blocks_coexist_with_packs() {
     let stores = Stores::new(1);
     let store = stores.client();
-    taking_packs(&store).await;
+    wait_for_pack_support(&store).await;
     let shards = store.shards().await.unwrap();
     let (id, old, new) = (new_id(), pages(3, 40), pages(4, 40));
     let epoch = store.open(id, b"writer", b"{}", false).await.unwrap().epoch;
@@ -107,7 +112,7 @@ async fn blocks_that_are_put_one_by_one_are_there_beside_packs() {
         let found = store.get_blocks(&hashes).await.unwrap();
         assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
     }
-    // A snapshot's root can be in either.
+    // A snapshot's root can be an individual block or a block in a pack.
     for (icount, (root, _)) in [(1, &old[0]), (2, &new[0])] {
         let root = root.to_vec().into();
         let row = v1::SnapshotRow { icount, event: 0, root, digest: vec![0; 32].into() };
@@ -116,23 +121,23 @@ async fn blocks_that_are_put_one_by_one_are_there_beside_packs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_packs_are_refused() {
+async fn rejects_invalid_packs() {
     let stores = Stores::new(1);
     let store = stores.client();
-    taking_packs(&store).await;
+    wait_for_pack_support(&store).await;
     let shards = store.shards().await.unwrap();
     let owner = Bytes::from(new_id().to_vec());
-    let of = |blocks: &[(Hash, Block)]| Pack::of(blocks.iter(), &mut Slabs::default());
+    let pack_of = |blocks: &[(Hash, Block)]| Pack::of(blocks.iter(), &mut Slabs::default());
     let block = |bytes: &'static [u8]| Block::from(Bytes::from_static(bytes));
-    let good = of(&[(Hash::of(b"one"), block(b"one")), (Hash::of(b"two"), block(b"two"))]);
+    let good = pack_of(&[(Hash::pack_of(b"one"), block(b"one")), (Hash::pack_of(b"two"), block(b"two"))]);
     let zeros = (0..9u8).map(|i| Bytes::from([&[i][..], &vec![0; (1 << 20) - 1]].concat()));
-    let zeros: Vec<(Hash, Block)> = zeros.map(|bytes| (Hash::of(&bytes), bytes.into())).collect();
+    let zeros: Vec<(Hash, Block)> = zeros.map(|bytes| (Hash::pack_of(&bytes), bytes.into())).collect();
     let mut client = store.leader(Route::Shard(1)).unwrap();
     for (pack, shift, why) in [
         (good.clone(), 1, "does not belong to shard"),
         (good.slice(..good.len() - 1), 0, "invalid pack"),
-        (of(&[(Hash::of(b"one"), block(b"two"))]), 0, "does not match its hash"),
-        (of(&zeros), 0, "to more than 8388608 bytes"),
+        (pack_of(&[(Hash::pack_of(b"one"), block(b"two"))]), 0, "does not match its hash"),
+        (pack_of(&zeros), 0, "to more than 8388608 bytes"),
         (vec![0; (8 << 20) + 1].into(), 0, "at most 8388608"),
     ] {
         let shard = (block_shard(Hash::of(&pack), shards) - 1 + shift) % shards + 1;
@@ -149,7 +154,7 @@ async fn bad_packs_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_waits_a_moment_for_its_last_replica_and_no_longer() {
+async fn new_cluster_waits_only_briefly_for_its_last_replica() {
     for is_in_time in [true, false] {
         let (dir, ports) = (tempfile::tempdir().unwrap(), [free_port(), free_port(), free_port()]);
         let start = |id: usize| Store::start(&dir.path().join(id.to_string()), id, &ports, &[], &[]);

@@ -1,6 +1,6 @@
-//! Partitions: three real replicas, each in a network of its own that is cut, both ways and
-//! one way. Who can't reach a majority promises nothing, the others go on, and what was
-//! acknowledged is on every replica once they reach each other again.
+//! Tests network partitions between three real replicas, each in its own network namespace. A minority
+//! acknowledges nothing, the majority continues, and every replica has all acknowledged data after the
+//! network heals.
 
 use heddle_cli::local::DEFAULT_SHARDS;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role, v1};
@@ -26,27 +26,27 @@ const MANIFEST: &[u8] = b"{}";
 const SHARD: u32 = 1;
 
 #[test]
-fn under_partitions_every_history_is_right_and_nothing_acknowledged_is_lost() {
+fn partitions_keep_histories_linearizable_and_lose_no_data() {
     let Some(mut cluster) = Cluster::start() else { return };
     let random = StdRng::seed_from_u64(seed());
     cluster.network.block_on(async || rounds(&cluster, random).await);
-    cluster.check_all_run();
+    cluster.assert_all_running();
 }
 
-/// The client reaches it all the while; nobody else does.
+/// The client can reach the leader throughout, but the other replicas cannot.
 #[test]
-fn a_leader_without_its_followers_neither_acknowledges_nor_answers() {
+fn isolated_leader_serves_neither_writes_nor_reads() {
     let Some(mut cluster) = Cluster::start() else { return };
     cluster.network.block_on(async || without_followers(&cluster).await);
-    cluster.check_all_run();
+    cluster.assert_all_running();
 }
 
-/// It leads shard 0, which says where recordings are to be, and one more.
+/// The unresponsive replica leads shard 0, which assigns recordings to shards, and one other shard.
 #[test]
-fn a_leader_that_fell_silent_holds_up_nobody_for_long() {
+fn unresponsive_leader_delays_clients_only_briefly() {
     let Some(mut cluster) = Cluster::start() else { return };
-    cluster.network.block_on(async || around_the_silent(&cluster).await);
-    cluster.check_all_run();
+    cluster.network.block_on(async || with_unresponsive_leader(&cluster).await);
+    cluster.assert_all_running();
 }
 
 async fn rounds(cluster: &Cluster, mut random: StdRng) {
@@ -54,25 +54,26 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
     let store = StoreClient::new(addresses.clone());
     let mut acked: BTreeMap<RecordingId, Vec<Chunk>> = BTreeMap::new();
     let mut packed = vec![];
-    let mut cuts: Vec<usize> = vec![];
+    let mut partitions: Vec<usize> = vec![];
     for round in 0..count(8, 60) {
-        if cuts.is_empty() {
-            cuts = (0..CUTS).collect();
-            cuts.shuffle(&mut random);
+        if partitions.is_empty() {
+            partitions = (0..PARTITIONS).collect();
+            partitions.shuffle(&mut random);
         }
-        // A recording on each shard: all of them must find a leader among those who are left.
+        // Write a recording on each shard, so that every shard must find a leader among the remaining
+        // replicas.
         let start = |shard| Watched::start(new_id_on(shard), &addresses, &mut random);
         let watched: Vec<Watched> = (1..=DEFAULT_SHARDS).map(start).collect();
         more_acked(&watched, 3).await;
         let leader = *leaders(&store).await.get(&random.gen_range(0..=DEFAULT_SHARDS)).unwrap();
         let follower = *others(leader).choose(&mut random).unwrap();
-        let cut = Cut::all(leader, follower)[cuts.pop().unwrap()];
-        eprintln!("round {round}: {cut:?}");
-        cut.apply(&cluster.network);
-        if cut.leaves_majority() {
+        let partition = Partition::all(leader, follower)[partitions.pop().unwrap()];
+        eprintln!("round {round}: {partition:?}");
+        partition.apply(&cluster.network);
+        if partition.leaves_majority() {
             more_acked(&watched, random.gen_range(5..40)).await;
             let (owner, pages) = (watched[0].id, pages(round, 100));
-            // By a new client each time: any replica may be the one that it asks first.
+            // Use a new client each time, so that any replica may be the first one that it tries.
             StoreClient::new(addresses.clone()).put_blocks(owner, pages.clone()).await.unwrap();
             packed.push((owner, Vec::from_iter(pages.iter().map(|(hash, _)| *hash))));
         } else {
@@ -85,9 +86,9 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
             acked.insert(watched.id, watched.end().await);
         }
         for address in &addresses {
-            let alone = StoreClient::new(vec![address.clone()]);
+            let direct = StoreClient::new(vec![address.clone()]);
             for id in &ids {
-                let row = until("the replica to catch up", async || alone.get(*id).await.ok()).await;
+                let row = until("the replica to catch up", async || direct.get(*id).await.ok()).await;
                 assert_eq!(row.state, "sealed", "{id} at {address}");
             }
         }
@@ -101,28 +102,28 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
     }
 }
 
-/// Each replica alone has all that was acknowledged, and all have the same.
+/// Checks that each replica on its own has all acknowledged chunks, and that the replicas agree.
 async fn check_everywhere(addresses: &[String], acked: &BTreeMap<RecordingId, Vec<Chunk>>) {
     for (id, acked) in acked {
         let mut first: Option<Vec<Chunk>> = None;
         for address in addresses {
-            let alone = StoreClient::new(vec![address.clone()]);
-            let found = until("the recording", async || alone.read(*id, 0, 0).await.ok()).await;
+            let direct = StoreClient::new(vec![address.clone()]);
+            let found = until("the recording", async || direct.read(*id, 0, 0).await.ok()).await;
             let by_event: BTreeMap<u64, &Chunk> =
                 found.iter().map(|chunk| (chunk.header.first_event, chunk)).collect();
             for chunk in acked {
                 let event = chunk.header.first_event;
-                let there = by_event.get(&event).is_some_and(|found| found.bytes == chunk.bytes);
-                assert!(there, "{address} lost the acknowledged chunk at event {event} of {id}");
+                let is_stored = by_event.get(&event).is_some_and(|found| found.bytes == chunk.bytes);
+                assert!(is_stored, "{address} lost the acknowledged chunk at event {event} of {id}");
             }
             let first = first.get_or_insert_with(|| found.clone());
-            assert!(*first == found, "{id} is another one at {address}");
+            assert!(*first == found, "{id} differs at {address}");
         }
     }
 }
 
-/// Waits until so many more chunks of each recording are acknowledged: with more than its
-/// witnesses have under way, some were sent since.
+/// Waits until `more` further chunks of each recording are acknowledged. If `more` exceeds the number of
+/// requests in flight, some of those chunks were sent after this call.
 async fn more_acked(watched: &[Watched], more: u64) {
     let before: Vec<u64> = watched.iter().map(Watched::acked).collect();
     until("chunks to be acknowledged", async || {
@@ -131,12 +132,11 @@ async fn more_acked(watched: &[Watched], more: u64) {
     .await;
 }
 
-/// Without a majority: what was under way is lost, and what comes after, and none of it is
-/// acknowledged.
+/// Checks that nothing is acknowledged without a majority. It first waits for the requests in flight to fail.
 async fn none_acked(watched: &[Watched]) {
     let more_lost = async || {
         let before: Vec<u64> = watched.iter().map(Watched::lost).collect();
-        until("questions to be left without an answer", async || {
+        until("requests to go unanswered", async || {
             watched.iter().zip(&before).all(|(watched, before)| watched.lost() >= before + 5).then_some(())
         })
         .await;
@@ -145,59 +145,63 @@ async fn none_acked(watched: &[Watched]) {
     let acked = || watched.iter().map(Watched::acked).collect::<Vec<u64>>();
     let before = acked();
     more_lost().await;
-    assert_eq!(acked(), before, "no two replicas hear each other");
+    assert_eq!(acked(), before, "a chunk was acknowledged without a majority");
 }
 
-/// A way to cut the network.
+/// A kind of network partition.
 #[derive(Clone, Copy, Debug)]
-enum Cut {
-    /// It reaches nobody, clients neither.
+enum Partition {
+    /// The replica is disconnected from all replicas and clients.
     Alone(u64),
-    /// These two don't reach each other.
+    /// The two replicas cannot reach each other.
     Between(u64, u64),
-    /// What the first sends to the second is lost.
+    /// Packets from the first replica to the second are dropped.
     OneWay(u64, u64),
-    /// What it sends to other replicas is lost.
+    /// Packets from this replica to the other replicas are dropped.
     Mute(u64),
-    /// What other replicas send to it is lost.
+    /// Packets from the other replicas to this replica are dropped.
     Deaf(u64),
     /// No replica reaches another.
     Apart,
-    /// Each is heard by one other, and hears the third.
+    /// Each replica can send to only one other replica, and receive only from the third.
     Ring,
 }
 
-const CUTS: usize = 9;
+const PARTITIONS: usize = 9;
 
-impl Cut {
-    fn all(leader: u64, follower: u64) -> [Cut; CUTS] {
+impl Partition {
+    fn all(leader: u64, follower: u64) -> [Partition; PARTITIONS] {
         [
-            Cut::Alone(leader),
-            Cut::Alone(follower),
-            Cut::Between(leader, follower),
-            Cut::OneWay(leader, follower),
-            Cut::OneWay(follower, leader),
-            Cut::Mute(leader),
-            Cut::Deaf(leader),
-            Cut::Apart,
-            Cut::Ring,
+            Partition::Alone(leader),
+            Partition::Alone(follower),
+            Partition::Between(leader, follower),
+            Partition::OneWay(leader, follower),
+            Partition::OneWay(follower, leader),
+            Partition::Mute(leader),
+            Partition::Deaf(leader),
+            Partition::Apart,
+            Partition::Ring,
         ]
     }
 
     fn apply(self, network: &Network) {
         match self {
-            Cut::Alone(replica) => network.cut(replica),
-            Cut::Between(a, b) => network.cut_between(a, b),
-            Cut::OneWay(from, to) => network.cut_one_way(from, to),
-            Cut::Mute(from) => others(from).into_iter().for_each(|to| network.cut_one_way(from, to)),
-            Cut::Deaf(to) => others(to).into_iter().for_each(|from| network.cut_one_way(from, to)),
-            Cut::Apart => [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| network.cut_between(a, b)),
-            Cut::Ring => [(1, 2), (2, 3), (3, 1)].into_iter().for_each(|(a, b)| network.cut_one_way(a, b)),
+            Partition::Alone(replica) => network.cut(replica),
+            Partition::Between(a, b) => network.cut_between(a, b),
+            Partition::OneWay(from, to) => network.cut_one_way(from, to),
+            Partition::Mute(from) => others(from).into_iter().for_each(|to| network.cut_one_way(from, to)),
+            Partition::Deaf(to) => others(to).into_iter().for_each(|from| network.cut_one_way(from, to)),
+            Partition::Apart => {
+                [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| network.cut_between(a, b))
+            }
+            Partition::Ring => {
+                [(1, 2), (2, 3), (3, 1)].into_iter().for_each(|(a, b)| network.cut_one_way(a, b))
+            }
         }
     }
 
     fn leaves_majority(self) -> bool {
-        !matches!(self, Cut::Apart | Cut::Ring)
+        !matches!(self, Partition::Apart | Partition::Ring)
     }
 }
 
@@ -209,13 +213,13 @@ fn new_id_on(shard: u32) -> RecordingId {
     std::iter::repeat_with(new_id).find(|id| placement(*id, DEFAULT_SHARDS) == shard).unwrap()
 }
 
-/// Who leads each shard, once all have a leader.
+/// Waits until every shard has a leader, and returns the leaders by shard.
 async fn leaders(store: &StoreClient) -> BTreeMap<u32, u64> {
     until("leaders of all shards", async || {
         let mut found: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
         for replica in store.replicas().await {
             for row in replica.shards.iter().filter(|row| row.role == "leader") {
-                // The newest term's.
+                // Keep the leader with the highest term.
                 let newest = found.entry(row.shard).or_default();
                 *newest = (*newest).max((row.term, replica.id));
             }
@@ -235,90 +239,91 @@ async fn without_followers(cluster: &Cluster) {
     let first = chunk(id, None, 1);
     until("an append", async || {
         let appended = append_once(&store, opened.epoch, from_ref(&first)).await;
-        // This finds who leads now.
+        // Reopening makes the client find the current leader.
         let _ = store.open(id, b"one", MANIFEST, false).await;
         appended.ok()
     })
     .await;
-    // Shards have replicas that their leaders go to: from there it does not move by itself.
+    // Each shard has a preferred leader. Once that replica leads, leadership does not move without a fault.
     let leader = 1 + u64::from(SHARD) % 3;
-    until("the leader to be where it stays", async || {
-        (leaders(&store).await[&SHARD] == leader).then_some(())
-    })
-    .await;
+    until("the preferred replica to lead", async || (leaders(&store).await[&SHARD] == leader).then_some(()))
+        .await;
     others(leader).into_iter().for_each(|follower| cluster.network.cut_between(leader, follower));
 
-    let alone = StoreClient::new(vec![at(leader)]).with_patience(Duration::from_secs(1));
+    let direct = StoreClient::new(vec![at(leader)]).with_patience(Duration::from_secs(1));
     let (lost, kept) = (chunk(id, Some(&first), 2), chunk(id, Some(&first), 3));
-    // Meanwhile the other two let another writer take over.
+    // Meanwhile, another writer takes over the recording through the other two replicas.
     let taking_over = async {
         let store = StoreClient::new(others(leader).into_iter().map(at).collect());
         let opened = until("a new leader", async || store.open(id, b"two", &[], true).await.ok()).await;
-        until("an append at it", async || append_once(&store, opened.epoch, from_ref(&kept)).await.ok())
-            .await;
+        until("an append at the new leader", async || {
+            append_once(&store, opened.epoch, from_ref(&kept)).await.ok()
+        })
+        .await;
     };
-    let asking = async {
+    let requests = async {
         tokio::join!(
-            append_once(&alone, opened.epoch, from_ref(&lost)),
-            alone.get(id),
-            alone.read(id, 0, 0),
+            append_once(&direct, opened.epoch, from_ref(&lost)),
+            direct.get(id),
+            direct.read(id, 0, 0),
             taking_over
         )
     };
-    let asked = tokio::time::timeout(Duration::from_secs(60), asking).await;
-    let (appended, got, read, ()) = asked.expect("all is answered, in one way or another");
+    let results = tokio::time::timeout(Duration::from_secs(60), requests).await;
+    let (appended, got, read, ()) = results.expect("a request neither succeeded nor failed within 60 s");
     let appended = appended.map_err(StoreError::from);
-    assert!(matches!(appended, Err(StoreError::Unavailable(_))), "an append: {appended:?}");
-    assert!(matches!(got, Err(StoreError::Unavailable(_))), "a look: {got:?}");
-    assert!(matches!(read, Err(StoreError::Unavailable(_))), "a read: {read:?}");
+    assert!(matches!(appended, Err(StoreError::Unavailable(_))), "append: {appended:?}");
+    assert!(matches!(got, Err(StoreError::Unavailable(_))), "get: {got:?}");
+    assert!(matches!(read, Err(StoreError::Unavailable(_))), "read: {read:?}");
     let reached = store.at(&at(leader)).unwrap().replicas(v1::ReplicasRequest {}).await.unwrap().into_inner();
-    assert_eq!(reached.me.map(|row| row.id), Some(leader), "the client reaches it");
+    assert_eq!(reached.me.map(|row| row.id), Some(leader), "the client must still reach the old leader");
 
     cluster.network.heal();
     let whole = vec![first, kept];
-    let found = until("it to hear of the others", async || alone.read(id, 0, 0).await.ok()).await;
+    let found = until("the old leader to catch up", async || direct.read(id, 0, 0).await.ok()).await;
     assert!(found == whole, "{} chunks", found.len());
     check_everywhere(&addresses, &BTreeMap::from([(id, whole)])).await;
 }
 
-async fn around_the_silent(cluster: &Cluster) {
+async fn with_unresponsive_leader(cluster: &Cluster) {
     let addresses = cluster.addresses();
     let store = StoreClient::new(addresses.clone());
     let others = StoreClient::new(addresses[1..].to_vec());
-    // Where the leaders of shards 0 and 3 stay: see `without_followers`.
-    let silent = 1;
-    until("the leaders to be where they stay", async || {
+    // Replica 1 is the preferred leader of shards 0 and 3.
+    let unresponsive = 1;
+    until("the preferred replica to lead", async || {
         let leaders = leaders(&store).await;
-        (leaders[&0] == silent && leaders[&3] == silent).then_some(())
+        (leaders[&0] == unresponsive && leaders[&3] == unresponsive).then_some(())
     })
     .await;
     let impatient = store.with_patience(Duration::from_secs(1));
     let known = new_id_on(3);
     until("a recording", async || impatient.open(known, b"known", MANIFEST, false).await.ok()).await;
-    // Now the other two know as well whom to ask for a place.
+    // Make the other two replicas cache the leader of shard 0, which they ask to assign new recordings.
     for shard in [1, 2] {
         others.open(new_id_on(shard), b"before", MANIFEST, false).await.unwrap();
     }
-    cluster.network.cut(silent);
+    cluster.network.cut(unresponsive);
     let reached = until("new leaders", async || {
         let leaders = leaders(&others).await;
-        leaders.values().all(|leader| *leader != silent).then_some(leaders)
+        leaders.values().all(|leader| *leader != unresponsive).then_some(leaders)
     })
     .await;
-    eprintln!("they lead now: {reached:?}");
+    eprintln!("new leaders: {reached:?}");
 
-    // Less than one attempt of a client that has time.
+    // This is shorter than one attempt of a client with the default timeout.
     let limit = Duration::from_secs(4);
-    let began = Instant::now();
+    let started = Instant::now();
     others.open(new_id_on(1), b"new", MANIFEST, false).await.unwrap();
-    assert!(began.elapsed() < limit, "a new recording waited {:?}", began.elapsed());
-    let began = Instant::now();
-    until("the impatient to find another", async || impatient.get(known).await.ok()).await;
-    assert!(began.elapsed() < limit, "they waited {:?}", began.elapsed());
+    assert!(started.elapsed() < limit, "a new recording waited {:?}", started.elapsed());
+    let started = Instant::now();
+    until("the client with a short timeout to find the new leader", async || impatient.get(known).await.ok())
+        .await;
+    assert!(started.elapsed() < limit, "the client with a short timeout waited {:?}", started.elapsed());
     cluster.network.heal();
 }
 
-/// A chunk of a few events behind another one.
+/// Builds a chunk of ten events that follows the chunk `before`.
 fn chunk(id: RecordingId, before: Option<&Chunk>, value: u64) -> Chunk {
     let (events, last) = before.map_or((0, Hash::ZERO), |chunk| (chunk.header.end_event(), chunk.id()));
     let mut builder = ChunkBuilder::resume(id, events, last);
@@ -329,7 +334,7 @@ fn chunk(id: RecordingId, before: Option<&Chunk>, value: u64) -> Chunk {
     builder.take().unwrap()
 }
 
-/// Three replicas, each on a host of its own. All end when this is dropped.
+/// Three replicas, each in its own network namespace. They are killed on drop.
 struct Cluster {
     replicas: Vec<Child>,
     network: Network,
@@ -337,7 +342,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// `None` where there can't be such a network.
+    /// Starts the replicas. Returns `None` if this host cannot create the network.
     fn start() -> Option<Cluster> {
         let network = Network::new(3)?;
         let mut cluster = Cluster { replicas: vec![], network, dir: TempDir::new().unwrap() };
@@ -369,7 +374,7 @@ impl Cluster {
         self.dir.path().join(format!("replica-{replica}.log"))
     }
 
-    fn check_all_run(&mut self) {
+    fn assert_all_running(&mut self) {
         for (child, replica) in self.replicas.iter_mut().zip(1..) {
             let ended = child.try_wait().unwrap();
             assert!(ended.is_none(), "replica {replica} has ended: {ended:?}");
@@ -385,7 +390,7 @@ impl Drop for Cluster {
         }
         for replica in (1..=3).filter(|_| std::thread::panicking()) {
             let log = std::fs::read_to_string(self.log(replica)).unwrap_or_default();
-            eprintln!("replica {replica} said: {}", log.trim());
+            eprintln!("log of replica {replica}: {}", log.trim());
         }
     }
 }

@@ -1,9 +1,10 @@
-//! A power cut: what was acknowledged has reached the device, all of it.
+//! Tests that all acknowledged data has reached the disk when the power fails.
 //!
-//! A cluster lives on an ext4 in a file. At random moments its replicas are stopped and the
-//! file is copied: what only the kernel's memory had is not in the copy. A fresh cluster on
-//! the copy must have all that was acknowledged, stand by its votes, and go on.
-//! Not shown: writes torn in the middle, and a device that loses its own cache.
+//! A cluster runs on an ext4 file system in an image file. At random moments the test pauses the replicas and
+//! copies the image, so the copy lacks data that was only in the page cache. A new cluster on the copy must
+//! have all acknowledged data, remember its votes, and accept writes.
+//!
+//! This does not test torn writes, or a device that loses its own cache.
 
 use bytes::Bytes;
 use heddle_cli::local::LocalCluster;
@@ -22,18 +23,19 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-/// Holds three times what all rounds write, some 250 MiB, and segments kept ready.
+/// The size of the device. It holds the preallocated segments and three copies of the roughly 250 MiB that
+/// all rounds write.
 const DEVICE_BYTES: u64 = 3 << 30;
-/// Bytes that a writer begins to send between two cuts: then it has done its share.
+/// The number of bytes after which a writer starts no more recordings in a round.
 const SHARE_BYTES: usize = 1 << 20;
 const WRITERS: u64 = 4;
-/// Events of a chunk: some ten bytes each.
+/// The possible numbers of events in a chunk. An event takes about ten bytes.
 const SIZES: [u64; 6] = [1, 5, 40, 300, 2000, 10_000];
 const TOKEN: &[u8] = b"power";
 const MANIFEST: &[u8] = b"{}";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_to_a_power_cut() {
+async fn power_failure_loses_no_acknowledged_data() {
     if !may_mount() {
         return;
     }
@@ -46,27 +48,27 @@ async fn nothing_acknowledged_is_lost_to_a_power_cut() {
     let ledger = Ledger::default();
     for round in 0..count(4, 50) {
         if round % 3 == 1 {
-            // Another term, with other votes.
-            let (leader, _) = led(&how_all_stand(&store).await).unwrap();
+            // Restart the leader to start a new term with new votes.
+            let (leader, _) = newest_leader(&replica_rows(&store).await).unwrap();
             let name = format!("replica-{leader}");
             cluster.kill(&name).await.unwrap();
             cluster.start_component(&name).unwrap();
         }
-        let before = how_all_stand(&store).await;
+        let before = replica_rows(&store).await;
         let load = Load::start(&store, &ledger, round, &mut random);
-        let is_of_round = |promise: &Promise| promise.round == round && promise.acked > 0;
+        let is_of_round = |written: &Written| written.round == round && written.acked > 0;
         until("chunks to be acknowledged", async || {
             ledger.lock().unwrap().values().any(is_of_round).then_some(())
         })
         .await;
-        // Not to wait for anything: this is the random moment.
+        // This sleep chooses the random moment of the power failure.
         tokio::time::sleep(Duration::from_micros(random.gen_range(20_000..200_000))).await;
         signal_replicas(&cluster, Signal::STOP);
         let copy = device.copy(dir.path(), "copy");
-        // An answer that has come by now was sent before its replica stopped.
-        let mut promises = ledger.lock().unwrap().clone();
-        promises.retain(|_, promise| promise.round == round || random.gen_bool(0.1));
-        examine(&copy, &before, &promises, &mut random).await;
+        // Every acknowledgement received so far was sent before its replica was paused.
+        let mut expected = ledger.lock().unwrap().clone();
+        expected.retain(|_, written| written.round == round || random.gen_bool(0.1));
+        check_copy(&copy, &before, &expected, &mut random).await;
         drop(copy);
         signal_replicas(&cluster, Signal::CONT);
         load.stop().await;
@@ -81,21 +83,21 @@ fn signal_replicas(cluster: &LocalCluster, signal: Signal) {
     }
 }
 
-/// Starts a cluster on the copy, and checks what it has.
-async fn examine(
+/// Starts a cluster on the copy, and checks that it has the acknowledged data and accepts writes.
+async fn check_copy(
     copy: &Device,
     before: &[v1::ReplicaRow],
-    promises: &BTreeMap<RecordingId, Promise>,
+    expected: &BTreeMap<RecordingId, Written>,
     random: &mut StdRng,
 ) {
     let config = three_replicas(&copy.path().join("cluster"));
     let cluster = LocalCluster::start(config).await.unwrap();
     let store = StoreClient::new(cluster.file().replicas);
-    check_terms(before, &how_all_stand(&store).await);
-    // Whichever is asked knows all of it.
-    let alone = StoreClient::new(vec![store.addresses().choose(random).unwrap().clone()]);
-    for (id, promise) in promises {
-        promise.check(*id, &store, &alone).await;
+    check_terms(before, &replica_rows(&store).await);
+    // Any single replica must be able to return all the data.
+    let direct = StoreClient::new(vec![store.addresses().choose(random).unwrap().clone()]);
+    for (id, written) in expected {
+        written.check(*id, &store, &direct).await;
     }
     let (id, all) = (new_id(), (0..500).map(|i| event(i, random.next_u64())).collect::<Vec<_>>());
     let more = chunks(id, &all, 100);
@@ -104,36 +106,36 @@ async fn examine(
     assert_eq!(store.read(id, 0, 0).await.unwrap(), more);
 }
 
-/// No replica is in an earlier term than the one it had reported.
+/// Checks that no replica has returned to an earlier term.
 fn check_terms(before: &[v1::ReplicaRow], after: &[v1::ReplicaRow]) {
     for (before, after) in before.iter().zip(after) {
         let (id, old, new) = (after.id, before.term, after.term);
         assert!(old <= new, "replica {id} was in term {old}, and is in term {new}");
     }
-    // A majority had voted in the old leader's term: nobody is elected in it again.
-    let ((_, old), (_, new)) = (led(before).unwrap(), led(after).unwrap());
+    // A majority voted in the old leader's term, so no leader can be elected in that term again.
+    let ((_, old), (_, new)) = (newest_leader(before).unwrap(), newest_leader(after).unwrap());
     assert!(old < new, "term {old} had a leader, and one was elected in term {new}");
 }
 
-/// How the replicas stand, once all answer and one leads.
-async fn how_all_stand(store: &StoreClient) -> Vec<v1::ReplicaRow> {
-    until("a leader of three", async || {
+/// Waits until all replicas answer and one of them leads, and returns their status.
+async fn replica_rows(store: &StoreClient) -> Vec<v1::ReplicaRow> {
+    until("three replicas with a leader", async || {
         let rows = store.replicas().await;
         let all_answer = rows.iter().all(|row| row.role != "unreachable");
-        (all_answer && led(&rows).is_some()).then_some(rows)
+        (all_answer && newest_leader(&rows).is_some()).then_some(rows)
     })
     .await
 }
 
-/// The newest leader, and its term.
-fn led(rows: &[v1::ReplicaRow]) -> Option<(u64, u64)> {
+/// Returns the id and term of the leader with the highest term.
+fn newest_leader(rows: &[v1::ReplicaRow]) -> Option<(u64, u64)> {
     let leaders = rows.iter().filter(|row| row.role == "leader");
     leaders.map(|row| (row.id, row.term)).max_by_key(|(_, term)| *term)
 }
 
-/// What a writer sent of a recording, and what of that was acknowledged.
+/// The data that a writer sent for a recording, and how much of it was acknowledged.
 #[derive(Clone, Default)]
-struct Promise {
+struct Written {
     round: u64,
     sent: Vec<Chunk>,
     acked: usize,
@@ -142,22 +144,22 @@ struct Promise {
     ended: Option<&'static str>,
 }
 
-type Ledger = Arc<Mutex<BTreeMap<RecordingId, Promise>>>;
+type Ledger = Arc<Mutex<BTreeMap<RecordingId, Written>>>;
 
-impl Promise {
-    async fn check(&self, id: RecordingId, store: &StoreClient, alone: &StoreClient) {
+impl Written {
+    async fn check(&self, id: RecordingId, store: &StoreClient, direct: &StoreClient) {
         let row = store.get(id).await.unwrap_or_else(|error| panic!("recording {id}: {error}"));
-        let found = alone.read(id, 0, 0).await.unwrap_or_else(|error| panic!("chunks of {id}: {error}"));
-        let (acked, there, sent) = (self.acked, found.len(), self.sent.len());
-        assert!(acked <= there, "{id}: {acked} chunks were acknowledged, {there} are there");
-        assert!(there <= sent, "{id}: {sent} chunks were sent, {there} are there");
+        let found = direct.read(id, 0, 0).await.unwrap_or_else(|error| panic!("chunks of {id}: {error}"));
+        let (acked, stored, sent) = (self.acked, found.len(), self.sent.len());
+        assert!(acked <= stored, "{id}: {acked} chunks were acknowledged, but only {stored} are stored");
+        assert!(stored <= sent, "{id}: only {sent} chunks were sent, but {stored} are stored");
         let same = found.iter().zip(&self.sent).all(|(found, sent)| found.bytes == sent.bytes);
-        assert!(same, "{id}: a chunk has other bytes");
+        assert!(same, "{id}: a stored chunk differs from the sent chunk");
         if let Some(ended) = self.ended {
-            assert_eq!((row.state.as_str(), there), (ended, sent), "{id}");
+            assert_eq!((row.state.as_str(), stored), (ended, sent), "{id}");
         }
         for snapshot in &self.snapshots {
-            assert!(row.snapshots.contains(snapshot), "{id}: snapshot {snapshot:?} is not there");
+            assert!(row.snapshots.contains(snapshot), "{id}: snapshot {snapshot:?} is missing");
         }
         let hashes: Vec<Hash> = self.blocks.iter().map(|(hash, _)| *hash).collect();
         let blocks = store.get_blocks(&hashes).await;
@@ -166,7 +168,7 @@ impl Promise {
     }
 }
 
-/// Writers that write until they are told to stop.
+/// A group of writers that run until they are stopped.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<()>>,
@@ -203,7 +205,7 @@ struct Writer {
 }
 
 /// A step of a writer.
-enum Act {
+enum Operation {
     Open,
     Append(Vec<Chunk>),
     PutBlocks(Vec<(Hash, Bytes)>),
@@ -211,40 +213,40 @@ enum Act {
     Seal { events: u64, last_chunk: Hash, cut: bool },
 }
 
-impl Act {
+impl Operation {
     fn bytes(&self) -> usize {
         match self {
-            Act::Append(chunks) => chunks.iter().map(|chunk| chunk.bytes.len()).sum(),
-            Act::PutBlocks(blocks) => blocks.iter().map(|(_, bytes)| bytes.len()).sum(),
-            Act::Open | Act::AddSnapshot(_) | Act::Seal { .. } => 0,
+            Operation::Append(chunks) => chunks.iter().map(|chunk| chunk.bytes.len()).sum(),
+            Operation::PutBlocks(blocks) => blocks.iter().map(|(_, bytes)| bytes.len()).sum(),
+            Operation::Open | Operation::AddSnapshot(_) | Operation::Seal { .. } => 0,
         }
     }
 }
 
 impl Writer {
-    /// Recording after recording, one act after the other, each until it is acknowledged.
+    /// Writes one recording after another, retrying each operation until it is acknowledged.
     async fn run(mut self) {
         let mut bytes = 0;
         while bytes < SHARE_BYTES {
             let (id, mut epoch) = (new_id(), 0u64);
-            for act in plan(id, &mut self.random) {
-                bytes += act.bytes();
-                if let Act::Append(chunks) = &act {
-                    self.note(id, |promise| promise.sent.extend_from_slice(chunks));
+            for operation in plan(id, &mut self.random) {
+                bytes += operation.bytes();
+                if let Operation::Append(chunks) = &operation {
+                    self.update_ledger(id, |written| written.sent.extend_from_slice(chunks));
                 }
-                while !self.perform(id, &mut epoch, &act).await {
+                while !self.perform(id, &mut epoch, &operation).await {
                     if self.stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    // This finds who leads now.
+                    // Reopening makes the client find the current leader.
                     let _ = self.store.open(id, TOKEN, MANIFEST, false).await;
                 }
-                self.note(id, |promise| match act {
-                    Act::Open => promise.round = self.round,
-                    Act::Append(_) => promise.acked = promise.sent.len(),
-                    Act::PutBlocks(blocks) => promise.blocks.extend(blocks),
-                    Act::AddSnapshot(row) => promise.snapshots.push(row),
-                    Act::Seal { cut, .. } => promise.ended = Some(if cut { "cut" } else { "sealed" }),
+                self.update_ledger(id, |written| match operation {
+                    Operation::Open => written.round = self.round,
+                    Operation::Append(_) => written.acked = written.sent.len(),
+                    Operation::PutBlocks(blocks) => written.blocks.extend(blocks),
+                    Operation::AddSnapshot(row) => written.snapshots.push(row),
+                    Operation::Seal { cut, .. } => written.ended = Some(if cut { "cut" } else { "sealed" }),
                 });
                 if self.stop.load(Ordering::Relaxed) {
                     return;
@@ -253,32 +255,38 @@ impl Writer {
         }
     }
 
-    fn note(&self, id: RecordingId, change: impl FnOnce(&mut Promise)) {
+    fn update_ledger(&self, id: RecordingId, change: impl FnOnce(&mut Written)) {
         change(self.ledger.lock().unwrap().entry(id).or_default());
     }
 
-    /// Whether the act was acknowledged; whether it was done is unknown otherwise.
-    async fn perform(&self, id: RecordingId, epoch: &mut u64, act: &Act) -> bool {
-        let attempt = tokio::time::timeout(Duration::from_secs(5), self.attempt(id, epoch, act));
+    /// Tries an operation once, and returns whether it was acknowledged. An unacknowledged operation may
+    /// still have been applied.
+    async fn perform(&self, id: RecordingId, epoch: &mut u64, operation: &Operation) -> bool {
+        let attempt = tokio::time::timeout(Duration::from_secs(5), self.attempt(id, epoch, operation));
         match attempt.await {
             Ok(Ok(())) => true,
             Ok(Err(StoreError::Unavailable(_))) | Err(_) => false,
-            Ok(Err(error)) => panic!("the store refuses what it should take: {error}"),
+            Ok(Err(error)) => panic!("the store refused a valid request: {error}"),
         }
     }
 
-    async fn attempt(&self, id: RecordingId, epoch: &mut u64, act: &Act) -> Result<(), StoreError> {
+    async fn attempt(
+        &self,
+        id: RecordingId,
+        epoch: &mut u64,
+        operation: &Operation,
+    ) -> Result<(), StoreError> {
         let store = &self.store;
-        match act {
-            Act::Open => *epoch = store.open(id, TOKEN, MANIFEST, false).await?.epoch,
-            Act::Append(chunks) => {
+        match operation {
+            Operation::Open => *epoch = store.open(id, TOKEN, MANIFEST, false).await?.epoch,
+            Operation::Append(chunks) => {
                 append_once(store, *epoch, chunks).await?;
             }
-            Act::PutBlocks(blocks) => {
+            Operation::PutBlocks(blocks) => {
                 store.put_blocks(id, blocks.clone()).await?;
             }
-            Act::AddSnapshot(row) => store.add_snapshot(id, *epoch, row.clone()).await?,
-            Act::Seal { events, last_chunk, cut } => {
+            Operation::AddSnapshot(row) => store.add_snapshot(id, *epoch, row.clone()).await?,
+            Operation::Seal { events, last_chunk, cut } => {
                 store.seal(id, *epoch, *events, *last_chunk, *cut).await?;
             }
         }
@@ -286,12 +294,12 @@ impl Writer {
     }
 }
 
-/// All that is done with a recording: batches of chunks of assorted sizes, now and then a
-/// snapshot, often an end.
-fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Act> {
+/// Plans the operations on one recording: batches of chunks of various sizes, occasional snapshots, and
+/// usually a seal.
+fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Operation> {
     let mut builder = ChunkBuilder::new(id);
     let (mut events, mut last_chunk) = (0u64, Hash::ZERO);
-    let mut acts = vec![Act::Open];
+    let mut operations = vec![Operation::Open];
     for _ in 0..random.gen_range(1..20) {
         let mut batch = vec![];
         for _ in 0..random.gen_range(1..5) {
@@ -302,19 +310,19 @@ fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Act> {
             batch.push(builder.take().unwrap());
         }
         last_chunk = batch.last().unwrap().id();
-        acts.push(Act::Append(batch));
+        operations.push(Operation::Append(batch));
         if random.gen_bool(0.15) {
             let blocks: Vec<_> = (0..random.gen_range(1..20)).map(|_| block(random)).collect();
             let root = blocks[0].0.to_vec().into();
             let (icount, digest) = (events * 10, vec![7u8; 32].into());
             let row = v1::SnapshotRow { icount, event: events, root, digest };
-            acts.extend([Act::PutBlocks(blocks), Act::AddSnapshot(row)]);
+            operations.extend([Operation::PutBlocks(blocks), Operation::AddSnapshot(row)]);
         }
     }
     if random.gen_bool(0.6) {
-        acts.push(Act::Seal { events, last_chunk, cut: random.gen_bool(0.3) });
+        operations.push(Operation::Seal { events, last_chunk, cut: random.gen_bool(0.3) });
     }
-    acts
+    operations
 }
 
 fn event(i: u64, value: u64) -> Event {

@@ -1,5 +1,5 @@
-//! What people do to a store's replicas: they stop them, lose and copy their directories, move them to
-//! other addresses, and take them out. What was acknowledged stays.
+//! Tests that no acknowledged data is lost when an operator stops, moves or removes replicas, or loses or
+//! restores their directories.
 
 use heddle_cli::local::DEFAULT_SHARDS;
 use heddle_link::channel::connect;
@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-/// Shards of a new cluster, with the one of members and jobs.
+/// The number of shards in a new cluster, including shard 0, which holds the members and jobs.
 const SHARDS: usize = DEFAULT_SHARDS as usize + 1;
 
-/// Stores a sealed recording of so many events.
+/// Stores a sealed recording with `count` events.
 async fn store(client: &StoreClient, name: &str, count: u64) -> RecordingId {
     let id = new_id();
     let manifest = format!(r#"{{"name":"{name}","created_unix_ms":{count},"labels":{{"night":"{count}"}}}}"#);
@@ -35,7 +35,7 @@ async fn has(client: &StoreClient, id: RecordingId, count: u64) -> bool {
         && client.read(id, 0, 0).await.is_ok_and(|all| all.last().unwrap().header.end_event() == count)
 }
 
-/// Which replicas lead something, if everything is led.
+/// Returns the replicas that lead a shard, or `None` if some shard has no leader.
 async fn leaders(client: &StoreClient) -> Option<Vec<u64>> {
     let rows = client.replicas().await;
     let leads = |row: &v1::ReplicaRow| row.shards.iter().filter(|s| s.role == ReplicaRole::Leader).count();
@@ -45,22 +45,24 @@ async fn leaders(client: &StoreClient) -> Option<Vec<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_is_asked_to_stop_hands_over_what_it_leads() {
+async fn stopping_replica_transfers_its_leadership() {
     let mut stores = Stores::new(3);
     let client = stores.client();
     for _ in 0..3 {
         let leading = until("leaders of all shards", async || leaders(&client).await).await;
         stores.stop(leading[0] as usize).await;
-        // No election is waited for: a follower would stand for one after half a second.
-        let led = leaders(&client).await.expect("all shards have leaders at once");
+        // Do not wait for an election, which a follower would start after half a second.
+        let led = leaders(&client)
+            .await
+            .expect("every shard must have a leader as soon as the replica has stopped");
         assert!(!led.contains(&leading[0]));
         stores.start(leading[0] as usize, &[]);
     }
 }
 
-/// The one that comes back knows neither of the others' later votes nor of its own.
+/// A replica that is restored from an older copy has forgotten its own later votes, so it must not rejoin.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_of_a_directory_is_refused_and_a_new_member_takes_its_place() {
+async fn older_copy_of_a_directory_is_refused_and_can_be_replaced() {
     let mut stores = Stores::new(3);
     let client = stores.client();
     let first = store(&client, "first", 500).await;
@@ -73,7 +75,7 @@ async fn an_older_copy_of_a_directory_is_refused_and_a_new_member_takes_its_plac
         rows.iter().all(|row| row.role != ReplicaRole::Unreachable && row.shards.len() > 1).then_some(())
     })
     .await;
-    // From here on replica 3 knows nothing.
+    // Replica 3 misses everything from here on.
     stores.stop(3).await;
     let second = store(&client, "second", 700).await;
     stores.stop(1).await;
@@ -82,34 +84,34 @@ async fn an_older_copy_of_a_directory_is_refused_and_a_new_member_takes_its_plac
     stores.start(1, &[]);
     stores.start(3, &[]);
     let status = stores.one(1).ended().await;
-    let said = stores.one(1).said();
-    assert!(!status.success() && said.contains("older copy") && said.contains("--replace"), "{said}");
-    // The one that has it all is back.
+    let log = stores.one(1).said();
+    assert!(!status.success() && log.contains("older copy") && log.contains("--replace"), "{log}");
+    // Restart replica 2, the only one that has all the data.
     stores.start(2, &[]);
     for (id, count) in [(first, 500), (second, 700)] {
-        until("what was acknowledged, without the copy", async || {
+        until("the acknowledged data to be readable without replica 1", async || {
             has(&client, id, count).await.then_some(())
         })
         .await;
     }
-    // The way back, as it was said.
+    // Recover in the way that the error message recommends.
     std::fs::remove_dir_all(stores.dir(1)).unwrap();
     stores.start(1, &["--replace"]);
-    let of_number = |row: &v1::ReplicaRow| row.id != 1 && heddle_store::replica_id::number(row.id) == 1;
+    let is_replacement = |row: &v1::ReplicaRow| row.id != 1 && heddle_store::replica_id::number(row.id) == 1;
     until("the new member to vote everywhere", async || {
         let rows = client.replicas().await;
-        let id = rows.iter().find(|row| of_number(row))?.id;
+        let id = rows.iter().find(|row| is_replacement(row))?.id;
         let led = rows.iter().flat_map(|row| &row.shards).filter(|shard| shard.role == ReplicaRole::Leader);
         let voters: Vec<&Vec<u64>> = led.map(|shard| &shard.voters).collect();
         (voters.len() == SHARDS && voters.iter().all(|v| v.len() == 3 && v.contains(&id))).then_some(())
     })
     .await;
-    // It counts now, also after another start, for which nothing is changed.
+    // The new member counts towards the majority, even after a restart that still passes `--replace`.
     stores.stop(1).await;
     stores.start(1, &["--replace"]);
     stores.kill(2);
     for (id, count) in [(first, 500), (second, 700)] {
-        until("what was acknowledged, with the new member", async || {
+        until("the acknowledged data to be readable with the new member", async || {
             has(&client, id, count).await.then_some(())
         })
         .await;
@@ -117,37 +119,39 @@ async fn an_older_copy_of_a_directory_is_refused_and_a_new_member_takes_its_plac
     store(&client, "third", 10).await;
 }
 
-/// A backup that is copied over a directory, and a volume that is rolled back, in which the life's file stays.
+/// Covers a backup that is copied over the whole directory, and a rollback of only the journal, which leaves
+/// the file with the run id unchanged.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_is_refused_also_where_the_directory_stays() {
-    for part in [".", "journal"] {
+async fn older_copy_is_refused_when_restored_in_place() {
+    for subdir in [".", "journal"] {
         let mut stores = Stores::new(3);
         let client = stores.client();
         store(&client, "first", 500).await;
-        // The others lead, and go on knowing what it had.
+        // Move leadership to the other replicas, which then remember how much of the log replica 1 had.
         client.set_member(1, "", Wish::Drained).await.unwrap();
         until("others to lead", async || leaders(&client).await.filter(|all| !all.contains(&1))).await;
         let (dir, copy) = (stores.dir(1), stores.dir(4));
-        let alone = StoreClient::new(vec![client.addresses()[0].clone()]);
+        let direct = StoreClient::new(vec![client.addresses()[0].clone()]);
         stores.stop(1).await;
         Stores::copy(&dir, &copy);
         stores.start(1, &[]);
         let second = store(&client, "second", 700).await;
-        until("it to have more than the copy", async || has(&alone, second, 700).await.then_some(())).await;
+        until("replica 1 to get ahead of the copy", async || has(&direct, second, 700).await.then_some(()))
+            .await;
         stores.kill(1);
-        let over = Command::new("cp").arg("-aT").arg(copy.join(part)).arg(dir.join(part)).status();
+        let over = Command::new("cp").arg("-aT").arg(copy.join(subdir)).arg(dir.join(subdir)).status();
         assert!(over.unwrap().success());
         stores.start(1, &[]);
         let status = stores.one(1).ended().await;
-        let said = stores.one(1).said();
-        assert!(!status.success() && said.contains("older copy") && said.contains("--replace"), "{said}");
-        assert_eq!(said.contains("this directory is a copy"), part == ".", "{said}");
+        let log = stores.one(1).said();
+        assert!(!status.success() && log.contains("older copy") && log.contains("--replace"), "{log}");
+        assert_eq!(log.contains("this directory is a copy"), subdir == ".", "{log}");
         assert!(has(&client, second, 700).await);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_cluster_comes_back_from_copies() {
+async fn whole_cluster_can_be_restored_from_copies() {
     let mut stores = Stores::new(3);
     let client = stores.client();
     let id = store(&client, "kept", 500).await;
@@ -157,7 +161,7 @@ async fn a_whole_cluster_comes_back_from_copies() {
     for replica in 1..=3 {
         Stores::copy(&stores.dir(replica), &stores.dir(10 + replica));
     }
-    // It went on meanwhile, and all of that is given up.
+    // The cluster keeps running after the copies are made. Restoring them discards that later data.
     (1..=3).for_each(|replica| stores.start(replica, &[]));
     let later = store(&client, "given up", 300).await;
     for replica in 1..=3 {
@@ -171,22 +175,22 @@ async fn a_whole_cluster_comes_back_from_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_has_moved_is_found_and_a_removed_one_ends() {
+async fn moved_replica_is_found_and_removed_replica_exits() {
     let mut stores = Stores::new(3);
     let client = stores.client();
     let id = store(&client, "a", 100).await;
     stores.stop(3).await;
-    // The others are not told.
+    // The other replicas are not given the new address.
     stores.ports[2] = free_port();
     stores.start(3, &[]);
     stores.kill(1);
-    // With the one that has moved they are a majority.
+    // A majority now needs the moved replica.
     let client = stores.client();
     until("a majority", async || has(&client, id, 100).await.then_some(())).await;
     store(&client, "b", 100).await;
     stores.start(1, &[]);
     let moved = format!("http://127.0.0.1:{}", stores.ports[2]);
-    until("all to be reached", async || {
+    until("all replicas to be reachable", async || {
         let rows = client.replicas().await;
         let is_there = |id: u64, address: &str| {
             rows.iter()
@@ -198,12 +202,13 @@ async fn a_replica_that_has_moved_is_found_and_a_removed_one_ends() {
     client.set_member(3, "", Wish::Removed).await.unwrap();
     assert!(stores.one(3).ended().await.success());
     assert!(stores.one(3).said().contains("removed from the cluster"));
-    until("the others alone", async || (client.replicas().await.len() == 2).then_some(())).await;
+    until("replica 3 to leave the member list", async || (client.replicas().await.len() == 2).then_some(()))
+        .await;
 }
 
-/// All of it is derived, and made anew.
+/// The catalog is derived from the journal, so a replica can rebuild it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_anywhere_in_the_catalog_costs_nothing() {
+async fn bit_flip_in_the_catalog_loses_no_data() {
     let mut stores = Stores::new(1);
     let client = stores.client();
     let mut all = vec![];
@@ -216,11 +221,11 @@ async fn a_flipped_bit_anywhere_in_the_catalog_costs_nothing() {
     let files = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap());
     let files = files.map(|entry| (entry.path(), entry.metadata().unwrap()));
     let files: Vec<_> = files.filter(|(_, found)| found.is_file() && found.len() > 0).collect();
-    for place in 0..10 {
+    for attempt in 0..10 {
         Stores::copy(&whole, &dir);
-        let (path, found) = &files[place % files.len()];
+        let (path, found) = &files[attempt % files.len()];
         let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-        let (mut byte, at) = ([0], found.len() * place as u64 / 10);
+        let (mut byte, at) = ([0], found.len() * attempt as u64 / 10);
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 4], at).unwrap();
         stores.start(1, &[]);
@@ -232,7 +237,7 @@ async fn a_flipped_bit_anywhere_in_the_catalog_costs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_stands_still_is_not_waited_for() {
+async fn clients_do_not_wait_for_a_frozen_replica() {
     let mut stores = Stores::new(3);
     let client = stores.client();
     let id = store(&client, "a", 100).await;
@@ -240,18 +245,18 @@ async fn a_replica_that_stands_still_is_not_waited_for() {
     let pid = stores.one(leading[0] as usize).child.id().to_string();
     let signal = |name: &str| assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
     signal("-STOP");
-    // Another process begins with whichever it was told first.
+    // A new client tries the first address in its list first, so test each order.
     let mut slowest = Duration::ZERO;
     for first in 0..3 {
         let mut addresses = client.addresses();
         addresses.rotate_left(first);
-        let (client, began) = (StoreClient::new(addresses), Instant::now());
+        let (client, started) = (StoreClient::new(addresses), Instant::now());
         assert!(has(&client, id, 100).await);
         store(&client, "b", 10).await;
-        slowest = slowest.max(began.elapsed());
+        slowest = slowest.max(started.elapsed());
     }
     signal("-CONT");
-    // Each of some ten requests may have come upon it, and there was one election.
+    // The limit allows for one election, and for each of about ten requests to try the frozen replica first.
     assert!(slowest < Duration::from_secs(12), "{slowest:?}");
 }
 
@@ -263,13 +268,15 @@ async fn is_ready(port: u16) -> Option<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_is_ready_once_it_can_serve() {
+async fn replica_is_ready_only_with_a_majority() {
     let mut stores = Stores::new(3);
     let ports = stores.ports.clone();
-    let all = async |expected: bool, of: &[u16]| {
-        for port in of {
-            until("health to say it", async || is_ready(*port).await.filter(|ready| *ready == expected))
-                .await;
+    let all = async |expected: bool, ports: &[u16]| {
+        for port in ports {
+            until("the expected health status", async || {
+                is_ready(*port).await.filter(|ready| *ready == expected)
+            })
+            .await;
         }
     };
     all(true, &ports).await;
@@ -280,9 +287,9 @@ async fn a_replica_is_ready_once_it_can_serve() {
     all(true, &ports[1..]).await;
 }
 
-/// What is asked for by name, label or state is all that travels.
+/// The replicas filter by name, label and state, and return only the matching recordings.
 #[tokio::test(flavor = "multi_thread")]
-async fn recordings_are_looked_up_where_they_are() {
+async fn recordings_are_filtered_on_the_server() {
     let stores = Stores::new(1);
     let client = stores.client();
     let mut ids = vec![];
@@ -299,10 +306,10 @@ async fn recordings_are_looked_up_where_they_are() {
         ids.sort_unstable();
         ids
     };
-    let of = |from: usize| ids.iter().skip(from).step_by(2).copied();
+    let every_second = |from: usize| ids.iter().skip(from).step_by(2).copied();
     let named = |name: String| v1::ListRequest { name, ..Default::default() };
-    assert_eq!(find(named("odd".into())).await, sorted(of(0).collect()));
-    assert_eq!(find(named("even".into())).await, sorted(of(1).chain([open]).collect()));
+    assert_eq!(find(named("odd".into())).await, sorted(every_second(0).collect()));
+    assert_eq!(find(named("even".into())).await, sorted(every_second(1).chain([open]).collect()));
     assert_eq!(find(named(ids[3].to_string()[..9].into())).await, [ids[3]]);
     assert_eq!(find(named("none".into())).await, []);
     let state = v1::ListRequest { state: "recording".into(), ..Default::default() };
@@ -312,16 +319,16 @@ async fn recordings_are_looked_up_where_they_are() {
     let newest = v1::ListRequest { newest: 3, ..Default::default() };
     assert_eq!(find(newest).await, sorted(ids[17..].to_vec()));
     assert_eq!(client.list().await.unwrap().len(), 21);
-    // What changes is followed.
+    // The results reflect deletions and state changes.
     client.delete(ids[0]).await.unwrap();
     client.seal(open, 1, 0, heddle_proto::Hash::ZERO, false).await.unwrap();
-    assert_eq!(find(named("odd".into())).await, sorted(of(0).skip(1).collect()));
+    assert_eq!(find(named("odd".into())).await, sorted(every_second(0).skip(1).collect()));
     assert_eq!(find(state).await, []);
 }
 
-/// One replica leads all of many shards: their heartbeats come at once.
+/// One replica leads all the shards, so their heartbeats are due at the same time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_shards_have_one_leader_each_that_stays() {
+async fn leaders_of_a_thousand_shards_are_stable() {
     let stores = Stores::with(3, &["--shards", "1024"]);
     let client = stores.client();
     let terms = async || {
@@ -330,18 +337,21 @@ async fn a_thousand_shards_have_one_leader_each_that_stays() {
         Some(rows.iter().flat_map(|row| &row.shards).map(|shard| shard.term).sum::<u64>())
     };
     for id in [2, 3] {
-        // A thousand first elections can outlast a client's patience.
-        until("the store to take it", async || client.set_member(id, "", Wish::Drained).await.ok()).await;
+        // The first 1,000 elections can take longer than the client's timeout.
+        until("the store to accept the drain request", async || {
+            client.set_member(id, "", Wish::Drained).await.ok()
+        })
+        .await;
     }
-    until("one to lead all", async || leaders(&client).await.filter(|led| *led == [1])).await;
+    until("replica 1 to lead all shards", async || leaders(&client).await.filter(|led| *led == [1])).await;
     let before = until("terms", terms).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(until("terms", terms).await, before, "nobody stood for an election");
+    assert_eq!(until("terms", terms).await, before, "a replica started an election");
 }
 
 /// The first attempt of each write reaches the store after its retry, and after a later change that it would undo.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delayed_attempt_is_not_applied_after_its_retry() {
+async fn delayed_attempt_is_not_applied_after_its_retry() {
     let stores = Stores::new(1);
     let other = stores.client();
     let first = store(&other, "first", 10).await;
@@ -406,9 +416,9 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     let client = stores.client();
     let id = store(&client, "kept", 500).await;
     let (dir, old) = (stores.dir(2), stores.dir(4));
-    let alone = StoreClient::new(vec![client.addresses()[1].clone()]).with_patience(Duration::ZERO);
+    let direct = StoreClient::new(vec![client.addresses()[1].clone()]).with_patience(Duration::ZERO);
     let catches_up =
-        async || until("replica 2 to catch up", async || has(&alone, id, 500).await.then_some(())).await;
+        async || until("replica 2 to catch up", async || has(&direct, id, 500).await.then_some(())).await;
     catches_up().await;
     stores.stop(2).await;
     std::fs::rename(&dir, &old).unwrap();

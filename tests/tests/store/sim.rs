@@ -1,4 +1,5 @@
-//! The simulated cluster: seeds that must find nothing, and planted faults that must be found.
+//! Runs the store's simulation. It must find no violation in the real code, and must detect each injected
+//! fault.
 
 use heddle_storage::state::apply::InjectedFault;
 use heddle_tests::count;
@@ -7,10 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Runs seeds on two threads until `stop` says so of an outcome; what was found, and seen.
+/// Runs `count` seeds on two threads. Returns the violations by seed, and how often each kind of event
+/// occurred.
 fn seeds(
     count: u64,
-    planted: InjectedFault,
+    fault: InjectedFault,
     stop_at_first: bool,
 ) -> (BTreeMap<u64, String>, BTreeMap<String, u64>) {
     let next = AtomicU64::new(0);
@@ -23,12 +25,12 @@ fn seeds(
                     if seed >= count || (stop_at_first && !found.lock().unwrap().is_empty()) {
                         return;
                     }
-                    let outcome = run(seed, planted);
-                    for (what, n) in outcome.seen {
-                        *seen.lock().unwrap().entry(what.to_string()).or_default() += n;
+                    let outcome = run(seed, fault);
+                    for (event, n) in outcome.seen {
+                        *seen.lock().unwrap().entry(event.to_string()).or_default() += n;
                     }
-                    if let Some(what) = outcome.violation {
-                        found.lock().unwrap().insert(seed, what);
+                    if let Some(violation) = outcome.violation {
+                        found.lock().unwrap().insert(seed, violation);
                     }
                 }
             });
@@ -38,16 +40,17 @@ fn seeds(
 }
 
 #[test]
-fn nothing_promised_is_lost_under_any_seed() {
+fn no_seed_violates_an_invariant() {
     let count = count(200, 4000);
     let (found, seen) = seeds(count, InjectedFault::None, false);
     let shown: Vec<String> =
-        found.iter().take(5).map(|(seed, what)| format!("seed {seed}: {what}")).collect();
-    let again = "one alone: cargo run --release -p heddle-tests --bin sim -- --seeds 1 --from SEED";
+        found.iter().take(5).map(|(seed, violation)| format!("seed {seed}: {violation}")).collect();
+    let again =
+        "to repeat one seed, run cargo run --release -p heddle-tests --bin sim -- --seeds 1 --from SEED";
     assert!(found.is_empty(), "{} of {count} seeds: {}; {again}", found.len(), shown.join("\n"));
     println!("{count} seeds: {seen:?}");
-    // A run in which nothing goes wrong shows nothing.
-    for what in [
+    // The simulation proves nothing unless every kind of fault and recovery occurred.
+    for event in [
         "crashes",
         "failed disks",
         "full disks",
@@ -59,13 +62,13 @@ fn nothing_promised_is_lost_under_any_seed() {
         "replicas replaced",
         "packs",
     ] {
-        assert!(seen.get(what).is_some_and(|n| *n > 0), "no {what}");
+        assert!(seen.get(event).is_some_and(|n| *n > 0), "no {event}");
     }
     assert!(seen["looks at a snapshot on its way"] > 0);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn simulation_is_deterministic() {
     for seed in 1000..1006 {
         let (one, two) = (run(seed, InjectedFault::None), run(seed, InjectedFault::None));
         assert_eq!(one, two, "seed {seed}");
@@ -74,8 +77,8 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn every_planted_fault_is_found() {
-    for planted in [
+fn every_injected_fault_is_found() {
+    for fault in [
         InjectedFault::AckBeforeFsync,
         InjectedFault::VoteNotPersisted,
         InjectedFault::CommitOfOldTerm,
@@ -83,8 +86,8 @@ fn every_planted_fault_is_found() {
         InjectedFault::ReferenceDroppedEarly,
         InjectedFault::DamageTakenForTail,
     ] {
-        let (found, _) = seeds(400, planted, true);
-        let (seed, what) = found.first_key_value().unwrap_or_else(|| panic!("{planted:?} was not found"));
-        println!("{planted:?}: seed {seed}: {what}");
+        let (found, _) = seeds(400, fault, true);
+        let (seed, violation) = found.first_key_value().unwrap_or_else(|| panic!("{fault:?} was not found"));
+        println!("{fault:?}: seed {seed}: {violation}");
     }
 }

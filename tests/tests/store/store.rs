@@ -1,4 +1,4 @@
-//! The log store as three real processes: what was acknowledged is there.
+//! Tests the log store's API and durability with three real replica processes.
 
 use heddle_link::channel::MESSAGE_BYTES_MAX;
 use heddle_node::delivery::rewrite::rewrite;
@@ -17,7 +17,7 @@ fn events(from: u64, count: u64) -> Vec<Event> {
     (from..from + count).map(|i| Event { icount: i * 10, role: Role::Vcpu, body: body(i) }).collect()
 }
 
-/// A chunk of that many bytes is large here: a few hundred events.
+/// The target size of rewritten chunks in bytes, enough for a few hundred events.
 const LARGE: usize = 10 << 10;
 
 fn manifest() -> Vec<u8> {
@@ -31,12 +31,16 @@ async fn epochs_duplicates_gaps_and_conflicts() {
     let id = new_id();
     let all = chunks(id, &events(0, 1000), 100);
     let opened = store.open(id, b"one", &manifest(), false).await.unwrap();
-    assert_eq!(opened.epoch, store.open(id, b"one", &manifest(), false).await.unwrap().epoch, "a retry");
+    assert_eq!(
+        opened.epoch,
+        store.open(id, b"one", &manifest(), false).await.unwrap().epoch,
+        "a retried open must keep the epoch"
+    );
     let other = store.open(id, b"two", &manifest(), false).await.unwrap_err();
     assert!(matches!(other, StoreError::Fenced(_)), "{other}");
 
     p.leader().await;
-    // Warm up the client's idea of the leader, which append relies on.
+    // This request also makes the client find the leader, which `append` needs.
     assert_eq!(
         store.seal(id, 99, 0, Hash::ZERO, false).await.unwrap_err().to_string(),
         "FENCED: epoch 1 has taken over"
@@ -80,14 +84,15 @@ async fn epochs_duplicates_gaps_and_conflicts() {
     p.cluster.stop().await;
 }
 
-/// One appends more than the store holds in memory, and takes no answer: that keeps nobody's room.
+/// One writer appends more than the store's memory limit and never reads the responses. That must not block
+/// other writers.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_that_takes_no_answers_is_in_nobodys_way() {
+async fn writer_that_ignores_responses_does_not_block_others() {
     let p = Processes::start(0, 3_600_000).await;
     let store = &p.client.store;
     let id = new_id();
     let epoch = store.open(id, b"one", &manifest(), false).await.unwrap().epoch;
-    // Its shard's leader may move in a cluster's first moments.
+    // The shard's leader may change shortly after the cluster starts.
     let connect = async || {
         let leader = until("a leader", async || {
             let rows = store.replicas().await;
@@ -97,7 +102,7 @@ async fn a_writer_that_takes_no_answers_is_in_nobodys_way() {
             rows.into_iter().find(leads).map(|row| row.address)
         })
         .await;
-        // A window of one byte: no answer fits through.
+        // With a flow-control window of one byte, no response can be delivered.
         let endpoint = tonic::transport::Endpoint::from_shared(leader).unwrap();
         let channel = endpoint.initial_stream_window_size(1).connect().await.unwrap();
         let mut client = LogStoreClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -111,13 +116,13 @@ async fn a_writer_that_takes_no_answers_is_in_nobodys_way() {
         let body = Body::Qemu(QemuEvent::Random { result: 0, data });
         builder.push(&Event { icount: at, role: Role::Vcpu, body });
         let chunk = builder.take().unwrap().bytes;
-        // One at a time, so that there is an answer for each.
+        // Send one chunk at a time, so that each chunk gets its own response.
         let committed = async || {
             while store.get(id).await.unwrap().committed_events <= at {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        until("it to be committed", async || {
+        until("the chunk to be committed", async || {
             let (recording, chunk) = (id.to_vec().into(), chunk.clone());
             let request = v1::AppendRequest { recording, epoch, chunk, ..Default::default() };
             let is_sent = writer.0.send(request).await.is_ok();
@@ -136,14 +141,14 @@ async fn a_writer_that_takes_no_answers_is_in_nobodys_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sealed_recording_is_written_anew_and_stays_the_same() {
+async fn rewriting_a_sealed_recording_preserves_its_events() {
     let p = Processes::start(0, 3_600_000).await;
     let store = &p.client.store;
     let (id, all) = (new_id(), events(0, 5000));
     let small = chunks(id, &all, 50);
     let epoch = store.open(id, b"one", &manifest(), false).await.unwrap().epoch;
     p.leader().await;
-    // Nothing is there yet, so nothing is to do.
+    // Rewriting an empty recording does nothing.
     rewrite(store, id, epoch, LARGE).await.unwrap();
     append(store, epoch, &small).await.unwrap();
     let open = rewrite(store, id, epoch, LARGE).await.unwrap_err();
@@ -151,14 +156,15 @@ async fn a_sealed_recording_is_written_anew_and_stays_the_same() {
     let old = small.last().unwrap().id();
     store.seal(id, epoch, 5000, old, false).await.unwrap();
     let before = store.get(id).await.unwrap();
-    // Another writer may not, and nothing is adopted that was not written.
+    // A writer with another epoch cannot rewrite, and chunks that were never written cannot be adopted.
     assert!(rewrite(store, id, epoch + 1, LARGE).await.is_err());
     let none = store.adopt(id, epoch, old, old).await.unwrap_err();
     assert!(matches!(none, StoreError::Conflict(_)), "{none}");
-    // One that was begun and left is begun anew; a chunk that is refused takes nothing away.
+    // Leave a rewrite unfinished, so that the next one must start over. A refused chunk must not remove any
+    // data.
     let mut builder = ChunkBuilder::resume(id, 0, old);
     all[..700].iter().for_each(|event| builder.push(event));
-    let begun = builder.take().unwrap();
+    let partial = builder.take().unwrap();
     let rewriting = |chunk: &Chunk| {
         let recording = id.to_vec().into();
         let request =
@@ -172,11 +178,17 @@ async fn a_sealed_recording_is_written_anew_and_stays_the_same() {
             }
         }
     };
-    rewriting(&begun).await.unwrap();
-    assert!(rewriting(&small[0]).await.is_err(), "it names no chunk before it");
-    assert!(store.adopt(id, epoch, old, begun.id()).await.is_err(), "some are missing");
+    rewriting(&partial).await.unwrap();
+    assert!(
+        rewriting(&small[0]).await.is_err(),
+        "a chunk that does not link to the old chain must be refused"
+    );
+    assert!(
+        store.adopt(id, epoch, old, partial.id()).await.is_err(),
+        "an incomplete rewrite must not be adopted"
+    );
 
-    // Somebody reads all the while.
+    // Read the recording continuously during the rewrite.
     let reader = store.clone();
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
     let expected = all.clone();
@@ -207,13 +219,13 @@ async fn a_sealed_recording_is_written_anew_and_stays_the_same() {
     assert_eq!((middle.len(), read.len() as u64), (1, after.chunks));
     let new = read.last().unwrap().id();
     assert_eq!(new.to_vec(), after.last_chunk.to_vec());
-    // Once is enough.
+    // A second rewrite changes nothing.
     rewrite(store, id, epoch, 1).await.unwrap();
     assert_eq!(store.get(id).await.unwrap().last_chunk, after.last_chunk);
-    // A seal that is tried again has its answer, and so has the adoption.
+    // Sealing and adopting are idempotent.
     store.seal(id, epoch, 5000, old, false).await.unwrap();
     store.adopt(id, epoch, old, new).await.unwrap();
-    // All replicas agree, and it is gone as a whole.
+    // The rewritten recording can be deleted.
     store.delete(id).await.unwrap();
     assert!(matches!(store.get(id).await.unwrap_err(), StoreError::NotFound(_)));
     p.cluster.stop().await;
@@ -231,11 +243,15 @@ async fn blocks_are_stored_once_and_checked() {
         .collect();
     let owner = new_id();
     assert_eq!(store.put_blocks(owner, blocks.clone()).await.unwrap().0, 300);
-    assert_eq!(store.put_blocks(owner, blocks.clone()).await.unwrap(), (0, 0), "nothing is sent twice");
+    assert_eq!(
+        store.put_blocks(owner, blocks.clone()).await.unwrap(),
+        (0, 0),
+        "stored blocks must not be sent again"
+    );
     let hashes: Vec<Hash> = blocks.iter().map(|(hash, _)| *hash).collect();
     let found = store.get_blocks(&hashes).await.unwrap();
     assert!(found.iter().zip(&blocks).all(|(found, (_, bytes))| found == bytes));
-    // More small blocks of a shard than one request pins, each of them twice.
+    // Store more small blocks on one shard than one request can pin, and include each block twice.
     let shards = store.shards().await.unwrap();
     let shard = block_shard(hashes[0], shards);
     let small = (0..).map(|i: u32| bytes::Bytes::from(i.to_le_bytes().to_vec()));
@@ -246,7 +262,7 @@ async fn blocks_are_stored_once_and_checked() {
     assert_eq!(sent.0, small.len() as u64, "equal blocks are sent once");
     let (last, bytes) = &small[PIN_MAX];
     assert_eq!(store.get_blocks(&[*last]).await.unwrap(), [bytes]);
-    // What a client of another build or with a fault may send.
+    // Send malformed requests, as an incompatible or faulty client might.
     let pack_one = |bytes: &bytes::Bytes| pack([(hashes[0], Block::from(bytes.clone()))].iter());
     let (_, lengths, data) = pack_one(&bytes::Bytes::from_static(b"other"));
     let good = v1::PutBlocksRequest {
@@ -306,11 +322,11 @@ async fn blocks_are_stored_once_and_checked() {
     p.cluster.stop().await;
 }
 
-/// kill -9 of any replica, over and over, under load: every acknowledged chunk is
-/// read back, from every replica, and its hash compared.
+/// Repeatedly kills replicas under load, and then checks that every replica has every acknowledged chunk.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_to_kill_9() {
-    // The coordinator would cut a recording that is silent for a lease, as this one may be.
+async fn kill_9_loses_no_acknowledged_data() {
+    // Use a long lease, because this writer sends no heartbeats and the coordinator would truncate its
+    // recording.
     let mut p = Processes::start(0, 3_600_000).await;
     let store = p.client.store.clone();
     let id = new_id();
@@ -328,7 +344,8 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
                         acked_sender.send_replace(committed);
                         next = end;
                     }
-                    // Which of them were committed the store knows: it acknowledges those again.
+                    // Retry the whole batch. The store acknowledges the chunks that it has already committed
+                    // again.
                     Err(status) => {
                         assert!(heddle_link::channel::is_transient(&status), "{status}");
                         store.redirect(id, store.tried(id), &status);
@@ -355,7 +372,7 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
         };
         p.cluster.kill(&victim).await.unwrap();
         let before = *acked.borrow();
-        until("the other two to go on", async || {
+        until("the other two replicas to continue", async || {
             if let Some((_, why)) = p.cluster.failed_component() {
                 panic!("kill {kill}: {why}");
             }
@@ -364,11 +381,11 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
         .await;
         p.cluster.start_component(&victim).unwrap();
     }
-    let promised = *acked.borrow();
+    let acknowledged = *acked.borrow();
     drop(acked);
     writer.await.unwrap();
-    assert!(promised > 0);
-    // All three die at once, and come back: the disks alone have it.
+    assert!(acknowledged > 0);
+    // Kill all three replicas and restart them, so that the data must come from their disks.
     for replica in 1..=3 {
         p.cluster.kill(&format!("replica-{replica}")).await.unwrap();
     }
@@ -376,21 +393,21 @@ async fn nothing_acknowledged_is_lost_to_kill_9() {
         p.cluster.start_component(&format!("replica-{replica}")).unwrap();
     }
     let found = until("the recording", async || store.read(id, 0, 0).await.ok()).await;
-    let there = found.last().unwrap().header.end_event();
-    assert!(there >= promised, "{promised} events were acknowledged, {there} are there");
+    let stored = found.last().unwrap().header.end_event();
+    assert!(stored >= acknowledged, "{acknowledged} events were acknowledged, but only {stored} are stored");
     assert!(found.iter().zip(&all).all(|(found, written)| found.bytes == written.bytes));
-    // Each replica catches up and has the same.
+    // Each replica must catch up to the same end.
     for address in store.addresses() {
-        let alone = heddle_store::StoreClient::new(vec![address.clone()]);
-        let chunks = until("the replica to catch up", async || alone.read(id, 0, 0).await.ok()).await;
-        assert_eq!(chunks.last().unwrap().header.end_event(), there, "{address}");
+        let direct = heddle_store::StoreClient::new(vec![address.clone()]);
+        let chunks = until("the replica to catch up", async || direct.read(id, 0, 0).await.ok()).await;
+        assert_eq!(chunks.last().unwrap().header.end_event(), stored, "{address}");
     }
     p.cluster.stop().await;
 }
 
-/// More rows than a message holds come in several.
+/// A listing that does not fit in one gRPC message is streamed in several.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_rows_come_in_several_messages() {
+async fn large_listings_span_several_messages() {
     let p = Processes::start(0, 3_600_000).await;
     let store = &p.client.store;
     let long = vec![b' '; 60_000];
@@ -401,7 +418,7 @@ async fn many_rows_come_in_several_messages() {
         ids.insert(id.to_vec());
     }
     let listed: Vec<Vec<u8>> = store.list().await.unwrap().iter().map(|row| row.recording.to_vec()).collect();
-    assert_eq!(listed, Vec::from_iter(ids), "each once, in the order of their ids");
+    assert_eq!(listed, Vec::from_iter(ids), "each recording must be listed once, in id order");
     let epoch = store.meta_acquire("a test").await.unwrap();
     let row =
         |number: u8| v1::MetaRow { key: format!("many/{number:02}"), value: vec![number; 100_000].into() };
@@ -417,9 +434,9 @@ async fn many_rows_come_in_several_messages() {
     p.cluster.stop().await;
 }
 
-/// The catalog is never the truth: deleted, made garbage or an old copy, it is rebuilt.
+/// The journal is the source of truth, so a deleted, corrupt or outdated catalog is rebuilt.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_catalog_is_rebuilt_from_the_journal() {
+async fn lost_catalog_is_rebuilt_from_the_journal() {
     let mut p = Processes::start(0, 3_600_000).await;
     let store = p.client.store.clone();
     let id = new_id();
@@ -431,7 +448,7 @@ async fn a_lost_catalog_is_rebuilt_from_the_journal() {
     p.cluster.kill("replica-3").await.unwrap();
     Stores::copy(&catalog(&p, 3), old.path());
     p.cluster.start_component("replica-3").unwrap();
-    // It may have led the shard.
+    // Replica 3 may have been the shard's leader, so this append may need to retry.
     append(&store, opened.epoch, &all[10..]).await.unwrap();
     store.seal(id, opened.epoch, 5000, all.last().unwrap().id(), false).await.unwrap();
     for replica in 1..=3 {
@@ -450,17 +467,17 @@ async fn a_lost_catalog_is_rebuilt_from_the_journal() {
         p.cluster.start_component(&format!("replica-{replica}")).unwrap();
     }
     for address in store.addresses() {
-        let alone = heddle_store::StoreClient::new(vec![address.clone()]);
-        let row = until("the recording", async || alone.get(id).await.ok()).await;
+        let direct = heddle_store::StoreClient::new(vec![address.clone()]);
+        let row = until("the recording", async || direct.get(id).await.ok()).await;
         assert_eq!((row.state.as_str(), row.committed_events), ("sealed", 5000), "{address}");
-        assert_eq!(alone.read(id, 0, 0).await.unwrap(), all, "{address}");
+        assert_eq!(direct.read(id, 0, 0).await.unwrap(), all, "{address}");
     }
     p.cluster.stop().await;
 }
 
-/// A range by icount, and a live recording that is followed, both at any replica.
+/// Any replica can serve a range of icounts, and can stream a recording that is still being written.
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_by_icount_and_a_live_recording_that_is_followed() {
+async fn reads_by_icount_and_follows_a_live_recording() {
     let p = Processes::start(0, 3_600_000).await;
     let store = p.client.store.clone();
     let id = new_id();
@@ -470,10 +487,10 @@ async fn ranges_by_icount_and_a_live_recording_that_is_followed() {
         .addresses()
         .into_iter()
         .map(|address| {
-            let alone = heddle_store::StoreClient::new(vec![address]);
+            let direct = heddle_store::StoreClient::new(vec![address]);
             tokio::spawn(async move {
                 let mut seen = vec![];
-                alone
+                direct
                     .follow(id, 0, |chunk| {
                         seen.push(chunk);
                         true
@@ -491,7 +508,7 @@ async fn ranges_by_icount_and_a_live_recording_that_is_followed() {
     for follower in followers {
         assert!(follower.await.unwrap() == all);
     }
-    // Event i is at icount 10 i.
+    // Event `i` has the icount `10 * i`.
     for (from, to, first, last) in
         [(12_345, 20_000, 1200, 2000), (0, 5, 0, 0), (49_990, 0, 4900, 4900), (990, 1000, 0, 100)]
     {
@@ -521,15 +538,15 @@ async fn without_a_majority_nothing_is_acknowledged() {
     p.cluster.kill("replica-2").await.unwrap();
     let refused = store.open(new_id(), b"x", &manifest(), false).await.unwrap_err();
     assert!(matches!(refused, StoreError::Unavailable(_)), "{refused}");
-    let said = p.heddle(&["get", "replicas", "-o", "json"]).await.expect(0);
-    let unreachable = said.json().as_array().unwrap().iter().filter(|r| r["role"] == "unreachable").count();
+    let output = p.heddle(&["get", "replicas", "-o", "json"]).await.expect(0);
+    let unreachable = output.json().as_array().unwrap().iter().filter(|r| r["role"] == "unreachable").count();
     assert_eq!(unreachable, 2);
     p.cluster.stop().await;
 }
 
-/// A replica whose directory was wiped would vote on what it forgot: its peers refuse it.
+/// A replica whose directory was wiped has forgotten its votes, so its peers must refuse it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_replica_never_counts_under_its_old_id() {
+async fn wiped_replica_does_not_vote_under_its_old_id() {
     let mut p = Processes::start(0, 5000).await;
     let leader = p.leader().await;
     let others: Vec<String> =
@@ -549,9 +566,9 @@ async fn a_wiped_replica_never_counts_under_its_old_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_process_on_a_directory_is_refused() {
+async fn second_process_on_a_directory_is_refused() {
     let p = Processes::start(0, 5000).await;
-    let said = p
+    let output = p
         .heddle(&[
             "serve",
             "storage",
@@ -566,12 +583,12 @@ async fn a_second_process_on_a_directory_is_refused() {
         ])
         .await
         .expect(1);
-    assert!(said.err.contains("another process serves this directory"), "{}", said.err);
+    assert!(output.err.contains("another process serves this directory"), "{}", output.err);
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_part_answers_health_and_reflection() {
+async fn every_component_serves_health_and_reflection() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
     use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -581,15 +598,15 @@ async fn every_part_answers_health_and_reflection() {
     let p = Processes::start(1, 5000).await;
     let nodes = p.client.coordinator.clone().nodes(v1::NodesRequest {}).await.unwrap().into_inner().nodes;
     let file = &p.client.file;
-    let parts = [
+    let components = [
         (file.replicas[0].clone(), "heddle.v1.LogStore"),
         (file.coordinator.clone(), "heddle.v1.Coordinator"),
         (nodes[0].address.clone(), "heddle.v1.Node"),
     ];
-    for (address, service) in parts {
+    for (address, service) in components {
         let channel = heddle_link::channel::connect(&address).unwrap();
         let health = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await.unwrap();
-        assert_eq!(health.into_inner().status, 1, "{service} serves");
+        assert_eq!(health.into_inner().status, 1, "{service} is not serving");
         let request = ServerReflectionRequest {
             host: String::new(),
             message_request: Some(MessageRequest::ListServices(String::new())),
@@ -601,7 +618,7 @@ async fn every_part_answers_health_and_reflection() {
             .into_inner();
         let answer = answers.message().await.unwrap().unwrap().message_response;
         let Some(MessageResponse::ListServicesResponse(list)) = answer else { panic!("{answer:?}") };
-        assert!(list.service.iter().any(|s| s.name == service), "{service} is described");
+        assert!(list.service.iter().any(|s| s.name == service), "reflection does not list {service}");
     }
     p.cluster.stop().await;
 }

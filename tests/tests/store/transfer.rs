@@ -1,4 +1,4 @@
-//! Recordings in files: out of one cluster and into another, also where an import broke off.
+//! Tests exporting and importing recordings, and the truncation of recordings whose writers have stopped.
 
 use heddle_node::delivery::heartbeat::Heartbeat;
 use heddle_node::delivery::outbox::Outbox;
@@ -6,9 +6,9 @@ use heddle_node::recovery::Recovery;
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
 use heddle_tests::{Processes, append, chunks, copy, count, new_id, until};
 
-/// Who writes shows life, and is not cut for taking long; who falls silent is.
+/// A recording stays open for as long as its writer sends heartbeats, and is truncated when they stop.
 #[tokio::test(flavor = "multi_thread")]
-async fn whose_writer_shows_life_is_not_cut() {
+async fn recording_with_heartbeats_is_not_truncated() {
     let p = Processes::start(0, 2000).await;
     let store = &p.client.store;
     let open = async || {
@@ -17,21 +17,25 @@ async fn whose_writer_shows_life_is_not_cut() {
     };
     let state = async |id| store.get(id).await.unwrap().state;
     let (id, epoch) = open().await;
-    let life = Heartbeat::spawn(&p.client.coordinator, id, epoch, || {});
-    // Others are opened after it and cut before it, again and again.
+    let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, epoch, || {});
+    // Let two leases expire, by waiting for later recordings without heartbeats to be truncated.
     for _ in 0..2 {
         let (silent, _) = open().await;
-        until("a silent one to be cut", async || (state(silent).await == "cut").then_some(())).await;
+        until("a recording without heartbeats to be truncated", async || {
+            (state(silent).await == "cut").then_some(())
+        })
+        .await;
     }
     assert_eq!(state(id).await, "recording");
-    drop(life);
-    until("it to be cut", async || (state(id).await == "cut").then_some(())).await;
+    drop(heartbeat);
+    until("the recording to be truncated", async || (state(id).await == "cut").then_some(())).await;
     p.cluster.stop().await;
 }
 
-/// Delivering what one dead recorder left may take as long as it likes: the others are not cut.
+/// Recovering one outbox may take a long time, and the recordings of the other outboxes must stay open
+/// meanwhile.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_to_be_recovered_is_not_cut() {
+async fn recording_awaiting_recovery_is_not_truncated() {
     let p = Processes::start(0, 2000).await;
     let (store, coordinator) = (&p.client.store, &p.client.coordinator);
     let dir = tempfile::tempdir().unwrap();
@@ -49,21 +53,24 @@ async fn who_waits_to_be_recovered_is_not_cut() {
     for _ in 0..2 {
         let silent = new_id();
         store.open(silent, b"silent", b"{}", false).await.unwrap();
-        until("a silent one to be cut", async || (state(silent).await == "cut").then_some(())).await;
+        until("a recording without heartbeats to be truncated", async || {
+            (state(silent).await == "cut").then_some(())
+        })
+        .await;
     }
-    let said = recovery.finish(store).await;
-    assert_eq!(said.len(), 2);
+    let messages = recovery.finish(store).await;
+    assert_eq!(messages.len(), 2);
     for id in left {
         let row = store.get(id).await.unwrap();
-        assert_eq!((row.state.as_str(), row.committed_events), ("cut", 1), "{said:?}");
+        assert_eq!((row.state.as_str(), row.committed_events), ("cut", 1), "{messages:?}");
     }
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is refused: {said:?}");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no outbox may remain: {messages:?}");
     p.cluster.stop().await;
 }
 
-/// An import that broke off, and whose part was cut since, is begun anew.
+/// An interrupted import leaves a truncated recording, which a new import replaces.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_that_was_cut_is_begun_anew() {
+async fn interrupted_import_can_be_restarted() {
     let p = Processes::start(1, 2000).await;
     let store = &p.client.store;
     p.heddle(&["record", "builtin", "--name", "loom"]).await.expect(0);
@@ -73,7 +80,7 @@ async fn an_import_that_was_cut_is_begun_anew() {
     for chunk in store.read(loom, 0, 0).await.unwrap() {
         log.extend(chunk.events().unwrap());
     }
-    // A recording of several chunks, which nobody has put together yet.
+    // Make a copy with several chunks, which has not been rewritten into larger ones.
     let id = copy(store, &row, "copy", &log, |event| event).await;
     let all = store.read(id, 0, 0).await.unwrap();
     assert!(all.len() > 1, "{} events", log.len());
@@ -88,35 +95,38 @@ async fn an_import_that_was_cut_is_begun_anew() {
     let check =
         |i: u64| Event { icount: i * 10, role: Role::Vcpu, body: Body::Check { value: i, output: i } };
     let other = chunks(id, &(0..100).map(check).collect::<Vec<_>>(), 100);
-    // Also behind the last event, before it was sealed.
+    // The third case is an import that stopped after the last event, before sealing.
     let parts = [(&all[..1], true), (&all[..0], true), (&all[..], true), (&other[..1], false)];
-    for (stored, is_taken) in parts {
+    for (stored, is_accepted) in parts {
         store.delete(id).await.unwrap();
-        let opened = until("the deletion to be over", async || {
+        let opened = until("the deletion to finish", async || {
             store.open(id, b"broken off", &whole.manifest, false).await.ok()
         })
         .await;
-        let life = Heartbeat::spawn(&p.client.coordinator, id, opened.epoch, || {});
+        let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, opened.epoch, || {});
         append(store, opened.epoch, stored).await.unwrap();
-        drop(life);
-        until("it to be cut", async || store.get(id).await.ok().filter(|row| row.state == "cut")).await;
-        let said = p.heddle(&["import", name]).await;
-        if is_taken {
-            said.expect(0);
+        drop(heartbeat);
+        until("the recording to be truncated", async || {
+            store.get(id).await.ok().filter(|row| row.state == "cut")
+        })
+        .await;
+        let output = p.heddle(&["import", name]).await;
+        if is_accepted {
+            output.expect(0);
             let again = store.get(id).await.unwrap();
             assert_eq!((again.state.as_str(), again.last_chunk), ("sealed", whole.last_chunk.clone()));
             let value = p.heddle(&["replay", "copy", "-o", "json"]).await.expect(0).json();
             assert_eq!(value["verdict"], "match", "{value}");
         } else {
-            assert!(said.expect(1).err.contains("a different recording with id"));
+            assert!(output.expect(1).err.contains("a different recording with id"));
         }
     }
     p.cluster.stop().await;
 }
 
-/// A recording leaves one cluster in a file and replays in another that never saw it.
+/// A recording that is exported from one cluster replays in another.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exported_recording_replays_elsewhere_and_a_changed_file_is_refused_whole() {
+async fn exported_recording_replays_elsewhere_and_corrupt_file_is_rejected() {
     let (from, to) = (Processes::start(0, 5000).await, Processes::start(2, 5000).await);
     from.heddle(&["record", "builtin", "--name", "loom"]).await.expect(0);
     let dir = tempfile::tempdir().unwrap();
@@ -127,7 +137,7 @@ async fn an_exported_recording_replays_elsewhere_and_a_changed_file_is_refused_w
     let whole = std::fs::read(&path).unwrap();
     let name = path.to_str().unwrap();
 
-    // One bit anywhere, or one byte less or more, and nothing of it is taken.
+    // A flipped bit, a truncation or an extra byte makes the import fail without storing anything.
     let changed = dir.path().join("changed");
     let seed = u64::from_le_bytes(whole[whole.len() - 8..].try_into().unwrap());
     eprintln!("seed {seed}");
@@ -140,10 +150,10 @@ async fn an_exported_recording_replays_elsewhere_and_a_changed_file_is_refused_w
             _ => bytes[at] ^= 1 << (i % 8),
         }
         std::fs::write(&changed, bytes).unwrap();
-        let said = to.heddle(&["import", changed.to_str().unwrap()]).await.expect(5);
-        assert!(said.err.contains("nothing was imported"), "change {i} at {at}: {}", said.err);
+        let output = to.heddle(&["import", changed.to_str().unwrap()]).await.expect(5);
+        assert!(output.err.contains("nothing was imported"), "change {i} at {at}: {}", output.err);
     }
-    assert!(to.client.store.list().await.unwrap().is_empty(), "nothing was stored");
+    assert!(to.client.store.list().await.unwrap().is_empty(), "a rejected import must store nothing");
 
     to.heddle(&["import", name]).await.expect(0);
     let again = to.heddle(&["import", name]).await.expect(0);
@@ -158,7 +168,7 @@ async fn an_exported_recording_replays_elsewhere_and_a_changed_file_is_refused_w
     };
     let (a, b) = (same(&from).await, same(&to).await);
     assert_eq!((a.manifest, a.counts, a.snapshots), (b.manifest, b.counts, b.snapshots));
-    // What was imported can be exported again.
+    // An imported recording can be exported again.
     let mut command = to.command();
     command.args(["export", "loom"]).stdout(std::fs::File::create(&changed).unwrap());
     assert!(tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap().success());
@@ -168,9 +178,10 @@ async fn an_exported_recording_replays_elsewhere_and_a_changed_file_is_refused_w
     to.cluster.stop().await;
 }
 
-/// Whose manifest is of another version, or has rotted, is listed as left out and can go.
+/// A recording whose manifest is corrupt or has an unknown version is reported by `get`, and can be deleted
+/// by id.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_that_cannot_be_read_is_deleted_by_its_id() {
+async fn unreadable_recording_can_be_deleted_by_id() {
     let p = Processes::start(0, 3_600_000).await;
     let store = &p.client.store;
     let id = new_id();

@@ -1,4 +1,4 @@
-//! The accidents of the model test, and which promises each one voids.
+//! The operator accidents of the model test, and the guarantees that each one invalidates.
 
 use super::model::Model;
 use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP, BACKUP_URL};
@@ -8,7 +8,7 @@ use heddle_tests::Embedded;
 use rand::seq::IteratorRandom;
 use std::collections::BTreeMap;
 
-/// Names that a careless listing would take for Heddle's.
+/// Names of foreign objects that resemble the names of Heddle's objects.
 const FOREIGN_NAMES: [&str; 9] = [
     "notes/2024/thesis.txt",
     "notes/2024-minutes",
@@ -42,7 +42,7 @@ impl Model {
         self.restore_archive(&[]).await;
     }
 
-    /// Voids what only the cluster knew.
+    /// Drops the guarantees that depended on the lost state of the cluster.
     fn forget_cluster(&mut self) {
         self.held_in_cluster.clear();
         self.is_stale = true;
@@ -64,7 +64,8 @@ impl Model {
     /// Brings back deleted or lost objects, as versioning or a mirror would.
     pub fn undelete(&mut self, count: usize) {
         let mut state = self.world.google.state();
-        // The announcement of an old round would only make the next command wait for its timeout.
+        // Restoring an old deletion lease (in `rounds/`) would only make the next command wait for it to
+        // expire.
         let keys = state.deleted.keys().filter(|key| !key.contains("/rounds/")).cloned();
         for key in keys.choose_multiple(&mut self.random, count.min(state.deleted.len())) {
             let bytes = state.deleted.remove(&key).unwrap();
@@ -122,13 +123,13 @@ impl Model {
                 self.damaged.insert(index);
                 continue;
             };
-            let said = self.world.heddle_without_crash(&["archive", "verify", &recording.name]);
-            if said.code != 0 {
+            let output = self.world.heddle_without_crash(&["archive", "verify", &recording.name]);
+            if output.code != 0 {
                 let is_local =
                     !archived.shelved && has_packs && recording.read_from_store(&store).await.is_ok();
                 let has_backup = self.in_backup.contains(&index) && !self.needs_backup_takeover;
                 assert!(!is_local && !has_backup, "{} has another copy and was not repaired", recording.name);
-                assert!(said.out.contains("is damaged in the archive"));
+                assert!(output.out.contains("is damaged in the archive"));
                 self.damaged.insert(index);
             }
         }
@@ -152,9 +153,9 @@ impl Model {
         self.world.heddle_in(&other, &["backup", BACKUP_URL]).expect(0);
         let theirs = self.unmount_backup();
         self.world.google.state().objects.extend(theirs.clone());
-        let said = self.world.heddle_without_crash(&["backup", BACKUP_URL]);
+        let output = self.world.heddle_without_crash(&["backup", BACKUP_URL]);
         assert!(self.unmount_backup() == theirs, "the other cluster's backup changed");
-        assert!(said.code != 0 && said.err.contains("another cluster"));
+        assert!(output.code != 0 && output.err.contains("another cluster"));
         let mut state = self.world.google.state();
         state.objects.extend(ours);
         state.deleted.retain(|key, _| !key.starts_with(BACKUP));

@@ -1,4 +1,4 @@
-//! The commands of the model test, and what each one promises when it succeeds.
+//! The commands of the model test, and the guarantees that each one adds when it succeeds.
 
 use super::model::{Model, Set};
 use super::recordings::Recording;
@@ -21,7 +21,8 @@ impl Model {
     }
 
     pub async fn record_in_two_parts(&mut self) {
-        // A guest of its own, so that no other recording is the base of its objects.
+        // Use a unique guest, so that compaction does not store these objects against those of another
+        // recording.
         let index = self.record_guest(100 + self.recordings.len() as u64).await;
         let name = self.recordings[index].name.clone();
         self.world.heddle_without_crash(&["archive", "push", &name, "--keep-here"]).expect(0);
@@ -31,11 +32,12 @@ impl Model {
         self.in_archive.insert(index);
     }
 
-    /// Runs a command on one recording, and returns whether it succeeded. It may fail only for a reason.
+    /// Runs a command on one recording, and returns whether it succeeded. Panics if it fails on a healthy
+    /// recording.
     async fn succeeds(&mut self, index: usize, arguments: &[&str]) -> bool {
-        let Some(said) = self.world.heddle(arguments).await else { return false };
-        assert!(said.code == 0 || !self.is_healthy(index), "{arguments:?} failed");
-        said.code == 0
+        let Some(output) = self.world.heddle(arguments).await else { return false };
+        assert!(output.code == 0 || !self.is_healthy(index), "{arguments:?} failed");
+        output.code == 0
     }
 
     pub async fn push(&mut self) {
@@ -103,10 +105,11 @@ impl Model {
 
     /// Runs a sweep or a compaction. Either exits 1 if it meets damage or may not delete.
     pub async fn clean_up(&mut self, arguments: &[&str]) {
-        let Some(said) = self.world.heddle(arguments).await else { return };
+        let Some(output) = self.world.heddle(arguments).await else { return };
         let has_reason = ["refused", "permission to delete", "missing or corrupt", "is damaged"];
         assert!(
-            said.code == 0 || said.code == 1 && has_reason.iter().any(|reason| said.err.contains(reason))
+            output.code == 0
+                || output.code == 1 && has_reason.iter().any(|reason| output.err.contains(reason))
         );
     }
 
@@ -114,14 +117,14 @@ impl Model {
         let mut arguments = vec!["backup", BACKUP_URL];
         arguments.extend(self.needs_backup_takeover.then_some("--take-over"));
         arguments.extend(self.random.gen_bool(0.3).then_some("--verify"));
-        let Some(said) = self.world.heddle(&arguments).await else { return };
+        let Some(output) = self.world.heddle(&arguments).await else { return };
         self.needs_backup_takeover = false;
         // A damaged recording must not keep the others out of the backup.
         let promised: Set = self
             .in_cluster
             .iter()
             .copied()
-            .filter(|index| said.code == 0 || self.is_healthy(*index))
+            .filter(|index| output.code == 0 || self.is_healthy(*index))
             .collect();
         self.in_backup.extend(promised);
     }
@@ -138,11 +141,11 @@ impl Model {
     /// Runs `heddle archive restore`, a second time if it crashes. Afterwards the cluster has all archived recordings.
     pub async fn restore_archive(&mut self, flags: &[&str]) {
         let arguments = [&["archive", "restore", ARCHIVE_URL], flags].concat();
-        let said = match self.world.heddle(&arguments).await {
-            Some(said) => said,
+        let output = match self.world.heddle(&arguments).await {
+            Some(output) => output,
             None => self.world.heddle_without_crash(&arguments),
         };
-        for line in said.err.lines().filter(|line| line.contains("is not restored")) {
+        for line in output.err.lines().filter(|line| line.contains("is not restored")) {
             let index =
                 self.recordings.iter().position(|recording| line.contains(&recording.id.short())).unwrap();
             if line.contains("set the right value") {
@@ -161,9 +164,9 @@ impl Model {
         for index in (0..self.recordings.len()).filter(|index| !self.deleted.contains(index)) {
             let id = self.recordings[index].id;
             let is_archived = self.world.client.store.get(id).await.is_ok_and(|row| row.archived.is_some());
-            self.in_archive.extend((is_archived && !said.err.contains(&id.short())).then_some(index));
+            self.in_archive.extend((is_archived && !output.err.contains(&id.short())).then_some(index));
         }
-        assert!(said.err.contains("restored "), "the restore did not finish");
+        assert!(output.err.contains("restored "), "the restore did not finish");
         self.in_cluster.extend(&self.in_archive - &self.damaged);
         self.held_in_cluster.extend(&(&self.held_in_archive - &self.damaged) & &self.in_cluster);
         self.is_stale = false;

@@ -1,4 +1,5 @@
-//! What the operator has been promised so far, and the check that the promises hold.
+//! The expected state of the cluster, the archive and the backup, and the check that compares it with the
+//! real state.
 
 use super::recordings::Recording;
 use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP, World};
@@ -24,7 +25,7 @@ pub struct Model {
     /// The recordings that must have a legal hold in the cluster, and in the archive.
     pub held_in_cluster: Set,
     pub held_in_archive: Set,
-    /// The recordings that a user deleted. Nothing is promised for them.
+    /// The recordings that a user deleted. The model expects nothing of them.
     pub deleted: Set,
     /// The recordings whose only copy an accident removed. They are reported as damaged.
     pub damaged: Set,
@@ -79,7 +80,7 @@ impl Model {
         !self.is_stale && !self.damaged.contains(&index)
     }
 
-    /// Checks every promise.
+    /// Checks that every expected copy and legal hold exists, and that no foreign object has changed.
     pub async fn check(&mut self) {
         for (key, bytes) in &self.foreign {
             assert_eq!(

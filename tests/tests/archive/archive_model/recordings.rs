@@ -1,4 +1,4 @@
-//! Small synthetic recordings, and the checks that a copy of one is whole.
+//! Small synthetic recordings, and checks that a copy of such a recording is intact.
 
 use bytes::Bytes;
 use heddle_archive::format::{Entry, PackPart, object_name};
@@ -10,7 +10,7 @@ use heddle_tests::{append, chunks, pages};
 use serde_json::json;
 use std::collections::HashSet;
 
-/// Each pack has this many pages.
+/// The number of pages in each pack.
 const PAGES: usize = 8;
 
 #[derive(Clone)]

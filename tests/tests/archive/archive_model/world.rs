@@ -24,7 +24,7 @@ pub struct World {
     pub client: Cluster,
     /// The next command crashes after this many requests.
     pub crash_after: Option<u32>,
-    /// What has happened so far. It is printed if the test fails.
+    /// The steps so far and their output, printed if the test fails.
     pub log: Vec<String>,
     cluster: Option<LocalCluster>,
     objects: ObjectStore,
@@ -42,7 +42,7 @@ impl Drop for World {
 impl World {
     pub async fn start() -> World {
         let ((objects, google), dir) = (ObjectStore::google(), TempDir::new().unwrap());
-        // No grace period protects any object.
+        // Make every object look older than the grace period.
         google.state().modified = "2020-01-01T00:00:00Z".into();
         let (cluster, client) = start_cluster(dir.path().join("cluster"), &objects).await;
         World { google, client, crash_after: None, log: vec![], cluster: Some(cluster), objects, dir }
@@ -107,7 +107,7 @@ impl World {
                 err: text(output.stderr),
             });
         }
-        // This stands for the 40 s after which the announcement of a crashed round of deletions times out.
+        // Remove the crashed command's deletion lease, instead of waiting 40 s for it to expire.
         state.objects.retain(|key, bytes| !key.contains("/rounds/") || bytes.starts_with(b"foreign"));
         self.log.push(format!("  {} crashed at request {requests_left}", arguments.join(" ")));
         None
@@ -126,10 +126,15 @@ impl World {
     }
 
     fn run(&mut self, mut command: Command, arguments: &[&str]) -> Said {
-        let said = tokio::task::block_in_place(|| run(&mut command, b""));
-        let output = format!("{}{}", said.out, said.err).replace('\n', "\n      ");
-        self.log.push(format!("  {}: exit {}\n      {}", arguments.join(" "), said.code, output.trim_end()));
-        said
+        let result = tokio::task::block_in_place(|| run(&mut command, b""));
+        let output = format!("{}{}", result.out, result.err).replace('\n', "\n      ");
+        self.log.push(format!(
+            "  {}: exit {}\n      {}",
+            arguments.join(" "),
+            result.code,
+            output.trim_end()
+        ));
+        result
     }
 
     fn command(&self, arguments: &[&str]) -> Command {

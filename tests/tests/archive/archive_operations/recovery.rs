@@ -1,6 +1,6 @@
-//! Recovery from rollbacks, undeletes and damage, where labels and legal holds are at stake.
+//! Tests that labels and legal holds survive rollbacks, undeleted objects and damage.
 
-use super::site::{Site, assert_says, files};
+use super::site::{Site, assert_prints, files};
 use heddle_tests::Embedded;
 use heddle_tests::stores::Stores;
 use serde_json::Value;
@@ -38,8 +38,8 @@ fn labels_and_holds_survive_a_rollback_to_before_the_push() {
     site.heddle("label warp suite=release").expect(0);
     site.heddle("archive push warp").expect(0);
     site.roll_back();
-    assert_says(site.heddle("archive apply -l suite=nightly --keep 0s"), 0, "warp is not deleted");
-    assert_says(
+    assert_prints(site.heddle("archive apply -l suite=nightly --keep 0s"), 0, "warp is not deleted");
+    assert_prints(
         site.heddle("archive restore file:DIR/archive"),
         1,
         r#""nightly" in the cluster and "release" in"#,
@@ -50,7 +50,7 @@ fn labels_and_holds_survive_a_rollback_to_before_the_push() {
     site.roll_back();
     fs::rename(site.path("archive"), site.path("unmounted")).unwrap();
     fs::create_dir(site.path("archive")).unwrap();
-    assert_says(site.heddle("label warp legal-hold=case-7"), 1, "is its disk mounted?");
+    assert_prints(site.heddle("label warp legal-hold=case-7"), 1, "is its disk mounted?");
     fs::rename(site.path("unmounted"), site.path("archive")).unwrap();
     site.heddle("label warp legal-hold=case-7").expect(0);
     assert_eq!(site.restored_labels()["legal-hold"], "case-7");
@@ -79,11 +79,11 @@ fn undeleted_entries_do_not_hide_a_later_hold() {
     assert_eq!(site.restored_labels()["legal-hold"], "case-7");
     // In the copy the recording is deleted, but a user restored it later.
     site.roll_back();
-    assert_says(site.heddle("backup DIR/backup"), 0, "kept 1 recording");
+    assert_prints(site.heddle("backup DIR/backup"), 0, "kept 1 recording");
 }
 
 #[test]
-fn a_corrupt_newest_entry_falls_back_to_an_older_one() {
+fn corrupt_newest_entry_falls_back_to_older_entry() {
     let site = Site::archived(&["warp"]);
     for command in
         ["backup DIR/backup", "label warp legal-hold=case-7", "label warp a=1", "archive push warp"]
@@ -92,15 +92,20 @@ fn a_corrupt_newest_entry_falls_back_to_an_older_one() {
     }
     fs::write(site.newest_entry("archive"), "corrupt").unwrap();
     let new = Embedded::default();
-    assert_says(site.heddle_in(&new, "archive restore file:DIR/archive"), 1, "restored from an older entry");
+    assert_prints(
+        site.heddle_in(&new, "archive restore file:DIR/archive"),
+        1,
+        "restored from an older entry",
+    );
     assert_eq!(site.heddle_in(&new, "get recordings -l legal-hold -o name").expect(0).out.trim(), "warp");
     site.heddle_in(&new, "archive sweep --older-than 0s").expect(0);
 
-    // A corrupt entry of a deleted recording blocks the cleanup of a backup until the operator gives it up.
+    // A corrupt entry of a deleted recording blocks the cleanup of a backup until the operator passes
+    // `--remove-unreferenced`.
     fs::write(site.newest_entry("backup"), "corrupt").unwrap();
     site.heddle("label warp legal-hold-").expect(1);
     site.heddle("delete recording warp").expect(0);
-    assert_says(
+    assert_prints(
         site.heddle("backup DIR/backup"),
         1,
         "pass --remove-unreferenced if its recording was deleted",
@@ -110,35 +115,39 @@ fn a_corrupt_newest_entry_falls_back_to_an_older_one() {
 }
 
 #[test]
-fn a_lost_archive_is_rebuilt_from_the_backup() {
+fn lost_archive_is_rebuilt_from_backup() {
     let site = Site::archived(&["warp"]);
     site.heddle("backup DIR/backup").expect(0);
     fs::remove_file(site.newest_entry("archive")).unwrap();
-    assert_says(site.heddle("archive sweep --older-than 0s"), 1, "its entry is missing");
+    assert_prints(site.heddle("archive sweep --older-than 0s"), 1, "its entry is missing");
     fs::remove_dir_all(site.path("archive")).unwrap();
-    assert_says(site.heddle("restore DIR/backup"), 0, "skipped 1 that the cluster already has");
-    assert_says(site.heddle("archive set file:DIR/archive"), 2, "If the old archive is lost");
+    assert_prints(site.heddle("restore DIR/backup"), 0, "skipped 1 that the cluster already has");
+    assert_prints(site.heddle("archive set file:DIR/archive"), 2, "If the old archive is lost");
     site.heddle("archive set file:DIR/archive --force").expect(0);
     site.heddle("replay warp").expect(0);
 }
 
 #[test]
-fn corrupt_notes_fail_a_restore() {
+fn corrupt_metadata_fails_a_restore() {
     let site = Site::archived(&["warp"]);
     for path in files(&site.path("archive/notes")).into_keys() {
         fs::write(path, "corrupt").unwrap();
     }
-    assert_says(site.heddle_in(&Embedded::default(), "restore DIR/archive"), 1, "findings are not restored");
+    assert_prints(
+        site.heddle_in(&Embedded::default(), "restore DIR/archive"),
+        1,
+        "findings are not restored",
+    );
 }
 
 #[test]
-fn a_damaged_entry_that_the_cluster_does_not_know_of_may_have_a_hold() {
+fn unknown_damaged_entry_is_treated_as_held() {
     let site = Site::archived(&["warp"]);
     site.copy_cluster();
     site.heddle("label warp legal-hold=case-7").expect(0);
     site.roll_back();
     fs::write(site.newest_entry("archive"), "corrupt").unwrap();
-    assert_says(site.heddle("archive apply -l name --keep 0s"), 0, "warp is not deleted");
+    assert_prints(site.heddle("archive apply -l name --keep 0s"), 0, "warp is not deleted");
     site.heddle("delete recording warp").expect(0);
     let swept = site.heddle("archive sweep --older-than 0s -o json").expect(1).json();
     assert_eq!((swept["entries"].as_u64(), swept["objects"].as_u64()), (Some(0), Some(0)));

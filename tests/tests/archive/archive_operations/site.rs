@@ -75,12 +75,12 @@ pub fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[track_caller]
-pub fn assert_says(said: Said, code: i32, text: &str) {
-    let said = said.expect(code);
+pub fn assert_prints(output: Said, code: i32, text: &str) {
+    let output = output.expect(code);
     assert!(
-        said.out.contains(text) || said.err.contains(text),
+        output.out.contains(text) || output.err.contains(text),
         "expected {text:?}: {} {}",
-        said.out,
-        said.err
+        output.out,
+        output.err
     );
 }

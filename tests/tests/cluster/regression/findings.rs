@@ -135,7 +135,7 @@ async fn findings_exist_although_no_client_waited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn findings_do_not_depend_on_who_waits_first() {
+async fn findings_do_not_depend_on_the_first_client() {
     let processes = start().await;
     let mut results = vec![];
     for (batch, first_client_hunts) in [("a", "0"), ("b", "1"), ("c", "20")] {

@@ -1,6 +1,6 @@
-//! How instructions are put together, and jumps patched once it is known where they go.
+//! Encodes RISC-V instructions, and patches jumps once their targets are known.
 
-/// How an item's jump is patched once it is known where its target lies.
+/// The kind of an item's jump, which determines how its offset is encoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Jump {
     Branch,
@@ -9,7 +9,7 @@ pub enum Jump {
     Jalr,
     Skip,
     CompressedBranch,
-    /// An instruction, then a branch: the only jump that goes back.
+    /// An instruction followed by a branch. This is the only backward jump.
     Back,
 }
 
@@ -17,7 +17,7 @@ pub enum Jump {
 #[derive(Clone)]
 pub struct Item {
     pub halves: Vec<u16>,
-    /// Jumps over so many items, or so many back.
+    /// The kind of jump, and its distance in items.
     pub jump: Option<(Jump, usize)>,
 }
 
@@ -29,7 +29,7 @@ pub fn immediate(imm: u32, rs1: u32, f3: u32, rd: u32, opcode: u32) -> u32 {
     (imm & 0xfff) << 20 | rs1 << 15 | f3 << 12 | rd << 7 | opcode
 }
 
-/// A store of an integer register, or of opcode `0x27` a floating-point one.
+/// Encodes a store. Opcode `0x27` stores a floating-point register.
 pub fn store(offset: u32, rs2: u32, rs1: u32, f3: u32, opcode: u32) -> u32 {
     (offset >> 5 & 0x7f) << 25 | rs2 << 20 | rs1 << 15 | f3 << 12 | (offset & 31) << 7 | opcode
 }
@@ -46,9 +46,9 @@ pub fn halves(halves: &[u16]) -> Item {
     Item { halves: halves.to_vec(), jump: None }
 }
 
-/// The item with its jump going `o` bytes ahead of its own start, modulo 2^32.
+/// Returns the item with its jump target set to `o` bytes after the item's start, modulo 2^32.
 pub fn patched(item: &[u16], jump: Jump, o: u32) -> Vec<u16> {
-    // The branch back is its item's second instruction.
+    // A backward branch is the second instruction of its item.
     let o = if jump == Jump::Back { o.wrapping_sub(4) } else { o };
     let bit = |from: u32, to: u32| (o >> from & 1) << to;
     let bits = |from: u32, count: u32, to: u32| (o >> from & ((1 << count) - 1)) << to;

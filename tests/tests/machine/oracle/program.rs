@@ -1,22 +1,21 @@
-//! Random programs of legal instructions that come to their end.
+//! Generates random programs that contain only legal instructions and always terminate.
 //!
 //! ```text
-//! CODE      the program: jumps stay inside, and go back only while there is fuel
-//! SCRATCH   a page: all that is loaded and stored, then the flags that operations raised
-//! x2 x9 x26 x27   point into what is loaded and stored, and nothing else is done to them
-//! x24       points behind the last flags, a byte for each operation of floating point
-//! x25       the fuel: each chance to go back takes one
-//! f0..f15   hold binary64, f16..f31 binary32
+//! CODE            the program; jumps stay inside it, and go backwards only while there is fuel
+//! SCRATCH         one page: the data for loads and stores, then the saved exception flags
+//! x2 x9 x26 x27   pointers into the data, which are never modified
+//! x24             points after the last saved flags; each floating-point operation adds a byte
+//! x25             the fuel; each backward branch decrements it
+//! f0..f15         hold binary64 values, and f16..f31 hold binary32 values
 //! ```
 //!
-//! What unicorn's QEMU (5.0) does differently is not generated or, below, not compared:
-//! - It leaves binary32 results unboxed and does not look at boxes: hence two banks of
-//!   registers, the upper halves of the second not compared with it.
-//! - `fmin` and `fmax` of a signalling NaN give a NaN, as before version 2.2 of F: operands
-//!   are made quiet first.
-//! - A fused infinity times zero plus a quiet NaN does not raise NV: what is added comes
-//!   from an integer.
-//! - It has no Zba, Zbb, Zbc and Zbs: `replay-engine/tests/machine/bits.rs` has those.
+//! Unicorn is based on QEMU 5.0. The programs avoid these differences from the current specification:
+//!
+//! - Unicorn ignores NaN-boxing, so each format has its own registers.
+//! - Its `fmin` and `fmax` return NaN for a signalling NaN, as before F 2.2, so operands are made quiet
+//!   first.
+//! - Its fused infinity times zero plus a quiet NaN does not raise NV, so the addend comes from an integer.
+//! - It lacks Zba, Zbb, Zbc and Zbs, which `replay-engine/tests/machine/bits.rs` tests.
 
 use super::encoding::{Item, Jump, csr, halves, immediate, patched, register, store, words};
 use heddle_replay_engine::machine::decode::decode;
@@ -26,26 +25,26 @@ use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
-/// Where the code is.
+/// The address of the code.
 pub const CODE: u64 = 0x8000_0000;
-/// Room for it.
+/// The size of the code area.
 pub const CODE_BYTES: u64 = 0x1_0000;
-/// The page that is loaded and stored.
+/// The address of the page that loads and stores access.
 pub const SCRATCH: u64 = CODE + CODE_BYTES;
-/// Its size.
+/// The size of that page in bytes.
 pub const PAGE: usize = 4096;
 
-/// Registers that point into the page. The first two serve compressed code.
+/// The registers that point into the scratch page. Compressed instructions use the first two.
 const POINTERS: [u32; 4] = [2, 9, 26, 27];
 const FLAGS: u32 = 24;
 const FUEL: u32 = 25;
 const ITEMS_MAX: usize = 48;
 const FUEL_MAX: u64 = 16;
-/// The page's part that is loaded and stored. Behind it each item has room for its flags as often
-/// as it can be executed.
+/// The size of the scratch page's data area. The rest of the page holds one byte of flags for every execution
+/// of every item.
 const DATA_BYTES: usize = 3072;
 const _: () = assert!(DATA_BYTES + ITEMS_MAX * (1 + FUEL_MAX as usize) <= PAGE);
-/// Binary64 values at the edges.
+/// Edge cases of binary64.
 const DOUBLES: [u64; 16] = [
     0,
     1 << 63,
@@ -64,7 +63,7 @@ const DOUBLES: [u64; 16] = [
     0x43e0_0000_0000_0000,
     0x3fdf_ffff_ffff_ffff,
 ];
-/// Binary32 values at the edges.
+/// Edge cases of binary32.
 const SINGLES: [u32; 14] = [
     0,
     1 << 31,
@@ -82,7 +81,7 @@ const SINGLES: [u32; 14] = [
     0x4f00_0000,
 ];
 
-/// What a program begins and ends with.
+/// The registers and memory before or after a program.
 #[derive(Clone, PartialEq, Eq)]
 pub struct State {
     /// x0 to x31.
@@ -91,11 +90,11 @@ pub struct State {
     pub f: [u64; 32],
     /// `frm` and `fflags`.
     pub fcsr: u64,
-    /// The page.
+    /// The contents of the scratch page.
     pub memory: Vec<u8>,
 }
 
-/// A program and what it begins with.
+/// A program and its initial state.
 pub struct Program {
     items: Vec<Item>,
     /// Registers and memory at its start.
@@ -103,25 +102,25 @@ pub struct Program {
 }
 
 impl Program {
-    /// The program of this seed.
+    /// Generates the program for a seed.
     pub fn new(seed: u64) -> Program {
-        let mut maker = Maker { rng: ChaCha8Rng::seed_from_u64(seed), pointers: [0; 4] };
+        let mut generator = Generator { rng: ChaCha8Rng::seed_from_u64(seed), pointers: [0; 4] };
         let ends = DATA_BYTES as u64 / 8;
-        maker.pointers = [1024, 2048, 8 * maker.below(ends), 8 * maker.below(ends)];
-        let state = maker.state();
-        // What is left of another program in `mscratch` is overwritten.
+        generator.pointers = [1024, 2048, 8 * generator.below(ends), 8 * generator.below(ends)];
+        let state = generator.state();
+        // Overwrite the value that the previous program left in `mscratch`.
         let mut items = vec![words(&[csr(1, 0x340, 5, 0)])];
-        let count = 1 + maker.below(ITEMS_MAX as u64) as usize;
-        items.extend((0..count).map(|_| maker.item()));
+        let count = 1 + generator.below(ITEMS_MAX as u64) as usize;
+        items.extend((0..count).map(|_| generator.item()));
         Program { items, state }
     }
 
-    /// How many items it has.
+    /// Returns the number of items.
     pub fn items(&self) -> usize {
         self.items.len()
     }
 
-    /// The code of its first `count` items.
+    /// Returns the machine code of the first `count` items.
     pub fn code(&self, count: usize) -> Vec<u8> {
         let items = &self.items[..count];
         let mut starts = vec![0u32];
@@ -139,7 +138,7 @@ impl Program {
         halves.flat_map(u16::to_le_bytes).collect()
     }
 
-    /// The program as an assembler would have it.
+    /// Returns the program's disassembly.
     pub fn listing(&self) -> String {
         let code = self.code(self.items.len());
         let half =
@@ -155,19 +154,19 @@ impl Program {
     }
 }
 
-struct Maker {
+struct Generator {
     rng: ChaCha8Rng,
-    /// Where the pointers point, as offsets.
+    /// The offsets of the pointer registers in the scratch page.
     pointers: [u64; 4],
 }
 
-impl Maker {
+impl Generator {
     fn below(&mut self, bound: u64) -> u64 {
         self.rng.gen_range(0..bound)
     }
 
-    fn one_of<T: Copy>(&mut self, of: &[T]) -> T {
-        *of.choose(&mut self.rng).expect("no list here is empty")
+    fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
+        *choices.choose(&mut self.rng).expect("no list here is empty")
     }
 
     fn state(&mut self) -> State {
@@ -210,7 +209,7 @@ impl Maker {
         let value: u64 = self.rng.r#gen();
         match self.below(4) {
             0 => self.one_of(&DOUBLES),
-            // Near one, so that sums cancel and products do not overflow.
+            // Choose a value near 1, so that sums cancel and products do not overflow.
             1 => value & 0x800f_ffff_ffff_ffff | (1023 - 32 + (value >> 52 & 63)) << 52,
             2 => (value as i32 as f64).to_bits(),
             _ => value,
@@ -227,12 +226,12 @@ impl Maker {
         }
     }
 
-    /// A register to read: any.
+    /// Chooses any register as a source.
     fn source(&mut self) -> u32 {
         self.below(32) as u32
     }
 
-    /// A register to write: none that is kept for something.
+    /// Chooses a destination register that is not reserved.
     fn target(&mut self) -> u32 {
         loop {
             let register = self.source();
@@ -242,7 +241,7 @@ impl Maker {
         }
     }
 
-    /// The same, and not x0.
+    /// Chooses a destination register that is neither reserved nor x0.
     fn target_not_zero(&mut self) -> u32 {
         loop {
             let register = self.target();
@@ -252,7 +251,7 @@ impl Maker {
         }
     }
 
-    /// x8 to x15 as compressed code names them, without x9.
+    /// Chooses one of x8 to x15, except x9, in the 3-bit encoding of compressed instructions.
     fn short_target(&mut self) -> u32 {
         self.one_of(&[0, 2, 3, 4, 5, 6, 7])
     }
@@ -331,14 +330,15 @@ impl Maker {
         words(&[word])
     }
 
-    /// A pointer, and an offset from it that keeps `size` bytes in the page.
-    fn place(&mut self, size: u64) -> (u32, u32) {
+    /// Chooses a pointer register and an offset that keep an access of `size` bytes inside the data area.
+    fn address(&mut self, size: u64) -> (u32, u32) {
         let n = self.below(4) as usize;
         let at = self.pointers[n] as i64;
         let (low, high) = ((-at).max(-2048), (DATA_BYTES as i64 - size as i64 - at).min(2047));
         let mut offset = self.rng.gen_range(low..=high);
         if self.below(4) != 0 {
-            // Pointers are aligned, and so is the end.
+            // Aligning the offset aligns the access and keeps it in range, because the pointers and the
+            // area's end are aligned.
             offset = offset / size as i64 * size as i64;
         }
         (POINTERS[n], offset as u32 & 0xfff)
@@ -349,7 +349,7 @@ impl Maker {
         let is_store = self.below(2) == 0;
         let f3 =
             if is_float { 2 + self.below(2) as u32 } else { self.below(if is_store { 4 } else { 7 }) as u32 };
-        let (base, offset) = self.place(1 << (f3 & 3));
+        let (base, offset) = self.address(1 << (f3 & 3));
         let own = match (is_float, is_store) {
             (true, _) => self.float_register(f3 == 3),
             (false, true) => self.source(),
@@ -363,7 +363,7 @@ impl Maker {
         }])
     }
 
-    /// The pointers are aligned, so an atomic takes one as it is.
+    /// Generates an atomic operation. The pointers are aligned, so it can use one without an offset.
     fn atomic_item(&mut self) -> Item {
         let (base, f3, order) = (self.one_of(&POINTERS), 2 + self.below(2) as u32, self.below(4) as u32);
         let mut atomic = |f5: u32, rs2: u32| {
@@ -371,7 +371,7 @@ impl Maker {
             f5 << 27 | order << 25 | rs2 << 20 | base << 15 | f3 << 12 | rd << 7 | 0x2f
         };
         if order == 0 {
-            // A reservation is always used up: none is left to the next program.
+            // Follow each `lr` with an `sc`, so that no reservation carries over to the next program.
             return words(&[atomic(2, 0), atomic(3, 7)]);
         }
         let f5 = self.one_of(&[0, 1, 4, 0xc, 8, 0x10, 0x14, 0x18, 0x1c]);
@@ -397,7 +397,8 @@ impl Maker {
         Item { jump: Some((jump, over)), ..item }
     }
 
-    /// Goes back while there is fuel: however loops overlap, the program comes to its end.
+    /// Generates a backward branch that is taken while there is fuel, so the program terminates however its
+    /// loops overlap.
     fn loop_item(&mut self) -> Item {
         let burn = immediate(0xfff, FUEL, 0, FUEL, 0x13);
         let back_if_positive = FUEL << 20 | 4 << 12 | 0x63;
@@ -413,7 +414,7 @@ impl Maker {
             1 => csr(5, 2, mode, rd),
             2 => csr(self.one_of(&[5, 6, 7]), 1, value, rd),
             3 => csr(self.one_of(&[1, 2, 3]), 0x340, rs1, rd),
-            // The flags alone: `frm` becomes zero.
+            // Write only flag bits to `fcsr`, which sets `frm` to zero.
             _ => csr(5, 3, value, rd),
         }])
     }
@@ -423,9 +424,9 @@ impl Maker {
         let (short, other) = (self.short_target(), self.below(8) as u32);
         let imm = self.rng.gen_range(1..64u32);
         let double = self.below(16) as u32;
-        // An immediate of six bits, in its two places.
+        // Encodes a 6-bit immediate into its two fields.
         let six = |imm: u32| (imm & 32) << 7 | (imm & 31) << 2;
-        // A load or store with base x9, whose number is 1 here.
+        // Encodes a load or store with base x9, whose compressed register number is 1.
         let near = |f3: u32, own: u32| f3 << 13 | (imm & 7) << 10 | 1 << 7 | (imm >> 3 & 3) << 5 | own << 2;
         let from_stack = |f3: u32, own: u32| f3 << 13 | six(imm) | own << 7 | 2;
         let to_stack = |f3: u32, own: u32| f3 << 13 | imm << 7 | own << 2 | 2;
@@ -476,7 +477,7 @@ impl Maker {
         let op = |f5: u32, rs2: u32, rs1: u32, f3: u32, rd: u32| {
             register(f5 << 2 | format, rs2, rs1, f3, rd, 0x53)
         };
-        // The bank's last registers serve these items.
+        // The last three registers of each format hold temporary values.
         let spare = if is_double { 13 } else { 29 };
         let mut code = match self.below(13) {
             0..=3 => vec![op(which, rs2, rs1, mode, rd)],
@@ -504,7 +505,7 @@ impl Maker {
                     | rd << 7
                     | (0x43 + 4 * which),
             ],
-            // Times one, which makes a NaN quiet; then the smaller, or the larger.
+            // Multiply both operands by 1 to make NaNs quiet, and then take the minimum or maximum.
             _ => vec![
                 immediate(1, 0, 0, 28, 0x13),
                 op(0x1a, 0, 28, 0, spare + 2),
@@ -513,8 +514,8 @@ impl Maker {
                 op(5, spare + 1, spare, which & 1, rd),
             ],
         };
-        // What the operation itself raises, before which nothing is raised, or NX alone: the
-        // machine then asks its host.
+        // Save the flags that the operation raises. Before it, either clear all flags or set only NX, which
+        // makes the machine use the host's floating-point unit.
         let before = self.one_of(&[0, 0, 1]);
         code.insert(code.len() - 1, csr(5, 1, before, 0));
         code.extend([csr(2, 1, 0, 28), store(0, 28, FLAGS, 0, 0x23), immediate(1, FLAGS, 0, FLAGS, 0x13)]);

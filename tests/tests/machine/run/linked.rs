@@ -1,4 +1,5 @@
-//! ELFs as linkers make them, and requests of HTIF as programs store them.
+//! Tests ELF layouts that real linkers produce, and the ways in which real programs use HTIF, traps and the
+//! UART.
 
 use super::{Assembler, BASE, HTIF, finisher, heddle};
 use heddle_tests::Embedded;
@@ -6,7 +7,7 @@ use heddle_tests::Embedded;
 const LIMIT: [&str; 2] = ["--max-instructions", "100000"];
 
 #[test]
-fn headers_and_notes_of_an_elf_need_not_lie_in_ram() {
+fn elf_headers_and_notes_may_be_outside_ram() {
     let Some(assembler) = Assembler::new() else { return };
     let source = format!(".globl _start\n_start:\n{}\n.data\n.word 7", finisher(0x2a_3333));
     let text = "-Wl,-Ttext=0x80000000";
@@ -19,10 +20,10 @@ fn headers_and_notes_of_an_elf_need_not_lie_in_ram() {
         let elf = assembler.link(name, options, &source);
         let bytes = std::fs::read(&elf).unwrap();
         let lowest = loaded(&bytes).into_iter().min().unwrap();
-        assert!(lowest < BASE, "{name} begins at {lowest:#x}: nothing is tried here");
+        assert!(lowest < BASE, "{name} starts at {lowest:#x}, so it does not test a segment below RAM");
         heddle(&elf, &LIMIT, b"").expect(42);
     }
-    // A kernel for virtual addresses, whose entry is a physical one.
+    // This kernel is linked for virtual addresses, but its entry point is a physical address.
     let script = assembler.script(
         "high.ld",
         "ENTRY(from) SECTIONS { . = 0xffffffff80000000; .text : AT(0x80000000) { *(.text) } from = start - 0xffffffff00000000; }",
@@ -30,16 +31,16 @@ fn headers_and_notes_of_an_elf_need_not_lie_in_ram() {
     let kernel = format!(".globl start\nunimp\nstart:\n{}", finisher(0x2a_3333));
     let options = [script.as_str(), "-Wl,--build-id=none"];
     heddle(&assembler.link("high", &options, &kernel), &LIMIT, b"").expect(42);
-    // Data that would be missing is another matter.
+    // A data segment outside RAM is an error.
     let options = [text, "-Wl,-Tdata=0x10000", "-Wl,--build-id=none"];
-    let said = heddle(&assembler.link("data", &options, &source), &LIMIT, b"").expect(2).err;
+    let output = heddle(&assembler.link("data", &options, &source), &LIMIT, b"").expect(2).err;
     assert!(
-        said.contains("does not fit") && said.contains("link it so that all its segments are in RAM"),
-        "{said}"
+        output.contains("does not fit") && output.contains("link it so that all its segments are in RAM"),
+        "{output}"
     );
 }
 
-/// Where an ELF's segments begin, physically.
+/// Returns the physical start addresses of an ELF file's load segments.
 fn loaded(elf: &[u8]) -> Vec<u64> {
     let number = |at: usize, bytes: usize| {
         elf[at..at + bytes].iter().rev().fold(0, |sum: u64, byte| sum << 8 | u64::from(*byte))
@@ -50,9 +51,9 @@ fn loaded(elf: &[u8]) -> Vec<u64> {
 }
 
 #[test]
-fn tohost_and_signature_are_where_the_program_has_them() {
+fn tohost_and_signature_use_their_runtime_addresses() {
     let Some(assembler) = Assembler::new() else { return };
-    // Loaded behind the text, and copied by the program to where its symbols are.
+    // The data is loaded after the text, and the program copies it to the addresses of its symbols.
     let copied = assembler.script(
         "copied.ld",
         "ENTRY(_start) MEMORY { ROM : ORIGIN = 0x80000000, LENGTH = 1M  RAM : ORIGIN = 0x80100000, LENGTH = 1M }
@@ -70,7 +71,7 @@ fn tohost_and_signature_are_where_the_program_has_them() {
     let more = ["--signature", file.to_str().unwrap(), "--signature-granularity", "8"];
     heddle(&assembler.link("copied", &[&copied], source), &[&LIMIT[..], &more].concat(), b"").expect(3);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "000000000000600d\n");
-    // An address that the script names, and that is in no segment.
+    // The linker script defines `tohost` at an address outside every segment.
     let named = assembler.script(
         "named.ld",
         "ENTRY(_start) tohost = 0x80001000; SECTIONS { . = 0x80000000; .text : { *(.text) } }",
@@ -80,7 +81,7 @@ fn tohost_and_signature_are_where_the_program_has_them() {
 }
 
 #[test]
-fn a_request_of_htif_is_taken_however_it_is_stored() {
+fn htif_request_is_detected_for_every_kind_of_store() {
     let Some(assembler) = Assembler::new() else { return };
     let cases = [
         ("one-word", "sw t1, 0(t0)\nj ."),
@@ -98,7 +99,7 @@ fn a_request_of_htif_is_taken_however_it_is_stored() {
         let code = format!("la t0, tohost\nli t1, 7\n{stores}\n{HTIF}");
         heddle(&assembler.elf(name, BASE, &code), &LIMIT, b"").expect(3);
     }
-    // Recorded, it is taken at the same place by every replay.
+    // A replay must handle the request at the same position as the recording.
     let embedded = Embedded::default();
     for (name, stores) in [("waits", "1: wfi\nj 1b"), ("spins", "j .")] {
         let elf =
@@ -106,18 +107,20 @@ fn a_request_of_htif_is_taken_however_it_is_stored() {
         embedded.heddle(&["record", "builtin", "--name", name, "--kernel", elf.to_str().unwrap()]).expect(3);
         assert_eq!(embedded.heddle(&["replay", name, "-o", "json"]).expect(0).json()["verdict"], "match");
     }
-    // What a limit cuts off is taken, too; and what was printed before a guest goes astray is seen.
+    // A pending request is also handled at the instruction limit, and a pending byte is printed before a trap
+    // loop is reported.
     let code = format!("la t0, tohost\nli t1, 7\nsw t1, 0(t0)\nj .\n{HTIF}");
     heddle(&assembler.elf("cut", BASE, &code), &["--max-instructions", "100"], b"").expect(3);
     let code =
         format!("la t0, tohost\nli t1, 0x01010000\nsw t1, 4(t0)\nli t1, 'z'\nsw t1, 0(t0)\nunimp\n{HTIF}");
     assert_eq!(heddle(&assembler.elf("last-words", BASE, &code), &LIMIT, b"").expect(1).out, "z");
-    // A byte to print, its upper half first; and who answers, as firmware looks at it.
+    // Print a byte by storing the upper half first, and check the device and command in the response, as
+    // firmware does.
     let put = "la t0, tohost\nla t3, fromhost\nli t1, 0x01010000\nsw t1, 4(t0)\nli t2, 'w'\nsw t2, 0(t0)
         1: ld t4, 0(t3)\nbeqz t4, 1b\nsrli t4, t4, 48\nli t5, 0x101\nbne t4, t5, 2f";
     let code = format!("{put}\nli t1, 1\nsd t1, 0(t0)\nj .\n2: li t1, 3\nsd t1, 0(t0)\nj .\n{HTIF}");
     assert_eq!(heddle(&assembler.elf("put", BASE, &code), &LIMIT, b"").expect(0).out, "w");
-    // Other harts have their turns between the halves; and what was put away is no request.
+    // Other harts may run between the two halves of a request, and clearing `tohost` is not a request.
     let put = "bnez a0, 2f\nla t0, tohost\nsw zero, 0(t0)\nsw zero, 4(t0)\nli t1, 'v'\nsw t1, 0(t0)\n.word 0x0100000f
         li t1, 0x01010000\nsw t1, 4(t0)\nli t1, 1\nsd t1, 0(t0)\n2: j 2b";
     let elf = assembler.elf("halves", BASE, &format!("{put}\n{HTIF}"));
@@ -125,13 +128,13 @@ fn a_request_of_htif_is_taken_however_it_is_stored() {
         let more = ["--harts", harts, "--max-instructions", "1000000"];
         assert_eq!(heddle(&elf, &more, b"").expect(0).out, "v", "{harts} harts");
     }
-    // In the middle of a page's data, and at four bytes of it.
+    // `tohost` may be in the middle of other data, and aligned to only four bytes.
     let code = "la t0, tohost\nli t1, 7\n1: sw t1, 0(t0)\nj 1b\n.data\n.balign 8\n.word 1\n.globl tohost\ntohost: .word 0, 0";
     heddle(&assembler.elf("at-four", BASE, code), &LIMIT, b"").expect(3);
 }
 
 #[test]
-fn a_guest_without_a_trap_handler_is_told_what_it_did() {
+fn trap_loop_is_reported_with_its_cause() {
     let Some(assembler) = Assembler::new() else { return };
     let probe = "la t0, 1f\ncsrw mtvec, t0\nunimp\n.balign 4\n1: csrw mtvec, zero\n";
     let timer = "li t0, 128\ncsrw mie, t0\ncsrsi mstatus, 8\n1: j 1b";
@@ -156,17 +159,19 @@ fn a_guest_without_a_trap_handler_is_told_what_it_did() {
         ),
     ];
     for (name, code, text) in cases {
-        let said = heddle(&assembler.elf(name, BASE, &code), &LIMIT, b"").expect(1).err;
-        assert!(said.contains("stuck in a trap loop") && said.contains(text), "{name}: {said}");
+        let output = heddle(&assembler.elf(name, BASE, &code), &LIMIT, b"").expect(1).err;
+        assert!(output.contains("stuck in a trap loop") && output.contains(text), "{name}: {output}");
     }
-    // One that has a handler may trap as often as it likes, and another mode may jump there.
+    // A guest with a working handler may trap any number of times, even if a less privileged mode jumps to
+    // the handler's address.
     let code = format!(
         "la t0, 1f\ncsrw mtvec, t0\nunimp\n{}\n.balign 4\n1: csrr t0, mepc\naddi t0, t0, 2\ncsrw mepc, t0\nmret",
         finisher(0x5555)
     );
     heddle(&assembler.elf("handled", BASE, &code), &LIMIT, b"").expect(0);
     for nops in ["", "nop\n", "nop\nnop\n", "nop\nnop\nnop\n"] {
-        // Each time it goes to user mode it fetches what it may not: the handler, which counts.
+        // The guest repeatedly returns to the handler's address in user mode, where the fetch faults. The
+        // handler counts the faults.
         let code = format!(
             ".option norvc\nla t0, 1f\ncsrw mtvec, t0\nli t1, 300000\ncsrw mepc, t0\nmret
             .balign 4\n1: {nops}addi t1, t1, -1\nbeqz t1, 2f\nmret\n2: {}",
@@ -177,7 +182,7 @@ fn a_guest_without_a_trap_handler_is_told_what_it_did() {
 }
 
 #[test]
-fn the_uart_is_as_programs_for_qemu_have_it() {
+fn uart_behaves_as_on_qemu() {
     let Some(assembler) = Assembler::new() else { return };
     let code = format!(
         "li t0, 0x10000000\nli t1, 0x12377\nsw t1, 0(t0)\nli t1, 0x61\nsh t1, 0(t0)\nsd t1, 0(t0)
@@ -186,7 +191,7 @@ fn the_uart_is_as_programs_for_qemu_have_it() {
         finisher(0x1_3333)
     );
     assert_eq!(heddle(&assembler.elf("wide", BASE, &code), &LIMIT, b"").expect(0).out, "waa");
-    // As on QEMU, one whose handler asks it nothing interrupts once for each thing that it has to say.
+    // As on QEMU, the UART interrupts only once for each event if the handler does not read its registers.
     let code = format!(
         "la t0, 1f\ncsrw mtvec, t0\nli t0, 0x0c000000\nli t1, 1\nsw t1, 40(t0)\nli t0, 0x0c002000\nli t1, 1024
         sw t1, 0(t0)\nli s1, 0x0c200004\nli t0, 2048\ncsrw mie, t0\ncsrsi mstatus, 8\nli s2, 0x10000000
@@ -196,8 +201,8 @@ fn the_uart_is_as_programs_for_qemu_have_it() {
         finisher(0x1_3333)
     );
     assert_eq!(heddle(&assembler.elf("once", BASE, &code), &LIMIT, b"").expect(0).out, "i");
-    // What is typed interrupts until it is read: here the second time. And all of it is there, though
-    // the FIFO is switched and flushed while it waits.
+    // Typed input keeps interrupting until the guest reads it, which this guest does on the second interrupt.
+    // The input must arrive although the guest toggles and flushes the FIFO first.
     let code = format!(
         "la t0, 1f\ncsrw mtvec, t0\nli t0, 0x0c000000\nli t1, 1\nsw t1, 40(t0)\nli t0, 0x0c002000\nli t1, 1024
         sw t1, 0(t0)\nli s1, 0x0c200004\nli s2, 0x10000000\nli t2, 4000000\n2: addi t2, t2, -1\nbnez t2, 2b
@@ -210,7 +215,7 @@ fn the_uart_is_as_programs_for_qemu_have_it() {
     let typed = heddle(&assembler.elf("typed", BASE, &code), &["--console"], b"typed before anybody reads\n")
         .expect(0);
     assert!(typed.out.ends_with("before anybody reads\n"), "{}", typed.out);
-    // In loopback what is sent comes back, and none of it goes out.
+    // In loopback mode the guest receives the byte that it sends, and nothing is printed.
     let code = format!(
         "li t0, 0x10000000\nli t1, 0x1f\nsb t1, 4(t0)\nli t1, 'x'\nsb t1, 0(t0)\nlbu t2, 0(t0)\nbne t1, t2, 1f
         lbu t2, 6(t0)\nli t1, 0xf0\nbne t1, t2, 1f\n{}\n1: {}",
@@ -220,9 +225,10 @@ fn the_uart_is_as_programs_for_qemu_have_it() {
     assert_eq!(heddle(&assembler.elf("loopback", BASE, &code), &LIMIT, b"").expect(0).out, "");
 }
 
-/// GNU ld writes such files: `.bss` has no bytes to load, and the physical address of something else.
+/// GNU ld can write a `.bss` segment that has no bytes in the file and has the physical address of another
+/// segment.
 #[test]
-fn a_bss_may_claim_the_physical_address_of_the_data() {
+fn bss_may_overlap_the_physical_address_of_data() {
     let Some(assembler) = Assembler::new() else { return };
     let script = "PHDRS { t PT_LOAD; d PT_LOAD; b PT_LOAD; } SECTIONS { .text 0x80000000 : { *(.text) } :t \
                   .data 0x80001000 : { *(.data) } :d .bss 0x80002000 : AT(0x80001000) { *(.bss) } :b }";

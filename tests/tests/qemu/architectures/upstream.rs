@@ -1,7 +1,8 @@
-//! QEMU's own record/replay tests (`tests/functional/*/test_replay.py`), each with its command line. Debian's Linux
-//! stands in for a test's image; where Debian 12 has none, the board's firmware does, or `doctor`'s guest.
+//! Runs the command lines of QEMU's own record/replay tests (`tests/functional/*/test_replay.py`). Debian's
+//! Linux replaces each test's image. Where Debian 12 has no kernel, the guest is the board's firmware or the
+//! self-test guest of `heddle doctor`.
 
-use super::{Replays, Replays::*, check, linux_of, program_of, replays, steps_back};
+use super::{Replays, Replays::*, check, check_reverse_steps, linux_dir, qemu_program, replays};
 use heddle_node::qemu::self_test::SelfTest;
 use heddle_tests::{Embedded, run};
 use std::io::Read;
@@ -10,31 +11,32 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// What QEMU's harness gives every test.
+/// The arguments that QEMU's test harness passes to every test.
 const HARNESS: &str = "-display none -vga none -chardev socket,id=mon,path=mon,server=on,wait=off \
     -mon chardev=mon,mode=control -chardev socket,id=console,path=console -serial chardev:console -net none -no-reboot";
-const DISK_AND_CARD: &str = "-drive file=scratch.qcow2,snapshot=on,id=hd0,if=none \
+const DISK_AND_NIC: &str = "-drive file=scratch.qcow2,snapshot=on,id=hd0,if=none \
     -drive driver=blkreplay,id=hd0-rr,if=none,image=hd0 -netdev user,id=vnet,hostfwd=:127.0.0.1:0-:22 \
     -device virtio-net,netdev=vnet -object filter-replay,id=replay,netdev=vnet";
-/// How long a console may be silent, and how long a guest runs that prints nothing.
-const SILENCE: Duration = Duration::from_secs(120);
-const COUNTING: Duration = Duration::from_secs(1);
+/// The maximum time to wait for more console output.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time for which a guest without console output is recorded.
+const SILENT_RUN_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 enum Guest {
-    /// Debian's name of the architecture, and the console.
+    /// Debian's Linux, with Debian's name of the architecture and the console device.
     Linux(&'static str, &'static str),
-    /// Runs until it has printed this.
+    /// The board's firmware, which runs until it prints this text.
     Firmware(&'static str),
-    /// `doctor`'s, behind these bytes.
+    /// The self-test guest of `heddle doctor`, prefixed with these bytes.
     Counter(&'static [u8]),
-    /// These bytes.
+    /// Raw machine code.
     Code(&'static [u8]),
 }
 
 use Guest::{Code, Counter, Firmware, Linux};
 
-/// Target and board, shift, the rest of the line, the guest.
+/// The target and board, the icount shift, further arguments, and the guest.
 type Case = (&'static str, u8, &'static str, Guest);
 
 const CASES: [(Case, Replays); 27] = [
@@ -68,7 +70,7 @@ const CASES: [(Case, Replays); 27] = [
     (("microblaze petalogix-s3adsp1800", 7, "-kernel guest", Counter(&[])), InSpans),
     (("mips malta", 5, "-bios guest", Counter(&[])), Whole),
     (("mipsel malta", 5, "", Linux("mipsel", "ttyS0")), Whole),
-    // `1: addiu a0, 1; bc 1b`, as one big-endian word: the board swaps its firmware.
+    // The code is `1: addiu a0, 1; bc 1b` as one big-endian word, because the board byte-swaps its firmware.
     (("mipsel malta nanoMIPS", 5, "-cpu I7200 -bios guest", Code(&[0x1b, 0xfd, 0x90, 0x89])), Whole),
     (("mips64el malta", 5, "-cpu 5KEc", Linux("mips64el", "ttyS0")), Whole),
     (("or1k or1k-sim", 7, "-device loader,file=guest,addr=0x100", Counter(&[])), Events),
@@ -82,7 +84,8 @@ const CASES: [(Case, Replays); 27] = [
     (("ppc64 pseries-7.2", 7, "", Linux("ppc64el", "hvc0")), InSpans),
     (("ppc64 powernv", 7, "-m 1G", Linux("ppc64el", "hvc0")), Whole),
     (("s390x s390-ccw-virtio", 9, "", Linux("s390x", "ttysclp0")), InPart),
-    // `ahi 1, 1; 1: la 2, 1(2); jh 1b; j .`: it counts for as long as the condition code stays.
+    // The code is `ahi 1, 1; 1: la 2, 1(2); jh 1b; j .`, which keeps counting only while the condition code
+    // is preserved.
     (
         (
             "s390x s390-ccw-virtio loop",
@@ -96,7 +99,7 @@ const CASES: [(Case, Replays); 27] = [
     (("xtensa lx60", 7, "-cpu dc233c -device loader,file=guest,addr=0x1000,cpu-num=0", Counter(&[])), Events),
 ];
 
-/// Those of `test_reverse_debug.py`.
+/// The cases of QEMU's `test_reverse_debug.py`.
 const BACKWARDS: [Case; 5] = [
     ("x86_64 pc gdb", 7, "STATES -M graphics=off", Firmware("SeaBIOS")),
     ("aarch64 virt gdb", 7, "STATES -cpu cortex-a53", Linux("arm64", "ttyAMA0")),
@@ -105,19 +108,23 @@ const BACKWARDS: [Case; 5] = [
     ("s390x s390-ccw-virtio gdb", 6, "STATES -no-shutdown", Firmware("LOADPARM")),
 ];
 
-/// Records a case; `judge` says what replays of it.
-fn found((name, shift, more, guest): Case, judge: impl Fn(&Embedded, &Path) -> Replays) -> Option<Replays> {
+/// Records a case, and calls `classify` to determine how well it replays. Returns `None` if its QEMU is not
+/// installed.
+fn record_and_classify(
+    (name, shift, more, guest): Case,
+    classify: impl Fn(&Embedded, &Path) -> Replays,
+) -> Option<Replays> {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let [arch, board, ..] = name.split(' ').collect::<Vec<_>>()[..] else { panic!("{name} has no board") };
-    let qemu = program_of(arch, board, matches!(guest, Linux(..)))?;
+    let qemu = qemu_program(arch, board, matches!(guest, Linux(..)))?;
     let mut record = heddle.finding(&qemu);
     record.current_dir(dir.path()).args(["record", "qemu", "--name", "guest", "--"]).arg(&qemu);
-    let last_words = match guest {
+    let stop_text = match guest {
         Linux(debian, console) => {
-            std::os::unix::fs::symlink(linux_of(debian), dir.path().join("linux")).unwrap();
+            std::os::unix::fs::symlink(linux_dir(debian), dir.path().join("linux")).unwrap();
             record.args(["-m", "512", "-kernel", "linux/kernel", "-initrd", "linux/initrd", "-append"]);
             record.arg(format!("console={console} cryptomgr.notests"));
-            // As far as QEMU's test goes.
+            // Stop at the same point as QEMU's test.
             Some(if shift == 9 { "Kernel command line" } else { "type a line" })
         }
         Firmware(text) => Some(text),
@@ -136,70 +143,71 @@ fn found((name, shift, more, guest): Case, judge: impl Fn(&Embedded, &Path) -> R
     };
     let disk = ["create", "-q", "-f", "qcow2", "scratch.qcow2", "16M"];
     assert!(Command::new("qemu-img").args(disk).current_dir(dir.path()).status().unwrap().success());
-    let more = more.replace("DISK", DISK_AND_CARD).replace("STATES", "-drive file=scratch.qcow2,if=none");
+    let more = more.replace("DISK", DISK_AND_NIC).replace("STATES", "-drive file=scratch.qcow2,if=none");
     record.args(
         format!("-machine {board} {HARNESS} -icount shift={shift},rr=record,rrfile=replay.bin {more}")
             .split_whitespace(),
     );
     let listener = UnixListener::bind(dir.path().join("console")).unwrap();
     let mut recorder = record.stdin(Stdio::null()).spawn().unwrap();
-    let (pid, (tell, told)) = (recorder.id().to_string(), std::sync::mpsc::channel());
+    let (pid, (sender, receiver)) = (recorder.id().to_string(), std::sync::mpsc::channel());
     std::thread::spawn(move || {
         let (mut console, _) = listener.accept().unwrap();
-        console.set_read_timeout(Some(if last_words.is_some() { SILENCE } else { COUNTING })).unwrap();
+        console
+            .set_read_timeout(Some(if stop_text.is_some() { CONSOLE_TIMEOUT } else { SILENT_RUN_TIME }))
+            .unwrap();
         let (mut printed, mut part) = (String::new(), [0; 4096]);
-        while !last_words.is_some_and(|words| printed.contains(words))
+        while !stop_text.is_some_and(|words| printed.contains(words))
             && let Ok(bytes @ 1..) = console.read(&mut part)
         {
             printed += &String::from_utf8_lossy(&part[..bytes]);
         }
-        tell.send(printed).unwrap();
+        sender.send(printed).unwrap();
         Command::new("kill").args(["-INT", &pid]).output().unwrap();
         let _rest = std::io::copy(&mut console, &mut std::io::sink());
     });
     recorder.wait().unwrap();
-    let printed = told.recv_timeout(COUNTING).ok();
-    if !printed.as_ref().is_some_and(|printed| printed.contains(last_words.unwrap_or_default())) {
+    let printed = receiver.recv_timeout(SILENT_RUN_TIME).ok();
+    if !printed.as_ref().is_some_and(|printed| printed.contains(stop_text.unwrap_or_default())) {
         println!(
             "{name} has printed {:?}",
             printed.as_ref().map(|all| Vec::from_iter(all.lines().rev().take(3)))
         );
         return Some(No);
     }
-    Some(judge(&heddle, &qemu))
+    Some(classify(&heddle, &qemu))
 }
 
 #[test]
-fn the_lines_of_qemus_own_tests_replay_as_the_table_says() {
+fn upstream_command_lines_replay_as_documented() {
     let quick = ["m68k mcf5208evb", "or1k or1k-sim"];
-    check(
-        CASES.map(|(case, expected)| {
-            (case.0, expected, quick.contains(&case.0), move || found(case, replays))
-        }),
-    );
-}
-
-#[test]
-fn the_lines_of_qemus_own_tests_are_stepped_backwards() {
-    check(BACKWARDS.map(|case| {
-        let judge = |heddle: &Embedded, qemu: &Path| {
-            run(heddle.finding(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
-            // QEMU's tests stay in the first instructions, too.
-            steps_back(heddle, qemu, 300);
-            Whole
-        };
-        (case.0, Whole, false, move || found(case, judge))
+    check(CASES.map(|(case, expected)| {
+        (case.0, expected, quick.contains(&case.0), move || record_and_classify(case, replays))
     }));
 }
 
 #[test]
-fn a_mips_is_stepped_backwards_from_branches_and_their_delay_slots() {
-    // `1: bal 2f; nop; b 1b; nop; .word 0; 2: jr ra; nop`: the board writes its revision into the word.
+fn upstream_command_lines_step_backwards() {
+    check(BACKWARDS.map(|case| {
+        let classify = |heddle: &Embedded, qemu: &Path| {
+            run(heddle.finding(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
+            // Like QEMU's tests, step only within the first instructions.
+            check_reverse_steps(heddle, qemu, 300);
+            Whole
+        };
+        (case.0, Whole, false, move || record_and_classify(case, classify))
+    }));
+}
+
+#[test]
+fn mips_steps_backwards_over_branches_and_delay_slots() {
+    // The code is `1: bal 2f; nop; b 1b; nop; .word 0; 2: jr ra; nop`. The board writes its revision into the
+    // `.word`.
     let code = Code(b"\x04\x11\0\x04\0\0\0\0\x10\0\xff\xfd\0\0\0\0\0\0\0\0\x03\xe0\0\x08\0\0\0\0");
     let case = ("mips malta gdb", 5, "-bios guest", code);
-    let judge = |heddle: &Embedded, qemu: &Path| {
-        (300..306).for_each(|at| steps_back(heddle, qemu, at));
+    let classify = |heddle: &Embedded, qemu: &Path| {
+        (300..306).for_each(|at| check_reverse_steps(heddle, qemu, at));
         Whole
     };
-    check([(case.0, Whole, false, || found(case, judge))]);
+    check([(case.0, Whole, false, || record_and_classify(case, classify))]);
 }
