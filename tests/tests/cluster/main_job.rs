@@ -90,7 +90,7 @@ async fn committed_prefix_replays_after_recorder_is_killed() {
     }
     // The recording is already sealed, so the store rejects the dead recorder's outbox. The file is renamed and kept.
     let more = p.heddle(&["record", "builtin", "--name", "second", "-o", "json"]).await.expect(0);
-    assert!(more.err.contains(".refused is kept"), "{}", more.err);
+    assert!(more.err.contains("is kept as") && more.err.contains(".refused"), "{}", more.err);
     assert_eq!(p.row(NAME).await.unwrap().committed_events, truncated.committed_events);
     p.cluster.stop().await;
 }

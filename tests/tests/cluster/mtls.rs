@@ -66,7 +66,7 @@ async fn mutual_tls_admits_only_authorized_clients() {
     let args =
         ["--tls", text(&tls), "serve", "coordinator", "--listen", "127.0.0.1:0", "--replica", &plaintext];
     let output = heddle(&args).await.expect(2);
-    assert!(output.err.contains("in clear"), "{}", output.err);
+    assert!(output.err.contains("is unencrypted"), "{}", output.err);
     // An invalid key file is named in the error.
     std::fs::write(other.join("key.pem"), b"nothing").unwrap();
     let output = get_with(&other).await.expect(2);

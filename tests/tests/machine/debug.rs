@@ -317,10 +317,19 @@ async fn state_and_partial_replay_agree_with_the_recording() {
     assert!(outside.contains("in RAM, which is 0x80000000..0x81000000"), "{outside}");
     for command in [vec!["replay", NAME, "--console"], vec!["debug", NAME, "--at", "1000"]] {
         let refused = p.heddle(&[&command[..], &["--qemu", "any"]].concat()).await.expect(2).err;
-        assert!(refused.contains("--qemu is for recordings of QEMU; guest is of the built-in"), "{refused}");
+        assert!(
+            refused
+                .contains("--qemu applies only to QEMU recordings, but guest was recorded on the built-in"),
+            "{refused}"
+        );
     }
     let late = p.heddle(&["replay", NAME, "--console", "--timeout", "0"]).await.expect(8);
-    assert!(late.out.is_empty() && late.err.contains("has not ended in 0 s"), "{} {}", late.out, late.err);
+    assert!(
+        late.out.is_empty() && late.err.contains("did not finish within 0 s"),
+        "{} {}",
+        late.out,
+        late.err
+    );
     let past = (end + 1).to_string();
     p.heddle(&["state", NAME, "--at", &past]).await.expect(2);
 

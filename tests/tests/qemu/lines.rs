@@ -203,7 +203,7 @@ fn aarch64_guest_replays_from_snapshots() {
         "--until ready",
         "qemu-system-aarch64 -M virt -cpu cortex-a57 -nographic -kernel a.bin",
     );
-    assert!(!output.err.contains("lost"), "{}", output.err);
+    assert!(!output.err.contains("cannot capture"), "{}", output.err);
     guests.run("index arm --snapshots 2").expect(0);
     guests.run("replay arm --spans 3 --timeout 60").expect(0);
 }

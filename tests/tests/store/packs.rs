@@ -138,7 +138,7 @@ async fn rejects_invalid_packs() {
         (good.slice(..good.len() - 1), 0, "invalid pack"),
         (pack_of(&[(Hash::pack_of(b"one"), block(b"two"))]), 0, "does not match its hash"),
         (pack_of(&zeros), 0, "to more than 8388608 bytes"),
-        (vec![0; (8 << 20) + 1].into(), 0, "at most 8388608"),
+        (vec![0; (8 << 20) + 1].into(), 0, "the limit is 8388608"),
     ] {
         let shard = (block_shard(Hash::of(&pack), shards) - 1 + shift) % shards + 1;
         let request = v1::PutPackRequest { owner: owner.clone(), shard, pack };
