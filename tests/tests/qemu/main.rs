@@ -3,7 +3,7 @@
 
 mod architectures;
 mod backends;
+mod command_lines;
 mod devices;
-mod lines;
+mod keep_last;
 mod record_replay;
-mod tail;

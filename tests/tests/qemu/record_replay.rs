@@ -3,9 +3,9 @@
 //! The guests are Debian's Linux, which `tests/linux-guest` builds, and the self-test guests of `heddle
 //! doctor`.
 
+mod modified_recordings;
 mod modules;
 mod tap;
-mod wrong;
 
 use heddle_proto::{Body, CheckpointKind, ClockKind, EmulatorSpec, Event, Manifest, QemuEvent, Role, v1};
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};

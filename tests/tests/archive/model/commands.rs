@@ -1,6 +1,6 @@
 //! The commands of the model test, and the guarantees that each one adds when it succeeds.
 
-use super::model::{Model, Set};
+use super::expected::{Model, Set};
 use super::recordings::Recording;
 use super::world::{ARCHIVE_URL, BACKUP_URL};
 use heddle_tests::Embedded;

@@ -9,12 +9,12 @@
 
 mod accidents;
 mod commands;
-mod model;
+mod expected;
 mod recordings;
 mod world;
 
+use expected::Model;
 use heddle_tests::{count, seed};
-use model::Model;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 

@@ -1,6 +1,6 @@
 //! The operator accidents of the model test, and the guarantees that each one invalidates.
 
-use super::model::Model;
+use super::expected::Model;
 use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP, BACKUP_URL};
 use heddle_archive::names::Name;
 use heddle_archive::objects::Objects;
