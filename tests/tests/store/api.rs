@@ -566,28 +566,6 @@ async fn wiped_replica_does_not_vote_under_its_old_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_process_on_a_directory_is_refused() {
-    let p = Processes::start(0, 5000).await;
-    let output = p
-        .heddle(&[
-            "serve",
-            "storage",
-            "--id",
-            "1",
-            "--listen",
-            "127.0.0.1:0",
-            "--peer",
-            "1=http://127.0.0.1:1",
-            "--dir",
-            p.cluster.dir().join("replica-1").to_str().unwrap(),
-        ])
-        .await
-        .expect(1);
-    assert!(output.err.contains("another process serves this directory"), "{}", output.err);
-    p.cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn every_component_serves_health_and_reflection() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;

@@ -188,3 +188,25 @@ fn new_cluster_or_replica_does_not_overwrite_user_files() {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_process_on_a_directory_is_refused() {
+    let p = Processes::start(0, 5000).await;
+    let output = p
+        .heddle(&[
+            "serve",
+            "storage",
+            "--id",
+            "1",
+            "--listen",
+            "127.0.0.1:0",
+            "--peer",
+            "1=http://127.0.0.1:1",
+            "--dir",
+            p.cluster.dir().join("replica-1").to_str().unwrap(),
+        ])
+        .await
+        .expect(1);
+    assert!(output.err.contains("another process serves this directory"), "{}", output.err);
+    p.cluster.stop().await;
+}
