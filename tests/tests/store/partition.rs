@@ -7,7 +7,7 @@ use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role, v1
 use heddle_store::placement::placement;
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::network::Network;
-use heddle_tests::witness::Watched;
+use heddle_tests::workload::Watched;
 use heddle_tests::{append_once, count, new_id, pages, program, seed, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

@@ -57,14 +57,14 @@ fn no_seed_violates_an_invariant() {
         "partitions",
         "replicas added",
         "replicas removed",
-        "strikes of rot",
-        "bytes mended",
+        "bit rot injections",
+        "repairs",
         "replicas replaced",
         "packs",
     ] {
         assert!(seen.get(event).is_some_and(|n| *n > 0), "no {event}");
     }
-    assert!(seen["looks at a snapshot on its way"] > 0);
+    assert!(seen["checks during a snapshot transfer"] > 0);
 }
 
 #[test]
