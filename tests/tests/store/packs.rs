@@ -129,14 +129,14 @@ async fn rejects_invalid_packs() {
     let owner = Bytes::from(new_id().to_vec());
     let pack_of = |blocks: &[(Hash, Block)]| Pack::of(blocks.iter(), &mut Slabs::default());
     let block = |bytes: &'static [u8]| Block::from(Bytes::from_static(bytes));
-    let good = pack_of(&[(Hash::pack_of(b"one"), block(b"one")), (Hash::pack_of(b"two"), block(b"two"))]);
+    let good = pack_of(&[(Hash::of(b"one"), block(b"one")), (Hash::of(b"two"), block(b"two"))]);
     let zeros = (0..9u8).map(|i| Bytes::from([&[i][..], &vec![0; (1 << 20) - 1]].concat()));
-    let zeros: Vec<(Hash, Block)> = zeros.map(|bytes| (Hash::pack_of(&bytes), bytes.into())).collect();
+    let zeros: Vec<(Hash, Block)> = zeros.map(|bytes| (Hash::of(&bytes), bytes.into())).collect();
     let mut client = store.leader(Route::Shard(1)).unwrap();
     for (pack, shift, why) in [
         (good.clone(), 1, "does not belong to shard"),
         (good.slice(..good.len() - 1), 0, "invalid pack"),
-        (pack_of(&[(Hash::pack_of(b"one"), block(b"two"))]), 0, "does not match its hash"),
+        (pack_of(&[(Hash::of(b"one"), block(b"two"))]), 0, "does not match its hash"),
         (pack_of(&zeros), 0, "to more than 8388608 bytes"),
         (vec![0; (8 << 20) + 1].into(), 0, "the limit is 8388608"),
     ] {
