@@ -1,5 +1,8 @@
-//! The scheduler: who works on what until when. Pure: `now` is handed in. What a call costs does not grow with what
-//! has ended, what waits, or idle nodes.
+//! The scheduler leases tasks to nodes and tracks their results. It does no I/O, and callers pass in the time
+//! as `now`.
+//!
+//! The cost of leasing a task or handling its result does not grow with the number of finished jobs, waiting
+//! tasks or idle nodes.
 
 mod leasing;
 mod queue;
@@ -18,38 +21,42 @@ use queue::{Demand, Lane, Queue, Unit};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
-/// A task that so many nodes fell silent with fails its job: it may be what ends them.
+/// A job fails once this many leases on one of its tasks have expired, because the task may be crashing the
+/// nodes.
 const SILENCES_MAX: u32 = 8;
-/// Jobs that have ended and are kept at hand: for results that come twice, and who asks just then.
+/// The number of finished jobs that stay in memory, to answer duplicate reports and clients that are
+/// following the jobs.
 const ENDED_MAX: usize = 1000;
-/// Short tasks are leased together up to so much work, in seconds.
+/// Short tasks are leased together, up to this many seconds of estimated work.
 const TOGETHER_SECONDS: f64 = 0.1;
-/// A task that takes so many times as long as it should, and this much longer, is given to a second node.
+/// A task is also leased to a second node once it has taken this multiple of its expected time, plus
+/// `LATE_MS`.
 const LATE_TIMES: f64 = 4.0;
 const LATE_MS: u64 = 10_000;
-/// Files of guests that a node is taken to have: it keeps what it has fetched for a while.
+/// The number of recent guests whose files a node is assumed to have in its cache.
 const FILES_MAX: usize = 4;
-/// Builds whose speed is known.
+/// The maximum number of builds whose replay speed is tracked.
 const SPEEDS_MAX: usize = 1000;
 
-/// A node, as last heard.
+/// The state of a node as of its last heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct NodeState {
-    /// Builds it offers; one that ends in `+flip` stands for all with a planted fault.
+    /// The emulator builds that the node offers. A name that ends in `+flip` stands for that build with any
+    /// injected fault.
     pub builds: Vec<String>,
-    /// What older recordings may call them.
+    /// The names that older recordings use for the node's builds.
     pub former_builds: Vec<String>,
-    /// Replays it runs at once.
+    /// The number of tasks that the node runs concurrently.
     pub slots: u32,
-    /// Where it answers.
+    /// The address of the node's gRPC service.
     pub address: String,
-    /// When it was last heard, milliseconds since 1970.
+    /// The time of the node's last heartbeat, in milliseconds since the Unix epoch.
     pub heard_unix_ms: u64,
-    /// Tasks it has done.
+    /// The number of tasks that the node has completed.
     pub done: u64,
-    /// Its verdicts disagree with others': it gets no work.
+    /// Whether the node gets no more work, because one of its verdicts disagreed with another attempt's.
     pub is_quarantined: bool,
-    /// The guests' files that it has had lately.
+    /// The keys of the guest files that the node used most recently, newest first.
     files: VecDeque<u64>,
 }
 
@@ -60,67 +67,70 @@ struct BatchEntry {
     number: u32,
 }
 
-/// Jobs and nodes.
+/// The state of all running jobs, batches and nodes.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    /// Jobs by id: those that were begun, and the last that have ended.
+    /// The running jobs and the most recently finished jobs, by id.
     pub jobs: BTreeMap<String, Job>,
-    /// Batches that have not ended.
+    /// The batches that have not ended, by id.
     pub batches: BTreeMap<String, Batch>,
-    /// Nodes by name.
+    /// The registered nodes, by name.
     pub nodes: HashMap<String, NodeState>,
-    /// How long a lease lasts without a sign of life.
+    /// The time after which a lease expires unless a heartbeat renews it.
     pub lease_ms: u64,
-    /// Instructions that a slot has replayed in a second lately; zero, until one has.
+    /// The moving average of one slot's replay speed, in instructions per second. It is 0 until a task has
+    /// finished.
     pub speed: f64,
-    /// This coordinator's.
+    /// This coordinator's epoch.
     pub epoch: u64,
-    /// The time since 1970, for people: this clock may be set, the one that leases stand on may not.
+    /// The wall-clock time for timestamps, in milliseconds since the Unix epoch. Leases use `now` instead,
+    /// because the wall clock can jump.
     pub unix_ms: u64,
     /// The batch entry of each job in `jobs` that has one, by job id. All other jobs are single jobs.
     entries: HashMap<String, BatchEntry>,
     queue: Queue,
-    /// Tasks that nodes have.
+    /// The leased tasks, each as its job id and task index.
     leases: BTreeSet<(String, u32)>,
-    /// The same, by what replays.
+    /// The moving average of the replay speed of each build, in instructions per second.
     speeds: HashMap<String, f64>,
-    /// Slots of the nodes that were heard lately, by the builds that they offer.
+    /// The total number of slots on live nodes, grouped by the list of builds that the nodes offer.
     slots: HashMap<Vec<String>, u64>,
     ended: VecDeque<String>,
     judged: Vec<Judged>,
     jobs_begun: u64,
-    /// Jobs and batches that changed since they were last taken.
+    /// The ids of the single jobs that changed since the last call of `take_changed`.
     changed: HashSet<String>,
     changed_batches: BTreeSet<String>,
-    /// Batches that another coordinator has begun wait until then: nodes say what they have of them.
+    /// The time until which each batch from a previous coordinator is not leased. The pause lets nodes report
+    /// which of its tasks they are already running.
     held_until: HashMap<String, u64>,
-    /// When leases were last looked at.
+    /// The time of the last check for expired leases.
     expired_unix_ms: u64,
 }
 
-/// What has to be written.
+/// The changes that the service must write to the store or act on.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Jobs that belong to no batch.
+    /// The single jobs that changed.
     pub jobs: Vec<Job>,
-    /// Rows of results by their keys.
+    /// The rows of results that changed, with their keys.
     pub results: Vec<(String, ResultsRow)>,
-    /// How far batches are.
+    /// The final rows of the batches that have ended.
     pub batches: Vec<v1::BatchRow>,
     /// The records of the last phase to write, by batch. `None` deletes the record.
     pub hunting: Vec<(String, Option<Hunting>)>,
     /// The batches whose last phase the service must now run. It calls [`Scheduler::finish_hunting`] for each.
     pub to_hunt: Vec<v1::BatchRow>,
-    /// What replays came to.
+    /// The outcomes of the replays that have ended.
     pub judged: Vec<Judged>,
-    /// Recordings that are of no use any more.
+    /// The template recordings to delete, because their batches have ended.
     pub templates: Vec<RecordingId>,
 }
 
 fn offers(builds: &[String], wanted: &str) -> bool {
     builds.iter().any(|build| {
         let stands_for_many = build.ends_with("+flip") || build == BROUGHT;
-        // A node that runs emulators out of the store may find any there.
+        // A node that runs uploaded emulators can fetch any QEMU build from the store.
         let may_be_kept = build == BROUGHT && wanted.starts_with(BUILD_PREFIX);
         build == wanted || may_be_kept || (stands_for_many && wanted.starts_with(build.as_str()))
     })
@@ -131,13 +141,13 @@ fn can_do(builds: &[String], demand: &Demand) -> bool {
 }
 
 impl NodeState {
-    /// All names by which a recording may ask for one of its builds.
+    /// Returns the current and former names of the node's builds.
     fn known_builds(&self) -> Vec<String> {
         [&self.builds[..], &self.former_builds].concat()
     }
 }
 
-/// The speed of a build with a planted fault is that of the build.
+/// Strips an injected fault from a build name. The fault does not affect the build's speed.
 fn machine(build: &str) -> &str {
     build.split('+').next().unwrap_or_default()
 }
@@ -161,23 +171,23 @@ impl Batch {
     }
 }
 
-/// The longest go first.
+/// Returns a rank that sorts longer work first.
 fn rank_by(instructions: u64) -> u64 {
     u64::MAX - instructions
 }
 
 impl Scheduler {
-    /// An empty scheduler.
+    /// Creates an empty scheduler.
     pub fn new(lease_ms: u64) -> Scheduler {
         Scheduler { lease_ms, ..Scheduler::default() }
     }
 
-    /// Tasks that wait, and those that nodes have.
+    /// Returns the number of waiting tasks and the number of leased tasks.
     pub fn tasks(&self) -> (u64, u64) {
         (self.queue.count() as u64, self.leases.len() as u64)
     }
 
-    /// Tasks that a node has.
+    /// Returns the number of leased tasks on each node.
     pub fn busy(&self) -> HashMap<&str, u32> {
         let mut busy = HashMap::new();
         for (job, index) in &self.leases {
@@ -188,18 +198,19 @@ impl Scheduler {
         busy
     }
 
-    /// The jobs of a batch that were begun and have not ended.
+    /// Returns the jobs of a batch that have started and not ended.
     pub fn running_of(&self, batch: &str) -> impl Iterator<Item = &Job> {
         let jobs = self.jobs.range(batch::job_ids(batch));
         jobs.map(|(_, job)| job).filter(|job| job.state == JobState::Running)
     }
 
-    /// Slots of the nodes that were heard lately.
+    /// Returns the total number of slots on live nodes.
     pub fn slots(&self) -> u64 {
         self.slots.values().sum()
     }
 
-    /// Seconds until all that waits is done, if it goes on as lately on so many slots.
+    /// Estimates the seconds that `slots` slots need for all waiting and leased tasks. Returns `None` if
+    /// there is work but no speed estimate.
     pub fn remaining_seconds(&self, slots: u64) -> Option<f64> {
         let task = |(job, index): &(String, u32)| self.jobs.get(job)?.tasks.get(*index as usize);
         let leased: u64 = self.leases.iter().filter_map(task).map(|task| task.span.instructions).sum();
@@ -207,7 +218,7 @@ impl Scheduler {
         if left == 0 { Some(0.0) } else { (speed > 0.0).then(|| left as f64 / speed) }
     }
 
-    /// Whether there is a known node that offers all of these builds and gets work.
+    /// Returns whether a single node that is not quarantined offers all of `builds`.
     pub fn is_offered(&self, builds: &[&str]) -> bool {
         let mut nodes = self.nodes.values().filter(|node| !node.is_quarantined);
         nodes.any(|node| {
@@ -216,8 +227,8 @@ impl Scheduler {
         })
     }
 
-    /// The jobs as another coordinator has left them. Renewals are not written: who holds a
-    /// lease has as long as one lasts to be heard.
+    /// Adopts the running jobs of a previous coordinator. Lease renewals are not stored, so every lease gets
+    /// a full new period.
     pub fn take_over(&mut self, jobs: impl IntoIterator<Item = Job>, now: u64) {
         for mut job in jobs {
             job.extend_leases(now + self.lease_ms);
@@ -225,9 +236,10 @@ impl Scheduler {
         }
     }
 
-    /// A batch as another coordinator has left it. Whom it has leased tasks to is not written.
+    /// Adopts a batch of a previous coordinator. A batch's leases are not stored, so leasing pauses until the
+    /// nodes have reported their tasks.
     pub fn take_over_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>, now: u64) {
-        // Nodes show life every quarter of a lease.
+        // Half a lease is long enough, because nodes send a heartbeat every quarter of a lease.
         let (id, is_over) = (batch.plan().id.clone(), batch.is_over());
         self.held_until.insert(id.clone(), now + self.lease_ms / 2);
         self.submit_batch(batch, planned);
@@ -236,7 +248,7 @@ impl Scheduler {
         }
     }
 
-    /// What changed since the last call.
+    /// Returns the changes since the last call, and removes the batches that have ended.
     pub fn take_changed(&mut self) -> Changes {
         let mut changes = Changes { judged: std::mem::take(&mut self.judged), ..Changes::default() };
         for id in std::mem::take(&mut self.changed) {
@@ -271,7 +283,7 @@ impl Scheduler {
         changes
     }
 
-    /// Takes a job in; the same id again changes nothing.
+    /// Adds a single job. Does nothing if a job with the same id exists.
     pub fn submit(&mut self, job: Job) {
         if !self.jobs.contains_key(&job.id) {
             self.changed.insert(job.id.clone());
@@ -336,7 +348,7 @@ impl Scheduler {
         self.queue_tasks(&id);
     }
 
-    /// Tasks that wait are queued, others are not.
+    /// Updates the queue so that it holds exactly those tasks of a job that need a node.
     fn queue_tasks(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id) else { return };
         let (lane, demand, rank) = (job.lane(self.entries.get(id)), job.demand(), job.rank);

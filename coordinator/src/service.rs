@@ -1,4 +1,5 @@
-//! The coordinator's service: state in the store, written before it is answered.
+//! The coordinator's gRPC service. It keeps its state in the store, and writes the jobs and results that a
+//! request changes before it replies.
 
 mod commits;
 mod console;
@@ -45,38 +46,39 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::service::Routes;
 
-/// Metrics are brought up to date so often.
+/// The interval between updates of the metrics.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Jobs whose traces are known; beyond that all are forgotten.
+/// The maximum number of trace contexts to remember. At this limit all of them are dropped.
 const TRACES_MAX: usize = 10_000;
 
-/// The store does not answer.
+/// Converts an error of the store to the status `Unavailable`.
 fn away(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// What a coordinator is told at start.
+/// The settings of a coordinator.
 #[derive(Clone, Debug)]
 pub struct CoordinatorConfig {
-    /// Its name, for people.
+    /// The coordinator's display name.
     pub name: String,
-    /// The store's replicas.
+    /// The addresses of the store's replicas.
     pub replicas: Vec<String>,
-    /// A lease without a sign of life lasts so long; so does a silent recorder.
+    /// The time without a heartbeat after which a lease expires or a recorder is considered dead.
     pub lease_ms: u64,
-    /// Where others reach it, if some stand by for it.
+    /// The address that this coordinator advertises to standby coordinators, or `None` if it runs without
+    /// standbys.
     pub address: Option<String>,
-    /// Results that are kept.
+    /// The retention policy for results.
     pub keeps: Keeps,
 }
 
-/// How long the results of jobs are kept.
+/// The retention policy for the results of jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keeps {
-    /// So many days behind their end.
+    /// The number of days for which a result is kept after its job has ended.
     pub days: u32,
-    /// At most so many; the newest stay.
+    /// The maximum number of results. The oldest results are deleted first.
     pub results: u64,
 }
 
@@ -99,31 +101,33 @@ pub struct Coordinator {
     commits: Commits,
     parked: Parked,
     submissions: Submissions,
-    /// The traces that jobs belong to, if they are traced.
+    /// The W3C trace context of each traced job or batch, by id.
     traces: Arc<Mutex<HashMap<String, String>>>,
-    /// Why this coordinator has to stop, once it has.
+    /// The reason why this coordinator must stop, or `None` while it is running.
     stopping: Arc<watch::Sender<Option<String>>>,
 }
 
 impl Coordinator {
-    /// Waits until no other coordinator leads; `ready` says for whom it stands by.
+    /// Waits until no other coordinator is the leader. Meanwhile, `ready` names the current leader.
     pub async fn stand_by(config: &CoordinatorConfig, ready: &watch::Sender<Ready>) {
         let store = StoreClient::new(config.replicas.clone());
         leadership::stand_by(&store, ready).await;
     }
 
-    /// Takes over: a new epoch, and all that is to be done from the store.
+    /// Takes over as coordinator: acquires a new epoch, loads the unfinished work from the store and starts
+    /// the background tasks.
     #[boxed]
     pub async fn start(config: CoordinatorConfig) -> Result<Coordinator> {
         let store = StoreClient::new(config.replicas).with_patience(Duration::from_secs(60));
         let epoch = leadership::of_store(&store, store.meta_acquire(&config.name)).await;
-        let epoch = epoch.context("take over as coordinator")?;
+        let epoch = epoch.context("cannot take over as coordinator")?;
         let stopping = Arc::new(watch::channel(None).0);
         let is_unheard = Arc::<AtomicBool>::default();
         if let Some(address) = &config.address {
-            // From before the jobs are read, which may take long.
-            let leadership =
-                Leadership::begin(&store, epoch, address, is_unheard.clone()).await.context("lead")?;
+            // Start the leader's heartbeat first, because loading the jobs can take a long time.
+            let leadership = Leadership::begin(&store, epoch, address, is_unheard.clone())
+                .await
+                .context("cannot write the leader's heartbeat")?;
             let stopping = stopping.clone();
             tokio::spawn(async move { drop(stopping.send_replace(Some(leadership.go_on().await))) });
         }
@@ -152,14 +156,15 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// What another coordinator has left to be done. What has ended stays in the store.
+    /// Loads the jobs and batches that the previous coordinator left unfinished. Finished work is not loaded.
     async fn take_over(&self) -> Result<()> {
         let mut after = String::new();
         loop {
-            let (rows, more) = self.store.meta_page("job/", &after).await.context("read the jobs")?;
+            let (rows, more) = self.store.meta_page("job/", &after).await.context("cannot read the jobs")?;
             after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
             let jobs = rows.iter().map(|row| {
-                serde_json::from_slice::<Job>(&row.value).with_context(|| format!("read {}", row.key))
+                serde_json::from_slice::<Job>(&row.value)
+                    .with_context(|| format!("cannot parse row {}", row.key))
             });
             let jobs = jobs.collect::<Result<Vec<Job>>>()?;
             let running = jobs.into_iter().filter(|job| job.state == JobState::Running);
@@ -169,16 +174,21 @@ impl Coordinator {
             }
         }
         let hunting =
-            self.store.meta_scan(batch::HUNTING_KEY).await.context("read the batches that are hunting")?;
+            self.store.meta_scan(batch::HUNTING_KEY).await.context("cannot read the hunting batches")?;
         let mut hunting: HashMap<String, _> = hunting.into_iter().map(|row| (row.key, row.value)).collect();
         for row in self.batch_rows("").await?.into_iter().filter(|row| row.state == BatchState::Running) {
             let id = row.plan.clone().map(|plan| plan.id).unwrap_or_default();
-            let mut batch = self.restored(&id, row).await.with_context(|| format!("read {id}"))?;
+            let mut batch =
+                self.restored(&id, row).await.with_context(|| format!("cannot load batch {id}"))?;
             if let Some(record) = hunting.remove(&format!("{}{id}", batch::HUNTING_KEY)) {
-                batch
-                    .resume_hunting(serde_json::from_slice(&record).with_context(|| format!("resume {id}"))?);
+                batch.resume_hunting(
+                    serde_json::from_slice(&record).with_context(|| format!("cannot resume batch {id}"))?,
+                );
             }
-            let planned = self.plan_entries(&mut batch, &[]).await.with_context(|| format!("plan {id}"))?;
+            let planned = self
+                .plan_entries(&mut batch, &[])
+                .await
+                .with_context(|| format!("cannot plan batch {id}"))?;
             self.scheduler().take_over_batch(batch, planned, self.now());
         }
         // The remaining records belong to batches that have ended.
@@ -186,7 +196,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// A batch that has not ended, from its rows.
+    /// Rebuilds an unfinished batch from its stored submission and results.
     async fn restored(&self, id: &str, row: v1::BatchRow) -> Result<Batch> {
         let told = self.store.meta_scan(&batch::entries_prefix(id)).await?;
         let told = told.iter().map(|row| prost::Message::decode(&row.value[..]));
@@ -195,25 +205,28 @@ impl Coordinator {
         (batch.row.cut_above, batch.row.only) = (row.cut_above, row.only);
         let prefix = batch::results_prefix(id);
         for row in self.store.meta_scan(&prefix).await? {
-            let number = row.key[prefix.len()..].parse().with_context(|| format!("read {}", row.key))?;
+            let number =
+                row.key[prefix.len()..].parse().with_context(|| format!("invalid row key {}", row.key))?;
             batch.restore(number, batch::decode_results(&row.value)?);
         }
         Ok(batch)
     }
 
-    /// Adds this coordinator's service to a server's.
+    /// Adds the coordinator's gRPC service to a server's routes.
     pub fn add_to(&self, routes: Routes) -> Routes {
         routes.add_service(CoordinatorServer::new(self.clone()))
     }
 
-    /// Whether it can serve, from now on: a majority of the store answers.
+    /// Returns a channel that reports whether the coordinator is ready, which requires a majority of the
+    /// store to answer.
     pub fn watch_readiness(&self) -> watch::Receiver<Ready> {
         let (ready, is_ready) = watch::channel(Ok(()));
         tokio::spawn(leadership::watch_store(self.store.clone(), ready));
         is_ready
     }
 
-    /// Ends when another coordinator has taken over, with the reason.
+    /// Waits until this coordinator must stop, for example because another has taken over, and returns the
+    /// reason.
     #[boxed]
     pub async fn stopped(&self) -> String {
         let mut stopping = self.stopping.subscribe();
@@ -227,18 +240,19 @@ impl Coordinator {
         self.traces.lock()
     }
 
-    /// Leases and signs of life stand on this clock, which nobody sets. It shows about the time since
-    /// 1970, since rows have it.
+    /// Returns the monotonic time in milliseconds, which leases and heartbeats use. The clock starts at the
+    /// Unix time of the coordinator's start, because stored rows contain its values.
     fn now(&self) -> u64 {
         self.started_unix_ms + self.started.elapsed().as_millis() as u64
     }
 
-    /// Never held over an await: what is written comes behind the change.
+    /// Locks the scheduler. Never hold the guard across an await; wait for a write only after releasing it.
     fn scheduler(&self) -> MutexGuard<'_, Scheduler> {
         self.scheduler.lock()
     }
 
-    /// Changes the state; the group of rows that the change is written with. There is no more to do than before.
+    /// Changes the scheduler and queues the resulting writes. Returns the closure's value and the commit
+    /// group of the writes. Does not wake idle nodes, so use it only for changes that create no work.
     fn apply<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
         let mut scheduler = self.scheduler();
         scheduler.unix_ms = unix_ms();
@@ -256,15 +270,15 @@ impl Coordinator {
         (value, group)
     }
 
-    /// The same, where nodes that wait may have something to do then.
+    /// Changes the scheduler like [`Self::apply`], and wakes idle nodes if there is work for them.
     fn change_soon<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
         let changed = self.apply(change);
         self.parked.wake(&self.scheduler());
         changed
     }
 
-    /// Deletes a guest that nobody runs any more, once the end of its batch is written. Only what was stored as such:
-    /// whoever asks for a batch says which recording that is.
+    /// Deletes a batch's template recording once the end of the batch is durable. The id comes from the
+    /// client, so the recording is deleted only if it really is a template.
     async fn forget_template(self, id: RecordingId, group: u64) {
         if self.commits.written(group).await.is_err() {
             return;
@@ -273,18 +287,18 @@ impl Coordinator {
         let is_template = row.committed_events == 0
             && Manifest::decode(&row.manifest).is_ok_and(|manifest| manifest.labels.contains_key(TEMPLATE));
         if is_template && let Err(error) = self.store.delete(id).await {
-            tracing::warn!(recording = %id, %error, "a batch's guest can't be deleted");
+            tracing::warn!(recording = %id, %error, "cannot delete the batch's template recording");
         }
     }
 
-    /// Changes the state, and waits until that is written.
+    /// Changes the scheduler and waits until the change is durable.
     async fn change<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> Result<T, Status> {
         self.commits.can_write()?;
         let (value, group) = self.change_soon(change);
         self.commits.written(group).await.map(|()| value)
     }
 
-    /// Looks at the state, once all of it is written.
+    /// Reads from the scheduler, and waits until the state that was read is durable.
     async fn look<T>(&self, look: impl FnOnce(&Scheduler) -> T) -> Result<T, Status> {
         self.commits.can_write()?;
         let (value, group) = {
@@ -298,7 +312,8 @@ impl Coordinator {
         let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 8).max(20)));
         while self.stopping.borrow().is_none() {
             interval.tick().await;
-            // While nothing can be written, nobody can be heard either.
+            // Do not expire leases while the store rejects writes, because nodes cannot deliver their results
+            // then.
             if self.commits.can_write().is_ok() {
                 let now = self.now();
                 self.change_soon(|scheduler| scheduler.expire(now));
@@ -306,7 +321,7 @@ impl Coordinator {
         }
     }
 
-    /// Keeps metrics up to date.
+    /// Updates the metrics periodically.
     async fn tell(self) {
         loop {
             METRICS.stands(&self.scheduler(), self.now(), self.lease_ms);
@@ -314,13 +329,15 @@ impl Coordinator {
         }
     }
 
-    /// The recordings that a caller may touch, if it is limited to some.
+    /// Returns the recordings that a label-scoped caller may access, or `None` if the caller has no label
+    /// scope.
     async fn touchable(&self, caller: &Caller) -> Result<Option<HashSet<RecordingId>>, Status> {
         let Some(only) = caller.only() else { return Ok(None) };
         let labels = only.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
         let rows = self.store.find(v1::ListRequest { labels, ..Default::default() }).await;
         let rows = rows.map_err(away)?;
-        // Who can't be read is listed with any labels.
+        // Check the labels again, because the store lists recordings with unreadable manifests for every
+        // label filter.
         let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
         let mine = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
         Ok(Some(mine.map(|manifest| manifest.id).collect()))
@@ -331,7 +348,7 @@ impl Coordinator {
         let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 2).max(100)));
         loop {
             interval.tick().await;
-            // Recorders may show their life to another one that leads.
+            // Another coordinator may also be active and may be receiving the recorders' heartbeats.
             if is_unheard.load(Ordering::Relaxed) {
                 continue;
             }
@@ -346,10 +363,10 @@ impl Coordinator {
             for id in silent {
                 match recorders::cut(&self.store, id, &token).await {
                     Ok(epoch) => {
-                        tracing::warn!(recording = %id, "its recorder is silent: sealed at the durable prefix");
+                        tracing::warn!(recording = %id, "the recorder sent no heartbeat; truncated the recording to its committed events");
                         self.recorders.lock().await.fence(id, epoch);
                     }
-                    Err(error) => tracing::warn!(recording = %id, %error, "can't cut the recording"),
+                    Err(error) => tracing::warn!(recording = %id, %error, "cannot truncate the recording"),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What a job came to, for people and programs: a table, JSON and a page are views of these.
+//! Reports on finished jobs. The table, JSON and HTML outputs are all rendered from these types.
 
 use crate::event::{Position, Role};
 use crate::id::{Hash, RecordingId};
@@ -8,97 +8,98 @@ use crate::wire::{JobOutcome, Phase, TaskState, UnknownWord};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The error of a job that somebody has cancelled.
+/// The error message of a cancelled job. Clients compare against this text, so it must not change.
 pub const CANCELLED: &str = "it was cancelled";
 
-/// What a job's row says beside its outcome.
+/// The details of a job's outcome, which `JobRow.result` holds as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum JobResult {
-    /// Nothing: the tasks say all.
+    /// The job has no details other than the results of its tasks.
     #[default]
     Nothing,
-    /// Why it failed.
+    /// The job failed.
     Failed {
-        /// The last task's error.
+        /// The error message, usually from the task that failed.
         error: String,
-        /// Builds or machines were the cause: another cluster could do it.
+        /// Whether the job failed because no node has a suitable build or host, so that another cluster might
+        /// succeed.
         #[serde(default)]
         incompatible: bool,
     },
-    /// Of a hunt.
+    /// The result of a hunt.
     Hunt {
-        /// How many spans were replayed first.
+        /// The number of spans that the hunt replayed in its first phase.
         spans: usize,
-        /// What it found.
+        /// The hunt's findings.
         #[serde(flatten)]
         hunted: Box<Hunted>,
     },
-    /// Of an index.
+    /// The result of an index job.
     Index {
-        /// The icounts of the snapshots made.
+        /// The instruction counts of the new snapshots.
         snapshots: Vec<u64>,
     },
 }
 
-/// When a recording was judged, and by what.
+/// The outcome of one replay of a recording, which the coordinator stores as the recording's last result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Judged {
-    /// Which.
+    /// The recording that was replayed.
     pub recording: RecordingId,
-    /// Whether it matched.
+    /// Whether the replay matched or diverged.
     pub outcome: JobOutcome,
-    /// The build that replayed it.
+    /// The emulator build that replayed the recording.
     pub emulator: String,
-    /// Milliseconds since 1970.
+    /// The time at which the replay ended, in milliseconds since the Unix epoch.
     pub at_unix_ms: u64,
-    /// How long all its tasks took.
+    /// The sum of the durations of the replay's tasks, in seconds.
     pub seconds: f64,
 }
 
 impl Judged {
-    /// Whether it matched.
+    /// Returns whether the replay matched.
     pub fn is_match(&self) -> bool {
         self.outcome == JobOutcome::Match
     }
 }
 
-/// What a hunt found.
+/// The findings of a hunt.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Hunted {
-    /// The first difference, to the instruction.
+    /// The first instruction after which the two machines differed.
     pub finding: Option<Finding>,
-    /// What was put in on one side, and had no effect.
+    /// The overridden inputs that differed between the two machines without affecting the guest.
     pub inputs: Option<Vec<String>>,
-    /// The first span that diverged.
+    /// The index of the first span that diverged.
     pub bad_span: Option<usize>,
-    /// Between which checks it diverged.
+    /// The two checks in the log between which the replay diverged.
     pub interval: Option<Interval>,
-    /// The icount of the snapshot which that span began at.
+    /// The instruction count of the snapshot at which the diverging span starts.
     pub last_good_snapshot: Option<u64>,
-    /// The same span once more.
+    /// The result of replaying the diverging span a second time.
     pub repeated: Option<Repeated>,
-    /// By all tasks.
+    /// The total number of instructions that the hunt's tasks replayed.
     #[serde(default)]
     pub replayed_instructions: u64,
 }
 
-/// Two checks of a log, of which only the first agreed.
+/// The range of a log between the last check that matched and the first check that failed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Interval {
-    /// What differed at the second.
+    /// The kind of mismatch at the failed check.
     pub kind: DivergenceKind,
-    /// The last check that agreed.
+    /// The position of the last check that matched.
     pub from: Position,
-    /// The first that did not.
+    /// The position of the first check that failed.
     pub to: Position,
-    /// What the log has there.
+    /// The event that the log has at the failed check.
     pub expected: Side,
-    /// What the replay did.
+    /// The event that the replay produced instead.
     pub found: Side,
-    /// The guest's program counter.
+    /// The guest's program counter at the failed check.
     pub pc: u64,
-    /// Of which hart, where there are several.
+    /// The hart that `pc` belongs to, if the machine has several harts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hart: Option<u32>,
 }
@@ -117,41 +118,41 @@ impl From<&Divergence> for Interval {
     }
 }
 
-/// A span that was replayed a second time, on another node if there was one.
+/// The result of replaying a diverging span a second time, on another node if possible.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repeated {
-    /// Who did it first.
+    /// The node that ran the first replay.
     pub first: String,
-    /// Who did it again.
+    /// The node that ran the second replay.
     pub node: String,
-    /// Whether it went wrong in the same way.
+    /// Whether both replays had the same divergence and the same final digest.
     pub same: bool,
 }
 
-/// A span of a job.
+/// The report on one span of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SpanReport {
-    /// The icount at its beginning.
+    /// The instruction count at which the span starts.
     pub from: u64,
-    /// The icount at its end.
+    /// The instruction count at which the span ends.
     pub to: u64,
-    /// Who had it last.
+    /// The node that last worked on the span.
     pub node: String,
-    /// Counts leases from 1.
+    /// The number of the span's latest lease, counted from 1.
     pub attempt: u32,
-    /// A [`TaskState`], or another version's word for one.
+    /// The name of a [`TaskState`]. It is a string, because a newer coordinator may send an unknown state.
     pub state: String,
-    /// How its replay ended, if it has.
+    /// The outcome of the span's replay, or `None` if the replay has not finished.
     pub verdict: Option<JobOutcome>,
-    /// Where it left the log.
+    /// The divergence, if the replay diverged in this span.
     pub divergence: Option<Divergence>,
-    /// Events whose role was checked.
+    /// The number of events whose thread role was checked.
     pub role_checked: Option<u64>,
-    /// Of these, how many ran on the wrong one.
+    /// The number of checked events that ran on the wrong thread role.
     pub role_mismatches: Option<u64>,
-    /// Digest of the state at its end.
+    /// The digest of the machine state at the end of the span.
     pub digest: Option<Hash>,
-    /// How long it took.
+    /// The duration of the span's replay, in seconds.
     pub seconds: f64,
 }
 
@@ -206,46 +207,46 @@ impl From<&Outcome> for JobOutcome {
     }
 }
 
-/// What a replay came to, whole or in spans.
+/// The report on the replay of a recording, which may have been split into spans.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReplayReport {
-    /// Match, or not.
+    /// Whether the replay matched or diverged.
     pub verdict: JobOutcome,
-    /// The first span's that has one.
+    /// The divergence of the first span that diverged.
     pub divergence: Option<Divergence>,
-    /// Instructions executed.
+    /// The number of instructions executed.
     pub instructions: u64,
-    /// Events consumed.
+    /// The number of log events replayed.
     pub events: u64,
-    /// Events whose role was checked.
+    /// The number of events whose thread role was checked.
     pub role_checked: u64,
-    /// Of these, how many ran on the wrong one.
+    /// The number of checked events that ran on the wrong thread role.
     pub role_mismatches: u64,
-    /// Checkpoints run, by kind and the role they ran on.
+    /// The number of checkpoints executed, by kind and then by thread role.
     pub checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
-    /// Digest of the state at the end.
+    /// The digest of the machine state at the end of the replay.
     pub digest: Option<Hash>,
-    /// Which state the digests covered.
+    /// A description of the machine state that the digests cover.
     pub coverage: Option<String>,
-    /// By one replay of the whole, or by spans that meet.
+    /// Whether the verdict comes from one continuous replay or from adjacent spans.
     pub proof: Proof,
-    /// How long it took, with all that was waited for.
+    /// The elapsed time in seconds, including the time spent waiting for nodes.
     pub seconds: f64,
-    /// The job; none, where the replay ran in the process that asked for it.
+    /// The job's id, or empty if the replay ran in the client's process.
     pub job: String,
-    /// Its spans.
+    /// The reports on the individual spans.
     pub spans: Vec<SpanReport>,
 }
 
 impl ReplayReport {
-    /// Of a job that has ended.
+    /// Builds the report for a finished replay job.
     pub fn of_job(job: &v1::JobRow, seconds: f64) -> Result<ReplayReport, UnknownWord> {
         let verdicts: Vec<Verdict> = job.tasks.iter().filter_map(verdict_of).collect();
         let spans = job.tasks.iter().map(SpanReport::from).collect();
         Ok(ReplayReport::new(job.outcome.parse()?, job.id.clone(), &verdicts, spans, seconds))
     }
 
-    /// Of one replay in this process.
+    /// Builds the report for a replay that ran in this process.
     pub fn of_verdict(verdict: &Verdict, seconds: f64) -> ReplayReport {
         let span = SpanReport {
             from: verdict.from.icount,
@@ -293,53 +294,53 @@ impl ReplayReport {
     }
 }
 
-/// A hunt's card.
+/// The divergence report of a hunt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Card {
-    /// Whether anything diverged.
+    /// Whether the hunt found a divergence.
     pub outcome: JobOutcome,
-    /// The build that was compared with the recorded one.
+    /// The build that was compared with the build that made the recording.
     pub against: String,
-    /// The job.
+    /// The id of the hunt's job.
     pub job: String,
-    /// How long it took, with all that was waited for.
+    /// The elapsed time in seconds, including the time spent waiting for nodes.
     pub seconds: f64,
-    /// The spans that were replayed first.
+    /// The spans that the hunt replayed in its first phase.
     pub spans: Vec<SpanReport>,
-    /// What it found.
+    /// The hunt's findings.
     #[serde(flatten)]
     pub hunted: Hunted,
-    /// What the log has in the interval.
+    /// The log's events within the interval in which the replay diverged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events: Option<Vec<EventLine>>,
 }
 
-/// An event of a log, in words.
+/// A log event, described for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventLine {
-    /// Its index.
+    /// The event's index in the log.
     pub event: u64,
-    /// When it came.
+    /// The instruction count at which the event occurred.
     pub icount: u64,
-    /// On which role.
+    /// The thread role on which the event occurred.
     pub role: Role,
-    /// What it is.
+    /// A description of the event.
     pub what: String,
 }
 
-/// A job's row that can't be read: another version's, maybe.
+/// The error for a job row that cannot be parsed, perhaps because a newer release wrote it.
 #[derive(Debug, thiserror::Error)]
 pub enum UnreadableJob {
-    /// By its outcome.
+    /// The job's outcome is unknown.
     #[error(transparent)]
     Outcome(#[from] UnknownWord),
-    /// By its result.
-    #[error("a job's result that this version can't read: {0}")]
+    /// The job's result is not JSON of a known form.
+    #[error("cannot parse the job's result, which may come from a newer version of Heddle: {0}")]
     Result(#[from] serde_json::Error),
 }
 
 impl Card {
-    /// Of a hunt that has ended.
+    /// Builds the report for a finished hunt.
     pub fn new(job: &v1::JobRow, seconds: f64) -> Result<Card, UnreadableJob> {
         let hunted = match serde_json::from_slice(&job.result)? {
             JobResult::Hunt { hunted, .. } => *hunted,

@@ -1,11 +1,5 @@
-//! The words of the gRPC messages, as types: what is text there is compared with these.
-//!
-//! ```
-//! # use heddle_proto::wire::RecordingState;
-//! # let row = heddle_proto::v1::RecordingRow { state: RecordingState::Sealed.into(), ..Default::default() };
-//! assert!(row.state == RecordingState::Sealed);
-//! assert_eq!("cut".parse(), Ok(RecordingState::Cut));
-//! ```
+//! Typed enums for the string fields of the gRPC messages. Each enum converts to and from its string, and can
+//! be compared with a `String`.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -40,9 +34,9 @@ pub mod notes {
     }
 }
 
-/// Text that is none of the words expected there: another version's, maybe.
+/// The error for a string that matches no variant of an enum, perhaps because a newer release sent it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no {what} that this version knows")]
+#[error("unknown {what} {text:?}; it may come from a newer version of Heddle")]
 pub struct UnknownWord {
     what: &'static str,
     text: String,
@@ -58,7 +52,7 @@ macro_rules! words {
         }
 
         impl $name {
-            /// The word.
+            /// Returns the string that represents this value in gRPC messages.
             pub fn as_str(self) -> &'static str {
                 match self {
                     $($name::$word => $text,)+
@@ -97,126 +91,126 @@ macro_rules! words {
 }
 
 words! {
-    /// How far a recording is.
-    RecordingState ("state of a recording") {
-        /// It is written.
+    /// The lifecycle state of a recording.
+    RecordingState ("recording state") {
+        /// A recorder is still appending events.
         Recording = "recording",
-        /// It has its end.
+        /// The recording is complete.
         Sealed = "sealed",
-        /// Its recorder was lost: it ends with what was durable.
+        /// The recorder stopped responding, so the recording was truncated to its committed events.
         Cut = "cut",
-        /// It goes as soon as no block is owned by it any more.
+        /// The recording was deleted. Its row is removed once it owns no more blocks.
         Deleted = "deleted",
     }
-    /// What a job is for.
-    JobKind ("kind of job") {
-        /// To judge a recording.
+    /// The operation that a job performs on a recording.
+    JobKind ("job kind") {
+        /// Replays the recording and checks the replay against the log.
         Replay = "replay",
-        /// To find its first divergence.
+        /// Finds the first instruction at which a replay diverges.
         Hunt = "hunt",
-        /// To make snapshots of it.
+        /// Adds snapshots to the recording.
         Index = "index",
-        /// To run its guest again, and record that.
+        /// Runs the recording's guest again and records that run.
         Record = "record",
-        /// To put it into the archive, to bring it back, or to read it there.
+        /// Copies the recording to or from the archive, or verifies the archived copy.
         Archive = "archive",
     }
-    /// How far a job is.
-    JobState ("state of a job") {
-        /// Some of its tasks are to be done.
+    /// The lifecycle state of a job.
+    JobState ("job state") {
+        /// The job has unfinished tasks.
         Running = "running",
-        /// It has an outcome.
+        /// The job ran to completion and has an outcome.
         Done = "done",
-        /// It can't have one.
+        /// The job was cancelled, or an error prevented it from completing.
         Failed = "failed",
     }
-    /// How far a batch is.
-    BatchState ("state of a batch") {
-        /// Some of its jobs are to be done.
+    /// The lifecycle state of a batch.
+    BatchState ("batch state") {
+        /// The batch has unfinished jobs, or is hunting its divergences.
         Running = "running",
-        /// All have ended.
+        /// All jobs of the batch have ended.
         Done = "done",
-        /// Those that had not begun never will.
+        /// A user or the batch's failure limit stopped the batch before all jobs had ended.
         Cancelled = "cancelled",
     }
-    /// What a job came to.
-    JobOutcome ("outcome") {
-        /// Nothing differs.
+    /// The outcome of a job that has ended.
+    JobOutcome ("job outcome") {
+        /// The replay matched the recording, or an index or archive job succeeded.
         Match = "match",
-        /// Something does.
+        /// The replay diverged from the recording.
         Diverged = "diverged",
-        /// A guest ran well.
+        /// The guest's run passed.
         Passed = "passed",
-        /// A guest failed.
+        /// The guest's run failed.
         Failed = "failed",
-        /// Nobody can tell.
+        /// The job was cancelled or hit an error, so it has no verdict.
         Error = "error",
     }
-    /// What a job is doing; its tasks keep the phase that they belong to.
-    Phase ("phase") {
-        /// It works on all spans at once.
+    /// The phase of a job. Each task also records the phase that it belongs to.
+    Phase ("job phase") {
+        /// Nodes replay all spans in parallel.
         Spans = "spans",
-        /// It makes snapshots.
+        /// A node creates snapshots.
         Index = "index",
-        /// It looks for the first difference in the first bad span.
+        /// A node searches the first diverging span for the first instruction that differs.
         Narrowing = "narrowing",
-        /// It compares after every instruction, since no span went wrong.
+        /// No span diverged, so nodes compare the two builds after every instruction.
         Tracing = "tracing",
-        /// It replays the bad span elsewhere.
+        /// The diverging span is replayed again, on another node if possible.
         Repeat = "repeat",
-        /// A guest runs.
+        /// A node runs and records a guest.
         Recording = "recording",
-        /// Bytes are on their way to or from the archive.
+        /// A node transfers the recording to or from the archive.
         Archiving = "archiving",
-        /// It has ended.
+        /// The job has ended.
         Done = "done",
     }
-    /// What a node does with a span.
-    TaskKind ("kind of task") {
-        /// It replays it.
+    /// The operation that a node performs for a task.
+    TaskKind ("task kind") {
+        /// Replays a span.
         Replay = "replay",
-        /// It compares two builds over it.
+        /// Runs two builds in lockstep over a span and compares their states.
         Lockstep = "lockstep",
-        /// It makes snapshots in it.
+        /// Creates snapshots within a span.
         Index = "index",
-        /// It runs the guest again.
+        /// Runs the recording's guest again and records that run.
         Record = "record",
-        /// It moves the recording to or from the archive, or reads it there.
+        /// Copies the recording to or from the archive, or verifies the archived copy.
         Archive = "archive",
     }
-    /// How far a task is.
-    TaskState ("state of a task") {
-        /// Nobody works on it.
+    /// The scheduling state of a task.
+    TaskState ("task state") {
+        /// The task is waiting to be leased.
         Waiting = "waiting",
-        /// A node does.
+        /// A node is running the task.
         Leased = "leased",
-        /// It has a result.
+        /// The task has a result.
         Done = "done",
-        /// Another attempt had another result.
+        /// Two attempts at the task returned different results.
         Disputed = "disputed",
-        /// Its job ended without it.
+        /// The task was abandoned, because its job no longer needs the result.
         Dropped = "dropped",
     }
-    /// What a replica is in a shard's Raft group.
-    ReplicaRole ("role of a replica") {
-        /// It takes writes.
+    /// The role of a replica in a shard's Raft group.
+    ReplicaRole ("replica role") {
+        /// The replica accepts writes and replicates them.
         Leader = "leader",
-        /// It votes.
+        /// The replica follows the leader and votes in elections.
         Follower = "follower",
-        /// It catches up, and does not vote yet.
+        /// The replica is catching up and does not vote yet.
         Learner = "learner",
-        /// It asks for votes.
+        /// The replica is requesting votes to become the leader.
         Candidate = "candidate",
-        /// It does not answer.
+        /// The replica does not answer requests.
         Unreachable = "unreachable",
     }
-    /// What a replica is to be.
-    Wish ("wish for a replica") {
-        /// A member.
+    /// The membership state that an administrator has requested for a replica.
+    Wish ("desired replica state") {
+        /// The replica is a full member of the store.
         Member = "member",
-        /// A member that leads nothing.
+        /// The replica remains a member, but leads no shard.
         Drained = "drained",
-        /// Gone for good.
+        /// The replica is permanently removed from the store.
         Removed = "removed",
     }
 }

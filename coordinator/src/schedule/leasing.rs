@@ -1,10 +1,11 @@
-//! Who works on what until when.
+//! Grants, renews and expires the leases on tasks.
 
 use super::queue::{Asks, Demand, Lane, Most, Unit};
 use super::*;
 
 impl Scheduler {
-    /// A node's sign of life. Returns the tasks among `running` that it should give up.
+    /// Registers a node and renews its leases. Returns the keys of the running tasks that the node must
+    /// abandon.
     pub fn handle_heartbeat(&mut self, request: &v1::HeartbeatRequest, now: u64) -> Vec<String> {
         if request.leaves {
             self.leave(request);
@@ -24,7 +25,8 @@ impl Scheduler {
         request.running.iter().filter(is_unwanted).cloned().collect()
     }
 
-    /// A node stops: others begin what it has at once.
+    /// Removes a node that is shutting down, and requeues its tasks without waiting for their leases to
+    /// expire.
     pub(super) fn leave(&mut self, request: &v1::HeartbeatRequest) {
         let node = &request.node;
         self.nodes.remove(node);
@@ -49,13 +51,15 @@ impl Scheduler {
         }
     }
 
-    /// Whether the node goes on with the task of this key.
+    /// Renews the lease on the task with the key `JOB/INDEX/ATTEMPT`. Returns whether the node may continue
+    /// the task, or `None` if the task is unknown.
     pub(super) fn renew(&mut self, key: &str, node: &str, now: u64) -> Option<bool> {
         let mut parts = key.split('/');
         let id = parts.next()?;
         let mut number = || parts.next()?.parse::<u32>().ok();
         let (index, attempt, until) = (number()?, number()?, now + self.lease_ms);
-        // Where the spans are others, or begun anew, the node's is none of them.
+        // A previous coordinator may have split the recording differently, so do not adopt its leases on
+        // spans.
         if self.is_cut(id) && !self.is_leased(id, index, node, attempt) {
             return Some(false);
         }
@@ -63,7 +67,7 @@ impl Scheduler {
         let is_held = self.entries.get(id).is_some_and(|entry| self.held_until.contains_key(&entry.batch));
         let task = self.jobs.get_mut(id)?.tasks.get_mut(index as usize)?;
         if is_held && task.state == TaskState::Waiting && task.attempt < attempt {
-            // Another coordinator has leased it.
+            // Adopt the lease that a previous coordinator granted.
             (task.attempt, task.node) = (attempt, node.into());
         }
         if let Some(copy) = task.copy.as_mut().filter(|copy| copy.node == node && copy.attempt == attempt) {
@@ -125,7 +129,7 @@ impl Scheduler {
         self.put(job, Some(entry));
     }
 
-    /// Whether there is something to do for a node with these builds.
+    /// Returns whether a task is waiting that a node with these builds could lease.
     pub fn has_work(&self, builds: &[String]) -> bool {
         self.queue.has(|lane| self.may_go(lane), |demand| can_do(builds, demand))
     }
@@ -139,7 +143,8 @@ impl Scheduler {
         !self.held_until.contains_key(&lane.batch) && (slots == 0 || leased() < slots)
     }
 
-    /// Tasks for a node with a free slot: one, or several short ones.
+    /// Leases one task, or several short tasks, to a node with a free slot. Returns no tasks if none is
+    /// suitable.
     pub fn lease(&mut self, request: &v1::LeaseRequest, epoch: u64, now: u64) -> Vec<v1::Task> {
         let node = request.node.as_str();
         if self.nodes.get(node).is_some_and(|state| state.is_quarantined) {
@@ -157,7 +162,7 @@ impl Scheduler {
                 Unit::Entry(number) => {
                     let mut job = self.batches.get_mut(&lane.batch)?.begin(number, None)?;
                     let id = job.id.clone();
-                    // So it is not queued.
+                    // Mark the task as leased first, so that `put` does not queue it.
                     job.tasks[0].state = TaskState::Leased { node: node.into(), until_unix_ms: 0 };
                     self.put(job, Some(BatchEntry { batch: lane.batch.clone(), number }));
                     (id, 0)
@@ -203,7 +208,7 @@ impl Scheduler {
         self.has_changed(id);
     }
 
-    /// Leases that nobody has renewed go to others.
+    /// Requeues the tasks whose leases have expired, and offers slow tasks to a second node.
     pub fn expire(&mut self, now: u64) {
         let has_slept = self.expired_unix_ms != 0 && now > self.expired_unix_ms + self.lease_ms / 2;
         self.expired_unix_ms = now;
@@ -225,8 +230,9 @@ impl Scheduler {
                 continue;
             };
             if has_slept {
-                // It was this coordinator that heard nothing: everybody gets a new chance. Nodes
-                // renew a lease every quarter of it, so one they hold outlasts a silence of half.
+                // This coordinator was paused and could not receive heartbeats, so extend every lease. Nodes
+                // renew a lease every quarter of its period, so a pause of less than half a period needs no
+                // extension.
                 task.extend(now + self.lease_ms);
             }
             task.copy.take_if(|copy| copy.until <= now);
@@ -259,7 +265,7 @@ impl Scheduler {
     }
 }
 
-/// A node that asks for tasks.
+/// A node's lease request, with the scheduler state that the queue needs to choose its tasks.
 struct Asking<'a> {
     scheduler: &'a Scheduler,
     node: &'a str,
@@ -278,7 +284,7 @@ impl Asking<'_> {
 
 impl Asks for Asking<'_> {
     fn may(&self, lane: &Lane) -> bool {
-        // A node of 0.4.0 runs no guests: it asks for one task, and does not say so.
+        // A node of release 0.4.0 cannot run guests. It is recognized by leaving `tasks` at 0 in its request.
         let batch = self.scheduler.batches.get(&lane.batch);
         let is_too_old = self.most.tasks == 0 && batch.is_some_and(|batch| batch.kind() == JobKind::Record);
         !is_too_old && self.scheduler.may_go(lane)
@@ -302,7 +308,7 @@ impl Asks for Asking<'_> {
 
     fn goes_alone(&self, lane: &Lane, unit: &Unit) -> bool {
         let batch = self.scheduler.batches.get(&lane.batch);
-        // Nobody knows how long a guest will run.
+        // Guest runs are leased one at a time, because their duration is unknown.
         let is_single = batch.is_some_and(|batch| batch.plan().slots > 0 || batch.kind() == JobKind::Record);
         is_single || self.task(unit).is_some_and(|(_, task)| task.attempt > 0)
     }
@@ -327,7 +333,7 @@ impl Asks for Asking<'_> {
     }
 }
 
-/// A task as a node gets it.
+/// Builds the message that describes a task to a node.
 fn message(job: &Job, index: u32, epoch: u64) -> v1::Task {
     let task = &job.tasks[index as usize];
     v1::Task {

@@ -1,35 +1,39 @@
-//! What waits to be done, in lanes: one for each batch, and one for all single jobs of a user. The cost of a call
-//! grows with the lanes and with what their recordings need, not with what waits.
+//! A fair-share queue of waiting tasks. It has one subqueue for each batch, and one for each user's single
+//! jobs of one priority.
+//!
+//! The cost of a call grows with the number of subqueues and of distinct builds, but not with the number of
+//! waiting tasks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-/// What a node has to offer for a task.
+/// The builds that a node must offer to run a task.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Demand {
     pub(crate) build: String,
     pub(crate) against: String,
 }
 
-/// Something that waits.
+/// A unit of work in the queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Unit {
-    /// A task of a job.
+    /// A task, identified by its job id and its index.
     Task(String, u32),
-    /// An entry of the lane's batch, which is no job yet.
+    /// An entry of the subqueue's batch that has no job yet.
     Entry(u32),
 }
 
-/// Whose work it is. Higher priorities go first; users share evenly, and so do each user's batches.
+/// Identifies a subqueue. Higher priorities go first. Within a priority, users get equal shares, and so do
+/// each user's batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lane {
     pub(crate) priority: Reverse<i32>,
     pub(crate) user: String,
-    /// The batch; empty for single jobs.
+    /// The batch's id, or empty for single jobs.
     pub(crate) batch: String,
 }
 
-/// Where it stands in its lane: the lowest rank goes first.
+/// The position of a unit in its subqueue. The lowest rank goes first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     rank: u64,
@@ -38,70 +42,72 @@ struct Place {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// With what each costs.
+    /// The waiting units with their costs, grouped by the builds that they need.
     by_demand: BTreeMap<Demand, BTreeMap<Place, u64>>,
     count: usize,
-    /// What it has had so far: the lane with the least goes first.
+    /// The total cost leased from this subqueue. Among a user's subqueues, the lowest usage goes first.
     had: u64,
 }
 
 #[derive(Debug, Default)]
 struct User {
     had: u64,
-    /// What the lane had that went last: one that begins to wait does not make up for the time before.
+    /// The usage of the user's most recently served subqueue. A new subqueue starts at this value, so that it
+    /// gets no credit for the time before it existed.
     lanes_had: u64,
 }
 
-/// A node that asks for work.
+/// A node that requests work.
 pub(crate) trait Asks {
-    /// Whether a lane's turn may come.
+    /// Returns whether the node may currently take work from a subqueue.
     fn may(&self, lane: &Lane) -> bool;
-    /// Whether the node offers what it takes.
+    /// Returns whether the node offers the required builds.
     fn can(&self, demand: &Demand) -> bool;
-    /// Whether another node is to have this.
+    /// Returns whether the unit should be left for another node.
     fn is_for_others(&self, unit: &Unit) -> bool;
-    /// Whether this goes without others.
+    /// Returns whether the unit must not be leased together with other units.
     fn goes_alone(&self, lane: &Lane, unit: &Unit) -> bool;
-    /// Whether the node has the guest's files from before.
+    /// Returns whether the node probably has the files of the unit's guest in its cache.
     fn has_files(&self, lane: &Lane, unit: &Unit) -> bool;
-    /// Among how many what waits in a lane is shared.
+    /// Returns the number of shares into which a subqueue is divided. One request takes at most one share.
     fn sharers(&self, demand: &Demand) -> usize;
-    /// What it takes at most.
+    /// Returns the limits on the work that this request takes.
     fn most(&self) -> Most;
 }
 
-/// Units that are looked at for one whose files a node has.
+/// The number of units at the front of a subqueue that are searched for a guest whose files the node has
+/// cached.
 const NEAR: usize = 32;
 
-/// How much is taken at a time.
+/// The limits on the work that one request takes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Most {
     pub(crate) tasks: usize,
-    /// Of all that costs together, but for the first one.
+    /// The maximum total cost. The first unit is taken even if it costs more.
     pub(crate) cost: u64,
 }
 
-/// What waits.
+/// All waiting work.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     lanes: BTreeMap<Lane, Waiting>,
     users: HashMap<String, User>,
-    /// What the user had that went last.
+    /// The usage of the most recently served user. A new user starts at this value.
     users_had: u64,
     count: usize,
     cost: u64,
 }
 
-/// Each task costs this beside its instructions.
+/// The fixed cost that each task adds to a user's usage, in instructions.
 const TASK_COST: u64 = 1_000_000;
 
 impl Queue {
-    /// How much waits.
+    /// Returns the number of waiting units.
     pub(crate) fn count(&self) -> usize {
         self.count
     }
 
-    /// What all that waits costs.
+    /// Returns the total cost of the waiting units, in instructions.
     pub(crate) fn cost(&self) -> u64 {
         self.cost
     }
@@ -133,7 +139,7 @@ impl Queue {
         }
     }
 
-    /// Forgets all that waits in a lane.
+    /// Removes a subqueue with all of its units.
     pub(crate) fn clear(&mut self, lane: &Lane) {
         if let Some(waiting) = self.lanes.remove(lane) {
             self.count -= waiting.count;
@@ -157,12 +163,13 @@ impl Queue {
         }
     }
 
-    /// Whether something waits that `can` be done, in a lane that `may` go.
+    /// Returns whether an eligible subqueue has a unit whose builds satisfy `can_run`.
     pub(crate) fn has(&self, may: impl Fn(&Lane) -> bool, can: impl Fn(&Demand) -> bool) -> bool {
         self.lanes.iter().any(|(lane, waiting)| may(lane) && waiting.by_demand.keys().any(&can))
     }
 
-    /// What goes next to a node: all of one lane and one demand.
+    /// Removes and returns the next units for a node. They all come from one subqueue and need the same
+    /// builds.
     pub(crate) fn take(&mut self, node: &impl Asks) -> Option<(Lane, Vec<Unit>)> {
         let had = |user: &str| self.users.get(user).map_or(0, |user| user.had);
         let mut lanes: Vec<(&Lane, &Waiting)> =
@@ -179,7 +186,7 @@ impl Queue {
         let most = node.most();
         let waiting = self.lanes.get_mut(&lane)?;
         let places = waiting.by_demand.get_mut(&demand)?;
-        // One that takes half as long at least, and no fetching, is as good as the longest.
+        // Prefer a unit whose files the node has cached, if it is at least half as long as the first unit.
         let least = places.get(&first).map_or(0, |cost| cost / 2);
         let near = places.range(&first..).take(NEAR).filter(|(_, cost)| **cost >= least);
         let mut near = near.map(|(place, _)| place).filter(|place| !node.is_for_others(&place.unit));
@@ -222,7 +229,7 @@ mod tests {
 
     const ONE: Most = Most { tasks: 1, cost: 0 };
 
-    /// A node that offers one build, or all.
+    /// A node that offers one build, or all builds if `build` is `None`.
     struct Node {
         build: Option<&'static str>,
         has: Option<u32>,
@@ -283,7 +290,7 @@ mod tests {
             *had.entry(take(&mut queue, ONE).unwrap().0).or_default() += 1;
         }
         assert_eq!(had, [("ann1".into(), 20), ("ann2".into(), 20), ("bob1".into(), 40)].into());
-        // Who comes later makes up for nothing.
+        // A user who arrives later gets no credit for the time before.
         for number in 0..90 {
             queue.insert(&lane(0, "cid", "1"), demand("b"), 0, Unit::Entry(number), 1000);
         }
@@ -332,7 +339,7 @@ mod tests {
             queue.insert(&lane(0, "", "b"), demand("b"), 1000 - cost, Unit::Entry(number), cost);
         }
         let mut take = |has| queue.take(&Node { build: None, has: Some(has), most: ONE }).unwrap().1;
-        // A short one is no substitute for a long one.
+        // Cached files do not let a much shorter task overtake a long task.
         assert_eq!([take(2), take(3), take(9), take(3)].concat(), [2, 0, 1, 3].map(Unit::Entry));
     }
 }

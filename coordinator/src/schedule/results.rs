@@ -1,9 +1,9 @@
-//! What comes of tasks, and of their jobs.
+//! Handles the results of tasks, and ends or cancels jobs and batches.
 
 use super::*;
 
 impl Scheduler {
-    /// Those entries of a batch that no node can do.
+    /// Returns the numbers of the entries whose builds no node offers.
     pub fn unoffered(&self, batch: &Batch) -> Vec<u32> {
         let mut offered: HashMap<(&str, &str), bool> = HashMap::new();
         let unoffered = batch.waiting().filter(|(_, build, against, _)| {
@@ -12,7 +12,7 @@ impl Scheduler {
         unoffered.map(|(number, ..)| number).collect()
     }
 
-    /// Ends these jobs of a batch: no node can do them.
+    /// Fails the given entries of a batch, because no node offers their builds.
     pub fn refuse(&mut self, id: &str, numbers: Vec<u32>) {
         for number in numbers {
             self.start_entry(BatchEntry { batch: id.into(), number });
@@ -30,7 +30,8 @@ impl Scheduler {
         }
     }
 
-    /// Ends those of the running jobs that are meant; how many. Who works on them is told to give up.
+    /// Cancels the running jobs that match a predicate, and returns their number. Nodes learn of the
+    /// cancellation from their next heartbeat.
     pub fn cancel(&mut self, is_meant: impl Fn(&Job) -> bool) -> u32 {
         let meant = self.jobs.values_mut().filter(|job| job.state == JobState::Running && is_meant(job));
         let mut cancelled = vec![];
@@ -63,7 +64,7 @@ impl Scheduler {
         waited + self.cancel(|job| running.contains(&job.id))
     }
 
-    /// A job ends: nobody has to work on it any more.
+    /// Ends a job and drops its unfinished tasks.
     pub(super) fn end(job: &mut Job, state: JobState) {
         job.state = state;
         job.phase = Phase::Done;
@@ -72,10 +73,11 @@ impl Scheduler {
         }
     }
 
-    /// Takes a report. The first result counts; whether this one did.
+    /// Handles a node's report on a task, and returns whether the report was used. Only a task's first result
+    /// is used.
     pub fn handle_report(&mut self, report: &v1::ReportRequest) -> bool {
         if self.is_cut(&report.job) && report.epoch != self.epoch {
-            // Its spans may be others than another coordinator's.
+            // The task was leased by a previous coordinator, which may have split the recording differently.
             return false;
         }
         self.adopt_reported(&report.job);
@@ -93,7 +95,8 @@ impl Scheduler {
         if task.has_ended() {
             return self.late(report, result.ok());
         }
-        // Two runs of a guest are two recordings: only one of them is the job's.
+        // Each attempt to run a guest makes a different recording, so only the current attempt's result is
+        // accepted.
         let is_others = (&report.node, report.attempt) != (&task.node, task.attempt);
         if task.work == Work::Record && task.attempt > 0 && is_others {
             return false;
@@ -103,7 +106,8 @@ impl Scheduler {
                 if may_doubt && task.doubt(&verdict, &report.node, report.elapsed_us) => {}
             Ok(mut result) => {
                 if let (TaskResult::Replay(verdict), Some(before)) = (&mut result, task.before.take()) {
-                    // An older attempt may have replayed all of the span itself.
+                    // Merge only if the verdicts are adjacent, because an older attempt may have replayed the
+                    // whole span.
                     if before.to.icount == verdict.from.icount {
                         *verdict = verdict.clone().behind(&before);
                     }
@@ -133,8 +137,7 @@ impl Scheduler {
             {
                 return false;
             }
-            // An older attempt's failure says nothing of the one that runs, and one that is told
-            // twice is one.
+            // Ignore the failure of an older attempt, and a failure that was already reported.
             Err(_) if report.attempt != task.attempt || report.node != task.node => return false,
             Err(error) => {
                 task.failures += 1;
@@ -144,7 +147,8 @@ impl Scheduler {
                 task.refused.push(report.node.clone());
                 if !task.promote_copy() {
                     (task.state, task.is_late) = (TaskState::Waiting, false);
-                    // Nobody works on it: a sign of life that was under way does not renew it.
+                    // Clear the node, so that a heartbeat that is still in flight does not renew the failed
+                    // lease.
                     task.node.clear();
                 }
             }
@@ -157,7 +161,9 @@ impl Scheduler {
         true
     }
 
-    /// A second result of a task: kept from counting, but compared.
+    /// Handles a report on a task that has already ended. If its verdict contradicts the first, marks the
+    /// task as disputed and quarantines the reporting node. Returns whether the report repeats the report
+    /// that was used.
     pub(super) fn late(&mut self, report: &v1::ReportRequest, result: Option<TaskResult>) -> bool {
         let task = self.jobs.get_mut(&report.job).and_then(|job| job.tasks.get_mut(report.index as usize));
         let Some(task) = task else { return false };
@@ -175,12 +181,12 @@ impl Scheduler {
         is_retry
     }
 
-    /// Sees whether the job has ended, or a hunt goes on to its next phase.
+    /// Ends a job whose tasks have decided its outcome, or moves a hunt to its next phase.
     pub(super) fn advance(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state == JobState::Running) else { return };
         let silent = job.tasks.iter().find(|task| task.silences >= SILENCES_MAX).map(|task| {
             let last = &task.node;
-            (format!("nodes fell silent with one of its tasks {SILENCES_MAX} times, the last {last}"), false)
+            (format!("the lease on a task expired {SILENCES_MAX} times, most recently on node {last}"), false)
         });
         if let Some((error, is_incompatible)) = hunt::deciding_error(job).or(silent) {
             job.result = JobResult::Failed { error, incompatible: is_incompatible };
@@ -222,7 +228,8 @@ impl Scheduler {
         self.settle(id);
     }
 
-    /// Sees to what waits of a job, and to its end.
+    /// Updates the queue for a job's tasks. If the job has ended, also releases its leases and records its
+    /// result.
     pub(super) fn settle(&mut self, id: &str) {
         self.queue_tasks(id);
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state != JobState::Running) else { return };

@@ -1,4 +1,4 @@
-//! Leases, retries, and what two results of one task come to.
+//! Tests of leases, retries, conflicting results and the end of batches.
 
 use super::*;
 use crate::work::job::FAILURES_MAX;
@@ -105,7 +105,7 @@ fn a_divergence_behind_a_snapshot_is_believed_from_power_on() {
         let again = lease(&mut s, "two", &builds, 1, 0).unwrap();
         let span = again.span.clone().unwrap();
         assert_eq!((span.from_icount, span.to_icount, again.index), (0, 20, 1));
-        assert!(!s.handle_report(&found), "told twice, it counts once");
+        assert!(!s.handle_report(&found), "a repeated report must not count again");
         assert!(s.handle_report(&v1::ReportRequest { verdict: of(second), ..report(&again, "two", 1) }));
         let job = &s.jobs["j"];
         assert_eq!((job.outcome.as_str(), job.tasks[1].span.from_icount), (outcome, from));
@@ -122,11 +122,11 @@ fn a_lease_that_nobody_renews_goes_to_another() {
         v1::HeartbeatRequest { node: "one".into(), running: vec!["j/0/1".into()], ..Default::default() };
     assert!(s.handle_heartbeat(&beat, 90).is_empty());
     s.expire(150);
-    assert!(lease(&mut s, "two", &builds(), 1, 150).is_none(), "renewed");
+    assert!(lease(&mut s, "two", &builds(), 1, 150).is_none(), "the heartbeat must have renewed the lease");
     s.expire(190);
     let second = lease(&mut s, "two", &builds(), 1, 190).unwrap();
     assert_eq!(second.attempt, 2);
-    assert_eq!(s.handle_heartbeat(&beat, 200), vec!["j/0/1"], "the first is told to give up");
+    assert_eq!(s.handle_heartbeat(&beat, 200), vec!["j/0/1"], "the first node must abandon the task");
     assert!(s.handle_report(&report(&second, "two", 1)));
     assert_eq!(s.jobs["j"].state, JobState::Done);
     assert_eq!(s.jobs["j"].outcome, "match");
@@ -188,7 +188,11 @@ fn an_error_behind_a_divergence_changes_nothing() {
             s.handle_report(&v1::ReportRequest { attempt: last.attempt + attempt, ..failed });
             let next = lease(&mut s, "one", &builds(), 1, 0).unwrap();
             let is_given_up = attempt + 1 == FAILURES_MAX;
-            assert_eq!(next.index, if is_given_up { 2 } else { last.index }, "nobody gets it again");
+            assert_eq!(
+                next.index,
+                if is_given_up { 2 } else { last.index },
+                "the task is retried only up to the limit"
+            );
         }
         assert_eq!(s.jobs["j"].state, JobState::Running);
         let mut report = report(&first, "one", 1);
@@ -214,12 +218,16 @@ fn who_was_not_heard_for_a_while_goes_on_if_nobody_else_has_begun() {
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
     s.expire(100);
     assert_eq!(s.jobs["j"].tasks[0].state, TaskState::Waiting);
-    assert_eq!(s.handle_heartbeat(&alive("two", &["j/0/1"]), 101), vec!["j/0/1"], "it is not this one's");
+    assert_eq!(
+        s.handle_heartbeat(&alive("two", &["j/0/1"]), 101),
+        vec!["j/0/1"],
+        "node two does not hold the lease"
+    );
     assert!(s.handle_heartbeat(&alive("one", &["j/0/1"]), 110).is_empty());
     assert!(lease(&mut s, "two", &builds(), 1, 120).is_none());
     assert_eq!(s.jobs["j"].tasks[0].silences, 0);
 
-    // A coordinator that takes over has not heard of it yet.
+    // After a failover, the lease lasts a full period although the node has sent no heartbeat yet.
     let jobs: Vec<Job> = s.jobs.values().cloned().collect();
     let mut next = Scheduler::new(100);
     next.take_over(jobs, 10_000);
@@ -241,7 +249,7 @@ fn a_lease_that_is_taken_back_is_written_so() {
     s.handle_heartbeat(&alive("one", &["j/0/1"]), 110);
     assert_eq!(s.take_changed().jobs[0].tasks[0].state, s.jobs["j"].tasks[0].state);
     s.handle_heartbeat(&alive("one", &["j/0/1"]), 120);
-    assert!(s.take_changed().jobs.is_empty(), "other renewals are not");
+    assert!(s.take_changed().jobs.is_empty(), "an ordinary renewal must not be written");
 }
 
 #[test]
@@ -262,7 +270,7 @@ fn renewals_that_wait_behind_a_coordinator_still_count() {
     let mut s = scheduler(JobKind::Replay, 1);
     s.expire(25);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
-    // Renewed again and again meanwhile, but heard behind the look at the leases.
+    // The node's heartbeats were sent in time, but are processed only after the check for expired leases.
     s.expire(101);
     assert!(lease(&mut s, "two", &builds(), 1, 101).is_none());
     assert!(s.handle_heartbeat(&alive("one", &["j/0/1"]), 102).is_empty());
@@ -274,7 +282,7 @@ fn a_failed_attempt_is_not_renewed_by_a_sign_of_life_that_was_under_way() {
     let task = lease(&mut s, "one", &builds(), 1, 0).unwrap();
     s.handle_report(&v1::ReportRequest { error: "no such block".into(), ..report(&task, "one", 1) });
     assert_eq!(s.handle_heartbeat(&alive("one", &["j/0/1"]), 6), vec!["j/0/1"]);
-    // Nor does it count again, if it is told again.
+    // A repeated report of the failure does not count as a second failure.
     assert!(
         !s.handle_report(&v1::ReportRequest { error: "no such block".into(), ..report(&task, "one", 1) })
     );
@@ -301,10 +309,10 @@ fn a_task_that_nodes_fall_silent_with_fails_its_job_and_frees_the_others() {
         s.expire(now);
     }
     assert_eq!(s.jobs["j"].state, JobState::Failed);
-    let JobResult::Failed { error, .. } = &s.jobs["j"].result else { panic!("it says why") };
-    assert!(error.contains("fell silent"), "{error}");
+    let JobResult::Failed { error, .. } = &s.jobs["j"].result else { panic!("the failed job has no error") };
+    assert!(error.contains("lease on a task expired"), "{error}");
     assert!(s.jobs["j"].tasks.iter().all(Task::has_ended));
-    assert_eq!(s.handle_heartbeat(&alive("one", &[&key]), now), vec![key], "it is told to give up");
+    assert_eq!(s.handle_heartbeat(&alive("one", &[&key]), now), vec![key], "the node must abandon the task");
 }
 
 #[test]
@@ -328,7 +336,7 @@ fn a_node_that_stops_gives_back_what_it_has() {
     assert!(s.handle_heartbeat(&leaves, 2).is_empty());
     assert_eq!(lease(&mut s, "two", &builds(), 1, 3).unwrap().attempt, 2);
     assert_eq!(s.jobs["j"].tasks[0].silences, 0);
-    // What another has by then stays there.
+    // A repeated shutdown notice does not affect the lease that another node now holds.
     s.handle_heartbeat(&leaves, 4);
     assert!(lease(&mut s, "three", &builds(), 1, 5).is_none());
 }
@@ -355,11 +363,13 @@ fn another_node_goes_on_where_one_has_left() {
     let task = lease(&mut s, "two", &builds(), 1, 3).unwrap();
     let span = task.span.clone().unwrap();
     assert_eq!((span.from_icount, span.from_event, span.snapshot_root.len()), (4, 4, 32));
-    // Heard again, it changes nothing.
+    // A repeated handoff changes nothing.
     s.handle_heartbeat(&leaves, 4);
     let rest = serde_json::to_vec(&TaskResult::Replay(part(4, 10))).unwrap().into();
     assert!(s.handle_report(&v1::ReportRequest { verdict: rest, ..report(&task, "two", 1) }));
-    let Some(TaskResult::Replay(whole)) = &s.jobs["j"].tasks[0].result else { panic!("it has a verdict") };
+    let Some(TaskResult::Replay(whole)) = &s.jobs["j"].tasks[0].result else {
+        panic!("the task has no verdict")
+    };
     assert_eq!((whole.from.icount, whole.to.icount, whole.instructions), (0, 10, 10));
 }
 

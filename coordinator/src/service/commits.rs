@@ -1,4 +1,5 @@
-//! Writes what has changed, in groups: while one is on its way to the store's disks, the next gathers.
+//! Writes the coordinator's changes to the store with group commit: while one group of rows is being written,
+//! new changes collect in the next group.
 
 use crate::schedule::Changes;
 use crate::service::notes::of_judged;
@@ -14,16 +15,18 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
 
-/// What can't be written is tried again after so long.
+/// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_millis(500);
-/// Results of batches wait so long for others: nobody waits for one of them, and each row has fifty.
+/// The time for which a group waits for more rows if it is not urgent. Fifty results of a batch share a row,
+/// so waiting saves writes.
 const LINGER: Duration = Duration::from_millis(20);
-/// Rows are written together up to so many bytes.
+/// The maximum total size of the values in one write.
 const GROUP_BYTES: usize = 4 << 20;
-/// And so many of their keys, which the store takes half a MiB of.
+/// The maximum total size of the keys in one write. The store accepts up to 512 KiB.
 const KEYS_BYTES: usize = 128 << 10;
 
-/// A row that is to be written. It is encoded when its turn comes: it may have changed again by then.
+/// A row that is waiting to be written. It is encoded only when it is written, because a newer version may
+/// replace it first.
 enum Row {
     Job(Box<Job>),
     Results(ResultsRow),
@@ -35,7 +38,7 @@ enum Row {
 impl Row {
     fn encode(self) -> Option<Vec<u8>> {
         Some(match self {
-            Row::Job(job) => serde_json::to_vec(&job).expect("a job has string keys only"),
+            Row::Job(job) => serde_json::to_vec(&job).expect("a job has only string keys"),
             Row::Results(jobs) => encode_results(&jobs),
             Row::Batch(row) => row.encode_to_vec(),
             Row::Told(bytes) => bytes,
@@ -46,26 +49,27 @@ impl Row {
 
 #[derive(Default)]
 struct Gathered {
-    /// In the order of their keys: a batch's row comes behind its entries and results.
+    /// The rows of the next group. They are written in key order, which puts a batch's row after its entries
+    /// and results.
     rows: BTreeMap<String, Row>,
-    /// Counts groups.
+    /// The number of the last group whose write has started.
     group: u64,
-    /// Somebody waits for some of them.
+    /// Whether the group must be written without lingering, because a client is waiting for it.
     is_urgent: bool,
 }
 
-/// The rows on their way to the store.
+/// The queue of rows to write to the store. Clones share the queue.
 #[derive(Clone)]
 pub(super) struct Commits {
     store: StoreClient,
     epoch: u64,
     gathered: Arc<Mutex<Gathered>>,
     wake: Arc<Notify>,
-    /// The last group that was written.
+    /// The number of the last group that is durable.
     written: Arc<watch::Sender<u64>>,
-    /// Why nothing can be written at the moment, if that is so.
+    /// The reason why the store currently rejects writes, or `None` if it accepts them.
     waits: Arc<watch::Sender<Option<String>>>,
-    /// Why this coordinator has to stop, once it has.
+    /// The reason why this coordinator must stop, or `None` while it is running.
     stopping: Arc<watch::Sender<Option<String>>>,
 }
 
@@ -99,7 +103,8 @@ impl Commits {
         gathered.group + u64::from(!gathered.rows.is_empty())
     }
 
-    /// Takes changes in the order in which they were made; the group that they are written with.
+    /// Queues the scheduler's changes and returns their commit group. Callers must add changes in the order
+    /// in which they were made.
     pub(super) fn add(&self, changes: Changes) -> u64 {
         let is_urgent =
             !changes.jobs.is_empty() || !changes.batches.is_empty() || !changes.hunting.is_empty();
@@ -118,25 +123,26 @@ impl Commits {
         self.gather(jobs.chain(results).chain(batches).chain(judged).chain(hunting), is_urgent)
     }
 
-    /// Takes rows as they are.
+    /// Queues rows that are already encoded, and returns their commit group.
     pub(super) fn add_told(&self, rows: impl Iterator<Item = (String, Vec<u8>)>) -> u64 {
         self.gather(rows.map(|(key, bytes)| (key, Row::Told(bytes))), true)
     }
 
-    /// Deletes rows.
+    /// Queues the deletion of rows, and returns their commit group.
     pub(super) fn delete(&self, keys: impl Iterator<Item = String>) -> u64 {
         self.gather(keys.map(|key| (key, Row::Deleted)), true)
     }
 
-    /// Refuses, while nothing can be written: what is changed now would not be true for long.
+    /// Fails while the store rejects writes, because a change made now could be lost.
     pub(super) fn can_write(&self) -> Result<(), Status> {
         match &*self.waits.borrow() {
-            Some(why) => Err(Status::unavailable(format!("the coordinator waits for the store: {why}"))),
+            Some(why) => Err(Status::unavailable(format!("the coordinator is waiting for the store: {why}"))),
             None => Ok(()),
         }
     }
 
-    /// Waits until a group is on a majority's disks.
+    /// Waits until a group is durable on a majority of the store's replicas. Fails if the coordinator stops
+    /// first.
     pub(super) async fn written(&self, group: u64) -> Result<(), Status> {
         let (mut written, mut stopping) = (self.written.subscribe(), self.stopping.subscribe());
         tokio::select! {
@@ -148,7 +154,7 @@ impl Commits {
         }
     }
 
-    /// Woken whenever something was written.
+    /// Returns a receiver that is notified whenever a group has been written.
     pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
         self.written.subscribe()
     }
@@ -177,7 +183,7 @@ impl Commits {
         }
     }
 
-    /// Writes a group; false, if this coordinator leads no more.
+    /// Writes a group, in several requests if it is large. Returns false if this coordinator must stop.
     async fn write_group(&self, rows: BTreeMap<String, Row>) -> bool {
         let (mut puts, mut deletes, mut bytes, mut keys) = (vec![], vec![], 0, 0);
         for (key, row) in rows {
@@ -200,20 +206,21 @@ impl Commits {
 
     async fn put(&self, puts: Vec<v1::MetaRow>, deletes: Vec<String>) -> bool {
         while let Err(error) = self.store.meta_write(self.epoch, puts.clone(), deletes.clone()).await {
-            // What was not written is not true: the next coordinator reads the rows.
+            // On a permanent error, stop and discard the state in memory. The next coordinator starts from
+            // the stored rows.
             let why = match &error {
                 StoreError::Fenced(_) => "another coordinator has taken over".to_string(),
-                // A full store, or one without a majority, comes back.
+                // Retry, because a full store or a lost majority is usually temporary.
                 StoreError::Full(_) | StoreError::Unavailable(_) => {
                     if self.waits.borrow().is_none() {
                         let first = puts.first().map(|row| row.key.as_str());
-                        tracing::warn!(%error, first, "can't be written yet");
+                        tracing::warn!(%error, first, "cannot write to the store; retrying");
                     }
                     self.waits.send_replace(Some(error.to_string()));
                     tokio::time::sleep(RETRY).await;
                     continue;
                 }
-                other => format!("jobs can't be written: {other}"),
+                other => format!("cannot write jobs to the store: {other}"),
             };
             self.stopping.send_replace(Some(why));
             return false;

@@ -1,4 +1,4 @@
-//! The console of a guest that a node records, passed on: users reach the coordinator alone.
+//! Proxies the console of a guest that a node is recording, because clients can reach only the coordinator.
 
 use super::Coordinator;
 use crate::work::batch;
@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 impl Coordinator {
-    /// Waits until a node has the job; where that answers.
+    /// Waits until the job is leased, and returns the address of its node.
     async fn runs_at(&self, job: &str) -> Result<String, Status> {
         let mut written = self.commits.subscribe();
         loop {
@@ -24,14 +24,15 @@ impl Coordinator {
             if let Some(node) = found {
                 let scheduler = self.scheduler();
                 let address = scheduler.nodes.get(&node).map(|node| node.address.clone());
-                return address.ok_or_else(|| Status::unavailable(format!("node {node} says no address")));
+                return address
+                    .ok_or_else(|| Status::unavailable(format!("the address of node {node} is unknown")));
             }
             match self.job(job).await? {
                 Some(job) if job.state != JobState::Running => {
                     return Err(Status::not_found(format!("job {} has ended", job.id)));
                 }
                 None if !self.is_to_begin(job) => return Err(Status::not_found(format!("no job {job:?}"))),
-                // A lease is written a moment later than it is given.
+                // Poll as well as waiting for a write, because the leases of a batch are not written.
                 _ => {
                     drop(tokio::time::timeout(std::time::Duration::from_millis(200), written.changed()).await)
                 }
@@ -39,7 +40,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether a job of this id may yet come: a batch's are none before they are leased.
+    /// Returns whether `job` belongs to a running batch. A batch creates an entry's job only when the entry
+    /// is leased.
     fn is_to_begin(&self, job: &str) -> bool {
         batch::of_job(job).is_some_and(|(batch, _)| self.scheduler().batches.contains_key(batch))
     }
@@ -48,7 +50,10 @@ impl Coordinator {
         &self,
         mut typed: Streaming<v1::ConsoleRequest>,
     ) -> Result<ReceiverStream<Result<v1::ConsoleReply, Status>>, Status> {
-        let first = typed.message().await?.ok_or_else(|| Status::invalid_argument("no job is named"))?;
+        let first = typed
+            .message()
+            .await?
+            .ok_or_else(|| Status::invalid_argument("the first console message must name a job"))?;
         let address = self.runs_at(&first.job).await?;
         let node = channel::connect(&address).map_err(|error| Status::unavailable(error.to_string()))?;
         let (sender, forwarded) = mpsc::channel(16);
@@ -60,7 +65,8 @@ impl Coordinator {
                 }
                 next = typed.message().await.ok().flatten();
             }
-            // Who has typed all may still want to read.
+            // Keep the stream open after the client's input ends, because the client may still be reading
+            // output.
             sender.closed().await;
         });
         let reply = NodeClient::new(node).console(ReceiverStream::new(forwarded)).await?;

@@ -1,4 +1,5 @@
-//! Results as they are stored: what a backup takes, and another cluster may be given.
+//! Selects the stored rows of finished jobs and batches, which a backup saves and a restore writes to another
+//! cluster.
 
 use crate::work::batch::{self, entries_prefix, results_prefix};
 use crate::work::job::Job;
@@ -7,10 +8,10 @@ use heddle_proto::wire::{BatchState, JobState};
 use heddle_store::{StoreClient, StoreError};
 use prost::Message as _;
 
-/// Jobs without a batch.
+/// The key prefix of the rows of single jobs.
 pub(crate) const JOB: &str = "job/";
 
-/// What one job or batch row says; none, if it is neither, or has not ended.
+/// The kind of finished work that a row describes.
 enum Ended {
     Job,
     Batch(String),
@@ -27,13 +28,14 @@ fn ended(key: &str, value: &[u8]) -> Option<Ended> {
     (is_its && row.state != BatchState::Running).then(|| Ended::Batch(id.into()))
 }
 
-/// Whether a row may be written as it is: a result, or a part of a batch, whose own row says that it has ended.
+/// Returns whether a restore may write this row: a finished job or batch, or the entries or results of a
+/// batch.
 pub(crate) fn is_result(key: &str, value: &[u8]) -> bool {
     let is_part = ["batch-entries/", "batch-results/"].iter().any(|prefix| key.starts_with(prefix));
     is_part || ended(key, value).is_some()
 }
 
-/// All jobs and batches that have ended. A batch's own row comes last.
+/// Returns the rows of all finished jobs and batches. Each batch's own row follows its entries and results.
 pub async fn rows(store: &StoreClient) -> Result<Vec<v1::MetaRow>, StoreError> {
     let mut rows = store.meta_scan(JOB).await?;
     rows.retain(|row| ended(&row.key, &row.value).is_some());

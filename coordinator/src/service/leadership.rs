@@ -1,5 +1,8 @@
-//! Which of several coordinators leads: the last that has taken over. It says so in the store again and again, and the
-//! others stand by until it is silent there. Should two lead for a moment, the store takes writes from the later one alone.
+//! Leader election among coordinators.
+//!
+//! The coordinator with the newest epoch is the leader, and writes a heartbeat to the store every second.
+//! Standby coordinators take over when the heartbeat stops. If two coordinators are briefly active, the store
+//! accepts writes only from the newer epoch.
 
 use heddle_link::serve::Ready;
 use heddle_proto::v1;
@@ -11,34 +14,35 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The row that names the leader.
+/// The key of the row that holds the leader's heartbeat.
 const KEY: &str = "coordinator";
-/// It is written, and looked at, so often.
+/// The interval at which the leader writes its heartbeat and standbys read it.
 const BEAT: Duration = Duration::from_secs(1);
-/// A leader that has not written for so long has ended, or is cut off from the store, and then stands back by itself.
+/// A standby takes over after this long without a heartbeat. A leader that cannot write for this long steps
+/// down.
 const SILENCE: Duration = Duration::from_secs(4);
-/// A coordinator that does not lead yet says what it waits for after so long.
+/// The time after which the store counts as unresponsive, for warnings and readiness.
 const SAYS_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leader {
-    /// For people.
+    /// The leader's address, which is only displayed.
     address: String,
     epoch: u64,
-    /// Counts up.
+    /// A counter that increases with each heartbeat.
     beat: u64,
 }
 
-/// A leader's signs of life.
+/// The writer of the leader's heartbeat.
 pub(crate) struct Leadership {
     store: StoreClient,
     leader: Leader,
-    /// The store has no room for them, so another coordinator may lead, too.
+    /// Set while the store is too full to accept the heartbeat. Another coordinator may then be active too.
     is_unheard: Arc<AtomicBool>,
 }
 
 impl Leadership {
-    /// Says that the coordinator of this epoch leads.
+    /// Writes the first heartbeat, which announces the coordinator with this epoch as the leader.
     pub(crate) async fn begin(
         store: &StoreClient,
         epoch: u64,
@@ -53,16 +57,17 @@ impl Leadership {
 
     async fn beat(&mut self) -> Result<(), StoreError> {
         self.leader.beat += 1;
-        let value = serde_json::to_vec(&self.leader).expect("it has string keys only").into();
+        let value = serde_json::to_vec(&self.leader).expect("the heartbeat has only string keys").into();
         let row = v1::MetaRow { key: KEY.into(), value };
         let written = self.store.meta_write(self.leader.epoch, vec![row], vec![]).await;
-        // Deletions need a coordinator. So each leads, and writes nothing, until there is room.
+        // Stay active if the store is full, because users need a coordinator to delete recordings. Every
+        // standby then becomes active too, until there is free space.
         let is_full = matches!(written, Err(StoreError::Full(_)));
         self.is_unheard.store(is_full, Ordering::Relaxed);
         if is_full { Ok(()) } else { written }
     }
 
-    /// Goes on saying it; ends with the reason why it leads no more.
+    /// Writes heartbeats until this coordinator is no longer the leader, and returns the reason.
     pub(crate) async fn go_on(mut self) -> String {
         let mut said = Instant::now();
         loop {
@@ -71,7 +76,7 @@ impl Leadership {
                 Ok(()) => said = Instant::now(),
                 Err(StoreError::Fenced(_)) => return "another coordinator has taken over".into(),
                 Err(error) if said.elapsed() > SILENCE => {
-                    return format!("it can't reach the store: {error}");
+                    return format!("the coordinator cannot reach the store: {error}");
                 }
                 Err(_) => {}
             }
@@ -79,7 +84,7 @@ impl Leadership {
     }
 }
 
-/// Waits until nobody leads; `ready` says for whom.
+/// Waits until there is no live leader. Meanwhile, `ready` names the current leader.
 pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) {
     let (mut heard, mut last) = (Instant::now(), None);
     loop {
@@ -90,16 +95,20 @@ pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) 
                 else {
                     return;
                 };
-                let why = format!("it stands by for {}", leader.address);
+                let why = format!("this coordinator stands by for {}", leader.address);
                 if last.as_ref() != Some(&leader) {
                     (heard, last) = (Instant::now(), Some(leader));
                 } else if heard.elapsed() > SILENCE {
-                    tracing::warn!(silent = last.unwrap_or_default().address, "takes over as coordinator");
+                    tracing::warn!(
+                        silent = last.unwrap_or_default().address,
+                        "the leader's heartbeat has stopped; taking over as coordinator"
+                    );
                     return;
                 }
                 why
             }
-            // The leader can't do anything either.
+            // Restart the timeout, because the leader cannot write its heartbeat while the store is
+            // unavailable.
             Err(error) => {
                 heard = Instant::now();
                 waits(&error)
@@ -110,7 +119,7 @@ pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) 
     }
 }
 
-/// Says in `ready`, for ever, whether the store answers.
+/// Reports in `ready` whether the store answers. Never returns.
 pub(crate) async fn watch_store(store: StoreClient, ready: watch::Sender<Ready>) {
     let store = store.with_patience(SAYS_AFTER);
     loop {
@@ -120,10 +129,10 @@ pub(crate) async fn watch_store(store: StoreClient, ready: watch::Sender<Ready>)
 }
 
 fn waits(error: &StoreError) -> String {
-    format!("it waits for the store: {error}")
+    format!("the coordinator is waiting for the store: {error}")
 }
 
-/// The store's answer, with a warning if it is late.
+/// Awaits a request to the store, and logs a warning if the request is slow.
 pub(crate) async fn of_store<T>(store: &StoreClient, answer: impl Future<Output = T>) -> T {
     let mut answer = std::pin::pin!(answer);
     if let Ok(answer) = tokio::time::timeout(SAYS_AFTER, &mut answer).await {

@@ -1,4 +1,4 @@
-//! What a coordinator tells of itself: how much waits to be done, and who does it.
+//! The coordinator's metrics: the amount of pending work, and the nodes and slots available for it.
 
 use crate::schedule::Scheduler;
 use heddle_link::telemetry::meter;
@@ -6,7 +6,7 @@ use opentelemetry::KeyValue;
 use opentelemetry::metrics::Gauge;
 use std::sync::LazyLock;
 
-/// The instruments; made at their first use, which comes after telemetry has started.
+/// The metric instruments. They are created on first use, because telemetry must be initialized first.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
 pub(crate) struct Metrics {
@@ -23,17 +23,18 @@ impl Metrics {
         };
         Metrics {
             tasks: gauge("heddle.coordinator.tasks", "Tasks of running jobs, by state"),
-            slots: gauge("heddle.coordinator.slots", "Replays that the nodes heard of run at once"),
+            slots: gauge("heddle.coordinator.slots", "Total task slots on ready nodes"),
             nodes: gauge("heddle.coordinator.nodes", "Nodes, by state"),
             remaining: meter()
                 .f64_gauge("heddle.coordinator.remaining")
                 .with_unit("s")
-                .with_description("Estimated time until all that waits is done")
+                .with_description("Estimated time until all waiting and leased tasks are done")
                 .build(),
         }
     }
 
-    /// How things stand at `now`. A node that was silent for `lease_ms` is lost.
+    /// Records the scheduler's current state. A node counts as lost if it is quarantined or has sent no
+    /// heartbeat for `lease_ms`.
     pub(crate) fn stands(&self, scheduler: &Scheduler, now: u64, lease_ms: u64) {
         let (waiting, leased) = scheduler.tasks();
         let is_heard = |heard: u64| now < heard + lease_ms;

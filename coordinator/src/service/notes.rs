@@ -1,4 +1,5 @@
-//! What users keep with the coordinator, and what it keeps for them of each recording: small texts under keys.
+//! Notes are small values that the coordinator stores under keys, such as findings and the last replay result
+//! of each recording.
 
 use super::findings::note_view;
 use super::{Coordinator, away};
@@ -14,13 +15,14 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, HashSet};
 use tonic::{Code, Status};
 
-/// Notes are rows whose keys begin so.
+/// The key prefix of the store's rows that hold notes.
 const KEY: &str = "note/";
-/// What users may write.
+/// The key prefixes that ordinary users may write.
 const USERS: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
-/// What operators may write beside: where the archive is, and results that another cluster had.
+/// The key prefixes that only operators may write: the archive's settings, and replay results restored from
+/// another cluster.
 const OPERATORS: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
-/// Longest note.
+/// The maximum size of a note.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// Records of deletions are kept for this long, so that a backup disk that was offline for months still learns of them.
 const DELETION_DAYS: u32 = 400;
@@ -32,9 +34,10 @@ struct Dated {
     at_unix_ms: u64,
 }
 
-/// Rows that say when, and by what, a recording was last judged, and last found to match.
+/// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
+/// match.
 pub(super) fn of_judged(judged: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
-    let value = serde_json::to_vec(judged).expect("it has string keys only");
+    let value = serde_json::to_vec(judged).expect("a replay result has only string keys");
     let kinds = if judged.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
     let id = judged.recording;
     kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
@@ -76,10 +79,13 @@ impl Coordinator {
         }
         let is_result = ended.is_some_and(|key| is_result(key, &note.value));
         if !(is_one(&USERS) || is_one(&OPERATORS) || is_result) || note.key.len() > 200 {
-            return Err(Status::invalid_argument(format!("a note's key begins with {}", USERS.join(" or "))));
+            return Err(Status::invalid_argument(format!(
+                "invalid note key: it must start with {} and have at most 200 bytes",
+                USERS.join(" or ")
+            )));
         }
         if note.value.len() > NOTE_BYTES_MAX {
-            return Err(Status::invalid_argument(format!("a note has at most {NOTE_BYTES_MAX} bytes")));
+            return Err(Status::invalid_argument(format!("a note may have at most {NOTE_BYTES_MAX} bytes")));
         }
         let key = ended.map_or_else(|| row_key(&note.key), String::from);
         self.put_row(key, (!note.value.is_empty()).then(|| note.value.to_vec())).await

@@ -1,4 +1,5 @@
-//! Nodes that wait for work. Only as many are woken as there is work for.
+//! Holds the lease requests of idle nodes until there is work. Each change wakes at most as many requests as
+//! there are waiting tasks.
 
 use crate::schedule::Scheduler;
 use parking_lot::Mutex;
@@ -8,19 +9,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Nodes that offer the same builds.
+/// The waiting requests of nodes that offer the same builds.
 #[derive(Default)]
 struct Alike {
     waiting: AtomicU64,
     wake: Notify,
 }
 
-/// Nodes that wait, by the builds that they offer.
+/// The waiting lease requests, grouped by the builds that their nodes offer.
 #[derive(Clone, Default)]
 pub(super) struct Parked(Arc<Mutex<HashMap<Vec<String>, Arc<Alike>>>>);
 
 impl Parked {
-    /// Tries to `lease` until there is something, or the time is up.
+    /// Calls `lease` now and after each wakeup, until it returns a value or `wait` has passed.
     pub(super) async fn wait<T>(
         &self,
         builds: &[String],
@@ -36,7 +37,8 @@ impl Parked {
         loop {
             let woken = alike.wake.notified();
             tokio::pin!(woken);
-            // From before the look at the work: what comes right behind it wakes this one.
+            // Register for the wakeup before checking for work, so that work that arrives in between is not
+            // missed.
             woken.as_mut().enable();
             if let Some(leased) = lease() {
                 return Some(leased);
@@ -50,7 +52,7 @@ impl Parked {
         }
     }
 
-    /// Wakes as many as there may be work for.
+    /// Wakes the requests for which the scheduler may have work.
     pub(super) fn wake(&self, scheduler: &Scheduler) {
         let (waiting, _) = scheduler.tasks();
         if waiting == 0 {

@@ -1,23 +1,23 @@
-//! Recorders and their signs of life. One that falls silent has its recording cut
-//! at the durable prefix, by a higher epoch.
+//! Tracks the heartbeats of recorders. When a recorder stops responding, the coordinator fences it with a
+//! higher epoch and truncates its recording to the committed events.
 
 use heddle_link::boxed;
 use heddle_proto::{Hash, RecordingId};
 use heddle_store::{StoreClient, StoreError};
 use std::collections::HashMap;
 
-/// When each recorder was last heard.
+/// The liveness of the recorder of each open recording.
 #[derive(Debug, Default)]
 pub struct Recorders {
     heard_unix_ms: HashMap<RecordingId, u64>,
     fenced: HashMap<RecordingId, u64>,
-    /// Events that each had committed at the last look.
+    /// The number of committed events in each open recording at the last poll.
     committed: HashMap<RecordingId, u64>,
     polled_unix_ms: u64,
 }
 
 impl Recorders {
-    /// A sign of life; whether that recorder has been fenced.
+    /// Records a recorder's heartbeat. Returns whether the recorder has been fenced.
     pub fn handle_sign(&mut self, id: RecordingId, epoch: u64, now: u64) -> bool {
         if self.fenced.get(&id).is_some_and(|fenced| epoch < *fenced) {
             return true;
@@ -26,9 +26,11 @@ impl Recorders {
         false
     }
 
-    /// The recordings among `open` whose recorder was silent for `silence_ms`. One
-    /// never heard of counts from the first look at it. Each comes with its committed events: where
-    /// there are more than before, somebody lives who can't reach this coordinator.
+    /// Returns the open recordings whose recorder has shown no activity for `timeout_ms`.
+    ///
+    /// `open` lists each open recording with its number of committed events. New events count as activity,
+    /// because a live recorder may be able to reach the store but not this coordinator. A recording that
+    /// never had a heartbeat is timed from the first poll that saw it.
     pub fn poll_silent(
         &mut self,
         open: &[(RecordingId, u64)],
@@ -39,7 +41,8 @@ impl Recorders {
         self.polled_unix_ms = now;
         let committed: HashMap<RecordingId, u64> = open.iter().copied().collect();
         self.heard_unix_ms.retain(|id, _| committed.contains_key(id));
-        // Who was fenced is sealed. One that is open again was deleted and is begun anew.
+        // A fenced recording is sealed. If it is open again, it was deleted and restarted, so the fence no
+        // longer applies.
         self.fenced.retain(|id, _| !committed.contains_key(id));
         for (id, events) in &committed {
             if self.committed.get(id).is_some_and(|before| before != events) {
@@ -48,7 +51,7 @@ impl Recorders {
         }
         self.committed = committed;
         if has_slept {
-            // It was this coordinator that heard nothing: everybody gets a new chance.
+            // This coordinator was paused and could not receive heartbeats, so restart every timeout.
             self.heard_unix_ms.values_mut().for_each(|heard| *heard = now);
         }
         open.iter()
@@ -58,14 +61,14 @@ impl Recorders {
             .collect()
     }
 
-    /// The recorder was fenced by `epoch`.
+    /// Records that `epoch` has fenced the recording's recorder.
     pub fn fence(&mut self, id: RecordingId, epoch: u64) {
         self.fenced.insert(id, epoch);
         self.heard_unix_ms.remove(&id);
     }
 }
 
-/// Fences the recorder and seals what is committed; the epoch that fences.
+/// Fences a recording's recorder and seals the recording at its committed events. Returns the new epoch.
 #[boxed]
 pub async fn cut(store: &StoreClient, id: RecordingId, token: &[u8]) -> Result<u64, StoreError> {
     let opened = store.open(id, token, &[], true).await?;
@@ -73,7 +76,7 @@ pub async fn cut(store: &StoreClient, id: RecordingId, token: &[u8]) -> Result<u
         let row = store.get(id).await?;
         let last = Hash::from_slice(&row.last_chunk).map_err(|e| StoreError::Corrupt(e.to_string()))?;
         match store.seal(id, opened.epoch, row.committed_events, last, true).await {
-            // An append of the old epoch was applied in between.
+            // An append from the old epoch was applied after the row was read, so read the row again.
             Err(StoreError::Gap(_) | StoreError::Conflict(_)) => {}
             done => return done.map(|()| opened.epoch),
         }
@@ -94,7 +97,7 @@ mod tests {
         }
         assert_eq!(recorders.poll_silent(&[(id, 0)], 2000, 1000), vec![id]);
         recorders.fence(id, 2);
-        assert!(recorders.handle_sign(id, 1, 2001), "the old epoch is told");
+        assert!(recorders.handle_sign(id, 1, 2001), "a recorder with the old epoch must be fenced");
         let unheard = RecordingId([2; 16]);
         assert!(recorders.poll_silent(&[(unheard, 0)], 2500, 1000).is_empty());
         assert!(recorders.poll_silent(&[(unheard, 0)], 3400, 1000).is_empty());
@@ -110,7 +113,7 @@ mod tests {
         assert!(recorders.handle_sign(id, 1, 1100));
         assert!(recorders.poll_silent(&[(id, 0)], 1500, 1000).is_empty());
         for now in (1600..5000).step_by(500) {
-            assert!(!recorders.handle_sign(id, 1, now), "its epochs begin anew, too");
+            assert!(!recorders.handle_sign(id, 1, now), "a restarted recording must not be fenced");
             assert!(recorders.poll_silent(&[(id, 0)], now + 400, 1000).is_empty());
         }
     }

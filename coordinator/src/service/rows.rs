@@ -1,14 +1,14 @@
-//! Jobs and tasks as clients are told of them.
+//! Converts jobs and tasks to the protobuf rows that clients receive.
 
 use crate::work::job::{Job, Task, TaskState};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{v1, wire};
 use prost::Message as _;
 
-/// A reply with jobs has no more of them once it is longer than this.
+/// A page of jobs ends with the first row that takes its size above this limit.
 const LISTED_BYTES: usize = 1 << 20;
 
-/// A job as it is told.
+/// Converts a job to its protobuf row.
 pub(crate) fn job_row(job: &Job) -> v1::JobRow {
     v1::JobRow {
         id: job.id.clone(),
@@ -26,7 +26,7 @@ pub(crate) fn job_row(job: &Job) -> v1::JobRow {
     }
 }
 
-/// As many rows as a reply may hold.
+/// Returns a reply with as many of the rows as fit in one page.
 pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
     let (mut jobs, mut bytes) = (vec![], 0);
     for row in rows {
@@ -40,7 +40,7 @@ pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
 }
 
 fn task_row(index: usize, task: &Task) -> v1::TaskRow {
-    // Where the first of its nodes began.
+    // Report the original start of the span, which a handoff between nodes moves forward.
     let from_icount = match (&task.result, &task.before) {
         (Some(TaskResult::Replay(verdict)), _) => verdict.from.icount,
         (_, Some(before)) => before.from.icount,

@@ -1,4 +1,4 @@
-//! What the coordinator answers.
+//! The handlers of the coordinator's gRPC methods.
 
 use super::scope::{Touchable, may, may_ask, may_see};
 use super::{Coordinator, TRACES_MAX, away};
@@ -18,24 +18,27 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Longest wait of a lease request for work.
+/// The maximum time for which a lease request waits for work.
 const LEASE_WAIT_MS_MAX: u64 = 5000;
-/// Longest part of a batch: it becomes a row.
+/// The maximum size of one message of a batch submission. Each message is stored as one row.
 const PART_BYTES_MAX: usize = 2 << 20;
-/// Most parts of a batch.
+/// The maximum number of messages in a batch submission.
 const PARTS_MAX: usize = 1000;
 
 type Rows<T> = ReceiverStream<Result<T, Status>>;
 
 fn check_id(id: &str) -> Result<(), Status> {
     if id.is_empty() || id.len() > 64 || !id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
-        return Err(Status::invalid_argument("a job's id is 1 to 64 letters, digits and dashes"));
+        return Err(Status::invalid_argument(
+            "a job or batch id must have 1 to 64 letters, digits or dashes",
+        ));
     }
     Ok(())
 }
 
 impl Coordinator {
-    /// The trace that a request belongs to is that of its tasks.
+    /// Remembers the current request's trace context, so that the tasks of the job or batch `id` join that
+    /// trace.
     pub(super) fn note_trace(&self, id: &str) {
         let trace = telemetry::current();
         if trace.is_empty() {
@@ -48,12 +51,13 @@ impl Coordinator {
         traces.insert(id.into(), trace);
     }
 
-    /// One that has just taken over has not heard of all nodes yet.
+    /// Returns whether the coordinator started less than a lease ago, so that some nodes may not have
+    /// registered yet.
     pub(super) fn is_young(&self) -> bool {
         self.started.elapsed() < Duration::from_millis(self.lease_ms)
     }
 
-    /// Sends the results of a batch as they come; until it has ended, or nobody listens.
+    /// Streams the results of a batch until the batch ends or the client disconnects.
     async fn send_results(
         &self,
         id: &str,
@@ -68,7 +72,7 @@ impl Coordinator {
             if is_behind {
                 self.send_stored(id, touchable, &mut sent, rows).await?;
             }
-            // What has just ended is at hand.
+            // Recently finished jobs are still in memory. If any has been dropped, read the store again.
             let live = self.look(|scheduler| {
                 let batch = scheduler.batches.get(id)?;
                 let ended = batch.ended_after(at);
@@ -97,7 +101,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// What was asked for as a batch, if the caller may touch all of it.
+    /// Returns the messages that submitted a batch. Fails unless the caller may access all of the batch's
+    /// recordings.
     async fn told(&self, id: &str, touchable: &Touchable) -> Result<Vec<v1::BatchRequest>, Status> {
         let rows = self.store.meta_scan(&batch::entries_prefix(id)).await;
         let rows = rows.map_err(away)?;
@@ -110,11 +115,11 @@ impl Coordinator {
         if is_all {
             Ok(told)
         } else {
-            Err(Status::permission_denied("some of its recordings are not for this caller"))
+            Err(Status::permission_denied("the batch has recordings outside the caller's label scope"))
         }
     }
 
-    /// Sends those results of a batch that are in the store and were not sent.
+    /// Sends the stored results of a batch that are not in `sent`, and adds them to `sent`.
     async fn send_stored(
         &self,
         id: &str,
@@ -167,7 +172,10 @@ impl Service for Coordinator {
         while let Some(part) = parts.message().await? {
             entries += part.entries.len();
             if part.encoded_len() > PART_BYTES_MAX || entries > batch::JOBS_MAX || told.len() >= PARTS_MAX {
-                return Err(Status::invalid_argument("too much for a batch, or for one part of it"));
+                return Err(Status::invalid_argument(format!(
+                    "the batch is too large: the limits are {} recordings, {PARTS_MAX} messages and {PART_BYTES_MAX} bytes per message",
+                    batch::JOBS_MAX
+                )));
             }
             told.push(part);
         }
@@ -185,7 +193,9 @@ impl Service for Coordinator {
         if let touchable @ Some(_) = &self.touchable(&caller).await? {
             let mut recordings = told.iter().flat_map(|part| &part.entries).map(|entry| &entry.recording);
             if !recordings.all(|id| RecordingId::from_slice(id).is_ok_and(|id| may(touchable, id))) {
-                return Err(Status::permission_denied("some of these recordings are not for this caller"));
+                return Err(Status::permission_denied(
+                    "the batch has recordings outside the caller's label scope",
+                ));
             }
         }
         self.note_trace(&id);
@@ -263,7 +273,7 @@ impl Service for Coordinator {
             let mut jobs: Vec<Job> = jobs.filter(|job| job.id > after && may(job)).collect();
             let is_last = jobs.is_empty();
             if is_last {
-                // Those that run come last, whatever their numbers.
+                // The last page lists the running jobs, regardless of their entry numbers.
                 jobs = self.scheduler().running_of(&batch).filter(|job| may(job)).cloned().collect();
             }
             let reply = page(jobs.iter().map(job_row));
@@ -274,7 +284,8 @@ impl Service for Coordinator {
             let (jobs, more) = self.single_jobs(&after).await?;
             after = jobs.last().map(|job| job.id.clone()).unwrap_or_default();
             all.extend(jobs.into_iter().filter(&may));
-            // A page that has nothing for this caller is no answer yet.
+            // Skip pages with no jobs that the caller may see, because the client continues after the last
+            // job that it received.
             if !all.is_empty() || !more {
                 let reply = page(all.iter().map(job_row));
                 return Ok(Response::new(v1::JobsReply { more: reply.more || more, ..reply }));
@@ -301,7 +312,7 @@ impl Service for Coordinator {
                 };
                 let row = job.as_ref().map(job_row).ok_or_else(|| Status::not_found(format!("no job {id}")));
                 let is_last = row.as_ref().map_or(true, |row| row.state != JobState::Running);
-                // Others' changes are nothing to tell.
+                // Every write wakes this loop, so send the job only if it has changed.
                 if row.as_ref().ok() != last.as_ref() || is_last {
                     last = row.as_ref().ok().cloned();
                     if sender.send(row).await.is_err() {
@@ -320,7 +331,7 @@ impl Service for Coordinator {
         let caller = Caller::of(&request);
         let v1::CancelRequest { job, batch } = request.into_inner();
         if job.is_empty() && batch.is_empty() {
-            return Err(Status::invalid_argument("neither a job nor a batch is named"));
+            return Err(Status::invalid_argument("the request must name a job or a batch to cancel"));
         }
         caller.touches(if batch.is_empty() { &job } else { &batch });
         let touchable = self.touchable(&caller).await?;
@@ -329,7 +340,8 @@ impl Service for Coordinator {
             is_named && may(&touchable, other.recording)
         };
         let cancelled = self.change(|scheduler| {
-            // Who may not touch all of a batch ends those of its jobs that run.
+            // A caller without access to all of a batch's recordings cancels only the running jobs that it
+            // may access.
             let live = scheduler.batches.get(&batch);
             let is_all = live.is_some_and(|live| live.all_recordings().all(|id| may(&touchable, id)));
             let whole = if is_all { scheduler.cancel_batch(&batch) } else { 0 };
@@ -392,10 +404,10 @@ impl Service for Coordinator {
         let wait = Duration::from_millis(request.wait_ms.min(LEASE_WAIT_MS_MAX));
         let builds = [&request.builds[..], &request.former_builds].concat();
         let lease = || {
-            // What would come of it could not be kept.
+            // Lease nothing while the store rejects writes, because the results could not be stored.
             self.commits.can_write().ok()?;
-            // The clock is asked when it is this request's turn. Who has a task is written, and nobody waits for it:
-            // a coordinator that does not know it is told by the node.
+            // Read the clock only after locking the scheduler. Do not wait for the lease to be written,
+            // because the node's heartbeat reports the lease to a new coordinator.
             let (tasks, _) = self.apply(|scheduler| scheduler.lease(&request, self.epoch, self.now()));
             (!tasks.is_empty()).then_some(tasks)
         };

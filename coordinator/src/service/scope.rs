@@ -10,14 +10,14 @@ use heddle_proto::{RecordingId, v1};
 use std::collections::HashSet;
 use tonic::Status;
 
-/// Recordings that a caller may touch, if it is limited to some.
+/// The recordings that a label-scoped caller may access, or `None` if the caller may access all recordings.
 pub(super) type Touchable = Option<HashSet<RecordingId>>;
 
 pub(super) fn may(touchable: &Touchable, recording: RecordingId) -> bool {
     touchable.as_ref().is_none_or(|known| known.contains(&recording))
 }
 
-/// Whether a caller's role and labels allow such a batch.
+/// Fails unless the caller's role and label scope allow it to submit this batch.
 pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
     let plan = told.first().and_then(|part| part.plan.as_ref());
     let guest =
@@ -36,7 +36,7 @@ pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), 
         _ => &[Role::Replayer],
     };
     if !needed.iter().any(|role| caller.has(*role)) {
-        return Err(Status::permission_denied(format!("this needs the role {}", needed[0])));
+        return Err(Status::permission_denied(format!("submitting this batch needs the role {}", needed[0])));
     }
     // These labels change how the cluster treats a recording.
     let reserved = [HOLD, EMULATOR, TEMPLATE].into_iter().find(|key| guest.labels.contains_key(*key));
@@ -46,13 +46,14 @@ pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), 
     let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
     match caller.only().into_iter().flatten().all(is_within) {
         true => Ok(()),
-        false => {
-            Err(Status::permission_denied("its recordings would have labels that are not for this caller"))
-        }
+        false => Err(Status::permission_denied(
+            "the new recordings would have labels outside the caller's label scope",
+        )),
     }
 }
 
-/// Whether a caller may see a batch: one that is limited to some labels sees those of others who are.
+/// Returns whether the caller may see a batch. A label-scoped caller sees only batches whose submitter's
+/// scope includes all of the caller's labels.
 pub(super) fn may_see(caller: &Caller, row: &v1::BatchRow) -> bool {
     caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
 }

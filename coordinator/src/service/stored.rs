@@ -1,4 +1,4 @@
-//! What has ended: it is in the store alone, and goes there with time.
+//! Reads jobs and batches from the store, and deletes finished ones when their retention expires.
 
 use super::{Coordinator, DAY_MS, Keeps, away};
 use crate::work::batch::{self, decode_results};
@@ -10,36 +10,36 @@ use prost::Message as _;
 use std::time::Duration;
 use tonic::Status;
 
-/// Old results are looked for so often.
+/// The interval between checks for expired results.
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
-/// From the start on: a cluster that comes up has other things to do.
+/// The delay before the first check, which avoids extra load while the cluster starts.
 const SWEEP_FIRST: Duration = Duration::from_secs(300);
 
 fn read_job(row: &v1::MetaRow) -> Result<Job, Status> {
     serde_json::from_slice(&row.value)
-        .map_err(|error| Status::data_loss(format!("read {}: {error}", row.key)))
+        .map_err(|error| Status::data_loss(format!("cannot parse row {}: {error}", row.key)))
 }
 
 impl Coordinator {
-    /// The rows of batches whose keys begin with `id`, oldest first.
+    /// Returns the rows of the batches whose ids start with `id`, oldest first.
     pub(super) async fn batch_rows(&self, id: &str) -> Result<Vec<v1::BatchRow>, Status> {
         let rows = self.store.meta_scan(&format!("{}{id}", batch::KEY)).await.map_err(away)?;
         let rows = rows.iter().map(|row| {
             v1::BatchRow::decode(&row.value[..])
-                .map_err(|error| Status::data_loss(format!("read {}: {error}", row.key)))
+                .map_err(|error| Status::data_loss(format!("cannot parse row {}: {error}", row.key)))
         });
         let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
         rows.sort_by_key(|row| row.created_unix_ms);
         Ok(rows)
     }
 
-    /// One batch, as far as it is written.
+    /// Returns the stored row of a batch. The counts of a running batch are not up to date in that row.
     pub(super) async fn batch_row(&self, id: &str) -> Result<Option<v1::BatchRow>, Status> {
         let rows = self.batch_rows(id).await?;
         Ok(rows.into_iter().find(|row| row.plan.as_ref().is_some_and(|plan| plan.id == id)))
     }
 
-    /// The jobs of a batch that are written, from `row` on.
+    /// Returns one page of a batch's stored rows of results, starting at `row`, each with its row number.
     pub(super) async fn stored_results(
         &self,
         id: &str,
@@ -49,14 +49,16 @@ impl Coordinator {
             (batch::results_prefix(id), row.checked_sub(1).map(|row| batch::results_key(id, row)));
         let (rows, _) = self.store.meta_page(&prefix, &from.unwrap_or_default()).await.map_err(away)?;
         let rows = rows.iter().map(|row| {
-            let bad = |what: String| Status::data_loss(format!("read {}: {what}", row.key));
-            let number = row.key[prefix.len()..].parse().map_err(|_| bad("no number".into()))?;
+            let bad = |what: String| Status::data_loss(format!("cannot parse row {}: {what}", row.key));
+            let number = row.key[prefix.len()..]
+                .parse()
+                .map_err(|_| bad("the key does not end in a row number".into()))?;
             decode_results(&row.value).map(|jobs| (number, jobs)).map_err(|error| bad(error.to_string()))
         });
         rows.collect()
     }
 
-    /// A job that has ended, or runs.
+    /// Returns a running or finished job, from memory or else from the store.
     pub(super) async fn job(&self, id: &str) -> Result<Option<Job>, Status> {
         if let Some(job) = self.look(|scheduler| scheduler.jobs.get(id).cloned()).await? {
             return Ok(Some(job));
@@ -72,12 +74,12 @@ impl Coordinator {
         rows.iter().find(|row| row.key == key).map(read_job).transpose()
     }
 
-    /// Jobs without a batch whose ids are behind `after`, and whether there are more.
+    /// Returns one page of the single jobs whose ids sort after `after`, and whether more pages follow.
     pub(super) async fn single_jobs(&self, after: &str) -> Result<(Vec<Job>, bool), Status> {
         let after = if after.is_empty() { String::new() } else { format!("job/{after}") };
         let (rows, more) = self.store.meta_page("job/", &after).await.map_err(away)?;
         let mut jobs = rows.iter().map(read_job).collect::<Result<Vec<Job>, _>>()?;
-        // Leases are written a little later.
+        // Prefer the state in memory for running jobs, because leases are written asynchronously.
         let scheduler = self.scheduler();
         for job in &mut jobs {
             if let Some(live) = scheduler.jobs.get(&job.id).filter(|live| live.state == JobState::Running) {
@@ -87,20 +89,20 @@ impl Coordinator {
         Ok((jobs, more))
     }
 
-    /// Deletes old results, again and again.
+    /// Deletes expired results periodically.
     pub(super) async fn sweep(self, keeps: Keeps) {
         tokio::time::sleep(SWEEP_FIRST).await;
         while self.stopping.borrow().is_none() {
             if let Err(error) = self.sweep_once(keeps).await {
-                tracing::warn!(%error, "old results are not deleted yet");
+                tracing::warn!(%error, "cannot delete expired results; will retry");
             }
             tokio::time::sleep(SWEEP_EVERY).await;
         }
     }
 
-    /// Deletes results that are older than they are kept, and the oldest of too many.
+    /// Deletes the results that exceed the retention policy's age or count.
     pub async fn sweep_once(&self, keeps: Keeps) -> Result<(), Status> {
-        /// Something that has ended: when, what it is called, whether it is a batch, and its results.
+        /// A finished job or batch: its end time, its id, whether it is a batch, and its number of results.
         type Ended = (u64, String, bool, u64);
         let mut ended: Vec<Ended> = vec![];
         for row in self.batch_rows("").await?.into_iter().filter(|row| row.state != BatchState::Running) {
@@ -128,7 +130,8 @@ impl Coordinator {
             }
             let mut keys = vec![];
             if is_batch {
-                // Its row goes last: until then a coordinator that takes over finds what is left.
+                // Delete the batch's own row last, so that the next coordinator can finish an interrupted
+                // deletion.
                 for prefix in [batch::entries_prefix(&id), batch::results_prefix(&id)] {
                     let rows = self.store.meta_scan(&prefix).await.map_err(away)?;
                     keys.extend(rows.into_iter().map(|row| row.key));

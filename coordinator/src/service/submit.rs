@@ -26,13 +26,15 @@ fn invalid(error: InvalidSpec) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// Why a recording can't be replayed, if that is so.
+/// Fails if the recording is still open or has no events.
 fn refusal(row: &v1::RecordingRow) -> Result<(), Status> {
     if row.state == RecordingState::Recording {
         return Err(Status::failed_precondition("the recording has not ended yet"));
     }
     if row.committed_events == 0 {
-        return Err(Status::not_found("the recording has no events: nothing of it was committed"));
+        return Err(Status::not_found(
+            "the recording has no events: its recorder stopped before any were committed",
+        ));
     }
     Ok(())
 }
@@ -117,7 +119,7 @@ impl Coordinator {
         }
         // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
         if self.is_young() {
-            return Err(Status::unavailable("no node that offers the build has been heard yet"));
+            return Err(Status::unavailable("no node that offers the build has registered yet"));
         }
         let builds = match scheduler.is_offered(&[against]) {
             true if scheduler.is_offered(&[build]) => format!("both {build} and {against}"),
@@ -151,7 +153,8 @@ impl Coordinator {
         Ok(jobs)
     }
 
-    /// Takes a batch in, and writes it.
+    /// Validates and plans a new batch, starts it, and waits until it is stored. `only` is the submitter's
+    /// label scope.
     pub(super) async fn take_batch(
         &self,
         told: Vec<v1::BatchRequest>,
@@ -164,7 +167,7 @@ impl Coordinator {
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
         let unoffered = self.scheduler().unoffered(&batch);
         if self.is_young() && !unoffered.is_empty() {
-            return Err(Status::unavailable("no node that offers some of the builds has been heard yet"));
+            return Err(Status::unavailable("no node has registered yet for some of the batch's builds"));
         }
         let planned = self.plan_entries(&mut batch, &unoffered).await?;
         self.commits.can_write()?;
@@ -172,7 +175,7 @@ impl Coordinator {
         let parts =
             (0..).zip(told).map(|(at, part): (u32, _)| (format!("{prefix}{at:06}"), part.encode_to_vec()));
         let begun = [(format!("{}{id}", batch::KEY), row.encode_to_vec())];
-        // Before anything of it can end.
+        // Queue the batch's rows before starting it, so that they cannot overwrite the row of its end.
         self.commits.add_told(parts.chain(begun));
         let ((), group) = self.change_soon(|scheduler| {
             scheduler.submit_batch(batch, planned);

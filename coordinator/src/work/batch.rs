@@ -1,10 +1,11 @@
-//! A batch: many jobs of one kind that were asked for at once, a recording each, and what came of them. In memory is
-//! only what has not ended: a recording has some 40 bytes there until it is begun.
+//! A batch is a set of jobs of one kind that were submitted together, with one job for each recording. Only
+//! unfinished work is held in memory, and an entry takes about 40 bytes until it starts. The store holds
+//! these rows:
 //!
 //! ```text
-//! batch/ID             its plan, how far it is, and how its jobs ended: a BatchRow
-//! batch-entries/ID/N   its recordings, as they were told: BatchRequests
-//! batch-results/ID/N   fifty jobs: zstd of a JSON list, null for each that has not ended
+//! batch/ID             the plan, the state and the counts of outcomes: a BatchRow
+//! batch-entries/ID/N   message N of the submission: a BatchRequest
+//! batch-results/ID/N   fifty jobs: zstd of a JSON list, with null for each job that has not ended
 //! hunting/ID           exists only while the batch hunts its divergences: a Hunting as JSON
 //! ```
 
@@ -19,19 +20,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Jobs in a row of results.
+/// The number of jobs in one row of results.
 const ROW_JOBS: u32 = 50;
-/// Most spans of a batch's job: rows of results stay below what the store takes at a time.
+/// The maximum number of spans in a job of a batch. It keeps a row of results below the store's size limit
+/// for a write.
 const SPANS_MAX: usize = 64;
-/// Most that a row of results is decompressed to.
+/// The maximum size of a decompressed row of results.
 const ROW_BYTES_MAX: usize = 64 << 20;
-/// More than any guest runs.
+/// The cap on an entry's instruction count. No real guest runs this long.
 const INSTRUCTIONS_MAX: u64 = 1 << 50;
-/// Most jobs of a batch.
+/// The maximum number of jobs in a batch.
 pub const JOBS_MAX: usize = 1_000_000;
 const ZSTD_LEVEL: i32 = 1;
 
-/// The rows of batches have keys that begin so.
+/// The key prefix of the rows that describe batches.
 pub const KEY: &str = "batch/";
 
 /// The key prefix of the [`Hunting`] rows. It sorts after the keys of results, so the results are written first.
@@ -77,13 +79,13 @@ struct Entry {
     state: State,
 }
 
-/// Fifty jobs, as JSON.
+/// One row of results: the JSON of fifty jobs, with `None` for each job that has not ended.
 pub type ResultsRow = Vec<Option<Vec<u8>>>;
 
 /// A batch that has not ended.
 #[derive(Debug)]
 pub struct Batch {
-    /// Its plan, and how far it is.
+    /// The batch's plan, state and counts of outcomes.
     pub row: v1::BatchRow,
     /// The progress towards the batch's findings.
     pub stage: Stage,
@@ -92,32 +94,32 @@ pub struct Batch {
     submission: Submission,
     builds: Vec<String>,
     entries: Vec<Entry>,
-    /// The jobs that have ended, in that order.
+    /// The numbers of the entries whose jobs have ended, in the order in which they ended.
     ended: Vec<u32>,
-    /// Rows of results that are not full.
+    /// The rows of results that are not full yet, by row number.
     open: BTreeMap<u32, ResultsRow>,
     changed: BTreeSet<u32>,
 }
 
-/// What a batch can't be made of.
+/// The reason why a submission is not a valid batch.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum BadBatch {
     /// The first message has no plan.
     #[error("the batch has no plan")]
     NoPlan,
-    /// Another version's kind, maybe.
-    #[error("{0:?} is no kind of job that this version knows")]
+    /// The job kind is unknown, perhaps because the client is newer than this coordinator.
+    #[error("unknown job kind {0:?}; the coordinator may be older than the client")]
     Kind(String),
-    /// An entry with an unknown build or recording.
-    #[error("entry {0} names no recording, or a build that was not told")]
+    /// An entry has an invalid recording id or build index.
+    #[error("entry {0} of the batch has an invalid recording id or build index")]
     Entry(usize),
-    /// Too many.
-    #[error("a batch has 1 to {JOBS_MAX} recordings")]
+    /// The batch is empty or has too many entries.
+    #[error("a batch must have 1 to {JOBS_MAX} recordings")]
     Count,
 }
 
 impl Batch {
-    /// From what was told of it; `created_unix_ms` is when.
+    /// Creates a batch from the messages of its submission.
     pub fn new(told: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, BadBatch> {
         let plan = told.first().and_then(|first| first.plan.clone()).ok_or(BadBatch::NoPlan)?;
         let submission = Submission::from_plan(&plan).map_err(|_| BadBatch::Kind(plan.kind.clone()))?;
@@ -129,7 +131,7 @@ impl Batch {
                 recording,
                 build: entry.build,
                 against: entry.against,
-                // Sums of them must not overflow.
+                // Cap the count so that sums of instruction counts do not overflow.
                 instructions: entry.instructions.min(INSTRUCTIONS_MAX),
                 can_split: entry.can_split,
                 files: entry.files,
@@ -168,12 +170,12 @@ impl Batch {
         })
     }
 
-    /// The plan.
+    /// Returns the settings that all jobs of the batch share.
     pub fn plan(&self) -> &v1::BatchPlan {
-        self.row.plan.as_ref().expect("a batch is made with one")
+        self.row.plan.as_ref().expect("`Batch::new` requires a plan")
     }
 
-    /// What its jobs are for.
+    /// Returns the kind of the batch's jobs.
     pub fn kind(&self) -> JobKind {
         self.spec().kind()
     }
@@ -188,7 +190,8 @@ impl Batch {
         Limits { spans_max: SPANS_MAX, span_instructions: self.row.cut_above }
     }
 
-    /// Entries that wait: number, build, the build to replay with, instructions.
+    /// Returns the entries that have not started, each as its number, the build that made the recording, the
+    /// build to replay with, and the instruction count.
     pub fn waiting(&self) -> impl Iterator<Item = (u32, &str, &str, u64)> {
         let waiting = (0..).zip(&self.entries).filter(|(_, entry)| self.may_start(entry));
         waiting.map(|(number, entry)| {
@@ -201,24 +204,26 @@ impl Batch {
         entry.state == State::Waiting && self.stage == Stage::Jobs
     }
 
-    /// The builds of an entry.
+    /// Returns the build that made an entry's recording and the build to replay it with.
     pub fn builds(&self, number: u32) -> Option<(&str, &str)> {
         let entry = self.entries.get(number as usize)?;
         Some((&self.builds[entry.build as usize], &self.builds[entry.against as usize]))
     }
 
-    /// What an entry's files are known by; 0: nobody said so.
+    /// Returns the key that identifies the files of an entry's guest, or 0 if the client sent no key.
     pub fn files(&self, number: u32) -> u64 {
         self.entries.get(number as usize).map_or(0, |entry| entry.files)
     }
 
-    /// Fixes from which length on recordings are cut: those that others would wait for at the end, being longer than
-    /// the `slots`' share of all. What nodes have begun means the same to the next coordinator so.
+    /// Sets the length above which recordings are split into spans. A recording that is longer than one
+    /// slot's share of the batch would otherwise finish last and leave the other slots idle.
+    ///
+    /// The threshold is stored, so that the next coordinator splits the same entries after a failover.
     pub fn fix_cuts(&mut self, slots: u64, cost_min: u64) {
         self.row.cut_above = (self.row.instructions / slots.max(1)).max(cost_min);
     }
 
-    /// Whether an entry is more than one task.
+    /// Returns whether the planner splits an entry into spans.
     pub fn is_cut(&self, number: u32) -> bool {
         let Some(entry) = self.entries.get(number as usize) else { return false };
         match self.spec() {
@@ -228,7 +233,7 @@ impl Batch {
         }
     }
 
-    /// Entries that wait and are more than one task, with their recordings.
+    /// Returns the number and recording of each waiting entry that must be split into spans.
     pub fn to_plan(&self) -> Vec<(u32, RecordingId)> {
         let waiting = (0..).zip(&self.entries).filter(|(_, entry)| self.may_start(entry));
         waiting
@@ -237,12 +242,13 @@ impl Batch {
             .collect()
     }
 
-    /// All its recordings.
+    /// Returns the recordings of all entries.
     pub fn all_recordings(&self) -> impl Iterator<Item = RecordingId> {
         self.entries.iter().map(|entry| entry.recording)
     }
 
-    /// An entry as a job; with `spans` of its recording, or whole. None, if it was begun before.
+    /// Creates the job for an entry, with the tasks in `spans` or else one task for the whole recording.
+    /// Returns `None` if the entry has already started.
     pub fn begin(&mut self, number: u32, spans: Option<Vec<Task>>) -> Option<Job> {
         let entry = self.entries.get(number as usize).filter(|entry| self.may_start(entry))?.clone();
         self.entries[number as usize].state = State::Begun;
@@ -257,7 +263,7 @@ impl Batch {
         Some(Job::new(id, &self.submission, target, tasks, self.row.created_unix_ms))
     }
 
-    /// Takes the end of one of its jobs; the first one counts.
+    /// Records the result of an entry's job. Later results for the same entry are ignored.
     pub fn end(&mut self, number: u32, job: &Job) {
         let Some(entry) = self.entries.get_mut(number as usize) else { return };
         if entry.state == State::Ended {
@@ -269,7 +275,7 @@ impl Batch {
         self.ended.push(number);
         let row = self.open.entry(number / ROW_JOBS).or_insert_with(|| vec![None; ROW_JOBS as usize]);
         row[(number % ROW_JOBS) as usize] =
-            Some(serde_json::to_vec(job).expect("a job has string keys only"));
+            Some(serde_json::to_vec(job).expect("a job has only string keys"));
         self.changed.insert(number / ROW_JOBS);
         if self.ended.len() == self.entries.len() {
             self.row.state = BatchState::Done.into();
@@ -290,14 +296,15 @@ impl Batch {
         *count += 1;
     }
 
-    /// The recording that is nothing but the guest of this batch, and of no use behind it.
+    /// Returns the template recording that stores this batch's guest. The template is deleted when the batch
+    /// ends.
     pub fn template(&self) -> Option<RecordingId> {
         let JobSpec::Record { guest } = self.spec() else { return None };
         let guest = serde_json::from_slice::<GuestPlan>(guest).ok()?;
         self.entries.first().filter(|_| guest.is_template).map(|entry| entry.recording)
     }
 
-    /// Whether as many jobs went wrong as the plan bears.
+    /// Returns whether the batch has reached its limit of diverged or failed jobs.
     pub fn has_failed(&self) -> bool {
         let most = self.plan().failures;
         most > 0 && self.row.diverged + self.row.failed >= most
@@ -329,12 +336,14 @@ impl Batch {
         self.row.state != BatchState::Running
     }
 
-    /// Jobs that ended behind the first `after` ones.
+    /// Returns the numbers of the entries that have ended, in order of completion, skipping the first
+    /// `after`.
     pub fn ended_after(&self, after: usize) -> &[u32] {
         self.ended.get(after..).unwrap_or_default()
     }
 
-    /// Rows of results that changed since the last call. Those that are full are not kept here.
+    /// Returns the rows of results that changed since the last call, with their keys. Drops full rows from
+    /// memory.
     pub fn take_changed(&mut self) -> Vec<(String, ResultsRow)> {
         let id = self.plan().id.clone();
         let mut rows = vec![];
@@ -355,7 +364,7 @@ impl Batch {
         jobs.iter().flatten().count() as u32 == size
     }
 
-    /// Takes what another coordinator has kept of its results.
+    /// Loads a row of results that a previous coordinator stored.
     pub fn restore(&mut self, row: u32, jobs: Vec<Option<Job>>) {
         for (at, job) in (0..).zip(jobs) {
             if let Some(job) = job {
@@ -363,14 +372,15 @@ impl Batch {
             }
         }
         self.changed.clear();
-        // What is full is in the store alone.
+        // A full row never changes again, so it need not stay in memory.
         if self.open.get(&row).is_some_and(|jobs| self.is_full(row, jobs)) {
             self.open.remove(&row);
         }
     }
 }
 
-/// The id of a batch's job. Clients make none with a dot.
+/// Returns the id of an entry's job. The id cannot collide with a client's id, because those cannot contain a
+/// dot.
 pub fn job_id(batch: &str, number: u32) -> String {
     format!("{batch}.{number:06}")
 }
@@ -389,32 +399,32 @@ pub fn of_job(id: &str) -> Option<(&str, u32)> {
     Some((batch, number.parse().ok()?))
 }
 
-/// Where the results of a row are.
+/// Returns the store key of a row of results.
 pub fn results_key(batch: &str, row: u32) -> String {
     format!("batch-results/{batch}/{row:06}")
 }
 
-/// All rows of results of a batch begin so.
+/// Returns the key prefix of a batch's rows of results.
 pub fn results_prefix(batch: &str) -> String {
     format!("batch-results/{batch}/")
 }
 
-/// Where a part of its entries is.
+/// Returns the key prefix of the rows that hold the messages of a batch's submission.
 pub fn entries_prefix(batch: &str) -> String {
     format!("batch-entries/{batch}/")
 }
 
-/// The row of a job, and its place there.
+/// Returns the row of results that holds an entry's job, and the job's index in that row.
 pub fn place(number: u32) -> (u32, usize) {
     (number / ROW_JOBS, (number % ROW_JOBS) as usize)
 }
 
-/// The number of the first job of a row.
+/// Returns the number of the first entry in a row of results.
 pub fn first_of(row: u32) -> u32 {
     row * ROW_JOBS
 }
 
-/// A row of results as it is stored.
+/// Encodes a row of results for the store.
 pub fn encode_results(jobs: &ResultsRow) -> Vec<u8> {
     let mut json = vec![b'['];
     for (at, job) in jobs.iter().enumerate() {

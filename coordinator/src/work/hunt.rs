@@ -1,5 +1,6 @@
-//! A hunt, phase by phase: all spans at once, then the bad one in lockstep, then
-//! the same again elsewhere. Pure: from the job's results to its next tasks.
+//! The phases of a hunt. A hunt replays all spans in parallel, runs the first diverging span in lockstep, and
+//! then replays that span again on another node. The functions here derive a job's next tasks from its
+//! results so far.
 //!
 //! ```text
 //! spans --bad--> narrowing --> repeat --> done     (other build: to the instruction)
@@ -13,10 +14,10 @@ use heddle_proto::verdict::{Finding, TaskResult};
 use heddle_proto::wire::{JobOutcome, Phase};
 use heddle_proto::{Divergence, Verdict};
 
-/// The kind of a finding that says: nothing but what was put in differs.
+/// The kind of finding which means that only the overridden inputs differ.
 const INPUTS: &str = "inputs";
 
-/// The first tasks of a hunt.
+/// Returns the first tasks of a hunt: one replay for each span.
 pub fn tasks(spans: Vec<Span>) -> Vec<Task> {
     spans.into_iter().map(|span| Task::new(Work::Replay, Phase::Spans, span)).collect()
 }
@@ -25,7 +26,7 @@ fn of_phase(job: &Job, phase: Phase) -> impl Iterator<Item = (usize, &Task)> {
     job.tasks.iter().enumerate().filter(move |(_, task)| task.phase == phase)
 }
 
-/// The first span that is known to diverge, all before it being known to match.
+/// Returns the index of the first span that diverged, once all earlier spans are known to match.
 fn first_bad(job: &Job) -> Option<usize> {
     for (index, task) in of_phase(job, Phase::Spans) {
         match task.is_match() {
@@ -37,9 +38,11 @@ fn first_bad(job: &Job) -> Option<usize> {
     None
 }
 
-/// Ends the spans that can't be replayed, where one before them diverges: nothing behind it can change the answer.
-/// Then the error that decides, if there is one: all before it matches. So what is said of a damaged recording does
-/// not depend on which of its spans ends first.
+/// Returns the error that fails the job, if any, and whether incompatible builds caused it.
+///
+/// An error in a span counts only once all earlier spans have matched. Failed spans after a divergence are
+/// dropped, because they cannot change the result. The result for a damaged recording therefore does not
+/// depend on the order in which its spans end.
 pub fn deciding_error(job: &mut Job) -> Option<(String, bool)> {
     if let Some(bad) = first_bad(job) {
         let behind = job.tasks.iter_mut().skip(bad + 1);
@@ -61,7 +64,7 @@ fn divergence(task: &Task) -> Option<&Divergence> {
     }
 }
 
-/// Goes on as far as the results allow.
+/// Moves the hunt to its next phase if the current phase has all the results it needs.
 pub fn advance(job: &mut Job) {
     match job.phase {
         Phase::Spans => after_spans(job),
@@ -76,7 +79,7 @@ fn after_spans(job: &mut Job) {
     let all_ended = of_phase(job, Phase::Spans).all(|(_, task)| task.has_ended());
     match first_bad(job) {
         Some(bad) => {
-            // Spans behind the first bad one can't change the answer.
+            // Spans after the first divergence cannot change the result.
             for task in job.tasks.iter_mut().skip(bad + 1).filter(|task| !task.has_ended()) {
                 task.state = TaskState::Dropped;
             }
@@ -101,7 +104,7 @@ fn after_spans(job: &mut Job) {
     }
 }
 
-/// The bad span once more, on another node if there is one.
+/// Adds a task that replays the diverging span again, on another node if possible.
 fn repeat(job: &mut Job) {
     let Some(bad) = first_bad(job) else { return finish(job) };
     let mut task = Task::new(Work::Replay, Phase::Repeat, job.tasks[bad].span.clone());
@@ -111,11 +114,11 @@ fn repeat(job: &mut Job) {
 }
 
 fn finish(job: &mut Job) {
-    // What was put in, and had no effect, is no divergence.
+    // An overridden input that had no effect on the guest is not a divergence.
     let inputs = findings(job).find(|finding| finding.kind == INPUTS).map(|found| found.inputs.clone());
     let finding = findings(job).filter(|f| f.kind != INPUTS).min_by_key(|f| f.icount).cloned();
     let bad = first_bad(job).filter(|_| inputs.is_none() || finding.is_some());
-    // What nodes report may be any number.
+    // The counts come from nodes, so their sum could overflow.
     let replayed = job.tasks.iter().map(instructions).fold(0, u64::saturating_add);
     let is_found = bad.is_some() || finding.is_some();
     let hunted = Hunted {
@@ -147,7 +150,8 @@ fn instructions(task: &Task) -> u64 {
     }
 }
 
-/// Whether the bad span went wrong in the same way on the other node.
+/// Compares the first replay of the diverging span with its repetition. Returns `None` unless both have a
+/// verdict.
 fn repeated(job: &Job, bad: usize) -> Option<Repeated> {
     let verdict = |task: &Task| -> Option<Verdict> {
         match &task.result {

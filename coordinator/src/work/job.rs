@@ -1,4 +1,5 @@
-//! Jobs and tasks, as they are kept.
+//! Jobs and their tasks. The coordinator stores these types as JSON, so their serialized names must not
+//! change.
 
 use crate::work::snapshot_check::Doubted;
 use crate::work::spec::{JobSpec, Submission};
@@ -9,55 +10,56 @@ pub use heddle_proto::wire::{JobKind, JobState};
 use heddle_proto::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 
-/// A task that ends in an error so often is given up.
+/// The number of failed attempts after which a task is no longer retried.
 pub const FAILURES_MAX: u32 = 4;
 
-/// One user's request and all that came of it.
+/// One operation on one recording, with its tasks and its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Job {
-    /// Made by the client.
+    /// The id that the client chose. The coordinator derives the ids of a batch's jobs and hunts.
     pub id: String,
-    /// What for.
+    /// The operation that the job performs.
     pub kind: JobKind,
-    /// What it was asked for together with, if with anything.
+    /// The batch that the job belongs to, or empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub batch: String,
-    /// Who asked for it, if that was said: users share the nodes evenly.
+    /// The submitter, or empty if unknown. Users get equal shares of the nodes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// Higher ones go first.
+    /// The scheduling priority. Jobs with a higher priority are leased first.
     #[serde(default, skip_serializing_if = "is_default")]
     pub priority: i32,
-    /// Of which recording.
+    /// The recording that the job works on.
     pub recording: RecordingId,
-    /// The build that recorded it.
+    /// The emulator build that made the recording.
     pub build: String,
     /// The build to replay with.
     pub against: String,
-    /// What else differs on the other side, for the nodes.
+    /// For a hunt, the files, disks or log to replace on the candidate's side, as JSON that the nodes
+    /// interpret.
     #[serde(default)]
     pub side_b: Vec<u8>,
-    /// Snapshots to make.
+    /// For an index job, the number of snapshots to create.
     #[serde(default)]
     pub snapshots: u32,
-    /// How far it is.
+    /// Whether the job is running, done or failed.
     pub state: JobState,
-    /// What a hunt is doing.
+    /// The current phase. Only a hunt passes through several phases.
     pub phase: Phase,
-    /// Its tasks, in the order of their spans; later phases are appended.
+    /// The job's tasks, in the order of their spans. The tasks of later phases are appended.
     pub tasks: Vec<Task>,
-    /// `match`, `diverged` or `error`.
+    /// The name of the job's `JobOutcome`, such as `match`. It is empty while the job is running.
     pub outcome: String,
-    /// What a hunt found, or why the job failed.
+    /// The report of a hunt, the snapshots of an index job, or the error of a failed job.
     pub result: JobResult,
-    /// Milliseconds since 1970.
+    /// The time at which the job was submitted, in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
-    /// Milliseconds since 1970.
+    /// The time at which the job ended, in milliseconds since the Unix epoch, or 0 while it is running.
     pub ended_unix_ms: u64,
-    /// Where it stands among those that wait.
+    /// The job's position in its queue. The lowest rank is leased first.
     #[serde(skip)]
     pub rank: u64,
-    /// What its guest's files are known by; 0: that is not known.
+    /// A key that identifies the guest's files, or 0 if they are unknown.
     #[serde(skip)]
     pub files: u64,
 }
@@ -66,131 +68,133 @@ fn is_default(priority: &i32) -> bool {
     *priority == 0
 }
 
-/// How far a task is.
+/// The scheduling state of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TaskState {
-    /// Nobody has it.
+    /// The task is waiting to be leased.
     Waiting,
-    /// A node has it.
+    /// A node holds a lease on the task.
     Leased {
-        /// Which.
+        /// The name of the node.
         node: String,
-        /// Until when, milliseconds since 1970.
+        /// The time at which the lease expires, in milliseconds since the Unix epoch.
         until_unix_ms: u64,
     },
-    /// It has a result.
+    /// The task has a result.
     Done,
-    /// Its result is of no more use.
+    /// The task was abandoned, because its job no longer needs the result.
     Dropped,
 }
 
-/// What kind of work a task is.
+/// The operation that a task performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Work {
-    /// Replay with `against`.
+    /// Replays the span with the job's `against` build.
     Replay,
-    /// Make snapshots.
+    /// Creates snapshots.
     Index,
-    /// Run the guest again.
+    /// Runs the guest again and records the run.
     Record,
-    /// Move the recording to or from the archive, or read it there.
+    /// Copies the recording to or from the archive, or verifies the archived copy.
     Archive,
-    /// Compare the recorded build with `against`, coarse to fine.
+    /// Runs the recorded build and `against` in lockstep, comparing their states at ever shorter intervals.
     Lockstep,
-    /// The same, after every instruction.
+    /// Runs both builds in lockstep, comparing their states after every instruction.
     Trace,
 }
 
-/// One span to work on.
+/// The unit of work that is leased to a node: one operation on one span.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Task {
-    /// What to do.
+    /// The operation to perform.
     pub work: Work,
-    /// The phase it belongs to.
+    /// The phase of the job that this task belongs to.
     pub phase: Phase,
-    /// Where.
+    /// The range of the recording that the task covers.
     pub span: Span,
-    /// How far it is.
+    /// The scheduling state.
     pub state: TaskState,
-    /// Counts leases from 1.
+    /// The number of the latest lease, counted from 1. It is 0 if the task was never leased.
     pub attempt: u32,
-    /// Attempts that ended in an error.
+    /// The number of attempts that ended in an error.
     pub failures: u32,
-    /// Leases that ended because nothing was heard of the node.
-    #[serde(default)]
+    /// The number of leases that expired because the node sent no heartbeat.
+    #[serde(default, rename = "silences")]
     pub silences: u32,
-    /// A node that should not get it, if another can.
+    /// A node that gets this task only if no other node can run it.
     pub avoid: Option<String>,
-    /// Who did it.
+    /// The node that holds the lease or that delivered the result.
     pub node: String,
-    /// What came of it.
+    /// The result, once the task is done.
     pub result: Option<TaskResult>,
-    /// What nodes had replayed of it that have left since: its span begins behind that.
+    /// The verdict for the instructions that earlier nodes replayed before they shut down. `span` starts
+    /// after them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<Box<Verdict>>,
-    /// What came of it behind a snapshot that may be at fault: its span begins at power-on since.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The replay from a snapshot that diverged. If this is set, the task was requeued to start at power-on.
+    #[serde(default, rename = "doubted", skip_serializing_if = "Option::is_none")]
     pub doubted: Option<Box<Doubted>>,
-    /// The last error.
+    /// The error message of the last failed attempt.
     pub error: String,
-    /// It was that the node's builds can't do such a task.
+    /// Whether the last attempt failed because none of the node's builds can run the task.
     #[serde(default)]
     pub is_incompatible: bool,
-    /// Another attempt's result differs.
+    /// Whether two attempts returned different results.
     pub is_disputed: bool,
-    /// How long it took.
+    /// The time that the node spent on the task, in microseconds.
     pub elapsed_us: u64,
-    /// It is among those that wait.
+    /// Whether the task is in the scheduler's queue.
     #[serde(skip)]
     pub is_queued: bool,
-    /// When it was leased, by the clock of leases.
+    /// The time of the latest lease, in milliseconds on the scheduler's monotonic clock.
     #[serde(skip)]
     pub leased_at: u64,
-    /// The node that has it takes long: a second one may try.
+    /// Whether the task is taking so long that a second node may run it concurrently.
     #[serde(skip)]
     pub is_late: bool,
-    /// The second one.
+    /// The lease of the second node, if the task was slow enough to get one.
     #[serde(skip)]
     pub copy: Option<Lease>,
-    /// Nodes whose attempts ended in an error.
+    /// The nodes whose attempts ended in an error.
     #[serde(skip)]
     pub refused: Vec<String>,
 }
 
-/// Who else has a task.
+/// A second, concurrent lease on a slow task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The node.
+    /// The node that holds the lease.
     pub node: String,
-    /// Its attempt.
+    /// The attempt number of this lease.
     pub attempt: u32,
-    /// Until when, by the clock of leases.
+    /// The time at which the lease expires, in milliseconds on the scheduler's monotonic clock.
     pub until: u64,
 }
 
 /// The part of a recording between two snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// Root block of the snapshot at its beginning; empty for power-on.
+    /// The root block of the snapshot at which the span starts, or empty if it starts at power-on.
     pub snapshot_root: Vec<u8>,
-    /// Where it begins.
+    /// The instruction count at which the span starts.
     pub from_icount: u64,
-    /// Where it begins.
+    /// The index of the span's first event.
     pub from_event: u64,
-    /// Where it ends, zero for the log's end.
+    /// The instruction count at which the span ends, or 0 if it runs to the end of the log.
     pub to_icount: u64,
-    /// The event it ends before, zero for the log's end.
+    /// The index of the first event after the span, or 0 if the span runs to the end of the log.
     pub to_event: u64,
-    /// The state's digest there, empty for the log's end.
+    /// The expected digest of the machine state at the end of the span, or empty if the span runs to the end
+    /// of the log.
     pub to_digest: Vec<u8>,
-    /// Instructions, for balance and display.
+    /// The span's length in instructions, which is used for load balancing and display.
     pub instructions: u64,
 }
 
 impl Span {
-    /// As it goes to a node.
+    /// Converts the span to the message that nodes receive.
     pub fn bounds(&self) -> v1::SpanBounds {
         v1::SpanBounds {
             snapshot_root: self.snapshot_root.clone().into(),
@@ -253,19 +257,19 @@ impl Job {
         }
     }
 
-    /// Who holds a lease has until then to be heard.
+    /// Sets the expiry time of all leases on the job's tasks.
     pub fn extend_leases(&mut self, until: u64) {
         self.tasks.iter_mut().for_each(|task| task.extend(until));
     }
 
-    /// Whether the recording is replayed as it was recorded.
+    /// Returns whether the job uses the build that made the recording and has no overrides.
     pub fn is_unchanged(&self) -> bool {
         self.against == self.build && self.side_b.is_empty()
     }
 }
 
 impl Task {
-    /// A task nobody has.
+    /// Creates a waiting task.
     pub fn new(work: Work, phase: Phase, span: Span) -> Task {
         Task {
             work,
@@ -292,7 +296,7 @@ impl Task {
         }
     }
 
-    /// Who holds a lease of it has until then to be heard.
+    /// Sets the expiry time of the task's leases, if it has any.
     pub fn extend(&mut self, until: u64) {
         if let TaskState::Leased { until_unix_ms, .. } = &mut self.state {
             *until_unix_ms = until;
@@ -302,9 +306,10 @@ impl Task {
         }
     }
 
-    /// `node` works on it: the lease lasts until then. One that has expired, while the
-    /// coordinator itself could not be heard, and that nobody else has got since, is taken back.
-    /// False, if it is not this node's any more.
+    /// Renews the lease of `node`. Returns false if the task has ended or now belongs to another node.
+    ///
+    /// A node gets an expired lease back if the task has not been leased again, because the node may only
+    /// have been unable to reach the coordinator.
     pub fn renew(&mut self, node: &str, until_unix_ms: u64) -> bool {
         if self.node != node || self.has_ended() {
             return false;
@@ -316,7 +321,8 @@ impl Task {
         true
     }
 
-    /// A node that has left was so far: whoever gets it next goes on there. What is given back twice counts once.
+    /// Moves the start of the span to the snapshot that a node took when it shut down, so that the next node
+    /// resumes there. A repeated handoff has no effect.
     pub fn go_on_from(&mut self, given: &v1::GivenBack) {
         let Ok(verdict) = serde_json::from_slice::<Verdict>(&given.verdict) else { return };
         let done = given.icount.checked_sub(self.span.from_icount);
@@ -333,7 +339,7 @@ impl Task {
         self.span.instructions = self.span.instructions.saturating_sub(done);
     }
 
-    /// Whoever had it first is out: the second one has it alone, if there is one.
+    /// Replaces the task's lease by its backup lease. Returns false if there is no backup lease.
     pub fn promote_copy(&mut self) -> bool {
         let Some(Lease { node, attempt, until }) = self.copy.take() else { return false };
         (self.node, self.attempt) = (node.clone(), attempt);
@@ -341,17 +347,17 @@ impl Task {
         true
     }
 
-    /// Whether it needs nobody any more.
+    /// Returns whether the task is done or dropped.
     pub fn has_ended(&self) -> bool {
         matches!(self.state, TaskState::Done | TaskState::Dropped)
     }
 
-    /// Whether it ended in an error so often that nobody gets it any more.
+    /// Returns whether the task has failed too often to be retried.
     pub fn has_failed(&self) -> bool {
         self.failures >= FAILURES_MAX
     }
 
-    /// Whether its replay matched; `None` without a replay's verdict.
+    /// Returns whether the task's replay matched, or `None` if the task has no replay verdict.
     pub fn is_match(&self) -> Option<bool> {
         match &self.result {
             Some(TaskResult::Replay(verdict)) => Some(verdict.is_match()),

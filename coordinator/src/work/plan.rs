@@ -70,13 +70,12 @@ fn span_count(spec: &JobSpec, row: &RecordingRow, limits: Limits) -> usize {
     count.min(limits.spans_max)
 }
 
-/// The spans of a recording, `count` of them or as many as its snapshots allow, as
-/// even in instructions as the snapshots' places permit.
+/// Splits a recording at its snapshots into at most `count` spans of about equal cost.
 ///
-/// `event_cost` is what an event costs in a replay, in instructions: a QEMU's two
-/// threads hand over at each.
+/// `event_cost` is the cost of replaying one event, expressed in instructions. Events are expensive in QEMU,
+/// because its two threads hand over at each event.
 ///
-/// The recording begins at the snapshot `beginning`, if not at power-on.
+/// `beginning` is the snapshot at which the recording starts, or `None` if it starts at power-on.
 pub fn spans(
     row: &RecordingRow,
     beginning: Option<&SnapshotRow>,
@@ -88,7 +87,8 @@ pub fn spans(
     let cost =
         |icount: u64, event: u64| u128::from(icount - begin) + u128::from(event) * u128::from(event_cost);
     let whole = cost(end, row.committed_events);
-    // Only what is committed may be used: a snapshot can be ahead of its chunks.
+    // Use only snapshots within the committed log, because a snapshot can be stored before the chunks that
+    // precede it.
     let cuts: Vec<_> = row
         .snapshots
         .iter()
@@ -104,11 +104,11 @@ pub fn spans(
     }
     chosen.sort_unstable();
     chosen.dedup();
-    // Where it begins is the node's to know.
+    // The first span has no start position, because the node looks up where the recording starts.
     let mut spans = vec![Span { instructions: end.saturating_sub(begin), ..Span::default() }];
     for at in chosen {
         let cut = cuts[at];
-        let last = spans.last_mut().expect("it begins with one");
+        let last = spans.last_mut().expect("the list starts with one span");
         last.to_icount = cut.icount;
         last.to_event = cut.event;
         last.to_digest = cut.digest.to_vec();
@@ -124,7 +124,8 @@ pub fn spans(
     spans
 }
 
-/// Which checkpoint runs on which role: what every recording of the built-in machine has.
+/// Returns the thread role that runs each kind of checkpoint. It is the same for all recordings of the
+/// built-in machine.
 pub fn roles() -> Vec<RolePlan> {
     let role = |kind| match kind {
         CheckpointKind::ClockWarpAccount | CheckpointKind::ClockVirtual => Role::Vcpu,

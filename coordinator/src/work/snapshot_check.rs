@@ -1,5 +1,8 @@
-//! Whether a snapshot is at fault. Some of QEMU's devices don't save all of their state, so that a replay from a snapshot
-//! stalls where the recording does not. Such a span is replayed from power-on before anybody is told that it diverges.
+//! Detects divergences that a faulty snapshot causes.
+//!
+//! Some of QEMU's devices do not save all of their state, so a replay from a snapshot can stall although the
+//! recording is fine. A span that diverges after a snapshot is therefore replayed from power-on before the
+//! divergence is reported.
 
 use crate::work::job::{Job, JobKind, Span, Task, TaskState};
 use heddle_proto::qemu::BUILD_PREFIX;
@@ -7,27 +10,28 @@ use heddle_proto::verdict::{Divergence, TaskResult, Verdict};
 use heddle_proto::wire::Phase;
 use serde::{Deserialize, Serialize};
 
-/// What a replay from a snapshot came to.
+/// A replay that started from a snapshot and diverged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Doubted {
     span: Span,
     verdict: Verdict,
     node: String,
-    /// Attempts up to this one were of `span`.
+    /// The last attempt that replayed `span`. Later attempts start at power-on.
     pub attempt: u32,
     elapsed_us: u64,
 }
 
 impl Job {
-    /// Whether a snapshot could be at fault when it diverges. A hunt for another build's divergence compares two
-    /// machines from the same snapshot anyway.
+    /// Returns whether a divergence in this job must be checked by a replay from power-on. A hunt against
+    /// another build needs no check, because it starts both machines from the same snapshot.
     pub fn may_doubt(&self) -> bool {
         self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
     }
 }
 
 impl Task {
-    /// A first divergence behind a snapshot: the task waits again, from power-on. False, if the verdict stands.
+    /// Requeues the task to start at power-on if `verdict` is its first divergence after a snapshot. Returns
+    /// false, and changes nothing, if the verdict is final.
     pub fn doubt(&mut self, verdict: &Verdict, node: &str, elapsed_us: u64) -> bool {
         let is_behind_snapshot = self.phase == Phase::Spans && self.span.from_icount > 0;
         if verdict.is_match() || !is_behind_snapshot || self.doubted.is_some() {
@@ -52,13 +56,14 @@ impl Task {
         true
     }
 
-    /// How the span diverged behind its snapshot, if it matches from power-on.
+    /// Returns the divergence of the replay from the snapshot, if the replay from power-on matched.
     pub fn snapshot_fault(&self) -> Option<&Divergence> {
         let matches = matches!(&self.result, Some(TaskResult::Replay(second)) if second.is_match());
         self.doubted.as_ref().filter(|_| matches)?.verdict.divergence()
     }
 
-    /// It diverges from power-on, too, and at the same place: the snapshot is good, and tells more closely where.
+    /// Restores the result of the replay from the snapshot if the replay from power-on diverged at the same
+    /// position. The snapshot is then valid, and its shorter span locates the divergence more precisely.
     pub fn believe(&mut self) {
         let (Some(first), Some(TaskResult::Replay(second))) = (&self.doubted, &self.result) else { return };
         let place = |verdict: &Verdict| verdict.divergence().map(|found| (found.kind, found.position));

@@ -1,4 +1,5 @@
-//! Who may call what: decided by method, before any handler runs.
+//! Role-based access control. Each request is checked against the roles that its method requires, before any
+//! handler runs.
 
 use crate::caller::{Only, format_scope};
 use std::collections::BTreeSet;
@@ -9,21 +10,22 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::Status;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// What somebody may do. A certificate names roles as its organisational units, or in one, with commas;
-/// `only:KEY=VALUE` among them limits its holder to recordings with this label.
+/// A set of permissions. A certificate lists its roles as organizational units, either one per unit or
+/// separated by commas. An entry `only:KEY=VALUE` in that list restricts the holder to recordings with that
+/// label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Looks at recordings, jobs, nodes and replicas, and reads what was recorded.
+    /// May list recordings, jobs, nodes and replicas, and read the contents of recordings.
     Reader,
-    /// Makes recordings; and what a reader may.
+    /// May create recordings, and do everything that a reader may.
     Recorder,
-    /// Has recordings replayed; and what a reader may.
+    /// May submit replays, and do everything that a reader may.
     Replayer,
-    /// Deletes recordings and reads everything again; and what recorders and replayers may.
+    /// May delete, scrub and archive recordings, and do everything that recorders and replayers may.
     Operator,
-    /// Changes the members; and what operators may.
+    /// May change the store's membership, and do everything that an operator may.
     Admin,
-    /// A part of the cluster, which may do everything.
+    /// May do everything. This is the role of the cluster's own components.
     Part,
 }
 
@@ -37,7 +39,7 @@ const ROLES: [(Role, &str); 6] = [
 ];
 
 impl Role {
-    /// Whether this role may do what `needed` may.
+    /// Returns whether this role includes the permissions of `needed`.
     fn covers(self, needed: Role) -> bool {
         match self {
             Role::Part => true,
@@ -48,7 +50,7 @@ impl Role {
     }
 }
 
-/// Whether one of these may do what `needed` may.
+/// Returns whether any of `roles` includes the permissions of `needed`.
 pub(crate) fn covers(roles: &BTreeSet<Role>, needed: Role) -> bool {
     roles.iter().any(|role| role.covers(needed))
 }
@@ -66,30 +68,30 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Role, String> {
         let found = ROLES.iter().find(|(_, name)| name.eq_ignore_ascii_case(text)).map(|(role, _)| *role);
         found.ok_or_else(|| {
-            format!("{text:?} is no role: they are {}", ROLES.map(|(_, name)| name).join(", "))
+            format!("unknown role {text:?}; valid roles are {}", ROLES.map(|(_, name)| name).join(", "))
         })
     }
 }
 
-/// Who is at the other end of a connection.
+/// The identity of the client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peer {
-    /// Without TLS: whoever reaches the socket may do everything.
+    /// A client on a connection without TLS. Such a client may do everything.
     Trusted,
-    /// By TLS, with neither a certificate nor a token.
+    /// A TLS client that presented no valid certificate or token.
     Nobody,
-    /// With a certificate of the cluster's authority, or a token.
+    /// A client with a token, or with a certificate that the cluster's CA signed.
     Known {
-        /// The certificate's common name, or whose the token is.
+        /// The certificate's common name, or the name of the token's owner.
         name: String,
-        /// Its roles; a certificate of 0.4.0 has none.
+        /// The client's roles. Certificates from release 0.4.0 have none.
         roles: BTreeSet<Role>,
-        /// Labels of the recordings that it may touch.
+        /// The labels that a recording must have for this client to access it.
         only: Only,
     },
 }
 
-/// What limits a certificate's holder, among its roles.
+/// The prefix that marks a label scope in a certificate's list of roles.
 pub const ONLY: &str = "only:";
 
 impl Peer {
@@ -102,7 +104,8 @@ impl Peer {
         let is_limit =
             |word: &&&str| word.get(..ONLY.len()).is_some_and(|start| start.eq_ignore_ascii_case(ONLY));
         let limits = words.iter().filter(is_limit).map(|word| word[ONLY.len()..].split_once('='));
-        // A limit that can't be read is no reason to let its holder do more.
+        // Treat a malformed label scope as unauthenticated, because ignoring the scope would grant more
+        // access.
         let Some(limits) = limits.collect::<Option<Vec<_>>>() else { return Peer::Nobody };
         Peer::Known {
             name: name.into(),
@@ -112,19 +115,19 @@ impl Peer {
     }
 }
 
-/// What a process asks of its callers.
+/// The access policy of a server process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rules {
-    /// A certificate without a role may do nothing, rather than everything.
+    /// Whether a certificate without roles is denied. By default, such a certificate may do everything.
     pub requires_roles: bool,
-    /// Metrics are for those, too, who show no certificate.
+    /// Whether unauthenticated clients may read `/metrics`.
     pub has_open_metrics: bool,
 }
 
 static RULES: OnceLock<Rules> = OnceLock::new();
 
 impl Rules {
-    /// Makes them this process's own. The first ones stay.
+    /// Sets the access policy for this process. Only the first call has an effect.
     pub fn adopt(self) {
         let _first_stay = RULES.set(self);
     }
@@ -134,7 +137,8 @@ impl Rules {
     }
 }
 
-/// The roles of which a path needs one; none, if it is for everybody.
+/// Returns the roles that may call `path`; any one of them is enough. An empty list means that the path is
+/// public.
 pub fn needed(path: &str) -> &'static [Role] {
     let method = path.strip_prefix("/heddle.v1.").unwrap_or_default();
     match method.split_once('/').unwrap_or_default() {
@@ -146,16 +150,16 @@ pub fn needed(path: &str) -> &'static [Role] {
         }
         ("Coordinator", "Findings") | ("Node", "Status") => &[Role::Reader],
         ("LogStore", "Open" | "Append" | "Seal" | "Adopt" | "AddSnapshot" | "Label") => &[Role::Recorder],
-        // A hunt has other files stored, too.
+        // A replayer uploads the replacement files for a hunt.
         ("LogStore", "PinBlocks" | "PutBlocks" | "FindBlocks" | "PutPack") => {
             &[Role::Recorder, Role::Replayer]
         }
-        // Signs of life while it records.
+        // This method is the recorder's heartbeat.
         ("Coordinator", "Recording") => &[Role::Recorder],
         ("Coordinator", "Submit" | "Cancel" | "Note" | "AcceptFindings") => &[Role::Replayer],
-        // Nodes run guests, too; what kind of batch it is, the handler sees.
+        // Recorders use batches to run guests on nodes. The handler checks the role for each kind of batch.
         ("Coordinator", "SubmitBatch" | "Console") => &[Role::Replayer, Role::Recorder],
-        // Whoever has just made a recording may take it back: the handler sees to that.
+        // A recorder may delete only its own recordings, which the handler checks.
         ("LogStore", "Delete") => &[Role::Operator, Role::Recorder],
         ("LogStore", "ListPacks" | "ReadPacks" | "SetArchived" | "Shelve" | "ArchiveObjects") => {
             &[Role::Operator]
@@ -164,12 +168,12 @@ pub fn needed(path: &str) -> &'static [Role] {
         // A backup reads the coordinator's rows of finished jobs and batches.
         ("LogStore", "MetaScan") => &[Role::Operator],
         ("LogStore", "SetMember") => &[Role::Admin],
-        // What parts ask of each other, and what is not known here.
+        // Internal methods and unknown methods are reserved for the cluster's components.
         _ => &[Role::Part],
     }
 }
 
-/// Methods that tell of all recordings, or change something for all.
+/// The methods that read or change data of all recordings, and so are denied to label-scoped callers.
 const OF_ALL: [&str; 9] = [
     "/Scrub",
     "/MetaScan",
@@ -182,12 +186,13 @@ const OF_ALL: [&str; 9] = [
     "/ArchiveObjects",
 ];
 
-/// Whether what is answered there heeds the labels that a caller is limited to, or tells nothing of recordings.
+/// Returns whether a label-scoped caller may call `path`, because its handler enforces the scope or reveals
+/// no recordings.
 fn heeds_limits(path: &str) -> bool {
     needed(path) != [Role::Part] && !OF_ALL.iter().any(|method| path.ends_with(method))
 }
 
-/// Whether `peer` may call `path`.
+/// Fails unless `peer` may call `path` under this process's access policy.
 pub fn check(peer: &Peer, path: &str) -> Result<(), Status> {
     check_by(Rules::ours(), peer, path)
 }
@@ -200,13 +205,14 @@ fn check_by(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status> {
         Peer::Nobody if path == "/metrics" && rules.has_open_metrics => Ok(()),
         Peer::Nobody => {
             let what = format!(
-                "this needs a certificate or a token with the role {first}; name its directory by --tls DIR"
+                "this request needs a certificate or a token with the role {first}; pass its directory with --tls DIR"
             );
             Err(Status::unauthenticated(what))
         }
         Peer::Known { only, .. } if !only.is_empty() && !heeds_limits(path) => {
+            // Clients match on "of all recordings", so keep these words.
             let what = format!(
-                "this is of all recordings, and the caller is limited to those with {}",
+                "this request covers data of all recordings, but the caller is limited to recordings with {}",
                 format_scope(only)
             );
             Err(Status::permission_denied(what))
@@ -216,7 +222,10 @@ fn check_by(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status> {
         Peer::Known { name, roles, .. } => {
             let has: Vec<String> = roles.iter().map(ToString::to_string).collect();
             let has = if has.is_empty() { "no role".into() } else { format!("the role {}", has.join(", ")) };
-            Err(Status::permission_denied(format!("this needs the role {first}; {name:?} has {has}")))
+            // Clients match on "needs the role part" to detect a method that the server does not know.
+            Err(Status::permission_denied(format!(
+                "this request needs the role {first}, but {name:?} has {has}"
+            )))
         }
     }
 }
@@ -229,7 +238,7 @@ mod tests {
         Peer::Known { name: "x".into(), roles: roles.iter().copied().collect(), only: Only::new() }
     }
 
-    /// Which of a method for each role each role may call.
+    /// Each string has one character per method: `x` if the call is allowed, and `.` if it is denied.
     #[test]
     fn each_role_may_do_what_is_its_own() {
         let methods = ["LogStore/Get", "LogStore/Open", "Coordinator/Submit", "LogStore/Delete"]
@@ -242,18 +251,22 @@ mod tests {
             methods.iter().map(one).collect()
         };
         let usual = Rules::default();
-        // A recorder may delete what is its own.
+        // Recorders pass the check for `Delete`, because they may delete their own recordings.
         let expected = ["x.....", "xx.x..", "x.x...", "xxxx..", "xxxxx.", "xxxxxx"];
         for ((role, name), expected) in ROLES.into_iter().zip(expected) {
             assert_eq!(may(&certified(&[role]), usual), expected, "{name}");
             assert_eq!(name.parse(), Ok(role));
         }
         assert_eq!(may(&certified(&[Role::Recorder, Role::Replayer]), usual), "xxxx..");
-        assert_eq!(may(&certified(&[]), usual), "xxxxxx", "as in 0.4.0");
+        assert_eq!(
+            may(&certified(&[]), usual),
+            "xxxxxx",
+            "certificates from 0.4.0 have no roles and full access"
+        );
         assert_eq!(may(&certified(&[]), Rules { requires_roles: true, ..usual }), "......");
         assert_eq!(may(&Peer::Nobody, usual), "......");
         assert_eq!(may(&Peer::Trusted, Rules { requires_roles: true, ..usual }), "xxxxxx");
-        // Who is limited to some recordings has no say in what is of all.
+        // A label-scoped caller may not call the methods that affect all recordings.
         let only = Only::from([("team".into(), "kernel".into())]);
         let limited = Peer::Known { name: "x".into(), roles: BTreeSet::new(), only };
         assert_eq!(may(&limited, usual), "xxxx..");

@@ -1,4 +1,4 @@
-//! Many recordings at once: selected, replayed as one batch, reported, cancelled; and one guest recorded again and again.
+//! Tests selecting, replaying, reporting and cancelling batches, and recording one guest repeatedly.
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::{Said, program, run, three_replicas, until};
@@ -42,19 +42,19 @@ async fn a_selection_is_replayed_as_one_batch() {
     let said =
         heddle(&[&["replay", "-l", "suite=nightly", "-o", "json"][..], &report_at].concat()).await.expect(0);
     let results = lines(&said);
-    assert_eq!(results.len(), 4, "one for each, and one for all: {}", said.out);
+    assert_eq!(results.len(), 4, "expected one line per recording and a summary: {}", said.out);
     assert!(results[..3].iter().all(|result| result["verdict"] == "match"), "{}", said.out);
     assert_eq!((&results[3]["matched"], &results[3]["diverged"]), (&3.into(), &0.into()));
     assert!(std::fs::read_to_string(&report).unwrap().contains("tests=\"3\" failures=\"0\""));
 
-    // Another build, of which only one recording shows the fault.
+    // Replay against a build with an injected fault, which makes every recording diverge.
     let against = ["--against", "+flip:9000000:x10:3"];
     let said = heddle(&[&["replay", "-l", "suite", "-o", "json"][..], &against, &report_at].concat())
         .await
         .expect(3);
     let results = lines(&said);
     assert_eq!(results[4]["diverged"], 4, "{}", said.out);
-    // One planted fault is one finding, at its instruction.
+    // All four divergences have the same cause, so they form one finding at the faulty instruction.
     let findings = results[4]["findings"].as_array().unwrap();
     assert_eq!((findings.len(), findings[0]["recordings"].as_array().unwrap().len()), (1, 4), "{}", said.out);
     assert_eq!(findings[0]["icount"], 9_000_000, "{}", said.out);
@@ -85,7 +85,7 @@ async fn a_job_that_nobody_wants_any_more_is_cancelled() {
         LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
     let heddle = async |args: &[&str]| heddle(dir.path(), args).await;
     heddle(&["record", "builtin", "--name", "a"]).await.expect(0);
-    // Its build is offered, and nobody works on it.
+    // Kill the node, so that its build is still registered but the job never runs.
     cluster.kill("node-1").await.unwrap();
     let waiting = heddle(&["replay", "a"]);
     let cancel = async {
@@ -112,7 +112,7 @@ async fn a_guest_is_recorded_until_it_fails() {
         (&good["runs"], &good["failed"], good["kept"].as_array().unwrap().len()),
         (&3.into(), &0.into(), 1)
     );
-    // What the bundled guest prints in any case.
+    // The bundled guest always prints "final sum", so every run fails.
     let bad = [&record[..], &["9", "--until-fail", "--fail-on", "final sum"]].concat();
     let bad = heddle(&bad).await.expect(3).json();
     let runs = bad["runs"].as_u64().unwrap();

@@ -1,4 +1,4 @@
-//! A batch and its rows.
+//! Tests of batch validation and of the rows that store a batch's results.
 
 use super::*;
 
@@ -19,7 +19,7 @@ pub(crate) fn told(jobs: u32) -> v1::BatchRequest {
 fn results_are_kept_fifty_a_row_and_restored() {
     let mut batch = Batch::new(&[told(120)], 7).unwrap();
     let mut kept: BTreeMap<String, Vec<u8>> = BTreeMap::new();
-    // In another order than they were begun in, some of them.
+    // End the jobs in reverse order, and leave entry 60 waiting.
     for number in (0..120).rev().filter(|number| *number != 60) {
         let mut job = batch.begin(number, None).unwrap();
         job.outcome = if number == 3 { JobOutcome::Diverged } else { JobOutcome::Match }.into();
@@ -28,7 +28,7 @@ fn results_are_kept_fifty_a_row_and_restored() {
         kept.extend(batch.take_changed().into_iter().map(|(key, jobs)| (key, encode_results(&jobs))));
     }
     assert_eq!(kept.len(), 3);
-    assert_eq!(batch.open.keys().copied().collect::<Vec<_>>(), [1], "what is full is in the store alone");
+    assert_eq!(batch.open.keys().copied().collect::<Vec<_>>(), [1], "full rows must be dropped from memory");
     assert_eq!((batch.row.matched, batch.row.diverged, batch.is_over()), (118, 1, false));
     assert_eq!(batch.ended_after(117), [1, 0]);
 
