@@ -17,24 +17,24 @@ use heddle_proto::report::{CANCELLED, JobResult, Judged};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{BatchState, JobOutcome, Phase, TaskKind};
 use heddle_proto::{RecordingId, v1};
-use queue::{Demand, Lane, Queue, Unit};
+use queue::{FairQueue, QueueKey, RequiredBuilds, Unit};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
 /// A job fails once this many leases on one of its tasks have expired, because the task may be crashing the
 /// nodes.
-const SILENCES_MAX: u32 = 8;
+const EXPIRED_LEASES_MAX: u32 = 8;
 /// The number of finished jobs that stay in memory, to answer duplicate reports and clients that are
 /// following the jobs.
 const ENDED_MAX: usize = 1000;
 /// Short tasks are leased together, up to this many seconds of estimated work.
-const TOGETHER_SECONDS: f64 = 0.1;
+const GROUPED_LEASE_SECONDS: f64 = 0.1;
 /// A task is also leased to a second node once it has taken this multiple of its expected time, plus
-/// `LATE_MS`.
-const LATE_TIMES: f64 = 4.0;
-const LATE_MS: u64 = 10_000;
+/// `SLOW_MARGIN_MS`.
+const SLOW_FACTOR: f64 = 4.0;
+const SLOW_MARGIN_MS: u64 = 10_000;
 /// The number of recent guests whose files a node is assumed to have in its cache.
-const FILES_MAX: usize = 4;
+const CACHED_GUESTS_MAX: usize = 4;
 /// The maximum number of builds whose replay speed is tracked.
 const SPEEDS_MAX: usize = 1000;
 
@@ -51,7 +51,7 @@ pub struct NodeState {
     /// The address of the node's gRPC service.
     pub address: String,
     /// The time of the node's last heartbeat, in milliseconds since the Unix epoch.
-    pub heard_unix_ms: u64,
+    pub last_heartbeat_ms: u64,
     /// The number of tasks that the node has completed.
     pub done: u64,
     /// Whether the node gets no more work, because one of its verdicts disagreed with another attempt's.
@@ -88,7 +88,7 @@ pub struct Scheduler {
     pub unix_ms: u64,
     /// The batch entry of each job in `jobs` that has one, by job id. All other jobs are single jobs.
     entries: HashMap<String, BatchEntry>,
-    queue: Queue,
+    queue: FairQueue,
     /// The leased tasks, each as its job id and task index.
     leases: BTreeSet<(String, u32)>,
     /// The moving average of the replay speed of each build, in instructions per second.
@@ -97,7 +97,7 @@ pub struct Scheduler {
     slots: HashMap<Vec<String>, u64>,
     ended: VecDeque<String>,
     judged: Vec<Judged>,
-    jobs_begun: u64,
+    jobs_started: u64,
     /// The ids of the single jobs that changed since the last call of `take_changed`.
     changed: HashSet<String>,
     changed_batches: BTreeSet<String>,
@@ -136,8 +136,8 @@ fn offers(builds: &[String], wanted: &str) -> bool {
     })
 }
 
-fn can_do(builds: &[String], demand: &Demand) -> bool {
-    offers(builds, &demand.against) && offers(builds, &demand.build)
+fn can_run_builds(builds: &[String], required: &RequiredBuilds) -> bool {
+    offers(builds, &required.against) && offers(builds, &required.build)
 }
 
 impl NodeState {
@@ -148,26 +148,26 @@ impl NodeState {
 }
 
 /// Strips an injected fault from a build name. The fault does not affect the build's speed.
-fn machine(build: &str) -> &str {
+fn base_build(build: &str) -> &str {
     build.split('+').next().unwrap_or_default()
 }
 
 impl Job {
     /// Returns the job's queue. A batch has its own queue, and a user's single jobs of one priority share a queue.
-    fn lane(&self, entry: Option<&BatchEntry>) -> Lane {
+    fn queue_key(&self, entry: Option<&BatchEntry>) -> QueueKey {
         let batch = entry.map(|entry| entry.batch.clone()).unwrap_or_default();
-        Lane { priority: Reverse(self.priority), user: self.user.clone(), batch }
+        QueueKey { priority: Reverse(self.priority), user: self.user.clone(), batch }
     }
 
-    fn demand(&self) -> Demand {
-        Demand { build: self.build.clone(), against: self.against.clone() }
+    fn required(&self) -> RequiredBuilds {
+        RequiredBuilds { build: self.build.clone(), against: self.against.clone() }
     }
 }
 
 impl Batch {
-    fn lane(&self) -> Lane {
+    fn queue_key(&self) -> QueueKey {
         let plan = self.plan();
-        Lane { priority: Reverse(plan.priority), user: plan.user.clone(), batch: plan.id.clone() }
+        QueueKey { priority: Reverse(plan.priority), user: plan.user.clone(), batch: plan.id.clone() }
     }
 }
 
@@ -199,7 +199,7 @@ impl Scheduler {
     }
 
     /// Returns the jobs of a batch that have started and not ended.
-    pub fn running_of(&self, batch: &str) -> impl Iterator<Item = &Job> {
+    pub fn running_jobs(&self, batch: &str) -> impl Iterator<Item = &Job> {
         let jobs = self.jobs.range(batch::job_ids(batch));
         jobs.map(|(_, job)| job).filter(|job| job.state == JobState::Running)
     }
@@ -315,13 +315,13 @@ impl Scheduler {
 
     /// Adds a batch. `planned` holds the jobs that the planner has already created, each with its entry's number.
     pub fn submit_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>) {
-        let (id, lane) = (batch.plan().id.clone(), batch.lane());
+        let (id, queue_key) = (batch.plan().id.clone(), batch.queue_key());
         if self.batches.contains_key(&id) {
             return;
         }
         for (number, build, against, instructions) in batch.waiting() {
-            let demand = Demand { build: build.into(), against: against.into() };
-            self.queue.insert(&lane, demand, rank_by(instructions), Unit::Entry(number), instructions);
+            let required = RequiredBuilds { build: build.into(), against: against.into() };
+            self.queue.insert(&queue_key, required, rank_by(instructions), Unit::Entry(number), instructions);
         }
         self.changed_batches.insert(id.clone());
         self.batches.insert(id.clone(), batch);
@@ -332,10 +332,10 @@ impl Scheduler {
 
     /// Adds a job and queues its tasks. A batch runs its longest jobs first, and single jobs run in submission order.
     fn put(&mut self, mut job: Job, entry: Option<BatchEntry>) {
-        self.jobs_begun += 1;
+        self.jobs_started += 1;
         job.rank = match entry {
             Some(_) => rank_by(job.tasks.iter().map(|task| task.span.instructions).sum()),
-            None => self.jobs_begun,
+            None => self.jobs_started,
         };
         self.entries.extend(entry.map(|entry| (job.id.clone(), entry)));
         for (index, task) in job.tasks.iter().enumerate() {
@@ -351,24 +351,24 @@ impl Scheduler {
     /// Updates the queue so that it holds exactly those tasks of a job that need a node.
     fn queue_tasks(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id) else { return };
-        let (lane, demand, rank) = (job.lane(self.entries.get(id)), job.demand(), job.rank);
+        let (queue_key, required, rank) = (job.queue_key(self.entries.get(id)), job.required(), job.rank);
         for (index, task) in (0..).zip(&mut job.tasks) {
             let is_wanted = task.state == TaskState::Waiting && !task.has_failed();
-            let waits = is_wanted || (task.is_late && !task.has_ended());
+            let waits = is_wanted || (task.is_slow && !task.has_ended());
             if waits == task.is_queued {
                 continue;
             }
             task.is_queued = waits;
             let unit = Unit::Task(id.into(), index);
             match waits {
-                true => self.queue.insert(&lane, demand.clone(), rank, unit, task.span.instructions),
-                false => self.queue.remove(&lane, &demand, rank, unit),
+                true => self.queue.insert(&queue_key, required.clone(), rank, unit, task.span.instructions),
+                false => self.queue.remove(&queue_key, &required, rank, unit),
             }
         }
     }
 
     /// Marks a single job for writing. A job of a batch is not written until it has ended.
-    fn has_changed(&mut self, id: &str) {
+    fn mark_dirty(&mut self, id: &str) {
         if !self.entries.contains_key(id) {
             self.changed.insert(id.into());
         }

@@ -5,10 +5,10 @@ mod commits;
 mod console;
 pub mod ended;
 mod findings;
+mod idle_nodes;
 mod leadership;
 mod metrics;
 mod notes;
-mod parked;
 mod recorders;
 mod rows;
 mod rpc;
@@ -32,9 +32,9 @@ use heddle_proto::v1::coordinator_server::CoordinatorServer;
 use heddle_proto::wire::{BatchState, JobState, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
+use idle_nodes::IdleNodes;
 use leadership::Leadership;
 use metrics::METRICS;
-use parked::Parked;
 use parking_lot::{Mutex, MutexGuard};
 use recorders::Recorders;
 use std::collections::{HashMap, HashSet};
@@ -47,13 +47,13 @@ use tonic::Status;
 use tonic::service::Routes;
 
 /// The interval between updates of the metrics.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The maximum number of trace contexts to remember. At this limit all of them are dropped.
 const TRACES_MAX: usize = 10_000;
 
 /// Converts an error of the store to the status `Unavailable`.
-fn away(error: impl std::fmt::Display) -> Status {
+fn store_unavailable(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
@@ -99,7 +99,7 @@ pub struct Coordinator {
     scheduler: Arc<Mutex<Scheduler>>,
     recorders: Arc<tokio::sync::Mutex<Recorders>>,
     commits: Commits,
-    parked: Parked,
+    idle_nodes: IdleNodes,
     submissions: Submissions,
     /// The W3C trace context of each traced job or batch, by id.
     traces: Arc<Mutex<HashMap<String, String>>>,
@@ -119,17 +119,17 @@ impl Coordinator {
     #[boxed]
     pub async fn start(config: CoordinatorConfig) -> Result<Coordinator> {
         let store = StoreClient::new(config.replicas).with_patience(Duration::from_secs(60));
-        let epoch = leadership::of_store(&store, store.meta_acquire(&config.name)).await;
+        let epoch = leadership::warn_if_slow(&store, store.meta_acquire(&config.name)).await;
         let epoch = epoch.context("cannot take over as coordinator")?;
         let stopping = Arc::new(watch::channel(None).0);
-        let is_unheard = Arc::<AtomicBool>::default();
+        let is_store_full = Arc::<AtomicBool>::default();
         if let Some(address) = &config.address {
             // Start the leader's heartbeat first, because loading the jobs can take a long time.
-            let leadership = Leadership::begin(&store, epoch, address, is_unheard.clone())
+            let leadership = Leadership::announce(&store, epoch, address, is_store_full.clone())
                 .await
                 .context("cannot write the leader's heartbeat")?;
             let stopping = stopping.clone();
-            tokio::spawn(async move { drop(stopping.send_replace(Some(leadership.go_on().await))) });
+            tokio::spawn(async move { drop(stopping.send_replace(Some(leadership.run().await))) });
         }
         let started_unix_ms = unix_ms();
         let mut scheduler = Scheduler::new(config.lease_ms);
@@ -143,15 +143,15 @@ impl Coordinator {
             started_unix_ms,
             scheduler: Arc::new(Mutex::new(scheduler)),
             recorders: Arc::default(),
-            parked: Parked::default(),
+            idle_nodes: IdleNodes::default(),
             submissions: Submissions::default(),
             traces: Arc::default(),
             stopping,
         };
         coordinator.take_over().await?;
         tokio::spawn(coordinator.clone().expire_leases());
-        tokio::spawn(coordinator.clone().cut_silent_recorders(is_unheard));
-        tokio::spawn(coordinator.clone().tell());
+        tokio::spawn(coordinator.clone().truncate_abandoned_recordings(is_store_full));
+        tokio::spawn(coordinator.clone().update_metrics());
         tokio::spawn(coordinator.clone().sweep(config.keeps));
         Ok(coordinator)
     }
@@ -179,7 +179,7 @@ impl Coordinator {
         for row in self.batch_rows("").await?.into_iter().filter(|row| row.state == BatchState::Running) {
             let id = row.plan.clone().map(|plan| plan.id).unwrap_or_default();
             let mut batch =
-                self.restored(&id, row).await.with_context(|| format!("cannot load batch {id}"))?;
+                self.load_batch(&id, row).await.with_context(|| format!("cannot load batch {id}"))?;
             if let Some(record) = hunting.remove(&format!("{}{id}", batch::HUNTING_KEY)) {
                 batch.resume_hunting(
                     serde_json::from_slice(&record).with_context(|| format!("cannot resume batch {id}"))?,
@@ -197,11 +197,11 @@ impl Coordinator {
     }
 
     /// Rebuilds an unfinished batch from its stored submission and results.
-    async fn restored(&self, id: &str, row: v1::BatchRow) -> Result<Batch> {
-        let told = self.store.meta_scan(&batch::entries_prefix(id)).await?;
-        let told = told.iter().map(|row| prost::Message::decode(&row.value[..]));
+    async fn load_batch(&self, id: &str, row: v1::BatchRow) -> Result<Batch> {
+        let requests = self.store.meta_scan(&batch::entries_prefix(id)).await?;
+        let requests = requests.iter().map(|row| prost::Message::decode(&row.value[..]));
         let mut batch =
-            Batch::new(&told.collect::<Result<Vec<v1::BatchRequest>, _>>()?, row.created_unix_ms)?;
+            Batch::new(&requests.collect::<Result<Vec<v1::BatchRequest>, _>>()?, row.created_unix_ms)?;
         (batch.row.cut_above, batch.row.only) = (row.cut_above, row.only);
         let prefix = batch::results_prefix(id);
         for row in self.store.meta_scan(&prefix).await? {
@@ -231,7 +231,7 @@ impl Coordinator {
     pub async fn stopped(&self) -> String {
         let mut stopping = self.stopping.subscribe();
         match stopping.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+            Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => String::new(),
         }
     }
@@ -265,21 +265,21 @@ impl Coordinator {
             tokio::spawn(self.clone().conclude_batch(row, group));
         }
         for id in templates {
-            tokio::spawn(self.clone().forget_template(id, group));
+            tokio::spawn(self.clone().delete_template(id, group));
         }
         (value, group)
     }
 
     /// Changes the scheduler like [`Self::apply`], and wakes idle nodes if there is work for them.
-    fn change_soon<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
+    fn apply_and_wake<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
         let changed = self.apply(change);
-        self.parked.wake(&self.scheduler());
+        self.idle_nodes.wake(&self.scheduler());
         changed
     }
 
     /// Deletes a batch's template recording once the end of the batch is durable. The id comes from the
     /// client, so the recording is deleted only if it really is a template.
-    async fn forget_template(self, id: RecordingId, group: u64) {
+    async fn delete_template(self, id: RecordingId, group: u64) {
         if self.commits.written(group).await.is_err() {
             return;
         }
@@ -294,16 +294,16 @@ impl Coordinator {
     /// Changes the scheduler and waits until the change is durable.
     async fn change<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> Result<T, Status> {
         self.commits.can_write()?;
-        let (value, group) = self.change_soon(change);
+        let (value, group) = self.apply_and_wake(change);
         self.commits.written(group).await.map(|()| value)
     }
 
     /// Reads from the scheduler, and waits until the state that was read is durable.
-    async fn look<T>(&self, look: impl FnOnce(&Scheduler) -> T) -> Result<T, Status> {
+    async fn read_durable<T>(&self, read: impl FnOnce(&Scheduler) -> T) -> Result<T, Status> {
         self.commits.can_write()?;
         let (value, group) = {
             let scheduler = self.scheduler();
-            (look(&scheduler), self.commits.add(Default::default()))
+            (read(&scheduler), self.commits.add(Default::default()))
         };
         self.commits.written(group).await.map(|()| value)
     }
@@ -316,40 +316,40 @@ impl Coordinator {
             // then.
             if self.commits.can_write().is_ok() {
                 let now = self.now();
-                self.change_soon(|scheduler| scheduler.expire(now));
+                self.apply_and_wake(|scheduler| scheduler.expire(now));
             }
         }
     }
 
     /// Updates the metrics periodically.
-    async fn tell(self) {
+    async fn update_metrics(self) {
         loop {
-            METRICS.stands(&self.scheduler(), self.now(), self.lease_ms);
-            tokio::time::sleep(TELL_EVERY).await;
+            METRICS.record(&self.scheduler(), self.now(), self.lease_ms);
+            tokio::time::sleep(METRICS_INTERVAL).await;
         }
     }
 
     /// Returns the recordings that a label-scoped caller may access, or `None` if the caller has no label
     /// scope.
-    async fn touchable(&self, caller: &Caller) -> Result<Option<HashSet<RecordingId>>, Status> {
+    async fn scope(&self, caller: &Caller) -> Result<Option<HashSet<RecordingId>>, Status> {
         let Some(only) = caller.only() else { return Ok(None) };
         let labels = only.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
         let rows = self.store.find(v1::ListRequest { labels, ..Default::default() }).await;
-        let rows = rows.map_err(away)?;
+        let rows = rows.map_err(store_unavailable)?;
         // Check the labels again, because the store lists recordings with unreadable manifests for every
         // label filter.
         let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
-        let mine = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
-        Ok(Some(mine.map(|manifest| manifest.id).collect()))
+        let visible = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
+        Ok(Some(visible.map(|manifest| manifest.id).collect()))
     }
 
-    async fn cut_silent_recorders(self, is_unheard: Arc<AtomicBool>) {
+    async fn truncate_abandoned_recordings(self, is_store_full: Arc<AtomicBool>) {
         let token: [u8; 16] = rand::random();
         let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 2).max(100)));
         loop {
             interval.tick().await;
             // Another coordinator may also be active and may be receiving the recorders' heartbeats.
-            if is_unheard.load(Ordering::Relaxed) {
+            if is_store_full.load(Ordering::Relaxed) {
                 continue;
             }
             let open = v1::ListRequest { state: RecordingState::Recording.into(), ..Default::default() };
@@ -359,9 +359,10 @@ impl Coordinator {
                 .filter(|row| row.state == RecordingState::Recording)
                 .filter_map(|row| Some((RecordingId::from_slice(&row.recording).ok()?, row.committed_events)))
                 .collect();
-            let silent = self.recorders.lock().await.poll_silent(&open, self.now(), self.lease_ms);
-            for id in silent {
-                match recorders::cut(&self.store, id, &token).await {
+            let unresponsive =
+                self.recorders.lock().await.poll_unresponsive(&open, self.now(), self.lease_ms);
+            for id in unresponsive {
+                match recorders::truncate(&self.store, id, &token).await {
                     Ok(epoch) => {
                         tracing::warn!(recording = %id, "the recorder sent no heartbeat; truncated the recording to its committed events");
                         self.recorders.lock().await.fence(id, epoch);

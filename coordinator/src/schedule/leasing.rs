@@ -1,6 +1,6 @@
 //! Grants, renews and expires the leases on tasks.
 
-use super::queue::{Asks, Demand, Lane, Most, Unit};
+use super::queue::{LeaseLimits, QueueKey, Requester, RequiredBuilds, Unit};
 use super::*;
 
 impl Scheduler {
@@ -12,7 +12,7 @@ impl Scheduler {
             return vec![];
         }
         let node = self.nodes.entry(request.node.clone()).or_default();
-        if node.heard_unix_ms == 0 {
+        if node.last_heartbeat_ms == 0 {
             let builds = [&request.builds[..], &request.former_builds].concat();
             *self.slots.entry(builds).or_default() += u64::from(request.slots);
         }
@@ -20,7 +20,7 @@ impl Scheduler {
         node.former_builds = request.former_builds.clone();
         node.slots = request.slots;
         node.address = request.address.clone();
-        node.heard_unix_ms = now;
+        node.last_heartbeat_ms = now;
         let is_unwanted = |key: &&String| !self.renew(key, &request.node, now).unwrap_or(false);
         request.running.iter().filter(is_unwanted).cloned().collect()
     }
@@ -30,23 +30,23 @@ impl Scheduler {
     pub(super) fn leave(&mut self, request: &v1::HeartbeatRequest) {
         let node = &request.node;
         self.nodes.remove(node);
-        let given = request.given_back.iter().map(|given| (&given.task, Some(given)));
-        for (key, given) in request.running.iter().map(|key| (key, None)).chain(given) {
+        let handoff = request.given_back.iter().map(|handoff| (&handoff.task, Some(handoff)));
+        for (key, handoff) in request.running.iter().map(|key| (key, None)).chain(handoff) {
             let mut parts = key.split('/');
             let (Some(id), Some(Ok(index))) = (parts.next(), parts.next().map(str::parse::<u32>)) else {
                 continue;
             };
             let task = self.jobs.get_mut(id).and_then(|job| job.tasks.get_mut(index as usize));
             let Some(task) = task.filter(|task| task.node == *node && !task.has_ended()) else { continue };
-            if !task.promote_copy() {
-                if let Some(given) = given {
-                    task.go_on_from(given);
+            if !task.promote_backup() {
+                if let Some(handoff) = handoff {
+                    task.resume_from(handoff);
                 }
-                (task.state, task.is_late) = (TaskState::Waiting, false);
+                (task.state, task.is_slow) = (TaskState::Waiting, false);
                 task.node.clear();
                 self.leases.remove(&(id.into(), index));
             }
-            self.has_changed(id);
+            self.mark_dirty(id);
             self.queue_tasks(id);
         }
     }
@@ -60,7 +60,7 @@ impl Scheduler {
         let (index, attempt, until) = (number()?, number()?, now + self.lease_ms);
         // A previous coordinator may have split the recording differently, so do not adopt its leases on
         // spans.
-        if self.is_cut(id) && !self.is_leased(id, index, node, attempt) {
+        if self.is_split(id) && !self.is_leased(id, index, node, attempt) {
             return Some(false);
         }
         self.adopt_reported(id);
@@ -70,8 +70,10 @@ impl Scheduler {
             // Adopt the lease that a previous coordinator granted.
             (task.attempt, task.node) = (attempt, node.into());
         }
-        if let Some(copy) = task.copy.as_mut().filter(|copy| copy.node == node && copy.attempt == attempt) {
-            copy.until = until;
+        if let Some(backup) =
+            task.backup.as_mut().filter(|backup| backup.node == node && backup.attempt == attempt)
+        {
+            backup.until = until;
             return Some(!task.has_ended());
         }
         let was_expired = task.state == TaskState::Waiting;
@@ -81,7 +83,7 @@ impl Scheduler {
         if was_expired {
             task.leased_at = now;
             self.leases.insert((id.into(), index));
-            self.has_changed(id);
+            self.mark_dirty(id);
             self.queue_tasks(id);
         }
         Some(true)
@@ -99,15 +101,16 @@ impl Scheduler {
     }
 
     /// Returns whether `id` is a job of a batch that the planner splits into spans.
-    pub(super) fn is_cut(&self, id: &str) -> bool {
-        self.resolve_entry(id).is_some_and(|(batch, number)| batch.is_cut(number))
+    pub(super) fn is_split(&self, id: &str) -> bool {
+        self.resolve_entry(id).is_some_and(|(batch, number)| batch.is_split(number))
     }
 
     pub(super) fn is_leased(&self, id: &str, index: u32, node: &str, attempt: u32) -> bool {
         let task = self.jobs.get(id).and_then(|job| job.tasks.get(index as usize));
         task.is_some_and(|task| {
-            let is_copy = task.copy.as_ref().is_some_and(|copy| copy.node == node && copy.attempt == attempt);
-            is_copy || (task.attempt == attempt && task.node == node)
+            let is_backup =
+                task.backup.as_ref().is_some_and(|backup| backup.node == node && backup.attempt == attempt);
+            is_backup || (task.attempt == attempt && task.node == node)
         })
     }
 
@@ -123,24 +126,24 @@ impl Scheduler {
     /// Replaces a waiting entry by a job with one task. Does nothing if the entry has already started.
     pub(super) fn start_entry(&mut self, entry: BatchEntry) {
         let batch = self.batches.get_mut(&entry.batch);
-        let Some(job) = batch.and_then(|batch| batch.begin(entry.number, None)) else { return };
+        let Some(job) = batch.and_then(|batch| batch.start_entry(entry.number, None)) else { return };
         let rank = rank_by(job.tasks[0].span.instructions);
-        self.queue.remove(&job.lane(Some(&entry)), &job.demand(), rank, Unit::Entry(entry.number));
+        self.queue.remove(&job.queue_key(Some(&entry)), &job.required(), rank, Unit::Entry(entry.number));
         self.put(job, Some(entry));
     }
 
     /// Returns whether a task is waiting that a node with these builds could lease.
     pub fn has_work(&self, builds: &[String]) -> bool {
-        self.queue.has(|lane| self.may_go(lane), |demand| can_do(builds, demand))
+        self.queue.has(|queue_key| self.may_lease(queue_key), |required| can_run_builds(builds, required))
     }
 
-    pub(super) fn may_go(&self, lane: &Lane) -> bool {
-        let slots = self.batches.get(&lane.batch).map_or(0, |batch| batch.plan().slots) as usize;
+    pub(super) fn may_lease(&self, queue_key: &QueueKey) -> bool {
+        let slots = self.batches.get(&queue_key.batch).map_or(0, |batch| batch.plan().slots) as usize;
         let leased = || {
-            let ids = batch::job_ids(&lane.batch);
+            let ids = batch::job_ids(&queue_key.batch);
             self.leases.range((ids.start, 0)..(ids.end, 0)).count()
         };
-        !self.held_until.contains_key(&lane.batch) && (slots == 0 || leased() < slots)
+        !self.held_until.contains_key(&queue_key.batch) && (slots == 0 || leased() < slots)
     }
 
     /// Leases one task, or several short tasks, to a node with a free slot. Returns no tasks if none is
@@ -152,19 +155,20 @@ impl Scheduler {
         }
         let builds = [&request.builds[..], &request.former_builds].concat();
         let mut queue = std::mem::take(&mut self.queue);
-        let most = Most { tasks: request.tasks as usize, cost: (self.speed * TOGETHER_SECONDS) as u64 };
-        let taken = queue.take(&Asking { scheduler: self, node, builds, now, most });
+        let limits =
+            LeaseLimits { tasks: request.tasks as usize, cost: (self.speed * GROUPED_LEASE_SECONDS) as u64 };
+        let taken = queue.take(&LeaseRequester { scheduler: self, node, builds, now, limits });
         self.queue = queue;
-        let Some((lane, units)) = taken else { return vec![] };
+        let Some((queue_key, units)) = taken else { return vec![] };
         let lease = |unit| {
             let (id, index) = match unit {
                 Unit::Task(id, index) => (id, index),
                 Unit::Entry(number) => {
-                    let mut job = self.batches.get_mut(&lane.batch)?.begin(number, None)?;
+                    let mut job = self.batches.get_mut(&queue_key.batch)?.start_entry(number, None)?;
                     let id = job.id.clone();
                     // Mark the task as leased first, so that `put` does not queue it.
                     job.tasks[0].state = TaskState::Leased { node: node.into(), until_unix_ms: 0 };
-                    self.put(job, Some(BatchEntry { batch: lane.batch.clone(), number }));
+                    self.put(job, Some(BatchEntry { batch: queue_key.batch.clone(), number }));
                     (id, 0)
                 }
             };
@@ -172,9 +176,9 @@ impl Scheduler {
             let files = self.jobs.get(&id).map_or(0, |job| job.files);
             if let Some(state) = self.nodes.get_mut(node).filter(|state| !state.files.contains(&files)) {
                 state.files.push_front(files);
-                state.files.truncate(FILES_MAX);
+                state.files.truncate(CACHED_GUESTS_MAX);
             }
-            let guest = self.batches.get(&lane.batch).map(|batch| batch.spec().task_payload());
+            let guest = self.batches.get(&queue_key.batch).map(|batch| batch.spec().task_payload());
             Some(v1::Task { guest: guest.unwrap_or_default(), ..message(self.jobs.get(&id)?, index, epoch) })
         };
         let mut tasks: Vec<v1::Task> = units.into_iter().filter_map(lease).collect();
@@ -182,10 +186,15 @@ impl Scheduler {
         tasks
     }
 
-    pub(super) fn another_can(&self, demand: &Demand, now: u64, has_refused: impl Fn(&str) -> bool) -> bool {
+    pub(super) fn another_node_can_run(
+        &self,
+        required: &RequiredBuilds,
+        now: u64,
+        has_failed_on: impl Fn(&str) -> bool,
+    ) -> bool {
         self.nodes.iter().any(|(name, state)| {
-            let is_heard = !state.is_quarantined && now < state.heard_unix_ms + self.lease_ms;
-            is_heard && !has_refused(name) && can_do(&state.known_builds(), demand)
+            let is_live = !state.is_quarantined && now < state.last_heartbeat_ms + self.lease_ms;
+            is_live && !has_failed_on(name) && can_run_builds(&state.known_builds(), required)
         })
     }
 
@@ -195,9 +204,9 @@ impl Scheduler {
             return;
         };
         task.is_queued = false;
-        let is_late = std::mem::take(&mut task.is_late);
-        if is_late && matches!(task.state, TaskState::Leased { .. }) {
-            task.copy = Some(Lease { node: node.into(), attempt: task.attempt + 1, until });
+        let is_slow = std::mem::take(&mut task.is_slow);
+        if is_slow && matches!(task.state, TaskState::Leased { .. }) {
+            task.backup = Some(Lease { node: node.into(), attempt: task.attempt + 1, until });
             return;
         }
         task.state = TaskState::Leased { node: node.into(), until_unix_ms: until };
@@ -205,16 +214,17 @@ impl Scheduler {
         task.node = node.into();
         task.leased_at = now;
         self.leases.insert((id.into(), index));
-        self.has_changed(id);
+        self.mark_dirty(id);
     }
 
     /// Requeues the tasks whose leases have expired, and offers slow tasks to a second node.
     pub fn expire(&mut self, now: u64) {
-        let has_slept = self.expired_unix_ms != 0 && now > self.expired_unix_ms + self.lease_ms / 2;
+        let was_paused = self.expired_unix_ms != 0 && now > self.expired_unix_ms + self.lease_ms / 2;
         self.expired_unix_ms = now;
-        let is_heard = |node: &&NodeState| !node.is_quarantined && now < node.heard_unix_ms + self.lease_ms;
+        let is_live =
+            |node: &&NodeState| !node.is_quarantined && now < node.last_heartbeat_ms + self.lease_ms;
         self.slots.clear();
-        for node in self.nodes.values().filter(is_heard) {
+        for node in self.nodes.values().filter(is_live) {
             *self.slots.entry(node.known_builds()).or_default() += u64::from(node.slots);
         }
         self.held_until.retain(|_, until| now < *until);
@@ -222,35 +232,35 @@ impl Scheduler {
         let is_idle = self.queue.count() == 0;
         for (id, index) in &self.leases {
             let job = self.jobs.get_mut(id);
-            let speed = job.as_ref().and_then(|job| self.speeds.get(machine(&job.against))).copied();
+            let speed = job.as_ref().and_then(|job| self.speeds.get(base_build(&job.against))).copied();
             let task =
                 job.and_then(|job| job.tasks.get_mut(*index as usize)).filter(|task| !task.has_ended());
             let Some(task) = task else {
                 gone.push((id.clone(), *index));
                 continue;
             };
-            if has_slept {
+            if was_paused {
                 // This coordinator was paused and could not receive heartbeats, so extend every lease. Nodes
                 // renew a lease every quarter of its period, so a pause of less than half a period needs no
                 // extension.
                 task.extend(now + self.lease_ms);
             }
-            task.copy.take_if(|copy| copy.until <= now);
+            task.backup.take_if(|backup| backup.until <= now);
             if matches!(task.state, TaskState::Leased { until_unix_ms, .. } if until_unix_ms <= now) {
-                if !task.promote_copy() {
-                    (task.state, task.is_late) = (TaskState::Waiting, false);
-                    task.silences += 1;
+                if !task.promote_backup() {
+                    (task.state, task.is_slow) = (TaskState::Waiting, false);
+                    task.expired_leases += 1;
                     gone.push((id.clone(), *index));
                 }
                 touched.insert(id.clone());
             } else if let Some(speed) = speed
                 && is_idle
-                && task.copy.is_none()
+                && task.backup.is_none()
                 && !matches!(task.work, Work::Record | Work::Archive)
             {
-                let usual = task.span.instructions as f64 / speed * 1000.0 * LATE_TIMES;
-                task.is_late = now > task.leased_at + LATE_MS + usual as u64;
-                if task.is_late != task.is_queued {
+                let usual = task.span.instructions as f64 / speed * 1000.0 * SLOW_FACTOR;
+                task.is_slow = now > task.leased_at + SLOW_MARGIN_MS + usual as u64;
+                if task.is_slow != task.is_queued {
                     touched.insert(id.clone());
                 }
             }
@@ -259,22 +269,22 @@ impl Scheduler {
             self.leases.remove(lease);
         }
         for id in touched {
-            self.has_changed(&id);
+            self.mark_dirty(&id);
             self.advance(&id);
         }
     }
 }
 
 /// A node's lease request, with the scheduler state that the queue needs to choose its tasks.
-struct Asking<'a> {
+struct LeaseRequester<'a> {
     scheduler: &'a Scheduler,
     node: &'a str,
     builds: Vec<String>,
     now: u64,
-    most: Most,
+    limits: LeaseLimits,
 }
 
-impl Asking<'_> {
+impl LeaseRequester<'_> {
     fn task(&self, unit: &Unit) -> Option<(&Job, &Task)> {
         let Unit::Task(id, index) = unit else { return None };
         let job = self.scheduler.jobs.get(id)?;
@@ -282,54 +292,55 @@ impl Asking<'_> {
     }
 }
 
-impl Asks for Asking<'_> {
-    fn may(&self, lane: &Lane) -> bool {
+impl Requester for LeaseRequester<'_> {
+    fn is_eligible(&self, queue_key: &QueueKey) -> bool {
         // A node of release 0.4.0 cannot run guests. It is recognized by leaving `tasks` at 0 in its request.
-        let batch = self.scheduler.batches.get(&lane.batch);
-        let is_too_old = self.most.tasks == 0 && batch.is_some_and(|batch| batch.kind() == JobKind::Record);
-        !is_too_old && self.scheduler.may_go(lane)
+        let batch = self.scheduler.batches.get(&queue_key.batch);
+        let is_too_old = self.limits.tasks == 0 && batch.is_some_and(|batch| batch.kind() == JobKind::Record);
+        !is_too_old && self.scheduler.may_lease(queue_key)
     }
 
-    fn can(&self, demand: &Demand) -> bool {
-        can_do(&self.builds, demand)
+    fn can_run(&self, required: &RequiredBuilds) -> bool {
+        can_run_builds(&self.builds, required)
     }
 
-    fn is_for_others(&self, unit: &Unit) -> bool {
-        self.task(unit).is_some_and(|(job, task)| match task.is_late {
+    fn is_for_other_node(&self, unit: &Unit) -> bool {
+        self.task(unit).is_some_and(|(job, task)| match task.is_slow {
             true => task.node == self.node,
             false => {
-                let has_refused = |node: &str| {
-                    task.avoid.as_deref() == Some(node) || task.refused.iter().any(|other| other == node)
+                let has_failed_on = |node: &str| {
+                    task.avoid.as_deref() == Some(node) || task.failed_nodes.iter().any(|other| other == node)
                 };
-                has_refused(self.node) && self.scheduler.another_can(&job.demand(), self.now, has_refused)
+                has_failed_on(self.node)
+                    && self.scheduler.another_node_can_run(&job.required(), self.now, has_failed_on)
             }
         })
     }
 
-    fn goes_alone(&self, lane: &Lane, unit: &Unit) -> bool {
-        let batch = self.scheduler.batches.get(&lane.batch);
+    fn must_run_alone(&self, queue_key: &QueueKey, unit: &Unit) -> bool {
+        let batch = self.scheduler.batches.get(&queue_key.batch);
         // Guest runs are leased one at a time, because their duration is unknown.
         let is_single = batch.is_some_and(|batch| batch.plan().slots > 0 || batch.kind() == JobKind::Record);
         is_single || self.task(unit).is_some_and(|(_, task)| task.attempt > 0)
     }
 
-    fn has_files(&self, lane: &Lane, unit: &Unit) -> bool {
+    fn has_files(&self, queue_key: &QueueKey, unit: &Unit) -> bool {
         let files = match unit {
             Unit::Task(..) => self.task(unit).map_or(0, |(job, _)| job.files),
             Unit::Entry(number) => {
-                self.scheduler.batches.get(&lane.batch).map_or(0, |batch| batch.files(*number))
+                self.scheduler.batches.get(&queue_key.batch).map_or(0, |batch| batch.files(*number))
             }
         };
         files != 0 && self.scheduler.nodes.get(self.node).is_some_and(|node| node.files.contains(&files))
     }
 
-    fn sharers(&self, demand: &Demand) -> usize {
-        let able = self.scheduler.slots.iter().filter(|(builds, _)| can_do(builds, demand));
+    fn share_count(&self, required: &RequiredBuilds) -> usize {
+        let able = self.scheduler.slots.iter().filter(|(builds, _)| can_run_builds(builds, required));
         2 * able.map(|(_, slots)| *slots as usize).sum::<usize>()
     }
 
-    fn most(&self) -> Most {
-        self.most
+    fn limits(&self) -> LeaseLimits {
+        self.limits
     }
 }
 
@@ -339,7 +350,7 @@ fn message(job: &Job, index: u32, epoch: u64) -> v1::Task {
     v1::Task {
         job: job.id.clone(),
         index,
-        attempt: task.copy.as_ref().map_or(task.attempt, |copy| copy.attempt),
+        attempt: task.backup.as_ref().map_or(task.attempt, |backup| backup.attempt),
         kind: match task.work {
             Work::Replay => TaskKind::Replay,
             Work::Index => TaskKind::Index,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The builds that a node must offer to run a task.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Demand {
+pub(crate) struct RequiredBuilds {
     pub(crate) build: String,
     pub(crate) against: String,
 }
@@ -26,7 +26,7 @@ pub(crate) enum Unit {
 /// Identifies a subqueue. Higher priorities go first. Within a priority, users get equal shares, and so do
 /// each user's batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Lane {
+pub(crate) struct QueueKey {
     pub(crate) priority: Reverse<i32>,
     pub(crate) user: String,
     /// The batch's id, or empty for single jobs.
@@ -35,53 +35,53 @@ pub(crate) struct Lane {
 
 /// The position of a unit in its subqueue. The lowest rank goes first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct Position {
     rank: u64,
     unit: Unit,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct Subqueue {
     /// The waiting units with their costs, grouped by the builds that they need.
-    by_demand: BTreeMap<Demand, BTreeMap<Place, u64>>,
+    by_builds: BTreeMap<RequiredBuilds, BTreeMap<Position, u64>>,
     count: usize,
     /// The total cost leased from this subqueue. Among a user's subqueues, the lowest usage goes first.
-    had: u64,
+    usage: u64,
 }
 
 #[derive(Debug, Default)]
 struct User {
-    had: u64,
+    usage: u64,
     /// The usage of the user's most recently served subqueue. A new subqueue starts at this value, so that it
     /// gets no credit for the time before it existed.
-    lanes_had: u64,
+    last_subqueue_usage: u64,
 }
 
 /// A node that requests work.
-pub(crate) trait Asks {
+pub(crate) trait Requester {
     /// Returns whether the node may currently take work from a subqueue.
-    fn may(&self, lane: &Lane) -> bool;
+    fn is_eligible(&self, queue_key: &QueueKey) -> bool;
     /// Returns whether the node offers the required builds.
-    fn can(&self, demand: &Demand) -> bool;
+    fn can_run(&self, required: &RequiredBuilds) -> bool;
     /// Returns whether the unit should be left for another node.
-    fn is_for_others(&self, unit: &Unit) -> bool;
+    fn is_for_other_node(&self, unit: &Unit) -> bool;
     /// Returns whether the unit must not be leased together with other units.
-    fn goes_alone(&self, lane: &Lane, unit: &Unit) -> bool;
+    fn must_run_alone(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
     /// Returns whether the node probably has the files of the unit's guest in its cache.
-    fn has_files(&self, lane: &Lane, unit: &Unit) -> bool;
+    fn has_files(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
     /// Returns the number of shares into which a subqueue is divided. One request takes at most one share.
-    fn sharers(&self, demand: &Demand) -> usize;
+    fn share_count(&self, required: &RequiredBuilds) -> usize;
     /// Returns the limits on the work that this request takes.
-    fn most(&self) -> Most;
+    fn limits(&self) -> LeaseLimits;
 }
 
 /// The number of units at the front of a subqueue that are searched for a guest whose files the node has
 /// cached.
-const NEAR: usize = 32;
+const CACHE_LOOKAHEAD: usize = 32;
 
 /// The limits on the work that one request takes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Most {
+pub(crate) struct LeaseLimits {
     pub(crate) tasks: usize,
     /// The maximum total cost. The first unit is taken even if it costs more.
     pub(crate) cost: u64,
@@ -89,11 +89,11 @@ pub(crate) struct Most {
 
 /// All waiting work.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
-    lanes: BTreeMap<Lane, Waiting>,
+pub(crate) struct FairQueue {
+    subqueues: BTreeMap<QueueKey, Subqueue>,
     users: HashMap<String, User>,
     /// The usage of the most recently served user. A new user starts at this value.
-    users_had: u64,
+    last_user_usage: u64,
     count: usize,
     cost: u64,
 }
@@ -101,7 +101,7 @@ pub(crate) struct Queue {
 /// The fixed cost that each task adds to a user's usage, in instructions.
 const TASK_COST: u64 = 1_000_000;
 
-impl Queue {
+impl FairQueue {
     /// Returns the number of waiting units.
     pub(crate) fn count(&self) -> usize {
         self.count
@@ -112,114 +112,136 @@ impl Queue {
         self.cost
     }
 
-    pub(crate) fn insert(&mut self, lane: &Lane, demand: Demand, rank: u64, unit: Unit, cost: u64) {
-        if !self.lanes.contains_key(lane) {
-            let is_known = self.lanes.keys().any(|other| other.user == lane.user);
-            let user = self.users.entry(lane.user.clone()).or_default();
+    pub(crate) fn insert(
+        &mut self,
+        queue_key: &QueueKey,
+        required: RequiredBuilds,
+        rank: u64,
+        unit: Unit,
+        cost: u64,
+    ) {
+        if !self.subqueues.contains_key(queue_key) {
+            let is_known = self.subqueues.keys().any(|other| other.user == queue_key.user);
+            let user = self.users.entry(queue_key.user.clone()).or_default();
             if !is_known {
-                user.had = user.had.max(self.users_had);
+                user.usage = user.usage.max(self.last_user_usage);
             }
-            let waiting = Waiting { had: user.lanes_had, ..Waiting::default() };
-            self.lanes.insert(lane.clone(), waiting);
+            let waiting = Subqueue { usage: user.last_subqueue_usage, ..Subqueue::default() };
+            self.subqueues.insert(queue_key.clone(), waiting);
         }
-        let Some(waiting) = self.lanes.get_mut(lane) else { return };
-        if waiting.by_demand.entry(demand).or_default().insert(Place { rank, unit }, cost).is_none() {
+        let Some(waiting) = self.subqueues.get_mut(queue_key) else { return };
+        if waiting.by_builds.entry(required).or_default().insert(Position { rank, unit }, cost).is_none() {
             waiting.count += 1;
             self.count += 1;
             self.cost += cost;
         }
     }
 
-    pub(crate) fn remove(&mut self, lane: &Lane, demand: &Demand, rank: u64, unit: Unit) {
-        let Some(waiting) = self.lanes.get_mut(lane) else { return };
-        let Some(places) = waiting.by_demand.get_mut(demand) else { return };
-        if let Some(cost) = places.remove(&Place { rank, unit }) {
-            let is_last = places.is_empty();
-            self.taken(lane, demand, is_last, 1, cost);
+    pub(crate) fn remove(&mut self, queue_key: &QueueKey, required: &RequiredBuilds, rank: u64, unit: Unit) {
+        let Some(waiting) = self.subqueues.get_mut(queue_key) else { return };
+        let Some(pending) = waiting.by_builds.get_mut(required) else { return };
+        if let Some(cost) = pending.remove(&Position { rank, unit }) {
+            let is_last = pending.is_empty();
+            self.taken(queue_key, required, is_last, 1, cost);
         }
     }
 
     /// Removes a subqueue with all of its units.
-    pub(crate) fn clear(&mut self, lane: &Lane) {
-        if let Some(waiting) = self.lanes.remove(lane) {
+    pub(crate) fn clear(&mut self, queue_key: &QueueKey) {
+        if let Some(waiting) = self.subqueues.remove(queue_key) {
             self.count -= waiting.count;
-            self.cost -= waiting.by_demand.values().flat_map(BTreeMap::values).sum::<u64>();
+            self.cost -= waiting.by_builds.values().flat_map(BTreeMap::values).sum::<u64>();
         }
     }
 
-    fn taken(&mut self, lane: &Lane, demand: &Demand, is_last: bool, count: usize, cost: u64) {
+    fn taken(
+        &mut self,
+        queue_key: &QueueKey,
+        required: &RequiredBuilds,
+        is_last: bool,
+        count: usize,
+        cost: u64,
+    ) {
         self.count -= count;
         self.cost -= cost;
-        let Some(waiting) = self.lanes.get_mut(lane) else { return };
+        let Some(waiting) = self.subqueues.get_mut(queue_key) else { return };
         waiting.count -= count;
         if is_last {
-            waiting.by_demand.remove(demand);
+            waiting.by_builds.remove(required);
         }
-        if waiting.by_demand.is_empty() {
-            self.lanes.remove(lane);
-            if !self.lanes.keys().any(|other| other.user == lane.user) {
-                self.users.remove(&lane.user);
+        if waiting.by_builds.is_empty() {
+            self.subqueues.remove(queue_key);
+            if !self.subqueues.keys().any(|other| other.user == queue_key.user) {
+                self.users.remove(&queue_key.user);
             }
         }
     }
 
     /// Returns whether an eligible subqueue has a unit whose builds satisfy `can_run`.
-    pub(crate) fn has(&self, may: impl Fn(&Lane) -> bool, can: impl Fn(&Demand) -> bool) -> bool {
-        self.lanes.iter().any(|(lane, waiting)| may(lane) && waiting.by_demand.keys().any(&can))
+    pub(crate) fn has(
+        &self,
+        is_eligible: impl Fn(&QueueKey) -> bool,
+        can_run: impl Fn(&RequiredBuilds) -> bool,
+    ) -> bool {
+        self.subqueues
+            .iter()
+            .any(|(queue_key, waiting)| is_eligible(queue_key) && waiting.by_builds.keys().any(&can_run))
     }
 
     /// Removes and returns the next units for a node. They all come from one subqueue and need the same
     /// builds.
-    pub(crate) fn take(&mut self, node: &impl Asks) -> Option<(Lane, Vec<Unit>)> {
-        let had = |user: &str| self.users.get(user).map_or(0, |user| user.had);
-        let mut lanes: Vec<(&Lane, &Waiting)> =
-            self.lanes.iter().filter(|(lane, _)| node.may(lane)).collect();
-        lanes.sort_by_key(|(lane, waiting)| (lane.priority, had(&lane.user), waiting.had));
-        let (lane, demand, mut first) = lanes.into_iter().find_map(|(lane, waiting)| {
-            let doable = waiting.by_demand.iter().filter(|(demand, _)| node.can(demand));
-            let firsts = doable.filter_map(|(demand, places)| {
-                let first = places.keys().find(|place| !node.is_for_others(&place.unit))?;
-                Some((first, demand))
+    pub(crate) fn take(&mut self, node: &impl Requester) -> Option<(QueueKey, Vec<Unit>)> {
+        let usage = |user: &str| self.users.get(user).map_or(0, |user| user.usage);
+        let mut subqueues: Vec<(&QueueKey, &Subqueue)> =
+            self.subqueues.iter().filter(|(queue_key, _)| node.is_eligible(queue_key)).collect();
+        subqueues
+            .sort_by_key(|(queue_key, waiting)| (queue_key.priority, usage(&queue_key.user), waiting.usage));
+        let (queue_key, required, mut first) = subqueues.into_iter().find_map(|(queue_key, waiting)| {
+            let runnable = waiting.by_builds.iter().filter(|(required, _)| node.can_run(required));
+            let firsts = runnable.filter_map(|(required, pending)| {
+                let first = pending.keys().find(|position| !node.is_for_other_node(&position.unit))?;
+                Some((first, required))
             });
-            firsts.min().map(|(first, demand)| (lane.clone(), demand.clone(), first.clone()))
+            firsts.min().map(|(first, required)| (queue_key.clone(), required.clone(), first.clone()))
         })?;
-        let most = node.most();
-        let waiting = self.lanes.get_mut(&lane)?;
-        let places = waiting.by_demand.get_mut(&demand)?;
+        let limits = node.limits();
+        let waiting = self.subqueues.get_mut(&queue_key)?;
+        let pending = waiting.by_builds.get_mut(&required)?;
         // Prefer a unit whose files the node has cached, if it is at least half as long as the first unit.
-        let least = places.get(&first).map_or(0, |cost| cost / 2);
-        let near = places.range(&first..).take(NEAR).filter(|(_, cost)| **cost >= least);
-        let mut near = near.map(|(place, _)| place).filter(|place| !node.is_for_others(&place.unit));
-        if let Some(known) = near.find(|place| node.has_files(&lane, &place.unit)) {
+        let cost_min = pending.get(&first).map_or(0, |cost| cost / 2);
+        let near = pending.range(&first..).take(CACHE_LOOKAHEAD).filter(|(_, cost)| **cost >= cost_min);
+        let mut near =
+            near.map(|(position, _)| position).filter(|position| !node.is_for_other_node(&position.unit));
+        if let Some(known) = near.find(|position| node.has_files(&queue_key, &position.unit)) {
             first = known.clone();
         }
-        let share = (waiting.count / node.sharers(&demand).max(1)).clamp(1, most.tasks.max(1));
+        let share = (waiting.count / node.share_count(&required).max(1)).clamp(1, limits.tasks.max(1));
         let (mut units, mut cost) = (vec![], 0);
-        let is_alone = node.goes_alone(&lane, &first.unit);
-        let next = places.range(first..).take(share).map(|(place, cost)| (place.clone(), *cost));
-        let next: Vec<(Place, u64)> = next.collect();
-        for (place, costs) in next {
+        let is_alone = node.must_run_alone(&queue_key, &first.unit);
+        let next = pending.range(first..).take(share).map(|(position, cost)| (position.clone(), *cost));
+        let next: Vec<(Position, u64)> = next.collect();
+        for (position, unit_cost) in next {
             let is_first = units.is_empty();
-            let goes_too = !is_alone
-                && cost + costs <= most.cost
-                && !node.is_for_others(&place.unit)
-                && !node.goes_alone(&lane, &place.unit);
-            if !is_first && !goes_too {
+            let fits = !is_alone
+                && cost + unit_cost <= limits.cost
+                && !node.is_for_other_node(&position.unit)
+                && !node.must_run_alone(&queue_key, &position.unit);
+            if !is_first && !fits {
                 break;
             }
-            places.remove(&place);
-            cost += costs;
-            units.push(place.unit);
+            pending.remove(&position);
+            cost += unit_cost;
+            units.push(position.unit);
         }
-        let is_last = places.is_empty();
+        let is_last = pending.is_empty();
         let charged = cost + TASK_COST * units.len() as u64;
-        let user = self.users.entry(lane.user.clone()).or_default();
-        self.users_had = self.users_had.max(user.had);
-        user.had += charged;
-        user.lanes_had = user.lanes_had.max(waiting.had);
-        waiting.had += charged;
-        self.taken(&lane, &demand, is_last, units.len(), cost);
-        Some((lane, units))
+        let user = self.users.entry(queue_key.user.clone()).or_default();
+        self.last_user_usage = self.last_user_usage.max(user.usage);
+        user.usage += charged;
+        user.last_subqueue_usage = user.last_subqueue_usage.max(waiting.usage);
+        waiting.usage += charged;
+        self.taken(&queue_key, &required, is_last, units.len(), cost);
+        Some((queue_key, units))
     }
 }
 
@@ -227,105 +249,112 @@ impl Queue {
 mod tests {
     use super::*;
 
-    const ONE: Most = Most { tasks: 1, cost: 0 };
+    const ONE: LeaseLimits = LeaseLimits { tasks: 1, cost: 0 };
 
     /// A node that offers one build, or all builds if `build` is `None`.
     struct Node {
         build: Option<&'static str>,
         has: Option<u32>,
-        most: Most,
+        limits: LeaseLimits,
     }
 
-    impl Asks for Node {
-        fn may(&self, _: &Lane) -> bool {
+    impl Requester for Node {
+        fn is_eligible(&self, _: &QueueKey) -> bool {
             true
         }
-        fn can(&self, demand: &Demand) -> bool {
-            self.build.is_none_or(|build| demand.build == build)
+        fn can_run(&self, required: &RequiredBuilds) -> bool {
+            self.build.is_none_or(|build| required.build == build)
         }
-        fn is_for_others(&self, _: &Unit) -> bool {
+        fn is_for_other_node(&self, _: &Unit) -> bool {
             false
         }
-        fn goes_alone(&self, _: &Lane, _: &Unit) -> bool {
+        fn must_run_alone(&self, _: &QueueKey, _: &Unit) -> bool {
             false
         }
-        fn has_files(&self, _: &Lane, unit: &Unit) -> bool {
+        fn has_files(&self, _: &QueueKey, unit: &Unit) -> bool {
             self.has.is_some_and(|has| *unit == Unit::Entry(has))
         }
-        fn sharers(&self, _: &Demand) -> usize {
+        fn share_count(&self, _: &RequiredBuilds) -> usize {
             4
         }
-        fn most(&self) -> Most {
-            self.most
+        fn limits(&self) -> LeaseLimits {
+            self.limits
         }
     }
 
-    fn lane(priority: i32, user: &str, batch: &str) -> Lane {
-        Lane { priority: Reverse(priority), user: user.into(), batch: batch.into() }
+    fn queue_key(priority: i32, user: &str, batch: &str) -> QueueKey {
+        QueueKey { priority: Reverse(priority), user: user.into(), batch: batch.into() }
     }
 
-    fn demand(build: &str) -> Demand {
-        Demand { build: build.into(), against: build.into() }
+    fn required(build: &str) -> RequiredBuilds {
+        RequiredBuilds { build: build.into(), against: build.into() }
     }
 
-    fn take(queue: &mut Queue, most: Most) -> Option<(String, Vec<u32>)> {
-        let taken = queue.take(&Node { build: None, has: None, most });
+    fn take(queue: &mut FairQueue, limits: LeaseLimits) -> Option<(String, Vec<u32>)> {
+        let taken = queue.take(&Node { build: None, has: None, limits });
         let number = |unit: &Unit| match unit {
             Unit::Entry(number) | Unit::Task(_, number) => *number,
         };
-        taken
-            .map(|(lane, units)| (format!("{}{}", lane.user, lane.batch), units.iter().map(number).collect()))
+        taken.map(|(queue_key, units)| {
+            (format!("{}{}", queue_key.user, queue_key.batch), units.iter().map(number).collect())
+        })
     }
 
     #[test]
-    fn users_share_evenly_and_so_do_their_batches() {
-        let mut queue = Queue::default();
+    fn users_and_their_batches_get_equal_shares() {
+        let mut queue = FairQueue::default();
         for (user, batch, count) in [("ann", "1", 90), ("ann", "2", 90), ("bob", "1", 90)] {
             for number in 0..count {
-                queue.insert(&lane(0, user, batch), demand("b"), 0, Unit::Entry(number), 1000);
+                queue.insert(&queue_key(0, user, batch), required("b"), 0, Unit::Entry(number), 1000);
             }
         }
-        let mut had: BTreeMap<String, u32> = BTreeMap::new();
+        let mut usage: BTreeMap<String, u32> = BTreeMap::new();
         for _ in 0..80 {
-            *had.entry(take(&mut queue, ONE).unwrap().0).or_default() += 1;
+            *usage.entry(take(&mut queue, ONE).unwrap().0).or_default() += 1;
         }
-        assert_eq!(had, [("ann1".into(), 20), ("ann2".into(), 20), ("bob1".into(), 40)].into());
+        assert_eq!(usage, [("ann1".into(), 20), ("ann2".into(), 20), ("bob1".into(), 40)].into());
         // A user who arrives later gets no credit for the time before.
         for number in 0..90 {
-            queue.insert(&lane(0, "cid", "1"), demand("b"), 0, Unit::Entry(number), 1000);
+            queue.insert(&queue_key(0, "cid", "1"), required("b"), 0, Unit::Entry(number), 1000);
         }
         let later: Vec<String> = (0..30).map(|_| take(&mut queue, ONE).unwrap().0).collect();
         let of = |user: &str| later.iter().filter(|taken| taken.starts_with(user)).count();
         assert!((9..=11).contains(&of("cid")) && (9..=11).contains(&of("bob")), "{later:?}");
-        queue.insert(&lane(1, "dan", ""), demand("b"), 0, Unit::Entry(0), 1 << 40);
+        queue.insert(&queue_key(1, "dan", ""), required("b"), 0, Unit::Entry(0), 1 << 40);
         assert_eq!(take(&mut queue, ONE).unwrap().0, "dan", "a higher priority goes first");
     }
 
     #[test]
-    fn short_ones_go_together_and_others_keep_their_share() {
-        let mut queue = Queue::default();
+    fn short_tasks_are_grouped_up_to_one_share() {
+        let mut queue = FairQueue::default();
         for number in 0..100 {
-            queue.insert(&lane(0, "", "b"), demand("b"), 0, Unit::Entry(number), 10);
+            queue.insert(&queue_key(0, "", "b"), required("b"), 0, Unit::Entry(number), 10);
         }
-        let most = Most { tasks: 64, cost: 1000 };
-        assert_eq!(take(&mut queue, most).unwrap().1.len(), 25);
-        assert_eq!(take(&mut queue, Most { cost: 50, ..most }).unwrap().1.len(), 5);
-        assert_eq!(take(&mut queue, Most { cost: 0, ..most }).unwrap().1, [30]);
+        let limits = LeaseLimits { tasks: 64, cost: 1000 };
+        assert_eq!(take(&mut queue, limits).unwrap().1.len(), 25);
+        assert_eq!(take(&mut queue, LeaseLimits { cost: 50, ..limits }).unwrap().1.len(), 5);
+        assert_eq!(take(&mut queue, LeaseLimits { cost: 0, ..limits }).unwrap().1, [30]);
         assert_eq!((queue.count(), queue.cost()), (69, 690));
-        queue.remove(&lane(0, "", "b"), &demand("b"), 0, Unit::Entry(31));
-        queue.remove(&lane(0, "", "b"), &demand("b"), 0, Unit::Entry(31));
+        queue.remove(&queue_key(0, "", "b"), &required("b"), 0, Unit::Entry(31));
+        queue.remove(&queue_key(0, "", "b"), &required("b"), 0, Unit::Entry(31));
         assert_eq!((queue.count(), queue.cost()), (68, 680));
-        queue.clear(&lane(0, "", "b"));
-        assert_eq!((queue.count(), queue.cost(), take(&mut queue, most)), (0, 0, None));
+        queue.clear(&queue_key(0, "", "b"));
+        assert_eq!((queue.count(), queue.cost(), take(&mut queue, limits)), (0, 0, None));
     }
 
     #[test]
-    fn only_what_can_be_done_goes_and_the_lowest_rank_first() {
-        let mut queue = Queue::default();
+    fn takes_runnable_tasks_in_rank_order() {
+        let mut queue = FairQueue::default();
         for (build, rank) in [("b", 5), ("c", 1), ("b", 2)] {
-            queue.insert(&lane(0, "", ""), demand(build), rank, Unit::Task("j".into(), rank as u32), 1);
+            queue.insert(
+                &queue_key(0, "", ""),
+                required(build),
+                rank,
+                Unit::Task("j".into(), rank as u32),
+                1,
+            );
         }
-        let mut b = || queue.take(&Node { build: Some("b"), has: None, most: ONE }).map(|taken| taken.1);
+        let mut b = || queue.take(&Node { build: Some("b"), has: None, limits: ONE }).map(|taken| taken.1);
         assert_eq!(b(), Some(vec![Unit::Task("j".into(), 2)]));
         assert_eq!(b(), Some(vec![Unit::Task("j".into(), 5)]));
         assert_eq!(b(), None);
@@ -333,12 +362,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_goes_on_with_files_that_it_has() {
-        let mut queue = Queue::default();
+    fn prefers_tasks_whose_files_are_cached() {
+        let mut queue = FairQueue::default();
         for (number, cost) in [(0, 100), (1, 90), (2, 80), (3, 10)] {
-            queue.insert(&lane(0, "", "b"), demand("b"), 1000 - cost, Unit::Entry(number), cost);
+            queue.insert(&queue_key(0, "", "b"), required("b"), 1000 - cost, Unit::Entry(number), cost);
         }
-        let mut take = |has| queue.take(&Node { build: None, has: Some(has), most: ONE }).unwrap().1;
+        let mut take = |has| queue.take(&Node { build: None, has: Some(has), limits: ONE }).unwrap().1;
         // Cached files do not let a much shorter task overtake a long task.
         assert_eq!([take(2), take(3), take(9), take(3)].concat(), [2, 0, 1, 3].map(Unit::Entry));
     }

@@ -32,10 +32,11 @@ impl Scheduler {
 
     /// Cancels the running jobs that match a predicate, and returns their number. Nodes learn of the
     /// cancellation from their next heartbeat.
-    pub fn cancel(&mut self, is_meant: impl Fn(&Job) -> bool) -> u32 {
-        let meant = self.jobs.values_mut().filter(|job| job.state == JobState::Running && is_meant(job));
+    pub fn cancel(&mut self, is_selected: impl Fn(&Job) -> bool) -> u32 {
+        let selected =
+            self.jobs.values_mut().filter(|job| job.state == JobState::Running && is_selected(job));
         let mut cancelled = vec![];
-        for job in meant {
+        for job in selected {
             job.result = JobResult::Failed { error: CANCELLED.into(), incompatible: false };
             job.outcome = JobOutcome::Error.into();
             Self::end(job, JobState::Failed);
@@ -57,10 +58,10 @@ impl Scheduler {
     fn stop_batch(&mut self, id: &str) -> u32 {
         let Some(batch) = self.batches.get_mut(id).filter(|batch| !batch.is_over()) else { return 0 };
         batch.row.state = BatchState::Cancelled.into();
-        let (lane, waited) = (batch.lane(), batch.waiting().count() as u32);
-        self.queue.clear(&lane);
+        let (queue_key, waited) = (batch.queue_key(), batch.waiting().count() as u32);
+        self.queue.clear(&queue_key);
         self.changed_batches.insert(id.into());
-        let running: HashSet<String> = self.running_of(id).map(|job| job.id.clone()).collect();
+        let running: HashSet<String> = self.running_jobs(id).map(|job| job.id.clone()).collect();
         waited + self.cancel(|job| running.contains(&job.id))
     }
 
@@ -76,36 +77,41 @@ impl Scheduler {
     /// Handles a node's report on a task, and returns whether the report was used. Only a task's first result
     /// is used.
     pub fn handle_report(&mut self, report: &v1::ReportRequest) -> bool {
-        if self.is_cut(&report.job) && report.epoch != self.epoch {
+        if self.is_split(&report.job) && report.epoch != self.epoch {
             // The task was leased by a previous coordinator, which may have split the recording differently.
             return false;
         }
         self.adopt_reported(&report.job);
         let Some(job) = self.jobs.get_mut(&report.job) else { return false };
-        let against = machine(&job.against).to_string();
-        let may_doubt = job.may_doubt();
+        let against = base_build(&job.against).to_string();
+        let needs_snapshot_check = job.needs_snapshot_check();
         let Some(task) = job.tasks.get_mut(report.index as usize) else { return false };
         let result = match report.error.is_empty() {
             true => serde_json::from_slice::<TaskResult>(&report.verdict).map_err(|e| e.to_string()),
             false => Err(report.error.clone()),
         };
-        if task.doubted.as_ref().is_some_and(|doubted| report.attempt <= doubted.attempt) {
+        if task
+            .snapshot_attempt
+            .as_ref()
+            .is_some_and(|snapshot_attempt| report.attempt <= snapshot_attempt.attempt)
+        {
             return false;
         }
         if task.has_ended() {
-            return self.late(report, result.ok());
+            return self.handle_late_report(report, result.ok());
         }
         // Each attempt to run a guest makes a different recording, so only the current attempt's result is
         // accepted.
-        let is_others = (&report.node, report.attempt) != (&task.node, task.attempt);
-        if task.work == Work::Record && task.attempt > 0 && is_others {
+        let is_other_attempt = (&report.node, report.attempt) != (&task.node, task.attempt);
+        if task.work == Work::Record && task.attempt > 0 && is_other_attempt {
             return false;
         }
         match result {
             Ok(TaskResult::Replay(verdict))
-                if may_doubt && task.doubt(&verdict, &report.node, report.elapsed_us) => {}
+                if needs_snapshot_check
+                    && task.retry_from_power_on(&verdict, &report.node, report.elapsed_us) => {}
             Ok(mut result) => {
-                if let (TaskResult::Replay(verdict), Some(before)) = (&mut result, task.before.take()) {
+                if let (TaskResult::Replay(verdict), Some(before)) = (&mut result, task.handed_off.take()) {
                     // Merge only if the verdicts are adjacent, because an older attempt may have replayed the
                     // whole span.
                     if before.to.icount == verdict.from.icount {
@@ -119,20 +125,20 @@ impl Scheduler {
                     if self.speeds.len() > SPEEDS_MAX {
                         self.speeds.clear();
                     }
-                    let of_build = self.speeds.entry(against).or_default();
-                    *of_build = smooth(*of_build);
+                    let build_speed = self.speeds.entry(against).or_default();
+                    *build_speed = smooth(*build_speed);
                 }
                 task.state = TaskState::Done;
                 task.node = report.node.clone();
                 task.result = Some(result);
                 task.elapsed_us = report.elapsed_us;
-                task.believe();
+                task.confirm_divergence();
                 self.nodes.entry(report.node.clone()).or_default().done += 1;
             }
             Err(_)
                 if task
-                    .copy
-                    .take_if(|copy| copy.node == report.node && copy.attempt == report.attempt)
+                    .backup
+                    .take_if(|backup| backup.node == report.node && backup.attempt == report.attempt)
                     .is_some() =>
             {
                 return false;
@@ -144,9 +150,9 @@ impl Scheduler {
                 task.error = error;
                 task.is_incompatible = report.incompatible;
                 task.avoid = Some(report.node.clone());
-                task.refused.push(report.node.clone());
-                if !task.promote_copy() {
-                    (task.state, task.is_late) = (TaskState::Waiting, false);
+                task.failed_nodes.push(report.node.clone());
+                if !task.promote_backup() {
+                    (task.state, task.is_slow) = (TaskState::Waiting, false);
                     // Clear the node, so that a heartbeat that is still in flight does not renew the failed
                     // lease.
                     task.node.clear();
@@ -156,7 +162,7 @@ impl Scheduler {
         if !matches!(task.state, TaskState::Leased { .. }) {
             self.leases.remove(&(report.job.clone(), report.index));
         }
-        self.has_changed(&report.job);
+        self.mark_dirty(&report.job);
         self.advance(&report.job);
         true
     }
@@ -164,7 +170,11 @@ impl Scheduler {
     /// Handles a report on a task that has already ended. If its verdict contradicts the first, marks the
     /// task as disputed and quarantines the reporting node. Returns whether the report repeats the report
     /// that was used.
-    pub(super) fn late(&mut self, report: &v1::ReportRequest, result: Option<TaskResult>) -> bool {
+    pub(super) fn handle_late_report(
+        &mut self,
+        report: &v1::ReportRequest,
+        result: Option<TaskResult>,
+    ) -> bool {
         let task = self.jobs.get_mut(&report.job).and_then(|job| job.tasks.get_mut(report.index as usize));
         let Some(task) = task else { return false };
         let is_retry = task.attempt == report.attempt && task.node == report.node;
@@ -173,7 +183,7 @@ impl Scheduler {
             && (first.is_match() != second.is_match() || first.digest != second.digest)
         {
             task.is_disputed = true;
-            self.has_changed(&report.job);
+            self.mark_dirty(&report.job);
             if let Some(node) = self.nodes.get_mut(&report.node) {
                 node.is_quarantined = true;
             }
@@ -184,11 +194,16 @@ impl Scheduler {
     /// Ends a job whose tasks have decided its outcome, or moves a hunt to its next phase.
     pub(super) fn advance(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state == JobState::Running) else { return };
-        let silent = job.tasks.iter().find(|task| task.silences >= SILENCES_MAX).map(|task| {
+        let expired = job.tasks.iter().find(|task| task.expired_leases >= EXPIRED_LEASES_MAX).map(|task| {
             let last = &task.node;
-            (format!("the lease on a task expired {SILENCES_MAX} times, most recently on node {last}"), false)
+            (
+                format!(
+                    "the lease on a task expired {EXPIRED_LEASES_MAX} times, most recently on node {last}"
+                ),
+                false,
+            )
         });
-        if let Some((error, is_incompatible)) = hunt::deciding_error(job).or(silent) {
+        if let Some((error, is_incompatible)) = hunt::deciding_error(job).or(expired) {
             job.result = JobResult::Failed { error, incompatible: is_incompatible };
             job.outcome = JobOutcome::Error.into();
             job.state = JobState::Failed;

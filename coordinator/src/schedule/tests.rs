@@ -8,10 +8,10 @@ use heddle_proto::verdict::{DivergenceKind, Outcome, Proof, Side, Verdict};
 use heddle_proto::{Divergence, Hash, Position, RecordingId};
 
 fn scheduler(kind: JobKind, spans: u64) -> Scheduler {
-    scheduler_of("b", kind, spans)
+    scheduler_for_build("b", kind, spans)
 }
 
-fn scheduler_of(build: &str, kind: JobKind, spans: u64) -> Scheduler {
+fn scheduler_for_build(build: &str, kind: JobKind, spans: u64) -> Scheduler {
     let mut scheduler = Scheduler::new(100);
     let span = |i| Span { from_icount: i * 10, to_icount: i * 10 + 10, instructions: 10, ..Span::default() };
     scheduler.submit(Job {
@@ -89,24 +89,24 @@ fn diverged_at(event: u64) -> Verdict {
 }
 
 #[test]
-fn a_divergence_behind_a_snapshot_is_believed_from_power_on() {
+fn divergence_after_a_snapshot_is_checked_from_power_on() {
     let builds = ["qemu-b".to_string()];
-    let of = |verdict: Verdict| serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
+    let encode = |verdict: Verdict| serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
     for (second, outcome, from) in
         [(verdict(1), "match", 0), (diverged_at(7), "diverged", 10), (diverged_at(3), "diverged", 0)]
     {
-        let mut s = scheduler_of(&builds[0], JobKind::Replay, 2);
+        let mut s = scheduler_for_build(&builds[0], JobKind::Replay, 2);
         let first = lease(&mut s, "one", &builds, 1, 0).unwrap();
         let last = lease(&mut s, "one", &builds, 1, 0).unwrap();
         assert!(s.handle_report(&report(&first, "one", 1)));
-        let found = v1::ReportRequest { verdict: of(diverged_at(7)), ..report(&last, "one", 1) };
+        let found = v1::ReportRequest { verdict: encode(diverged_at(7)), ..report(&last, "one", 1) };
         assert!(s.handle_report(&found));
         assert_eq!(s.jobs["j"].state, JobState::Running);
         let again = lease(&mut s, "two", &builds, 1, 0).unwrap();
         let span = again.span.clone().unwrap();
         assert_eq!((span.from_icount, span.to_icount, again.index), (0, 20, 1));
         assert!(!s.handle_report(&found), "a repeated report must not count again");
-        assert!(s.handle_report(&v1::ReportRequest { verdict: of(second), ..report(&again, "two", 1) }));
+        assert!(s.handle_report(&v1::ReportRequest { verdict: encode(second), ..report(&again, "two", 1) }));
         let job = &s.jobs["j"];
         assert_eq!((job.outcome.as_str(), job.tasks[1].span.from_icount), (outcome, from));
         assert!(!s.handle_report(&found) && !s.nodes["one"].is_quarantined);
@@ -114,7 +114,7 @@ fn a_divergence_behind_a_snapshot_is_believed_from_power_on() {
 }
 
 #[test]
-fn a_lease_that_nobody_renews_goes_to_another() {
+fn expired_lease_is_reassigned() {
     let mut s = scheduler(JobKind::Replay, 1);
     let first = lease(&mut s, "one", &builds(), 1, 0).unwrap();
     assert!(lease(&mut s, "two", &builds(), 1, 50).is_none());
@@ -135,7 +135,7 @@ fn a_lease_that_nobody_renews_goes_to_another() {
 }
 
 #[test]
-fn another_digest_from_another_attempt_is_a_dispute_and_a_quarantine() {
+fn conflicting_digest_disputes_the_task_and_quarantines_the_node() {
     let mut s = scheduler(JobKind::Replay, 1);
     let beat = |name: &str| v1::HeartbeatRequest { node: name.into(), ..Default::default() };
     s.handle_heartbeat(&beat("one"), 0);
@@ -151,7 +151,7 @@ fn another_digest_from_another_attempt_is_a_dispute_and_a_quarantine() {
 }
 
 #[test]
-fn a_node_without_the_build_gets_nothing_and_planted_builds_are_offered_by_prefix() {
+fn leases_require_the_build_and_fault_builds_match_by_prefix() {
     let mut s = scheduler(JobKind::Replay, 1);
     assert!(lease(&mut s, "one", &["c".into()], 1, 0).is_none());
     assert!(offers(&["b+flip".into()], "b+flip:3:x1:2"));
@@ -169,13 +169,13 @@ fn a_task_that_always_fails_fails_its_job() {
             s.handle_report(&failed);
         }
         assert_eq!(s.jobs["j"].state, JobState::Failed);
-        let why = JobResult::Failed { error: "no such block".into(), incompatible };
-        assert_eq!(s.jobs["j"].result, why);
+        let reason = JobResult::Failed { error: "no such block".into(), incompatible };
+        assert_eq!(s.jobs["j"].result, reason);
     }
 }
 
 #[test]
-fn an_error_behind_a_divergence_changes_nothing() {
+fn error_after_a_divergence_is_ignored() {
     let diverged = serde_json::to_vec(&TaskResult::Replay(diverged_at(0))).unwrap();
     for (kind, first_diverges) in
         [(JobKind::Replay, true), (JobKind::Replay, false), (JobKind::Hunt, true), (JobKind::Hunt, false)]
@@ -207,32 +207,32 @@ fn an_error_behind_a_divergence_changes_nothing() {
     }
 }
 
-fn alive(node: &str, running: &[&str]) -> v1::HeartbeatRequest {
+fn heartbeat(node: &str, running: &[&str]) -> v1::HeartbeatRequest {
     let running = running.iter().map(|key| key.to_string()).collect();
     v1::HeartbeatRequest { node: node.into(), builds: builds(), running, ..Default::default() }
 }
 
 #[test]
-fn who_was_not_heard_for_a_while_goes_on_if_nobody_else_has_begun() {
+fn node_regains_an_expired_lease_that_was_not_reassigned() {
     let mut s = scheduler(JobKind::Replay, 1);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
     s.expire(100);
     assert_eq!(s.jobs["j"].tasks[0].state, TaskState::Waiting);
     assert_eq!(
-        s.handle_heartbeat(&alive("two", &["j/0/1"]), 101),
+        s.handle_heartbeat(&heartbeat("two", &["j/0/1"]), 101),
         vec!["j/0/1"],
         "node two does not hold the lease"
     );
-    assert!(s.handle_heartbeat(&alive("one", &["j/0/1"]), 110).is_empty());
+    assert!(s.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 110).is_empty());
     assert!(lease(&mut s, "two", &builds(), 1, 120).is_none());
-    assert_eq!(s.jobs["j"].tasks[0].silences, 0);
+    assert_eq!(s.jobs["j"].tasks[0].expired_leases, 0);
 
     // After a failover, the lease lasts a full period although the node has sent no heartbeat yet.
     let jobs: Vec<Job> = s.jobs.values().cloned().collect();
     let mut next = Scheduler::new(100);
     next.take_over(jobs, 10_000);
     next.expire(10_099);
-    assert!(next.handle_heartbeat(&alive("one", &["j/0/1"]), 10_099).is_empty());
+    assert!(next.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 10_099).is_empty());
     next.expire(10_149);
     next.expire(10_198);
     assert!(lease(&mut next, "two", &builds(), 2, 10_198).is_none());
@@ -241,47 +241,47 @@ fn who_was_not_heard_for_a_while_goes_on_if_nobody_else_has_begun() {
 }
 
 #[test]
-fn a_lease_that_is_taken_back_is_written_so() {
+fn regained_lease_is_written() {
     let mut s = scheduler(JobKind::Replay, 1);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
     s.expire(100);
     assert_eq!(s.take_changed().jobs[0].tasks[0].state, TaskState::Waiting);
-    s.handle_heartbeat(&alive("one", &["j/0/1"]), 110);
+    s.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 110);
     assert_eq!(s.take_changed().jobs[0].tasks[0].state, s.jobs["j"].tasks[0].state);
-    s.handle_heartbeat(&alive("one", &["j/0/1"]), 120);
+    s.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 120);
     assert!(s.take_changed().jobs.is_empty(), "an ordinary renewal must not be written");
 }
 
 #[test]
-fn a_coordinator_that_slept_takes_nothing_away() {
+fn paused_coordinator_expires_no_leases() {
     let mut s = scheduler(JobKind::Replay, 1);
     s.expire(1);
     lease(&mut s, "one", &builds(), 1, 1).unwrap();
     s.expire(90_000);
     assert!(lease(&mut s, "two", &builds(), 1, 90_000).is_none());
-    assert_eq!(s.jobs["j"].tasks[0].silences, 0);
+    assert_eq!(s.jobs["j"].tasks[0].expired_leases, 0);
     s.expire(90_050);
     s.expire(90_100);
     assert!(lease(&mut s, "two", &builds(), 1, 90_100).is_some());
 }
 
 #[test]
-fn renewals_that_wait_behind_a_coordinator_still_count() {
+fn delayed_heartbeat_still_renews_the_lease() {
     let mut s = scheduler(JobKind::Replay, 1);
     s.expire(25);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
     // The node's heartbeats were sent in time, but are processed only after the check for expired leases.
     s.expire(101);
     assert!(lease(&mut s, "two", &builds(), 1, 101).is_none());
-    assert!(s.handle_heartbeat(&alive("one", &["j/0/1"]), 102).is_empty());
+    assert!(s.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 102).is_empty());
 }
 
 #[test]
-fn a_failed_attempt_is_not_renewed_by_a_sign_of_life_that_was_under_way() {
+fn heartbeat_in_flight_does_not_renew_a_failed_attempt() {
     let mut s = scheduler(JobKind::Replay, 1);
     let task = lease(&mut s, "one", &builds(), 1, 0).unwrap();
     s.handle_report(&v1::ReportRequest { error: "no such block".into(), ..report(&task, "one", 1) });
-    assert_eq!(s.handle_heartbeat(&alive("one", &["j/0/1"]), 6), vec!["j/0/1"]);
+    assert_eq!(s.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 6), vec!["j/0/1"]);
     // A repeated report of the failure does not count as a second failure.
     assert!(
         !s.handle_report(&v1::ReportRequest { error: "no such block".into(), ..report(&task, "one", 1) })
@@ -291,35 +291,39 @@ fn a_failed_attempt_is_not_renewed_by_a_sign_of_life_that_was_under_way() {
 }
 
 #[test]
-fn a_task_that_nodes_fall_silent_with_fails_its_job_and_frees_the_others() {
+fn repeated_lease_expiry_fails_the_job_and_drops_its_tasks() {
     let mut s = scheduler(JobKind::Replay, 2);
-    s.handle_heartbeat(&alive("one", &[]), 0);
-    s.handle_heartbeat(&alive("two", &[]), 0);
+    s.handle_heartbeat(&heartbeat("one", &[]), 0);
+    s.handle_heartbeat(&heartbeat("two", &[]), 0);
     let other = lease(&mut s, "one", &builds(), 1, 0).unwrap();
     let key = format!("j/{}/{}", other.index, other.attempt);
     let mut now = 0;
-    for silence in 0..SILENCES_MAX {
-        let node = ["two", "one"][silence as usize % 2];
+    for expiry in 0..EXPIRED_LEASES_MAX {
+        let node = ["two", "one"][expiry as usize % 2];
         assert_eq!(s.jobs["j"].state, JobState::Running);
-        assert!(lease(&mut s, node, &builds(), 1, now).is_some(), "{silence}");
+        assert!(lease(&mut s, node, &builds(), 1, now).is_some(), "{expiry}");
         s.expire(now + 50);
         now += 100;
-        s.handle_heartbeat(&alive("one", &[&key]), now);
-        s.handle_heartbeat(&alive("two", &[]), now);
+        s.handle_heartbeat(&heartbeat("one", &[&key]), now);
+        s.handle_heartbeat(&heartbeat("two", &[]), now);
         s.expire(now);
     }
     assert_eq!(s.jobs["j"].state, JobState::Failed);
     let JobResult::Failed { error, .. } = &s.jobs["j"].result else { panic!("the failed job has no error") };
     assert!(error.contains("lease on a task expired"), "{error}");
     assert!(s.jobs["j"].tasks.iter().all(Task::has_ended));
-    assert_eq!(s.handle_heartbeat(&alive("one", &[&key]), now), vec![key], "the node must abandon the task");
+    assert_eq!(
+        s.handle_heartbeat(&heartbeat("one", &[&key]), now),
+        vec![key],
+        "the node must abandon the task"
+    );
 }
 
 #[test]
-fn builds_count_as_offered_where_one_node_has_all_of_them_and_gets_work() {
+fn builds_are_offered_only_if_one_healthy_node_has_all() {
     let mut s = scheduler(JobKind::Replay, 1);
     let offering =
-        |name: &str, build: &str| v1::HeartbeatRequest { builds: vec![build.into()], ..alive(name, &[]) };
+        |name: &str, build: &str| v1::HeartbeatRequest { builds: vec![build.into()], ..heartbeat(name, &[]) };
     s.handle_heartbeat(&offering("one", "b"), 0);
     s.handle_heartbeat(&offering("two", "c"), 0);
     assert!(s.is_offered(&["b"]) && s.is_offered(&["c"]) && !s.is_offered(&["b", "c"]));
@@ -328,21 +332,21 @@ fn builds_count_as_offered_where_one_node_has_all_of_them_and_gets_work() {
 }
 
 #[test]
-fn a_node_that_stops_gives_back_what_it_has() {
+fn stopping_node_releases_its_leases() {
     let mut s = scheduler(JobKind::Replay, 1);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
     assert!(lease(&mut s, "two", &builds(), 1, 1).is_none());
-    let leaves = v1::HeartbeatRequest { leaves: true, ..alive("one", &["j/0/1"]) };
+    let leaves = v1::HeartbeatRequest { leaves: true, ..heartbeat("one", &["j/0/1"]) };
     assert!(s.handle_heartbeat(&leaves, 2).is_empty());
     assert_eq!(lease(&mut s, "two", &builds(), 1, 3).unwrap().attempt, 2);
-    assert_eq!(s.jobs["j"].tasks[0].silences, 0);
+    assert_eq!(s.jobs["j"].tasks[0].expired_leases, 0);
     // A repeated shutdown notice does not affect the lease that another node now holds.
     s.handle_heartbeat(&leaves, 4);
     assert!(lease(&mut s, "three", &builds(), 1, 5).is_none());
 }
 
 #[test]
-fn another_node_goes_on_where_one_has_left() {
+fn next_node_resumes_from_the_handoff() {
     let mut s = scheduler(JobKind::Replay, 1);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();
     let part = |from: u64, to: u64| Verdict {
@@ -351,14 +355,14 @@ fn another_node_goes_on_where_one_has_left() {
         instructions: to - from,
         ..verdict(1)
     };
-    let given = v1::GivenBack {
+    let handoff = v1::GivenBack {
         task: "j/0/1".into(),
         verdict: serde_json::to_vec(&part(0, 4)).unwrap().into(),
         snapshot_root: vec![7; 32].into(),
         icount: 4,
         event: 4,
     };
-    let leaves = v1::HeartbeatRequest { leaves: true, given_back: vec![given], ..alive("one", &[]) };
+    let leaves = v1::HeartbeatRequest { leaves: true, given_back: vec![handoff], ..heartbeat("one", &[]) };
     s.handle_heartbeat(&leaves, 2);
     let task = lease(&mut s, "two", &builds(), 1, 3).unwrap();
     let span = task.span.clone().unwrap();
@@ -440,7 +444,7 @@ fn stopped_batch_resumes_hunting_but_not_replaying() {
         batch.resume_hunting(changes.hunting[0].1.unwrap());
         let mut next = Scheduler::new(100);
         next.take_over_batch(batch, vec![], 0);
-        assert_eq!(next.handle_heartbeat(&alive("one", &["n.000001/0/1"]), 1), ["n.000001/0/1"]);
+        assert_eq!(next.handle_heartbeat(&heartbeat("one", &["n.000001/0/1"]), 1), ["n.000001/0/1"]);
         assert_eq!((next.take_changed().to_hunt.len(), next.tasks()), (1, (0, 0)));
         assert_eq!(next.may_hunt("n"), !is_cancelled);
         next.finish_hunting("n");

@@ -2,7 +2,7 @@
 //! new changes collect in the next group.
 
 use crate::schedule::Changes;
-use crate::service::notes::of_judged;
+use crate::service::notes::replay_result_rows;
 use crate::work::batch::{self, ResultsRow, encode_results};
 use crate::work::job::Job;
 use heddle_proto::v1;
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tonic::Status;
 
 /// The delay before a failed write is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time for which a group waits for more rows if it is not urgent. Fifty results of a batch share a row,
 /// so waiting saves writes.
 const LINGER: Duration = Duration::from_millis(20);
@@ -31,7 +31,7 @@ enum Row {
     Job(Box<Job>),
     Results(ResultsRow),
     Batch(Box<v1::BatchRow>),
-    Told(Vec<u8>),
+    Encoded(Vec<u8>),
     Deleted,
 }
 
@@ -41,14 +41,14 @@ impl Row {
             Row::Job(job) => serde_json::to_vec(&job).expect("a job has only string keys"),
             Row::Results(jobs) => encode_results(&jobs),
             Row::Batch(row) => row.encode_to_vec(),
-            Row::Told(bytes) => bytes,
+            Row::Encoded(bytes) => bytes,
             Row::Deleted => return None,
         })
     }
 }
 
 #[derive(Default)]
-struct Gathered {
+struct PendingGroup {
     /// The rows of the next group. They are written in key order, which puts a batch's row after its entries
     /// and results.
     rows: BTreeMap<String, Row>,
@@ -63,12 +63,12 @@ struct Gathered {
 pub(super) struct Commits {
     store: StoreClient,
     epoch: u64,
-    gathered: Arc<Mutex<Gathered>>,
+    pending: Arc<Mutex<PendingGroup>>,
     wake: Arc<Notify>,
     /// The number of the last group that is durable.
     written: Arc<watch::Sender<u64>>,
     /// The reason why the store currently rejects writes, or `None` if it accepts them.
-    waits: Arc<watch::Sender<Option<String>>>,
+    write_error: Arc<watch::Sender<Option<String>>>,
     /// The reason why this coordinator must stop, or `None` while it is running.
     stopping: Arc<watch::Sender<Option<String>>>,
 }
@@ -82,25 +82,25 @@ impl Commits {
         let commits = Commits {
             store,
             epoch,
-            gathered: Arc::default(),
+            pending: Arc::default(),
             wake: Arc::default(),
             written: Arc::new(watch::channel(0).0),
-            waits: Arc::new(watch::channel(None).0),
+            write_error: Arc::new(watch::channel(None).0),
             stopping,
         };
         tokio::spawn(commits.clone().write());
         commits
     }
 
-    fn gather(&self, rows: impl Iterator<Item = (String, Row)>, is_urgent: bool) -> u64 {
-        let mut gathered = self.gathered.lock();
-        let before = gathered.rows.len();
-        gathered.rows.extend(rows);
-        gathered.is_urgent |= is_urgent && !gathered.rows.is_empty();
-        if before == 0 && !gathered.rows.is_empty() {
+    fn enqueue(&self, rows: impl Iterator<Item = (String, Row)>, is_urgent: bool) -> u64 {
+        let mut pending = self.pending.lock();
+        let before = pending.rows.len();
+        pending.rows.extend(rows);
+        pending.is_urgent |= is_urgent && !pending.rows.is_empty();
+        if before == 0 && !pending.rows.is_empty() {
             self.wake.notify_one();
         }
-        gathered.group + u64::from(!gathered.rows.is_empty())
+        pending.group + u64::from(!pending.rows.is_empty())
     }
 
     /// Queues the scheduler's changes and returns their commit group. Callers must add changes in the order
@@ -114,29 +114,33 @@ impl Commits {
             let id = row.plan.as_ref().map(|plan| plan.id.as_str()).unwrap_or_default();
             (format!("{}{id}", batch::KEY), Row::Batch(Box::new(row)))
         });
-        let judged = changes.judged.iter().flat_map(of_judged).map(|(key, value)| (key, Row::Told(value)));
+        let judged =
+            changes.judged.iter().flat_map(replay_result_rows).map(|(key, value)| (key, Row::Encoded(value)));
         let hunting = changes.hunting.into_iter().map(|(id, hunting)| {
-            let encode =
-                |hunting| Row::Told(serde_json::to_vec(&hunting).expect("the record has only string keys"));
+            let encode = |hunting| {
+                Row::Encoded(serde_json::to_vec(&hunting).expect("the record has only string keys"))
+            };
             (format!("{}{id}", batch::HUNTING_KEY), hunting.map_or(Row::Deleted, encode))
         });
-        self.gather(jobs.chain(results).chain(batches).chain(judged).chain(hunting), is_urgent)
+        self.enqueue(jobs.chain(results).chain(batches).chain(judged).chain(hunting), is_urgent)
     }
 
     /// Queues rows that are already encoded, and returns their commit group.
-    pub(super) fn add_told(&self, rows: impl Iterator<Item = (String, Vec<u8>)>) -> u64 {
-        self.gather(rows.map(|(key, bytes)| (key, Row::Told(bytes))), true)
+    pub(super) fn add_encoded(&self, rows: impl Iterator<Item = (String, Vec<u8>)>) -> u64 {
+        self.enqueue(rows.map(|(key, bytes)| (key, Row::Encoded(bytes))), true)
     }
 
     /// Queues the deletion of rows, and returns their commit group.
     pub(super) fn delete(&self, keys: impl Iterator<Item = String>) -> u64 {
-        self.gather(keys.map(|key| (key, Row::Deleted)), true)
+        self.enqueue(keys.map(|key| (key, Row::Deleted)), true)
     }
 
     /// Fails while the store rejects writes, because a change made now could be lost.
     pub(super) fn can_write(&self) -> Result<(), Status> {
-        match &*self.waits.borrow() {
-            Some(why) => Err(Status::unavailable(format!("the coordinator is waiting for the store: {why}"))),
+        match &*self.write_error.borrow() {
+            Some(reason) => {
+                Err(Status::unavailable(format!("the coordinator is waiting for the store: {reason}")))
+            }
             None => Ok(()),
         }
     }
@@ -148,8 +152,8 @@ impl Commits {
         tokio::select! {
             biased;
             _ = written.wait_for(|written| *written >= group) => Ok(()),
-            Ok(why) = stopping.wait_for(Option::is_some) => {
-                Err(Status::unavailable(why.clone().unwrap_or_default()))
+            Ok(reason) = stopping.wait_for(Option::is_some) => {
+                Err(Status::unavailable(reason.clone().unwrap_or_default()))
             }
         }
     }
@@ -163,17 +167,17 @@ impl Commits {
         loop {
             self.wake.notified().await;
             loop {
-                if !self.gathered.lock().is_urgent {
+                if !self.pending.lock().is_urgent {
                     tokio::time::sleep(LINGER).await;
                 }
                 let (rows, group) = {
-                    let mut gathered = self.gathered.lock();
-                    if gathered.rows.is_empty() {
+                    let mut pending = self.pending.lock();
+                    if pending.rows.is_empty() {
                         break;
                     }
-                    gathered.group += 1;
-                    gathered.is_urgent = false;
-                    (std::mem::take(&mut gathered.rows), gathered.group)
+                    pending.group += 1;
+                    pending.is_urgent = false;
+                    (std::mem::take(&mut pending.rows), pending.group)
                 };
                 if !self.write_group(rows).await {
                     return;
@@ -208,24 +212,24 @@ impl Commits {
         while let Err(error) = self.store.meta_write(self.epoch, puts.clone(), deletes.clone()).await {
             // On a permanent error, stop and discard the state in memory. The next coordinator starts from
             // the stored rows.
-            let why = match &error {
+            let reason = match &error {
                 StoreError::Fenced(_) => "another coordinator has taken over".to_string(),
                 // Retry, because a full store or a lost majority is usually temporary.
                 StoreError::Full(_) | StoreError::Unavailable(_) => {
-                    if self.waits.borrow().is_none() {
+                    if self.write_error.borrow().is_none() {
                         let first = puts.first().map(|row| row.key.as_str());
                         tracing::warn!(%error, first, "cannot write to the store; retrying");
                     }
-                    self.waits.send_replace(Some(error.to_string()));
-                    tokio::time::sleep(RETRY).await;
+                    self.write_error.send_replace(Some(error.to_string()));
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
                 other => format!("cannot write jobs to the store: {other}"),
             };
-            self.stopping.send_replace(Some(why));
+            self.stopping.send_replace(Some(reason));
             return false;
         }
-        self.waits.send_if_modified(|waits| waits.take().is_some());
+        self.write_error.send_if_modified(|write_error| write_error.take().is_some());
         true
     }
 }

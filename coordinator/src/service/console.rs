@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 
 impl Coordinator {
     /// Waits until the job is leased, and returns the address of its node.
-    async fn runs_at(&self, job: &str) -> Result<String, Status> {
+    async fn wait_for_node_address(&self, job: &str) -> Result<String, Status> {
         let mut written = self.commits.subscribe();
         loop {
             written.mark_unchanged();
@@ -31,7 +31,9 @@ impl Coordinator {
                 Some(job) if job.state != JobState::Running => {
                     return Err(Status::not_found(format!("job {} has ended", job.id)));
                 }
-                None if !self.is_to_begin(job) => return Err(Status::not_found(format!("no job {job:?}"))),
+                None if !self.may_start_later(job) => {
+                    return Err(Status::not_found(format!("no job {job:?}")));
+                }
                 // Poll as well as waiting for a write, because the leases of a batch are not written.
                 _ => {
                     drop(tokio::time::timeout(std::time::Duration::from_millis(200), written.changed()).await)
@@ -42,11 +44,11 @@ impl Coordinator {
 
     /// Returns whether `job` belongs to a running batch. A batch creates an entry's job only when the entry
     /// is leased.
-    fn is_to_begin(&self, job: &str) -> bool {
+    fn may_start_later(&self, job: &str) -> bool {
         batch::of_job(job).is_some_and(|(batch, _)| self.scheduler().batches.contains_key(batch))
     }
 
-    pub(super) async fn pass_console(
+    pub(super) async fn proxy_console(
         &self,
         mut typed: Streaming<v1::ConsoleRequest>,
     ) -> Result<ReceiverStream<Result<v1::ConsoleReply, Status>>, Status> {
@@ -54,7 +56,7 @@ impl Coordinator {
             .message()
             .await?
             .ok_or_else(|| Status::invalid_argument("the first console message must name a job"))?;
-        let address = self.runs_at(&first.job).await?;
+        let address = self.wait_for_node_address(&first.job).await?;
         let node = channel::connect(&address).map_err(|error| Status::unavailable(error.to_string()))?;
         let (sender, forwarded) = mpsc::channel(16);
         tokio::spawn(async move {

@@ -24,8 +24,8 @@ fn ended(key: &str, value: &[u8]) -> Option<Ended> {
     }
     let id = key.strip_prefix(batch::KEY)?;
     let row = v1::BatchRow::decode(value).ok()?;
-    let is_its = row.plan.as_ref().is_some_and(|plan| plan.id == id);
-    (is_its && row.state != BatchState::Running).then(|| Ended::Batch(id.into()))
+    let id_matches = row.plan.as_ref().is_some_and(|plan| plan.id == id);
+    (id_matches && row.state != BatchState::Running).then(|| Ended::Batch(id.into()))
 }
 
 /// Returns whether a restore may write this row: a finished job or batch, or the entries or results of a

@@ -7,8 +7,8 @@
 
 use super::notes::{NOTE_BYTES_MAX, out_of_scope, row_key};
 use super::rows::job_row;
-use super::scope::{Touchable, may, may_see};
-use super::{Coordinator, away};
+use super::scope::{Scope, in_scope, may_see_batch};
+use super::{Coordinator, store_unavailable};
 use crate::findings::{Analysis, Baseline, CONCURRENT_HUNTS, Hunt, Replay};
 use crate::work::job::Job;
 use crate::work::spec::{JobSpec, Submission};
@@ -77,7 +77,7 @@ impl Coordinator {
             }
             backoff.wait().await;
         }
-        self.change_soon(|scheduler| scheduler.finish_hunting(&id));
+        self.apply_and_wake(|scheduler| scheduler.finish_hunting(&id));
     }
 
     async fn hunt_and_store(&self, row: &v1::BatchRow, group: u64) -> Result<(), Status> {
@@ -137,10 +137,10 @@ impl Coordinator {
         }
     }
 
-    /// Starts an analysis of the batch's stored results, leaving out the recordings that are not in `touchable`.
-    async fn analyze(&self, row: &v1::BatchRow, touchable: &Touchable) -> Result<Analysis, Status> {
+    /// Starts an analysis of the batch's stored results, leaving out the recordings that are not in `scope`.
+    async fn analyze(&self, row: &v1::BatchRow, scope: &Scope) -> Result<Analysis, Status> {
         let mut replays = match &row.plan {
-            Some(plan) if plan.kind == JobKind::Replay => self.stored_replays(&plan.id, touchable).await?,
+            Some(plan) if plan.kind == JobKind::Replay => self.stored_replays(&plan.id, scope).await?,
             _ => vec![],
         };
         let diverged = replays.iter().enumerate().filter(|(_, replay)| !replay.divergences.is_empty());
@@ -158,14 +158,14 @@ impl Coordinator {
     }
 
     /// Returns the batch's replays that diverged, and one match for each pair of builds that has one.
-    async fn stored_replays(&self, batch: &str, touchable: &Touchable) -> Result<Vec<Replay>, Status> {
+    async fn stored_replays(&self, batch: &str, scope: &Scope) -> Result<Vec<Replay>, Status> {
         let (mut replays, mut matched_builds, mut next_row) = (vec![], HashSet::new(), 0);
         loop {
             let rows = self.stored_results(batch, next_row).await?;
             let Some((last, _)) = rows.last() else { return Ok(replays) };
             next_row = last + 1;
             let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
-            for job in jobs.filter(|job| job.state == JobState::Done && may(touchable, job.recording)) {
+            for job in jobs.filter(|job| job.state == JobState::Done && in_scope(scope, job.recording)) {
                 if job.outcome == JobOutcome::Match
                     && !matched_builds.insert((job.build.clone(), job.against.clone()))
                 {
@@ -188,7 +188,7 @@ impl Coordinator {
 
     /// Reads the accepted findings. A note that cannot be parsed is skipped, so that it does not block every batch.
     async fn baseline(&self) -> Result<Baseline, Status> {
-        let rows = self.store.meta_scan(&row_key(notes::ACCEPTED)).await.map_err(away)?;
+        let rows = self.store.meta_scan(&row_key(notes::ACCEPTED)).await.map_err(store_unavailable)?;
         Ok(Baseline::new(rows.iter().flat_map(|row| {
             serde_json::from_slice::<Vec<Finding>>(&row.value).unwrap_or_else(|error| {
                 tracing::warn!(key = row.key, %error, "ignoring accepted findings that cannot be parsed");
@@ -198,12 +198,8 @@ impl Coordinator {
     }
 
     /// Computes findings from the results and hunts that a batch has so far. Starts no hunt and stores nothing.
-    async fn compute_findings(
-        &self,
-        row: &v1::BatchRow,
-        touchable: &Touchable,
-    ) -> Result<Vec<Finding>, Status> {
-        let mut analysis = self.analyze(row, touchable).await?;
+    async fn compute_findings(&self, row: &v1::BatchRow, scope: &Scope) -> Result<Vec<Finding>, Status> {
+        let mut analysis = self.analyze(row, scope).await?;
         let options = row.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default();
         for hunt in analysis.hunts(options.hunts) {
             let job = self.job(&hunt_id(&hunt)).await?;
@@ -214,13 +210,13 @@ impl Coordinator {
 
     /// Returns the findings of a batch as the caller may see them, and whether the batch has ended.
     async fn findings_for(&self, caller: &Caller, batch: &str) -> Result<(Vec<Finding>, bool), Status> {
-        let row = self.batch_row(batch).await?.filter(|row| may_see(caller, row));
+        let row = self.batch_row(batch).await?.filter(|row| may_see_batch(caller, row));
         let is_final = row.as_ref().is_none_or(|row| row.state != BatchState::Running);
         // The note can outlive the batch's row. A label-scoped caller must not read the note, because it may name
         // recordings that have left the caller's scope.
         if is_final && caller.only().is_none() {
             let key = row_key(&notes::findings(batch));
-            let rows = self.store.meta_page(&key, "").await.map_err(away)?.0;
+            let rows = self.store.meta_page(&key, "").await.map_err(store_unavailable)?.0;
             if let Some(note) = rows.first().filter(|note| note.key == key) {
                 let findings = serde_json::from_slice(&note.value).map_err(|error| {
                     Status::data_loss(format!("cannot parse the findings of {batch}: {error}"))
@@ -234,7 +230,7 @@ impl Coordinator {
         if is_final && row.diverged == 0 {
             return Ok((vec![], true));
         }
-        Ok((self.compute_findings(&row, &self.touchable(caller).await?).await?, is_final))
+        Ok((self.compute_findings(&row, &self.scope(caller).await?).await?, is_final))
     }
 
     /// Handles `Findings`.
@@ -284,7 +280,7 @@ impl Coordinator {
     pub(super) async fn wait_until_ended(&self, batch: &str) {
         let mut written = self.commits.subscribe();
         let ended = async {
-            while let Ok(true) = self.look(|scheduler| scheduler.batches.contains_key(batch)).await {
+            while let Ok(true) = self.read_durable(|scheduler| scheduler.batches.contains_key(batch)).await {
                 if written.changed().await.is_err() {
                     return;
                 }

@@ -17,12 +17,12 @@ use tokio::time::Instant;
 /// The key of the row that holds the leader's heartbeat.
 const KEY: &str = "coordinator";
 /// The interval at which the leader writes its heartbeat and standbys read it.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A standby takes over after this long without a heartbeat. A leader that cannot write for this long steps
 /// down.
-const SILENCE: Duration = Duration::from_secs(4);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time after which the store counts as unresponsive, for warnings and readiness.
-const SAYS_AFTER: Duration = Duration::from_secs(2);
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leader {
@@ -38,19 +38,20 @@ pub(crate) struct Leadership {
     store: StoreClient,
     leader: Leader,
     /// Set while the store is too full to accept the heartbeat. Another coordinator may then be active too.
-    is_unheard: Arc<AtomicBool>,
+    is_store_full: Arc<AtomicBool>,
 }
 
 impl Leadership {
     /// Writes the first heartbeat, which announces the coordinator with this epoch as the leader.
-    pub(crate) async fn begin(
+    pub(crate) async fn announce(
         store: &StoreClient,
         epoch: u64,
         address: &str,
-        is_unheard: Arc<AtomicBool>,
+        is_store_full: Arc<AtomicBool>,
     ) -> Result<Leadership, StoreError> {
         let leader = Leader { address: address.into(), epoch, beat: 0 };
-        let mut leadership = Leadership { store: store.with_patience(BEAT), leader, is_unheard };
+        let mut leadership =
+            Leadership { store: store.with_patience(HEARTBEAT_INTERVAL), leader, is_store_full };
         leadership.beat().await?;
         Ok(leadership)
     }
@@ -63,19 +64,19 @@ impl Leadership {
         // Stay active if the store is full, because users need a coordinator to delete recordings. Every
         // standby then becomes active too, until there is free space.
         let is_full = matches!(written, Err(StoreError::Full(_)));
-        self.is_unheard.store(is_full, Ordering::Relaxed);
+        self.is_store_full.store(is_full, Ordering::Relaxed);
         if is_full { Ok(()) } else { written }
     }
 
     /// Writes heartbeats until this coordinator is no longer the leader, and returns the reason.
-    pub(crate) async fn go_on(mut self) -> String {
-        let mut said = Instant::now();
+    pub(crate) async fn run(mut self) -> String {
+        let mut last_written = Instant::now();
         loop {
-            tokio::time::sleep(BEAT).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             match self.beat().await {
-                Ok(()) => said = Instant::now(),
+                Ok(()) => last_written = Instant::now(),
                 Err(StoreError::Fenced(_)) => return "another coordinator has taken over".into(),
-                Err(error) if said.elapsed() > SILENCE => {
+                Err(error) if last_written.elapsed() > LEADER_TIMEOUT => {
                     return format!("the coordinator cannot reach the store: {error}");
                 }
                 Err(_) => {}
@@ -86,56 +87,57 @@ impl Leadership {
 
 /// Waits until there is no live leader. Meanwhile, `ready` names the current leader.
 pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) {
-    let (mut heard, mut last) = (Instant::now(), None);
+    let (mut last_change, mut last) = (Instant::now(), None);
     loop {
-        let why = match of_store(store, store.meta_scan(KEY)).await {
+        let reason = match warn_if_slow(store, store.meta_scan(KEY)).await {
             Ok(rows) => {
                 let row = rows.into_iter().find(|row| row.key == KEY);
                 let Some(leader) = row.and_then(|row| serde_json::from_slice::<Leader>(&row.value).ok())
                 else {
                     return;
                 };
-                let why = format!("this coordinator stands by for {}", leader.address);
+                let reason = format!("this coordinator stands by for {}", leader.address);
                 if last.as_ref() != Some(&leader) {
-                    (heard, last) = (Instant::now(), Some(leader));
-                } else if heard.elapsed() > SILENCE {
+                    (last_change, last) = (Instant::now(), Some(leader));
+                } else if last_change.elapsed() > LEADER_TIMEOUT {
                     tracing::warn!(
                         silent = last.unwrap_or_default().address,
                         "the leader's heartbeat has stopped; taking over as coordinator"
                     );
                     return;
                 }
-                why
+                reason
             }
             // Restart the timeout, because the leader cannot write its heartbeat while the store is
             // unavailable.
             Err(error) => {
-                heard = Instant::now();
-                waits(&error)
+                last_change = Instant::now();
+                waiting_message(&error)
             }
         };
-        let _before = ready.send_replace(Err(why));
-        tokio::time::sleep(BEAT).await;
+        let _before = ready.send_replace(Err(reason));
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 
 /// Reports in `ready` whether the store answers. Never returns.
 pub(crate) async fn watch_store(store: StoreClient, ready: watch::Sender<Ready>) {
-    let store = store.with_patience(SAYS_AFTER);
+    let store = store.with_patience(STORE_TIMEOUT);
     loop {
-        tokio::time::sleep(BEAT).await;
-        let _before = ready.send_replace(store.meta_scan(KEY).await.map(drop).map_err(|error| waits(&error)));
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        let _before =
+            ready.send_replace(store.meta_scan(KEY).await.map(drop).map_err(|error| waiting_message(&error)));
     }
 }
 
-fn waits(error: &StoreError) -> String {
+fn waiting_message(error: &StoreError) -> String {
     format!("the coordinator is waiting for the store: {error}")
 }
 
 /// Awaits a request to the store, and logs a warning if the request is slow.
-pub(crate) async fn of_store<T>(store: &StoreClient, answer: impl Future<Output = T>) -> T {
+pub(crate) async fn warn_if_slow<T>(store: &StoreClient, answer: impl Future<Output = T>) -> T {
     let mut answer = std::pin::pin!(answer);
-    if let Ok(answer) = tokio::time::timeout(SAYS_AFTER, &mut answer).await {
+    if let Ok(answer) = tokio::time::timeout(STORE_TIMEOUT, &mut answer).await {
         return answer;
     }
     tracing::warn!(replicas = ?store.addresses(), "waiting for a majority of the store");

@@ -35,11 +35,13 @@ impl Metrics {
 
     /// Records the scheduler's current state. A node counts as lost if it is quarantined or has sent no
     /// heartbeat for `lease_ms`.
-    pub(crate) fn stands(&self, scheduler: &Scheduler, now: u64, lease_ms: u64) {
+    pub(crate) fn record(&self, scheduler: &Scheduler, now: u64, lease_ms: u64) {
         let (waiting, leased) = scheduler.tasks();
-        let is_heard = |heard: u64| now < heard + lease_ms;
-        let (ready, lost): (Vec<_>, Vec<_>) =
-            scheduler.nodes.values().partition(|node| is_heard(node.heard_unix_ms) && !node.is_quarantined);
+        let is_live = |last_heartbeat: u64| now < last_heartbeat + lease_ms;
+        let (ready, lost): (Vec<_>, Vec<_>) = scheduler
+            .nodes
+            .values()
+            .partition(|node| is_live(node.last_heartbeat_ms) && !node.is_quarantined);
         let state = |state: &'static str| [KeyValue::new("state", state)];
         self.tasks.record(waiting, &state("waiting"));
         self.tasks.record(leased, &state("leased"));

@@ -2,7 +2,7 @@
 //! of each recording.
 
 use super::findings::note_view;
-use super::{Coordinator, away};
+use super::{Coordinator, store_unavailable};
 use crate::service::ended::is_result;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
@@ -18,10 +18,10 @@ use tonic::{Code, Status};
 /// The key prefix of the store's rows that hold notes.
 const KEY: &str = "note/";
 /// The key prefixes that ordinary users may write.
-const USERS: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
+const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 /// The key prefixes that only operators may write: the archive's settings, and replay results restored from
 /// another cluster.
-const OPERATORS: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
+const OPERATOR_PREFIXES: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
 /// The maximum size of a note.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// Records of deletions are kept for this long, so that a backup disk that was offline for months still learns of them.
@@ -36,10 +36,10 @@ struct Dated {
 
 /// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
 /// match.
-pub(super) fn of_judged(judged: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
-    let value = serde_json::to_vec(judged).expect("a replay result has only string keys");
-    let kinds = if judged.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
-    let id = judged.recording;
+pub(super) fn replay_result_rows(dated: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
+    let value = serde_json::to_vec(dated).expect("a replay result has only string keys");
+    let kinds = if dated.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
+    let id = dated.recording;
     kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
 }
 
@@ -72,16 +72,18 @@ impl Coordinator {
                 None => return Err(out_of_scope(caller)),
             }
         }
-        let is_one = |prefixes: &[&str]| prefixes.iter().any(|prefix| note.key.starts_with(prefix));
+        let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| note.key.starts_with(prefix));
         let ended = note.key.strip_prefix(ENDED);
-        if (ended.is_some() || is_one(&OPERATORS)) && !caller.has(Role::Operator) {
+        if (ended.is_some() || has_prefix(&OPERATOR_PREFIXES)) && !caller.has(Role::Operator) {
             return Err(Status::permission_denied(format!("{} needs the role operator", note.key)));
         }
         let is_result = ended.is_some_and(|key| is_result(key, &note.value));
-        if !(is_one(&USERS) || is_one(&OPERATORS) || is_result) || note.key.len() > 200 {
+        if !(has_prefix(&USER_PREFIXES) || has_prefix(&OPERATOR_PREFIXES) || is_result)
+            || note.key.len() > 200
+        {
             return Err(Status::invalid_argument(format!(
                 "invalid note key: it must start with {} and have at most 200 bytes",
-                USERS.join(" or ")
+                USER_PREFIXES.join(" or ")
             )));
         }
         if note.value.len() > NOTE_BYTES_MAX {
@@ -95,7 +97,7 @@ impl Coordinator {
     pub(super) async fn put_row(&self, key: String, value: Option<Vec<u8>>) -> Result<(), Status> {
         self.commits.can_write()?;
         let group = match value {
-            Some(value) => self.commits.add_told([(key, value)].into_iter()),
+            Some(value) => self.commits.add_encoded([(key, value)].into_iter()),
             None => self.commits.delete([key].into_iter()),
         };
         self.commits.written(group).await
@@ -118,7 +120,7 @@ impl Coordinator {
                 Err(status) if status.code() == Code::NotFound => HashSet::new(),
                 Err(status) => return Err(status),
             },
-            Err(_) => self.touchable(caller).await?.unwrap_or_default(),
+            Err(_) => self.scope(caller).await?.unwrap_or_default(),
         };
         loop {
             let mut page = self.notes_page(&request).await?;
@@ -135,8 +137,11 @@ impl Coordinator {
 
     async fn notes_page(&self, request: &v1::NotesRequest) -> Result<v1::NotesReply, Status> {
         let after = if request.after.is_empty() { String::new() } else { format!("{KEY}{}", request.after) };
-        let (rows, more) =
-            self.store.meta_page(&format!("{KEY}{}", request.prefix), &after).await.map_err(away)?;
+        let (rows, more) = self
+            .store
+            .meta_page(&format!("{KEY}{}", request.prefix), &after)
+            .await
+            .map_err(store_unavailable)?;
         let note = |row: v1::MetaRow| {
             let key = &row.key[KEY.len()..];
             let has_findings = key.starts_with(FINDINGS) || key.starts_with(ACCEPTED);
@@ -148,7 +153,7 @@ impl Coordinator {
 
     /// Deletes the notes about recordings that no longer exist: results after `days`, and records of deletions after
     /// [`DELETION_DAYS`].
-    pub(super) async fn sweep_judged(&self, days: u32) -> Result<(), Status> {
+    pub(super) async fn sweep_notes(&self, days: u32) -> Result<(), Status> {
         let mut stored: Option<HashSet<Vec<u8>>> = None;
         let results = [LAST_REPLAY, LAST_MATCH, AUDITED_NOTES].map(|prefix| (prefix, days));
         let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
@@ -156,29 +161,32 @@ impl Coordinator {
             let oldest = unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
             let mut after = String::new();
             loop {
-                let (rows, more) =
-                    self.store.meta_page(&format!("{KEY}{prefix}"), &after).await.map_err(away)?;
+                let (rows, more) = self
+                    .store
+                    .meta_page(&format!("{KEY}{prefix}"), &after)
+                    .await
+                    .map_err(store_unavailable)?;
                 after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
-                let judged =
+                let dated =
                     |row: v1::MetaRow| Some((serde_json::from_slice::<Dated>(&row.value).ok()?, row.key));
                 let mut old: Vec<_> = rows
                     .into_iter()
-                    .filter_map(judged)
-                    .filter(|(judged, _)| judged.at_unix_ms < oldest)
+                    .filter_map(dated)
+                    .filter(|(dated, _)| dated.at_unix_ms < oldest)
                     .collect();
                 if !old.is_empty() && stored.is_none() {
                     stored = Some(
                         self.store
                             .list()
                             .await
-                            .map_err(away)?
+                            .map_err(store_unavailable)?
                             .iter()
                             .map(|row| row.recording.to_vec())
                             .collect(),
                     );
                 }
-                old.retain(|(judged, _)| {
-                    stored.as_ref().is_some_and(|all| !all.contains(&judged.recording.0[..]))
+                old.retain(|(dated, _)| {
+                    stored.as_ref().is_some_and(|all| !all.contains(&dated.recording.0[..]))
                 });
                 self.commits.written(self.commits.delete(old.into_iter().map(|(_, key)| key))).await?;
                 if !more || after.is_empty() {

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 /// The liveness of the recorder of each open recording.
 #[derive(Debug, Default)]
 pub struct Recorders {
-    heard_unix_ms: HashMap<RecordingId, u64>,
+    last_heartbeat_ms: HashMap<RecordingId, u64>,
     fenced: HashMap<RecordingId, u64>,
     /// The number of committed events in each open recording at the last poll.
     committed: HashMap<RecordingId, u64>,
@@ -18,11 +18,11 @@ pub struct Recorders {
 
 impl Recorders {
     /// Records a recorder's heartbeat. Returns whether the recorder has been fenced.
-    pub fn handle_sign(&mut self, id: RecordingId, epoch: u64, now: u64) -> bool {
+    pub fn handle_heartbeat(&mut self, id: RecordingId, epoch: u64, now: u64) -> bool {
         if self.fenced.get(&id).is_some_and(|fenced| epoch < *fenced) {
             return true;
         }
-        self.heard_unix_ms.insert(id, now);
+        self.last_heartbeat_ms.insert(id, now);
         false
     }
 
@@ -31,32 +31,32 @@ impl Recorders {
     /// `open` lists each open recording with its number of committed events. New events count as activity,
     /// because a live recorder may be able to reach the store but not this coordinator. A recording that
     /// never had a heartbeat is timed from the first poll that saw it.
-    pub fn poll_silent(
+    pub fn poll_unresponsive(
         &mut self,
         open: &[(RecordingId, u64)],
         now: u64,
-        silence_ms: u64,
+        timeout_ms: u64,
     ) -> Vec<RecordingId> {
-        let has_slept = self.polled_unix_ms != 0 && now.saturating_sub(self.polled_unix_ms) >= silence_ms;
+        let was_paused = self.polled_unix_ms != 0 && now.saturating_sub(self.polled_unix_ms) >= timeout_ms;
         self.polled_unix_ms = now;
         let committed: HashMap<RecordingId, u64> = open.iter().copied().collect();
-        self.heard_unix_ms.retain(|id, _| committed.contains_key(id));
+        self.last_heartbeat_ms.retain(|id, _| committed.contains_key(id));
         // A fenced recording is sealed. If it is open again, it was deleted and restarted, so the fence no
         // longer applies.
         self.fenced.retain(|id, _| !committed.contains_key(id));
         for (id, events) in &committed {
             if self.committed.get(id).is_some_and(|before| before != events) {
-                self.heard_unix_ms.insert(*id, now);
+                self.last_heartbeat_ms.insert(*id, now);
             }
         }
         self.committed = committed;
-        if has_slept {
+        if was_paused {
             // This coordinator was paused and could not receive heartbeats, so restart every timeout.
-            self.heard_unix_ms.values_mut().for_each(|heard| *heard = now);
+            self.last_heartbeat_ms.values_mut().for_each(|last_heartbeat| *last_heartbeat = now);
         }
         open.iter()
             .map(|(id, _)| id)
-            .filter(|id| now >= *self.heard_unix_ms.entry(**id).or_insert(now) + silence_ms)
+            .filter(|id| now >= *self.last_heartbeat_ms.entry(**id).or_insert(now) + timeout_ms)
             .copied()
             .collect()
     }
@@ -64,13 +64,13 @@ impl Recorders {
     /// Records that `epoch` has fenced the recording's recorder.
     pub fn fence(&mut self, id: RecordingId, epoch: u64) {
         self.fenced.insert(id, epoch);
-        self.heard_unix_ms.remove(&id);
+        self.last_heartbeat_ms.remove(&id);
     }
 }
 
 /// Fences a recording's recorder and seals the recording at its committed events. Returns the new epoch.
 #[boxed]
-pub async fn cut(store: &StoreClient, id: RecordingId, token: &[u8]) -> Result<u64, StoreError> {
+pub async fn truncate(store: &StoreClient, id: RecordingId, token: &[u8]) -> Result<u64, StoreError> {
     let opened = store.open(id, token, &[], true).await?;
     loop {
         let row = store.get(id).await?;
@@ -88,55 +88,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_counted_from_the_last_sign() {
+    fn timeout_starts_at_the_last_heartbeat() {
         let mut recorders = Recorders::default();
         let id = RecordingId([1; 16]);
-        assert!(!recorders.handle_sign(id, 1, 1000));
+        assert!(!recorders.handle_heartbeat(id, 1, 1000));
         for now in (1100..2000).step_by(300) {
-            assert!(recorders.poll_silent(&[(id, 0)], now, 1000).is_empty());
+            assert!(recorders.poll_unresponsive(&[(id, 0)], now, 1000).is_empty());
         }
-        assert_eq!(recorders.poll_silent(&[(id, 0)], 2000, 1000), vec![id]);
+        assert_eq!(recorders.poll_unresponsive(&[(id, 0)], 2000, 1000), vec![id]);
         recorders.fence(id, 2);
-        assert!(recorders.handle_sign(id, 1, 2001), "a recorder with the old epoch must be fenced");
-        let unheard = RecordingId([2; 16]);
-        assert!(recorders.poll_silent(&[(unheard, 0)], 2500, 1000).is_empty());
-        assert!(recorders.poll_silent(&[(unheard, 0)], 3400, 1000).is_empty());
-        assert_eq!(recorders.poll_silent(&[(unheard, 0)], 3500, 1000), vec![unheard]);
+        assert!(recorders.handle_heartbeat(id, 1, 2001), "a recorder with the old epoch must be fenced");
+        let unseen = RecordingId([2; 16]);
+        assert!(recorders.poll_unresponsive(&[(unseen, 0)], 2500, 1000).is_empty());
+        assert!(recorders.poll_unresponsive(&[(unseen, 0)], 3400, 1000).is_empty());
+        assert_eq!(recorders.poll_unresponsive(&[(unseen, 0)], 3500, 1000), vec![unseen]);
     }
 
     #[test]
-    fn a_recording_that_was_cut_and_is_begun_anew_shows_life_again() {
+    fn restarted_recording_is_not_fenced() {
         let mut recorders = Recorders::default();
         let id = RecordingId([1; 16]);
         recorders.fence(id, 2);
-        assert!(recorders.poll_silent(&[], 1000, 1000).is_empty());
-        assert!(recorders.handle_sign(id, 1, 1100));
-        assert!(recorders.poll_silent(&[(id, 0)], 1500, 1000).is_empty());
+        assert!(recorders.poll_unresponsive(&[], 1000, 1000).is_empty());
+        assert!(recorders.handle_heartbeat(id, 1, 1100));
+        assert!(recorders.poll_unresponsive(&[(id, 0)], 1500, 1000).is_empty());
         for now in (1600..5000).step_by(500) {
-            assert!(!recorders.handle_sign(id, 1, now), "a restarted recording must not be fenced");
-            assert!(recorders.poll_silent(&[(id, 0)], now + 400, 1000).is_empty());
+            assert!(!recorders.handle_heartbeat(id, 1, now), "a restarted recording must not be fenced");
+            assert!(recorders.poll_unresponsive(&[(id, 0)], now + 400, 1000).is_empty());
         }
     }
 
     #[test]
-    fn who_reaches_only_the_store_lives() {
+    fn new_events_count_as_a_heartbeat() {
         let mut recorders = Recorders::default();
         let id = RecordingId([1; 16]);
         for (now, events) in (1000..9000).step_by(500).zip(0..) {
-            assert!(recorders.poll_silent(&[(id, events)], now, 1000).is_empty());
+            assert!(recorders.poll_unresponsive(&[(id, events)], now, 1000).is_empty());
         }
-        assert!(recorders.poll_silent(&[(id, 15)], 9000, 1000).is_empty());
-        assert_eq!(recorders.poll_silent(&[(id, 15)], 9500, 1000), vec![id]);
+        assert!(recorders.poll_unresponsive(&[(id, 15)], 9000, 1000).is_empty());
+        assert_eq!(recorders.poll_unresponsive(&[(id, 15)], 9500, 1000), vec![id]);
     }
 
     #[test]
-    fn a_coordinator_that_slept_cuts_nobody() {
+    fn paused_coordinator_truncates_no_recordings() {
         let mut recorders = Recorders::default();
         let id = RecordingId([1; 16]);
-        recorders.handle_sign(id, 1, 1000);
-        assert!(recorders.poll_silent(&[(id, 0)], 1100, 1000).is_empty());
-        assert!(recorders.poll_silent(&[(id, 0)], 90_000, 1000).is_empty());
-        assert!(recorders.poll_silent(&[(id, 0)], 90_500, 1000).is_empty());
-        assert_eq!(recorders.poll_silent(&[(id, 0)], 91_000, 1000), vec![id]);
+        recorders.handle_heartbeat(id, 1, 1000);
+        assert!(recorders.poll_unresponsive(&[(id, 0)], 1100, 1000).is_empty());
+        assert!(recorders.poll_unresponsive(&[(id, 0)], 90_000, 1000).is_empty());
+        assert!(recorders.poll_unresponsive(&[(id, 0)], 90_500, 1000).is_empty());
+        assert_eq!(recorders.poll_unresponsive(&[(id, 0)], 91_000, 1000), vec![id]);
     }
 }

@@ -6,7 +6,7 @@ use heddle_proto::{v1, wire};
 use prost::Message as _;
 
 /// A page of jobs ends with the first row that takes its size above this limit.
-const LISTED_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 1 << 20;
 
 /// Converts a job to its protobuf row.
 pub(crate) fn job_row(job: &Job) -> v1::JobRow {
@@ -30,7 +30,7 @@ pub(crate) fn job_row(job: &Job) -> v1::JobRow {
 pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
     let (mut jobs, mut bytes) = (vec![], 0);
     for row in rows {
-        if bytes > LISTED_BYTES {
+        if bytes > PAGE_BYTES {
             return v1::JobsReply { jobs, more: true };
         }
         bytes += row.encoded_len();
@@ -41,7 +41,7 @@ pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
 
 fn task_row(index: usize, task: &Task) -> v1::TaskRow {
     // Report the original start of the span, which a handoff between nodes moves forward.
-    let from_icount = match (&task.result, &task.before) {
+    let from_icount = match (&task.result, &task.handed_off) {
         (Some(TaskResult::Replay(verdict)), _) => verdict.from.icount,
         (_, Some(before)) => before.from.icount,
         _ => task.span.from_icount,
@@ -72,13 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_ends_behind_the_row_that_fills_it() {
+    fn page_ends_after_the_row_that_fills_it() {
         let row = |bytes: usize| v1::JobRow { id: "j".repeat(bytes), ..Default::default() };
         for (rows, count, more) in [
             (vec![], 0, false),
-            (vec![row(LISTED_BYTES * 3)], 1, false),
-            (vec![row(LISTED_BYTES * 3), row(1)], 1, true),
-            (vec![row(LISTED_BYTES / 2), row(LISTED_BYTES / 2), row(1), row(1)], 2, true),
+            (vec![row(PAGE_BYTES * 3)], 1, false),
+            (vec![row(PAGE_BYTES * 3), row(1)], 1, true),
+            (vec![row(PAGE_BYTES / 2), row(PAGE_BYTES / 2), row(1), row(1)], 2, true),
             (vec![row(1), row(1), row(1)], 3, false),
         ] {
             let reply = page(rows.into_iter());

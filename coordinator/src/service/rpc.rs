@@ -1,7 +1,7 @@
 //! The handlers of the coordinator's gRPC methods.
 
-use super::scope::{Touchable, may, may_ask, may_see};
-use super::{Coordinator, TRACES_MAX, away};
+use super::scope::{Scope, authorize_batch, in_scope, may_see_batch};
+use super::{Coordinator, TRACES_MAX, store_unavailable};
 use crate::schedule::Scheduler;
 use crate::service::rows::{job_row, page};
 use crate::work::batch;
@@ -21,9 +21,9 @@ use tonic::{Request, Response, Status, Streaming};
 /// The maximum time for which a lease request waits for work.
 const LEASE_WAIT_MS_MAX: u64 = 5000;
 /// The maximum size of one message of a batch submission. Each message is stored as one row.
-const PART_BYTES_MAX: usize = 2 << 20;
+const MESSAGE_BYTES_MAX: usize = 2 << 20;
 /// The maximum number of messages in a batch submission.
-const PARTS_MAX: usize = 1000;
+const MESSAGES_MAX: usize = 1000;
 
 type Rows<T> = ReceiverStream<Result<T, Status>>;
 
@@ -39,7 +39,7 @@ fn check_id(id: &str) -> Result<(), Status> {
 impl Coordinator {
     /// Remembers the current request's trace context, so that the tasks of the job or batch `id` join that
     /// trace.
-    pub(super) fn note_trace(&self, id: &str) {
+    pub(super) fn remember_trace(&self, id: &str) {
         let trace = telemetry::current();
         if trace.is_empty() {
             return;
@@ -53,7 +53,7 @@ impl Coordinator {
 
     /// Returns whether the coordinator started less than a lease ago, so that some nodes may not have
     /// registered yet.
-    pub(super) fn is_young(&self) -> bool {
+    pub(super) fn is_starting_up(&self) -> bool {
         self.started.elapsed() < Duration::from_millis(self.lease_ms)
     }
 
@@ -61,19 +61,19 @@ impl Coordinator {
     async fn send_results(
         &self,
         id: &str,
-        touchable: &Touchable,
+        scope: &Scope,
         rows: &mpsc::Sender<Result<v1::ResultsReply, Status>>,
     ) -> Result<(), Status> {
         let mut written = self.commits.subscribe();
         let (mut sent, mut at): (HashSet<u32>, usize) = (HashSet::new(), 0);
-        let mut is_behind = true;
+        let mut must_read_store = true;
         loop {
             written.mark_unchanged();
-            if is_behind {
-                self.send_stored(id, touchable, &mut sent, rows).await?;
+            if must_read_store {
+                self.send_stored(id, scope, &mut sent, rows).await?;
             }
             // Recently finished jobs are still in memory. If any has been dropped, read the store again.
-            let live = self.look(|scheduler| {
+            let live = self.read_durable(|scheduler| {
                 let batch = scheduler.batches.get(id)?;
                 let ended = batch.ended_after(at);
                 let job = |number: &u32| scheduler.jobs.get(&batch::job_id(id, *number)).cloned();
@@ -81,21 +81,21 @@ impl Coordinator {
                 Some((batch.running_row(), at + ended.len(), jobs.collect::<Vec<_>>()))
             });
             let Some((batch, next, jobs)) = live.await? else { break };
-            is_behind = jobs.iter().any(|(_, job)| job.is_none());
-            if is_behind {
+            must_read_store = jobs.iter().any(|(_, job)| job.is_none());
+            if must_read_store {
                 continue;
             }
             at = next;
             sent.extend(jobs.iter().map(|(number, _)| *number));
             let jobs =
-                jobs.iter().filter_map(|(_, job)| job.as_ref()).filter(|job| may(touchable, job.recording));
+                jobs.iter().filter_map(|(_, job)| job.as_ref()).filter(|job| in_scope(scope, job.recording));
             let reply =
                 v1::ResultsReply { batch: Some(batch), jobs: jobs.map(job_row).collect(), told: None };
             if rows.send(Ok(reply)).await.is_err() || written.changed().await.is_err() {
                 return Ok(());
             }
         }
-        self.send_stored(id, touchable, &mut sent, rows).await?;
+        self.send_stored(id, scope, &mut sent, rows).await?;
         let batch = self.batch_row(id).await?.ok_or_else(|| Status::not_found(format!("no batch {id}")))?;
         let _gone = rows.send(Ok(v1::ResultsReply { batch: Some(batch), ..Default::default() })).await;
         Ok(())
@@ -103,17 +103,17 @@ impl Coordinator {
 
     /// Returns the messages that submitted a batch. Fails unless the caller may access all of the batch's
     /// recordings.
-    async fn told(&self, id: &str, touchable: &Touchable) -> Result<Vec<v1::BatchRequest>, Status> {
+    async fn stored_submission(&self, id: &str, scope: &Scope) -> Result<Vec<v1::BatchRequest>, Status> {
         let rows = self.store.meta_scan(&batch::entries_prefix(id)).await;
-        let rows = rows.map_err(away)?;
-        let told = rows.iter().map(|row| v1::BatchRequest::decode(&row.value[..]));
-        let told: Vec<v1::BatchRequest> =
-            told.collect::<Result<_, _>>().map_err(|error| Status::data_loss(error.to_string()))?;
-        let mut entries = told.iter().flat_map(|part| &part.entries);
-        let is_all =
-            entries.all(|entry| RecordingId::from_slice(&entry.recording).is_ok_and(|id| may(touchable, id)));
-        if is_all {
-            Ok(told)
+        let rows = rows.map_err(store_unavailable)?;
+        let requests = rows.iter().map(|row| v1::BatchRequest::decode(&row.value[..]));
+        let requests: Vec<v1::BatchRequest> =
+            requests.collect::<Result<_, _>>().map_err(|error| Status::data_loss(error.to_string()))?;
+        let mut entries = requests.iter().flat_map(|part| &part.entries);
+        let may_access_all = entries
+            .all(|entry| RecordingId::from_slice(&entry.recording).is_ok_and(|id| in_scope(scope, id)));
+        if may_access_all {
+            Ok(requests)
         } else {
             Err(Status::permission_denied("the batch has recordings outside the caller's label scope"))
         }
@@ -123,7 +123,7 @@ impl Coordinator {
     async fn send_stored(
         &self,
         id: &str,
-        touchable: &Touchable,
+        scope: &Scope,
         sent: &mut HashSet<u32>,
         rows: &mpsc::Sender<Result<v1::ResultsReply, Status>>,
     ) -> Result<(), Status> {
@@ -134,8 +134,9 @@ impl Coordinator {
             next = last + 1;
             for (row, jobs) in stored {
                 let jobs =
-                    (batch::first_of(row)..).zip(jobs).filter_map(|(number, job)| Some((number, job?)));
-                let jobs = jobs.filter(|(number, job)| sent.insert(*number) && may(touchable, job.recording));
+                    (batch::first_entry(row)..).zip(jobs).filter_map(|(number, job)| Some((number, job?)));
+                let jobs =
+                    jobs.filter(|(number, job)| sent.insert(*number) && in_scope(scope, job.recording));
                 let jobs: Vec<v1::JobRow> = jobs.map(|(_, job)| job_row(&job)).collect();
                 if !jobs.is_empty()
                     && rows.send(Ok(v1::ResultsReply { jobs, ..Default::default() })).await.is_err()
@@ -168,39 +169,45 @@ impl Service for Coordinator {
         request: Request<Streaming<v1::BatchRequest>>,
     ) -> Result<Response<v1::SubmitReply>, Status> {
         let caller = Caller::of(&request);
-        let (mut parts, mut told, mut entries) = (request.into_inner(), vec![], 0);
+        let (mut parts, mut requests, mut entries) = (request.into_inner(), vec![], 0);
         while let Some(part) = parts.message().await? {
             entries += part.entries.len();
-            if part.encoded_len() > PART_BYTES_MAX || entries > batch::JOBS_MAX || told.len() >= PARTS_MAX {
+            if part.encoded_len() > MESSAGE_BYTES_MAX
+                || entries > batch::JOBS_MAX
+                || requests.len() >= MESSAGES_MAX
+            {
                 return Err(Status::invalid_argument(format!(
-                    "the batch is too large: the limits are {} recordings, {PARTS_MAX} messages and {PART_BYTES_MAX} bytes per message",
+                    "the batch is too large: the limits are {} recordings, {MESSAGES_MAX} messages and {MESSAGE_BYTES_MAX} bytes per message",
                     batch::JOBS_MAX
                 )));
             }
-            told.push(part);
+            requests.push(part);
         }
-        let id =
-            told.first().and_then(|part| part.plan.as_ref()).map(|plan| plan.id.clone()).unwrap_or_default();
+        let id = requests
+            .first()
+            .and_then(|part| part.plan.as_ref())
+            .map(|plan| plan.id.clone())
+            .unwrap_or_default();
         check_id(&id)?;
         caller.touches(&id);
-        may_ask(&caller, &told)?;
+        authorize_batch(&caller, &requests)?;
         let _claim = self.submissions.claim(&id).await;
         // An attempt that was cancelled may have left rows that are not written yet.
-        self.look(|_| ()).await?;
+        self.read_durable(|_| ()).await?;
         if self.batch_row(&id).await?.is_some() {
             return Ok(Response::new(v1::SubmitReply { id }));
         }
-        if let touchable @ Some(_) = &self.touchable(&caller).await? {
-            let mut recordings = told.iter().flat_map(|part| &part.entries).map(|entry| &entry.recording);
-            if !recordings.all(|id| RecordingId::from_slice(id).is_ok_and(|id| may(touchable, id))) {
+        if let scope @ Some(_) = &self.scope(&caller).await? {
+            let mut recordings = requests.iter().flat_map(|part| &part.entries).map(|entry| &entry.recording);
+            if !recordings.all(|id| RecordingId::from_slice(id).is_ok_and(|id| in_scope(scope, id))) {
                 return Err(Status::permission_denied(
                     "the batch has recordings outside the caller's label scope",
                 ));
             }
         }
-        self.note_trace(&id);
+        self.remember_trace(&id);
         let only = caller.only().into_iter().flatten().map(|(key, value)| (key.clone(), value.clone()));
-        self.take_batch(told, only.collect()).await?;
+        self.start_batch(requests, only.collect()).await?;
         Ok(Response::new(v1::SubmitReply { id }))
     }
 
@@ -214,7 +221,7 @@ impl Service for Coordinator {
             true => self.batch_rows("").await?,
             false => self.batch_row(&id).await?.into_iter().collect(),
         };
-        let live = self.look(|scheduler| {
+        let live = self.read_durable(|scheduler| {
             let live = scheduler.batches.iter().map(|(id, batch)| (id.clone(), batch.running_row()));
             live.collect::<std::collections::HashMap<_, _>>()
         });
@@ -224,7 +231,7 @@ impl Service for Coordinator {
                 *row = now.clone();
             }
         }
-        batches.retain(|row| may_see(&caller, row));
+        batches.retain(|row| may_see_batch(&caller, row));
         Ok(Response::new(v1::BatchesReply { batches }))
     }
 
@@ -233,23 +240,23 @@ impl Service for Coordinator {
         request: Request<v1::ResultsRequest>,
     ) -> Result<Response<Self::ResultsStream>, Status> {
         let caller = Caller::of(&request);
-        let touchable = self.touchable(&caller).await?;
+        let scope = self.scope(&caller).await?;
         let row = self.batch_row(&request.get_ref().batch).await?;
-        if !row.is_some_and(|row| may_see(&caller, &row)) {
+        if !row.is_some_and(|row| may_see_batch(&caller, &row)) {
             return Err(Status::not_found(format!("no batch {:?}", request.get_ref().batch)));
         }
-        let v1::ResultsRequest { batch: id, told } = request.into_inner();
-        let told = if told { self.told(&id, &touchable).await? } else { vec![] };
+        let v1::ResultsRequest { batch: id, told: wants_submission } = request.into_inner();
+        let requests = if wants_submission { self.stored_submission(&id, &scope).await? } else { vec![] };
         let (sender, rows) = mpsc::channel(4);
         let coordinator = self.clone();
         tokio::spawn(async move {
-            for part in told {
+            for part in requests {
                 if sender.send(Ok(v1::ResultsReply { told: Some(part), ..Default::default() })).await.is_err()
                 {
                     return;
                 }
             }
-            if let Err(status) = coordinator.send_results(&id, &touchable, &sender).await {
+            if let Err(status) = coordinator.send_results(&id, &scope, &sender).await {
                 let _gone = sender.send(Err(status)).await;
             }
         });
@@ -259,22 +266,22 @@ impl Service for Coordinator {
     async fn jobs(&self, request: Request<v1::JobsRequest>) -> Result<Response<v1::JobsReply>, Status> {
         let caller = Caller::of(&request);
         let v1::JobsRequest { id, after, batch } = request.into_inner();
-        let touchable = self.touchable(&caller).await?;
-        let may = |job: &Job| may(&touchable, job.recording);
+        let scope = self.scope(&caller).await?;
+        let is_visible = |job: &Job| in_scope(&scope, job.recording);
         if !id.is_empty() {
-            let job = self.job(&id).await?.filter(|job| job.id > after && may(job));
+            let job = self.job(&id).await?.filter(|job| job.id > after && is_visible(job));
             return Ok(Response::new(page(job.iter().map(job_row))));
         }
         if !batch.is_empty() {
-            let (from, _) =
-                batch::of_job(&after).map_or((0, 0), |(_, number)| batch::place(number.saturating_add(1)));
+            let (from, _) = batch::of_job(&after)
+                .map_or((0, 0), |(_, number)| batch::row_and_index(number.saturating_add(1)));
             let rows = self.stored_results(&batch, from).await?;
             let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
-            let mut jobs: Vec<Job> = jobs.filter(|job| job.id > after && may(job)).collect();
+            let mut jobs: Vec<Job> = jobs.filter(|job| job.id > after && is_visible(job)).collect();
             let is_last = jobs.is_empty();
             if is_last {
                 // The last page lists the running jobs, regardless of their entry numbers.
-                jobs = self.scheduler().running_of(&batch).filter(|job| may(job)).cloned().collect();
+                jobs = self.scheduler().running_jobs(&batch).filter(|job| is_visible(job)).cloned().collect();
             }
             let reply = page(jobs.iter().map(job_row));
             return Ok(Response::new(v1::JobsReply { more: !is_last, ..reply }));
@@ -283,7 +290,7 @@ impl Service for Coordinator {
         loop {
             let (jobs, more) = self.single_jobs(&after).await?;
             after = jobs.last().map(|job| job.id.clone()).unwrap_or_default();
-            all.extend(jobs.into_iter().filter(&may));
+            all.extend(jobs.into_iter().filter(&is_visible));
             // Skip pages with no jobs that the caller may see, because the client continues after the last
             // job that it received.
             if !all.is_empty() || !more {
@@ -296,7 +303,7 @@ impl Service for Coordinator {
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let caller = Caller::of(&request);
         let id = request.into_inner().id;
-        let touchable = self.touchable(&caller).await?;
+        let scope = self.scope(&caller).await?;
         let (sender, rows) = mpsc::channel(4);
         let coordinator = self.clone();
         tokio::spawn(async move {
@@ -304,7 +311,7 @@ impl Service for Coordinator {
             loop {
                 written.mark_unchanged();
                 let job = match coordinator.job(&id).await {
-                    Ok(job) => job.filter(|job| may(&touchable, job.recording)),
+                    Ok(job) => job.filter(|job| in_scope(&scope, job.recording)),
                     Err(status) => {
                         let _gone = sender.send(Err(status)).await;
                         return;
@@ -334,18 +341,19 @@ impl Service for Coordinator {
             return Err(Status::invalid_argument("the request must name a job or a batch to cancel"));
         }
         caller.touches(if batch.is_empty() { &job } else { &batch });
-        let touchable = self.touchable(&caller).await?;
-        let is_meant = |other: &Job| {
+        let scope = self.scope(&caller).await?;
+        let is_selected = |other: &Job| {
             let is_named = if batch.is_empty() { other.id == job } else { other.batch == batch };
-            is_named && may(&touchable, other.recording)
+            is_named && in_scope(&scope, other.recording)
         };
         let cancelled = self.change(|scheduler| {
             // A caller without access to all of a batch's recordings cancels only the running jobs that it
             // may access.
             let live = scheduler.batches.get(&batch);
-            let is_all = live.is_some_and(|live| live.all_recordings().all(|id| may(&touchable, id)));
-            let whole = if is_all { scheduler.cancel_batch(&batch) } else { 0 };
-            (whole + scheduler.cancel(is_meant), is_all)
+            let may_access_all =
+                live.is_some_and(|live| live.all_recordings().all(|id| in_scope(&scope, id)));
+            let whole = if may_access_all { scheduler.cancel_batch(&batch) } else { 0 };
+            (whole + scheduler.cancel(is_selected), may_access_all)
         });
         let (cancelled, is_whole_batch) = cancelled.await?;
         if is_whole_batch {
@@ -375,7 +383,7 @@ impl Service for Coordinator {
         &self,
         request: Request<Streaming<v1::ConsoleRequest>>,
     ) -> Result<Response<Self::ConsoleStream>, Status> {
-        self.pass_console(request.into_inner()).await.map(Response::new)
+        self.proxy_console(request.into_inner()).await.map(Response::new)
     }
 
     async fn note(&self, request: Request<v1::NoteRequest>) -> Result<Response<v1::NoteReply>, Status> {
@@ -395,7 +403,7 @@ impl Service for Coordinator {
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
         let (request, now) = (request.into_inner(), self.now());
         let handle = |scheduler: &mut Scheduler| scheduler.handle_heartbeat(&request, now);
-        let (cancelled, _) = if request.leaves { self.change_soon(handle) } else { self.apply(handle) };
+        let (cancelled, _) = if request.leaves { self.apply_and_wake(handle) } else { self.apply(handle) };
         Ok(Response::new(v1::HeartbeatReply { epoch: self.epoch, lease_ms: self.lease_ms, cancelled }))
     }
 
@@ -411,7 +419,7 @@ impl Service for Coordinator {
             let (tasks, _) = self.apply(|scheduler| scheduler.lease(&request, self.epoch, self.now()));
             (!tasks.is_empty()).then_some(tasks)
         };
-        let mut tasks = self.parked.wait(&builds, wait, lease).await.unwrap_or_default();
+        let mut tasks = self.idle_nodes.wait(&builds, wait, lease).await.unwrap_or_default();
         for task in &mut tasks {
             let traces = self.traces();
             let batch = batch::of_job(&task.job).map_or("", |(batch, _)| batch);
@@ -449,7 +457,7 @@ impl Service for Coordinator {
                 name: name.clone(),
                 state: if node.is_quarantined {
                     "quarantined"
-                } else if now < node.heard_unix_ms + self.lease_ms {
+                } else if now < node.last_heartbeat_ms + self.lease_ms {
                     "ready"
                 } else {
                     "lost"
@@ -473,7 +481,7 @@ impl Service for Coordinator {
         let r = request.into_inner();
         let id =
             RecordingId::from_slice(&r.recording).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let fenced = self.recorders.lock().await.handle_sign(id, r.epoch, self.now());
+        let fenced = self.recorders.lock().await.handle_heartbeat(id, r.epoch, self.now());
         Ok(Response::new(v1::RecordingReply { fenced, silence_ms: self.lease_ms }))
     }
 

@@ -11,15 +11,15 @@ use std::collections::HashSet;
 use tonic::Status;
 
 /// The recordings that a label-scoped caller may access, or `None` if the caller may access all recordings.
-pub(super) type Touchable = Option<HashSet<RecordingId>>;
+pub(super) type Scope = Option<HashSet<RecordingId>>;
 
-pub(super) fn may(touchable: &Touchable, recording: RecordingId) -> bool {
-    touchable.as_ref().is_none_or(|known| known.contains(&recording))
+pub(super) fn in_scope(scope: &Scope, recording: RecordingId) -> bool {
+    scope.as_ref().is_none_or(|known| known.contains(&recording))
 }
 
 /// Fails unless the caller's role and label scope allow it to submit this batch.
-pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), Status> {
-    let plan = told.first().and_then(|part| part.plan.as_ref());
+pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) -> Result<(), Status> {
+    let plan = requests.first().and_then(|part| part.plan.as_ref());
     let guest =
         plan.and_then(|plan| serde_json::from_slice::<GuestPlan>(&plan.guest).ok()).unwrap_or_default();
     let needed: &[Role] = match plan {
@@ -43,7 +43,7 @@ pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), 
     if let Some(key) = reserved.filter(|_| !caller.has(Role::Recorder)) {
         return Err(Status::permission_denied(format!("the label {key} needs the role {}", Role::Recorder)));
     }
-    let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
+    let is_within = |(key, value)| guest.labels.get(key).is_none_or(|handoff| handoff == value);
     match caller.only().into_iter().flatten().all(is_within) {
         true => Ok(()),
         false => Err(Status::permission_denied(
@@ -54,6 +54,6 @@ pub(super) fn may_ask(caller: &Caller, told: &[v1::BatchRequest]) -> Result<(), 
 
 /// Returns whether the caller may see a batch. A label-scoped caller sees only batches whose submitter's
 /// scope includes all of the caller's labels.
-pub(super) fn may_see(caller: &Caller, row: &v1::BatchRow) -> bool {
+pub(super) fn may_see_batch(caller: &Caller, row: &v1::BatchRow) -> bool {
     caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
 }

@@ -1,6 +1,6 @@
 //! Reads jobs and batches from the store, and deletes finished ones when their retention expires.
 
-use super::{Coordinator, DAY_MS, Keeps, away};
+use super::{Coordinator, DAY_MS, Keeps, store_unavailable};
 use crate::work::batch::{self, decode_results};
 use crate::work::job::Job;
 use heddle_link::clock::unix_ms;
@@ -11,9 +11,9 @@ use std::time::Duration;
 use tonic::Status;
 
 /// The interval between checks for expired results.
-const SWEEP_EVERY: Duration = Duration::from_secs(3600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// The delay before the first check, which avoids extra load while the cluster starts.
-const SWEEP_FIRST: Duration = Duration::from_secs(300);
+const SWEEP_DELAY: Duration = Duration::from_secs(300);
 
 fn read_job(row: &v1::MetaRow) -> Result<Job, Status> {
     serde_json::from_slice(&row.value)
@@ -23,7 +23,7 @@ fn read_job(row: &v1::MetaRow) -> Result<Job, Status> {
 impl Coordinator {
     /// Returns the rows of the batches whose ids start with `id`, oldest first.
     pub(super) async fn batch_rows(&self, id: &str) -> Result<Vec<v1::BatchRow>, Status> {
-        let rows = self.store.meta_scan(&format!("{}{id}", batch::KEY)).await.map_err(away)?;
+        let rows = self.store.meta_scan(&format!("{}{id}", batch::KEY)).await.map_err(store_unavailable)?;
         let rows = rows.iter().map(|row| {
             v1::BatchRow::decode(&row.value[..])
                 .map_err(|error| Status::data_loss(format!("cannot parse row {}: {error}", row.key)))
@@ -47,37 +47,39 @@ impl Coordinator {
     ) -> Result<Vec<(u32, Vec<Option<Job>>)>, Status> {
         let (prefix, from) =
             (batch::results_prefix(id), row.checked_sub(1).map(|row| batch::results_key(id, row)));
-        let (rows, _) = self.store.meta_page(&prefix, &from.unwrap_or_default()).await.map_err(away)?;
+        let (rows, _) =
+            self.store.meta_page(&prefix, &from.unwrap_or_default()).await.map_err(store_unavailable)?;
         let rows = rows.iter().map(|row| {
-            let bad = |what: String| Status::data_loss(format!("cannot parse row {}: {what}", row.key));
+            let corrupt =
+                |reason: String| Status::data_loss(format!("cannot parse row {}: {reason}", row.key));
             let number = row.key[prefix.len()..]
                 .parse()
-                .map_err(|_| bad("the key does not end in a row number".into()))?;
-            decode_results(&row.value).map(|jobs| (number, jobs)).map_err(|error| bad(error.to_string()))
+                .map_err(|_| corrupt("the key does not end in a row number".into()))?;
+            decode_results(&row.value).map(|jobs| (number, jobs)).map_err(|error| corrupt(error.to_string()))
         });
         rows.collect()
     }
 
     /// Returns a running or finished job, from memory or else from the store.
     pub(super) async fn job(&self, id: &str) -> Result<Option<Job>, Status> {
-        if let Some(job) = self.look(|scheduler| scheduler.jobs.get(id).cloned()).await? {
+        if let Some(job) = self.read_durable(|scheduler| scheduler.jobs.get(id).cloned()).await? {
             return Ok(Some(job));
         }
         if let Some((batch, number)) = batch::of_job(id) {
-            let (row, at) = batch::place(number);
+            let (row, at) = batch::row_and_index(number);
             let rows = self.stored_results(batch, row).await?;
             let jobs = rows.into_iter().find(|(number, _)| *number == row);
             return Ok(jobs.and_then(|(_, jobs)| jobs.into_iter().nth(at).flatten()));
         }
         let key = format!("job/{id}");
-        let rows = self.store.meta_scan(&key).await.map_err(away)?;
+        let rows = self.store.meta_scan(&key).await.map_err(store_unavailable)?;
         rows.iter().find(|row| row.key == key).map(read_job).transpose()
     }
 
     /// Returns one page of the single jobs whose ids sort after `after`, and whether more pages follow.
     pub(super) async fn single_jobs(&self, after: &str) -> Result<(Vec<Job>, bool), Status> {
         let after = if after.is_empty() { String::new() } else { format!("job/{after}") };
-        let (rows, more) = self.store.meta_page("job/", &after).await.map_err(away)?;
+        let (rows, more) = self.store.meta_page("job/", &after).await.map_err(store_unavailable)?;
         let mut jobs = rows.iter().map(read_job).collect::<Result<Vec<Job>, _>>()?;
         // Prefer the state in memory for running jobs, because leases are written asynchronously.
         let scheduler = self.scheduler();
@@ -90,18 +92,18 @@ impl Coordinator {
     }
 
     /// Deletes expired results periodically.
-    pub(super) async fn sweep(self, keeps: Keeps) {
-        tokio::time::sleep(SWEEP_FIRST).await;
+    pub(super) async fn sweep(self, retention: Keeps) {
+        tokio::time::sleep(SWEEP_DELAY).await;
         while self.stopping.borrow().is_none() {
-            if let Err(error) = self.sweep_once(keeps).await {
+            if let Err(error) = self.sweep_once(retention).await {
                 tracing::warn!(%error, "cannot delete expired results; will retry");
             }
-            tokio::time::sleep(SWEEP_EVERY).await;
+            tokio::time::sleep(SWEEP_INTERVAL).await;
         }
     }
 
     /// Deletes the results that exceed the retention policy's age or count.
-    pub async fn sweep_once(&self, keeps: Keeps) -> Result<(), Status> {
+    pub async fn sweep_once(&self, retention: Keeps) -> Result<(), Status> {
         /// A finished job or batch: its end time, its id, whether it is a batch, and its number of results.
         type Ended = (u64, String, bool, u64);
         let mut ended: Vec<Ended> = vec![];
@@ -113,19 +115,19 @@ impl Coordinator {
         loop {
             let (jobs, more) = self.single_jobs(&after).await?;
             after = jobs.last().map(|job| job.id.clone()).unwrap_or_default();
-            let over = jobs.iter().filter(|job| job.state != JobState::Running);
-            ended.extend(over.map(|job| (job.ended_unix_ms, job.id.clone(), false, 1)));
+            let finished = jobs.iter().filter(|job| job.state != JobState::Running);
+            ended.extend(finished.map(|job| (job.ended_unix_ms, job.id.clone(), false, 1)));
             if !more || jobs.is_empty() {
                 break;
             }
         }
-        self.sweep_judged(keeps.days).await?;
+        self.sweep_notes(retention.days).await?;
         ended.sort_unstable();
-        let oldest = unix_ms().saturating_sub(u64::from(keeps.days) * DAY_MS);
+        let oldest = unix_ms().saturating_sub(u64::from(retention.days) * DAY_MS);
         let mut kept = 0;
         for (at, id, is_batch, results) in ended.into_iter().rev() {
             kept += results;
-            if at >= oldest && kept <= keeps.results {
+            if at >= oldest && kept <= retention.results {
                 continue;
             }
             let mut keys = vec![];
@@ -133,7 +135,7 @@ impl Coordinator {
                 // Delete the batch's own row last, so that the next coordinator can finish an interrupted
                 // deletion.
                 for prefix in [batch::entries_prefix(&id), batch::results_prefix(&id)] {
-                    let rows = self.store.meta_scan(&prefix).await.map_err(away)?;
+                    let rows = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
                     keys.extend(rows.into_iter().map(|row| row.key));
                 }
                 self.commits.written(self.commits.delete(keys.drain(..))).await?;

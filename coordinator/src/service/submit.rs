@@ -27,7 +27,7 @@ fn invalid(error: InvalidSpec) -> Status {
 }
 
 /// Fails if the recording is still open or has no events.
-fn refusal(row: &v1::RecordingRow) -> Result<(), Status> {
+fn ensure_replayable(row: &v1::RecordingRow) -> Result<(), Status> {
     if row.state == RecordingState::Recording {
         return Err(Status::failed_precondition("the recording has not ended yet"));
     }
@@ -88,7 +88,7 @@ impl Coordinator {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let submission = Submission::from_request(&request).map_err(invalid)?;
         let job = self.plan_job(caller, request.id, &submission, recording, request.against).await?;
-        self.note_trace(&job.id);
+        self.remember_trace(&job.id);
         self.change(|scheduler| scheduler.submit(job)).await
     }
 
@@ -103,7 +103,7 @@ impl Coordinator {
     ) -> Result<Job, Status> {
         let (row, manifest) = self.recording_row(recording).await?;
         caller.may(&manifest.labels)?;
-        refusal(&row)?;
+        ensure_replayable(&row)?;
         let tasks = plan::tasks(&submission.spec, &row, &manifest, Limits::SINGLE_JOB).map_err(invalid)?;
         let against = if against.is_empty() { manifest.build.clone() } else { against };
         self.ensure_offered(&manifest.build, &against)?;
@@ -118,7 +118,7 @@ impl Coordinator {
             return Ok(());
         }
         // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
-        if self.is_young() {
+        if self.is_starting_up() {
             return Err(Status::unavailable("no node that offers the build has registered yet"));
         }
         let builds = match scheduler.is_offered(&[against]) {
@@ -146,7 +146,9 @@ impl Coordinator {
             // A missing recording gets one task, which fails with the node's error message.
             let tasks =
                 recording.map(|(row, manifest)| plan::tasks(batch.spec(), &row, &manifest, batch.limits()));
-            jobs.extend(batch.begin(number, tasks.transpose().map_err(invalid)?).map(|job| (number, job)));
+            jobs.extend(
+                batch.start_entry(number, tasks.transpose().map_err(invalid)?).map(|job| (number, job)),
+            );
             Ok(())
         })
         .await?;
@@ -155,29 +157,30 @@ impl Coordinator {
 
     /// Validates and plans a new batch, starts it, and waits until it is stored. `only` is the submitter's
     /// label scope.
-    pub(super) async fn take_batch(
+    pub(super) async fn start_batch(
         &self,
-        told: Vec<v1::BatchRequest>,
+        requests: Vec<v1::BatchRequest>,
         only: HashMap<String, String>,
     ) -> Result<(), Status> {
-        let batch = Batch::new(&told, unix_ms());
+        let batch = Batch::new(&requests, unix_ms());
         let mut batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        batch.fix_cuts(self.scheduler().slots(), SPLIT_MIN);
+        batch.set_split_threshold(self.scheduler().slots(), SPLIT_MIN);
         batch.row.only = only;
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
         let unoffered = self.scheduler().unoffered(&batch);
-        if self.is_young() && !unoffered.is_empty() {
+        if self.is_starting_up() && !unoffered.is_empty() {
             return Err(Status::unavailable("no node has registered yet for some of the batch's builds"));
         }
         let planned = self.plan_entries(&mut batch, &unoffered).await?;
         self.commits.can_write()?;
         let prefix = batch::entries_prefix(&id);
-        let parts =
-            (0..).zip(told).map(|(at, part): (u32, _)| (format!("{prefix}{at:06}"), part.encode_to_vec()));
-        let begun = [(format!("{}{id}", batch::KEY), row.encode_to_vec())];
+        let parts = (0..)
+            .zip(requests)
+            .map(|(at, part): (u32, _)| (format!("{prefix}{at:06}"), part.encode_to_vec()));
+        let batch_row = [(format!("{}{id}", batch::KEY), row.encode_to_vec())];
         // Queue the batch's rows before starting it, so that they cannot overwrite the row of its end.
-        self.commits.add_told(parts.chain(begun));
-        let ((), group) = self.change_soon(|scheduler| {
+        self.commits.add_encoded(parts.chain(batch_row));
+        let ((), group) = self.apply_and_wake(|scheduler| {
             scheduler.submit_batch(batch, planned);
             scheduler.refuse(&id, unoffered);
         });

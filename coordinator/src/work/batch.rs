@@ -64,7 +64,7 @@ pub enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Waiting,
-    Begun,
+    Started,
     Ended,
 }
 
@@ -103,7 +103,7 @@ pub struct Batch {
 
 /// The reason why a submission is not a valid batch.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum BadBatch {
+pub enum InvalidBatch {
     /// The first message has no plan.
     #[error("the batch has no plan")]
     NoPlan,
@@ -120,13 +120,13 @@ pub enum BadBatch {
 
 impl Batch {
     /// Creates a batch from the messages of its submission.
-    pub fn new(told: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, BadBatch> {
-        let plan = told.first().and_then(|first| first.plan.clone()).ok_or(BadBatch::NoPlan)?;
-        let submission = Submission::from_plan(&plan).map_err(|_| BadBatch::Kind(plan.kind.clone()))?;
-        let builds: Vec<String> = told.iter().flat_map(|part| part.builds.iter().cloned()).collect();
+    pub fn new(requests: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, InvalidBatch> {
+        let plan = requests.first().and_then(|first| first.plan.clone()).ok_or(InvalidBatch::NoPlan)?;
+        let submission = Submission::from_plan(&plan).map_err(|_| InvalidBatch::Kind(plan.kind.clone()))?;
+        let builds: Vec<String> = requests.iter().flat_map(|part| part.builds.iter().cloned()).collect();
         let entry = |(at, entry): (usize, &v1::BatchEntry)| {
             let is_known = |build: u32| (build as usize) < builds.len();
-            let recording = RecordingId::from_slice(&entry.recording).map_err(|_| BadBatch::Entry(at))?;
+            let recording = RecordingId::from_slice(&entry.recording).map_err(|_| InvalidBatch::Entry(at))?;
             let entry = Entry {
                 recording,
                 build: entry.build,
@@ -140,13 +140,13 @@ impl Batch {
             if is_known(entry.build) && is_known(entry.against) {
                 Ok(entry)
             } else {
-                Err(BadBatch::Entry(at))
+                Err(InvalidBatch::Entry(at))
             }
         };
-        let entries = told.iter().flat_map(|part| &part.entries).enumerate().map(entry);
+        let entries = requests.iter().flat_map(|part| &part.entries).enumerate().map(entry);
         let entries: Vec<Entry> = entries.collect::<Result<_, _>>()?;
         if !(1..=JOBS_MAX).contains(&entries.len()) {
-            return Err(BadBatch::Count);
+            return Err(InvalidBatch::Count);
         }
         let row = v1::BatchRow {
             plan: Some(plan),
@@ -219,12 +219,12 @@ impl Batch {
     /// slot's share of the batch would otherwise finish last and leave the other slots idle.
     ///
     /// The threshold is stored, so that the next coordinator splits the same entries after a failover.
-    pub fn fix_cuts(&mut self, slots: u64, cost_min: u64) {
+    pub fn set_split_threshold(&mut self, slots: u64, cost_min: u64) {
         self.row.cut_above = (self.row.instructions / slots.max(1)).max(cost_min);
     }
 
     /// Returns whether the planner splits an entry into spans.
-    pub fn is_cut(&self, number: u32) -> bool {
+    pub fn is_split(&self, number: u32) -> bool {
         let Some(entry) = self.entries.get(number as usize) else { return false };
         match self.spec() {
             JobSpec::Record { .. } | JobSpec::Archive { .. } | JobSpec::Replay { spans: Some(1) } => false,
@@ -237,7 +237,7 @@ impl Batch {
     pub fn to_plan(&self) -> Vec<(u32, RecordingId)> {
         let waiting = (0..).zip(&self.entries).filter(|(_, entry)| self.may_start(entry));
         waiting
-            .filter(|(number, _)| self.is_cut(*number))
+            .filter(|(number, _)| self.is_split(*number))
             .map(|(number, entry)| (number, entry.recording))
             .collect()
     }
@@ -249,9 +249,9 @@ impl Batch {
 
     /// Creates the job for an entry, with the tasks in `spans` or else one task for the whole recording.
     /// Returns `None` if the entry has already started.
-    pub fn begin(&mut self, number: u32, spans: Option<Vec<Task>>) -> Option<Job> {
+    pub fn start_entry(&mut self, number: u32, spans: Option<Vec<Task>>) -> Option<Job> {
         let entry = self.entries.get(number as usize).filter(|entry| self.may_start(entry))?.clone();
-        self.entries[number as usize].state = State::Begun;
+        self.entries[number as usize].state = State::Started;
         let tasks = spans.unwrap_or_else(|| plan::whole(self.spec(), entry.instructions));
         let target = Target {
             recording: entry.recording,
@@ -306,8 +306,8 @@ impl Batch {
 
     /// Returns whether the batch has reached its limit of diverged or failed jobs.
     pub fn has_failed(&self) -> bool {
-        let most = self.plan().failures;
-        most > 0 && self.row.diverged + self.row.failed >= most
+        let limit = self.plan().failures;
+        limit > 0 && self.row.diverged + self.row.failed >= limit
     }
 
     /// Returns the row that clients see while the scheduler holds the batch. The batch counts as running until its
@@ -415,12 +415,12 @@ pub fn entries_prefix(batch: &str) -> String {
 }
 
 /// Returns the row of results that holds an entry's job, and the job's index in that row.
-pub fn place(number: u32) -> (u32, usize) {
+pub fn row_and_index(number: u32) -> (u32, usize) {
     (number / ROW_JOBS, (number % ROW_JOBS) as usize)
 }
 
 /// Returns the number of the first entry in a row of results.
-pub fn first_of(row: u32) -> u32 {
+pub fn first_entry(row: u32) -> u32 {
     row * ROW_JOBS
 }
 

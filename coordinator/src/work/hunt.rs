@@ -22,13 +22,13 @@ pub fn tasks(spans: Vec<Span>) -> Vec<Task> {
     spans.into_iter().map(|span| Task::new(Work::Replay, Phase::Spans, span)).collect()
 }
 
-fn of_phase(job: &Job, phase: Phase) -> impl Iterator<Item = (usize, &Task)> {
+fn tasks_in_phase(job: &Job, phase: Phase) -> impl Iterator<Item = (usize, &Task)> {
     job.tasks.iter().enumerate().filter(move |(_, task)| task.phase == phase)
 }
 
 /// Returns the index of the first span that diverged, once all earlier spans are known to match.
-fn first_bad(job: &Job) -> Option<usize> {
-    for (index, task) in of_phase(job, Phase::Spans) {
+fn first_diverged(job: &Job) -> Option<usize> {
+    for (index, task) in tasks_in_phase(job, Phase::Spans) {
         match task.is_match() {
             Some(true) => {}
             Some(false) => return Some(index),
@@ -44,14 +44,15 @@ fn first_bad(job: &Job) -> Option<usize> {
 /// dropped, because they cannot change the result. The result for a damaged recording therefore does not
 /// depend on the order in which its spans end.
 pub fn deciding_error(job: &mut Job) -> Option<(String, bool)> {
-    if let Some(bad) = first_bad(job) {
-        let behind = job.tasks.iter_mut().skip(bad + 1);
-        behind
+    if let Some(bad) = first_diverged(job) {
+        let later = job.tasks.iter_mut().skip(bad + 1);
+        later
             .filter(|task| task.phase == Phase::Spans && task.has_failed() && !task.has_ended())
             .for_each(|task| task.state = TaskState::Dropped);
     }
     let has_failed = |task: &&Task| task.has_failed() && !task.has_ended();
-    let first = of_phase(job, Phase::Spans).map(|(_, task)| task).find(|task| task.is_match() != Some(true));
+    let first =
+        tasks_in_phase(job, Phase::Spans).map(|(_, task)| task).find(|task| task.is_match() != Some(true));
     let others = job.tasks.iter().filter(|task| task.phase != Phase::Spans);
     let failed = first.into_iter().chain(others).find(has_failed)?;
     Some((failed.error.clone(), failed.is_incompatible))
@@ -68,16 +69,20 @@ fn divergence(task: &Task) -> Option<&Divergence> {
 pub fn advance(job: &mut Job) {
     match job.phase {
         Phase::Spans => after_spans(job),
-        Phase::Narrowing if of_phase(job, Phase::Narrowing).all(|(_, task)| task.has_ended()) => repeat(job),
-        Phase::Tracing if of_phase(job, Phase::Tracing).all(|(_, task)| task.has_ended()) => finish(job),
-        Phase::Repeat if of_phase(job, Phase::Repeat).all(|(_, task)| task.has_ended()) => finish(job),
+        Phase::Narrowing if tasks_in_phase(job, Phase::Narrowing).all(|(_, task)| task.has_ended()) => {
+            repeat(job)
+        }
+        Phase::Tracing if tasks_in_phase(job, Phase::Tracing).all(|(_, task)| task.has_ended()) => {
+            finish(job)
+        }
+        Phase::Repeat if tasks_in_phase(job, Phase::Repeat).all(|(_, task)| task.has_ended()) => finish(job),
         _ => {}
     }
 }
 
 fn after_spans(job: &mut Job) {
-    let all_ended = of_phase(job, Phase::Spans).all(|(_, task)| task.has_ended());
-    match first_bad(job) {
+    let all_ended = tasks_in_phase(job, Phase::Spans).all(|(_, task)| task.has_ended());
+    match first_diverged(job) {
         Some(bad) => {
             // Spans after the first divergence cannot change the result.
             for task in job.tasks.iter_mut().skip(bad + 1).filter(|task| !task.has_ended()) {
@@ -96,7 +101,8 @@ fn after_spans(job: &mut Job) {
         }
         None if all_ended && job.is_unchanged() => finish(job),
         None if all_ended => {
-            let spans: Vec<Span> = of_phase(job, Phase::Spans).map(|(_, task)| task.span.clone()).collect();
+            let spans: Vec<Span> =
+                tasks_in_phase(job, Phase::Spans).map(|(_, task)| task.span.clone()).collect();
             job.tasks.extend(spans.into_iter().map(|span| Task::new(Work::Trace, Phase::Tracing, span)));
             job.phase = Phase::Tracing;
         }
@@ -106,7 +112,7 @@ fn after_spans(job: &mut Job) {
 
 /// Adds a task that replays the diverging span again, on another node if possible.
 fn repeat(job: &mut Job) {
-    let Some(bad) = first_bad(job) else { return finish(job) };
+    let Some(bad) = first_diverged(job) else { return finish(job) };
     let mut task = Task::new(Work::Replay, Phase::Repeat, job.tasks[bad].span.clone());
     task.avoid = Some(job.tasks[bad].node.clone());
     job.tasks.push(task);
@@ -117,7 +123,7 @@ fn finish(job: &mut Job) {
     // An overridden input that had no effect on the guest is not a divergence.
     let inputs = findings(job).find(|finding| finding.kind == INPUTS).map(|found| found.inputs.clone());
     let finding = findings(job).filter(|f| f.kind != INPUTS).min_by_key(|f| f.icount).cloned();
-    let bad = first_bad(job).filter(|_| inputs.is_none() || finding.is_some());
+    let bad = first_diverged(job).filter(|_| inputs.is_none() || finding.is_some());
     // The counts come from nodes, so their sum could overflow.
     let replayed = job.tasks.iter().map(instructions).fold(0, u64::saturating_add);
     let is_found = bad.is_some() || finding.is_some();
@@ -130,7 +136,8 @@ fn finish(job: &mut Job) {
         repeated: bad.and_then(|bad| repeated(job, bad)),
         replayed_instructions: replayed,
     };
-    job.result = JobResult::Hunt { spans: of_phase(job, Phase::Spans).count(), hunted: Box::new(hunted) };
+    job.result =
+        JobResult::Hunt { spans: tasks_in_phase(job, Phase::Spans).count(), hunted: Box::new(hunted) };
     job.outcome = if is_found { JobOutcome::Diverged } else { JobOutcome::Match }.into();
     job.state = JobState::Done;
 }
@@ -159,7 +166,7 @@ fn repeated(job: &Job, bad: usize) -> Option<Repeated> {
             _ => None,
         }
     };
-    let (_, again) = of_phase(job, Phase::Repeat).next()?;
+    let (_, again) = tasks_in_phase(job, Phase::Repeat).next()?;
     let (first, second) = (verdict(&job.tasks[bad])?, verdict(again)?);
     let is_same = first.divergence() == second.divergence() && first.digest == second.digest;
     Some(Repeated { first: job.tasks[bad].node.clone(), node: again.node.clone(), same: is_same })

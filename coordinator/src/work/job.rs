@@ -1,7 +1,7 @@
 //! Jobs and their tasks. The coordinator stores these types as JSON, so their serialized names must not
 //! change.
 
-use crate::work::snapshot_check::Doubted;
+use crate::work::snapshot_check::SnapshotAttempt;
 use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::report::JobResult;
 use heddle_proto::verdict::{TaskResult, Verdict};
@@ -122,7 +122,7 @@ pub struct Task {
     pub failures: u32,
     /// The number of leases that expired because the node sent no heartbeat.
     #[serde(default, rename = "silences")]
-    pub silences: u32,
+    pub expired_leases: u32,
     /// A node that gets this task only if no other node can run it.
     pub avoid: Option<String>,
     /// The node that holds the lease or that delivered the result.
@@ -131,11 +131,11 @@ pub struct Task {
     pub result: Option<TaskResult>,
     /// The verdict for the instructions that earlier nodes replayed before they shut down. `span` starts
     /// after them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub before: Option<Box<Verdict>>,
+    #[serde(default, rename = "before", skip_serializing_if = "Option::is_none")]
+    pub handed_off: Option<Box<Verdict>>,
     /// The replay from a snapshot that diverged. If this is set, the task was requeued to start at power-on.
     #[serde(default, rename = "doubted", skip_serializing_if = "Option::is_none")]
-    pub doubted: Option<Box<Doubted>>,
+    pub snapshot_attempt: Option<Box<SnapshotAttempt>>,
     /// The error message of the last failed attempt.
     pub error: String,
     /// Whether the last attempt failed because none of the node's builds can run the task.
@@ -153,13 +153,13 @@ pub struct Task {
     pub leased_at: u64,
     /// Whether the task is taking so long that a second node may run it concurrently.
     #[serde(skip)]
-    pub is_late: bool,
+    pub is_slow: bool,
     /// The lease of the second node, if the task was slow enough to get one.
     #[serde(skip)]
-    pub copy: Option<Lease>,
+    pub backup: Option<Lease>,
     /// The nodes whose attempts ended in an error.
     #[serde(skip)]
-    pub refused: Vec<String>,
+    pub failed_nodes: Vec<String>,
 }
 
 /// A second, concurrent lease on a slow task.
@@ -278,21 +278,21 @@ impl Task {
             state: TaskState::Waiting,
             attempt: 0,
             failures: 0,
-            silences: 0,
+            expired_leases: 0,
             avoid: None,
             node: String::new(),
             result: None,
-            before: None,
-            doubted: None,
+            handed_off: None,
+            snapshot_attempt: None,
             error: String::new(),
             is_incompatible: false,
             is_disputed: false,
             elapsed_us: 0,
             is_queued: false,
             leased_at: 0,
-            is_late: false,
-            copy: None,
-            refused: vec![],
+            is_slow: false,
+            backup: None,
+            failed_nodes: vec![],
         }
     }
 
@@ -301,8 +301,8 @@ impl Task {
         if let TaskState::Leased { until_unix_ms, .. } = &mut self.state {
             *until_unix_ms = until;
         }
-        if let Some(copy) = &mut self.copy {
-            copy.until = until;
+        if let Some(backup) = &mut self.backup {
+            backup.until = until;
         }
     }
 
@@ -315,7 +315,7 @@ impl Task {
             return false;
         }
         if self.state == TaskState::Waiting {
-            self.silences = self.silences.saturating_sub(1);
+            self.expired_leases = self.expired_leases.saturating_sub(1);
         }
         self.state = TaskState::Leased { node: node.into(), until_unix_ms };
         true
@@ -323,25 +323,25 @@ impl Task {
 
     /// Moves the start of the span to the snapshot that a node took when it shut down, so that the next node
     /// resumes there. A repeated handoff has no effect.
-    pub fn go_on_from(&mut self, given: &v1::GivenBack) {
-        let Ok(verdict) = serde_json::from_slice::<Verdict>(&given.verdict) else { return };
-        let done = given.icount.checked_sub(self.span.from_icount);
+    pub fn resume_from(&mut self, handoff: &v1::GivenBack) {
+        let Ok(verdict) = serde_json::from_slice::<Verdict>(&handoff.verdict) else { return };
+        let done = handoff.icount.checked_sub(self.span.from_icount);
         let (true, Some(done)) = (verdict.is_match() && verdict.from.icount == self.span.from_icount, done)
         else {
             return;
         };
-        self.before = Some(Box::new(match &self.before {
+        self.handed_off = Some(Box::new(match &self.handed_off {
             Some(before) => verdict.behind(before),
             None => verdict,
         }));
-        self.span.snapshot_root = given.snapshot_root.to_vec();
-        (self.span.from_icount, self.span.from_event) = (given.icount, given.event);
+        self.span.snapshot_root = handoff.snapshot_root.to_vec();
+        (self.span.from_icount, self.span.from_event) = (handoff.icount, handoff.event);
         self.span.instructions = self.span.instructions.saturating_sub(done);
     }
 
     /// Replaces the task's lease by its backup lease. Returns false if there is no backup lease.
-    pub fn promote_copy(&mut self) -> bool {
-        let Some(Lease { node, attempt, until }) = self.copy.take() else { return false };
+    pub fn promote_backup(&mut self) -> bool {
+        let Some(Lease { node, attempt, until }) = self.backup.take() else { return false };
         (self.node, self.attempt) = (node.clone(), attempt);
         self.state = TaskState::Leased { node, until_unix_ms: until };
         true

@@ -83,41 +83,44 @@ pub fn spans(
     event_cost: u64,
 ) -> Vec<Span> {
     let end = row.committed_icount;
-    let begin = beginning.map_or(0, |snapshot| snapshot.icount);
+    let start = beginning.map_or(0, |snapshot| snapshot.icount);
     let cost =
-        |icount: u64, event: u64| u128::from(icount - begin) + u128::from(event) * u128::from(event_cost);
+        |icount: u64, event: u64| u128::from(icount - start) + u128::from(event) * u128::from(event_cost);
     let whole = cost(end, row.committed_events);
     // Use only snapshots within the committed log, because a snapshot can be stored before the chunks that
     // precede it.
-    let cuts: Vec<_> = row
+    let candidates: Vec<_> = row
         .snapshots
         .iter()
         .filter(|snapshot| {
-            snapshot.event < row.committed_events && (begin + 1..end).contains(&snapshot.icount)
+            snapshot.event < row.committed_events && (start + 1..end).contains(&snapshot.icount)
         })
         .collect();
     let mut chosen = vec![];
     for i in 1..count.max(1) as u128 {
         let ideal = whole * i / count as u128;
-        let best = cuts.iter().enumerate().min_by_key(|(_, cut)| cost(cut.icount, cut.event).abs_diff(ideal));
+        let best = candidates
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, snapshot)| cost(snapshot.icount, snapshot.event).abs_diff(ideal));
         chosen.extend(best.map(|(at, _)| at));
     }
     chosen.sort_unstable();
     chosen.dedup();
     // The first span has no start position, because the node looks up where the recording starts.
-    let mut spans = vec![Span { instructions: end.saturating_sub(begin), ..Span::default() }];
+    let mut spans = vec![Span { instructions: end.saturating_sub(start), ..Span::default() }];
     for at in chosen {
-        let cut = cuts[at];
+        let snapshot = candidates[at];
         let last = spans.last_mut().expect("the list starts with one span");
-        last.to_icount = cut.icount;
-        last.to_event = cut.event;
-        last.to_digest = cut.digest.to_vec();
-        last.instructions = cut.icount - last.from_icount.max(begin);
+        last.to_icount = snapshot.icount;
+        last.to_event = snapshot.event;
+        last.to_digest = snapshot.digest.to_vec();
+        last.instructions = snapshot.icount - last.from_icount.max(start);
         spans.push(Span {
-            snapshot_root: cut.root.to_vec(),
-            from_icount: cut.icount,
-            from_event: cut.event,
-            instructions: end - cut.icount,
+            snapshot_root: snapshot.root.to_vec(),
+            from_icount: snapshot.icount,
+            from_event: snapshot.event,
+            instructions: end - snapshot.icount,
             ..Span::default()
         });
     }
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_meet_and_cover_the_recording() {
+    fn spans_are_adjacent_and_cover_the_recording() {
         for count in 1..12 {
             let spans = spans(&row(&[100, 250, 300, 480, 510, 700, 990]), None, count, 0);
             assert!(spans.len() <= count);
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lacks_its_beginning_is_cut_behind_that() {
+    fn tail_recording_is_split_after_its_first_snapshot() {
         let row = row(&[600, 700, 800, 900]);
         let spans = spans(&row, row.snapshots.first(), 2, 0);
         assert_eq!(spans.iter().map(|span| span.instructions).collect::<Vec<_>>(), [200, 200]);
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_ahead_of_its_chunks_is_not_used() {
+    fn ignores_snapshot_beyond_the_committed_events() {
         let mut row = row(&[400, 900]);
         row.committed_events = 50;
         assert_eq!(spans(&row, None, 3, 0).len(), 2);

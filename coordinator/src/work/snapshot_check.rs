@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// A replay that started from a snapshot and diverged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Doubted {
+pub struct SnapshotAttempt {
     span: Span,
     verdict: Verdict,
     node: String,
@@ -24,7 +24,7 @@ pub struct Doubted {
 impl Job {
     /// Returns whether a divergence in this job must be checked by a replay from power-on. A hunt against
     /// another build needs no check, because it starts both machines from the same snapshot.
-    pub fn may_doubt(&self) -> bool {
+    pub fn needs_snapshot_check(&self) -> bool {
         self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
     }
 }
@@ -32,9 +32,9 @@ impl Job {
 impl Task {
     /// Requeues the task to start at power-on if `verdict` is its first divergence after a snapshot. Returns
     /// false, and changes nothing, if the verdict is final.
-    pub fn doubt(&mut self, verdict: &Verdict, node: &str, elapsed_us: u64) -> bool {
-        let is_behind_snapshot = self.phase == Phase::Spans && self.span.from_icount > 0;
-        if verdict.is_match() || !is_behind_snapshot || self.doubted.is_some() {
+    pub fn retry_from_power_on(&mut self, verdict: &Verdict, node: &str, elapsed_us: u64) -> bool {
+        let starts_at_snapshot = self.phase == Phase::Spans && self.span.from_icount > 0;
+        if verdict.is_match() || !starts_at_snapshot || self.snapshot_attempt.is_some() {
             return false;
         }
         let whole = Span {
@@ -44,14 +44,14 @@ impl Task {
             instructions: self.span.instructions.saturating_add(self.span.from_icount),
             ..self.span.clone()
         };
-        self.doubted = Some(Box::new(Doubted {
+        self.snapshot_attempt = Some(Box::new(SnapshotAttempt {
             span: std::mem::replace(&mut self.span, whole),
             verdict: verdict.clone(),
             node: node.into(),
             attempt: self.attempt,
             elapsed_us,
         }));
-        (self.state, self.is_late, self.copy) = (TaskState::Waiting, false, None);
+        (self.state, self.is_slow, self.backup) = (TaskState::Waiting, false, None);
         self.node.clear();
         true
     }
@@ -59,15 +59,17 @@ impl Task {
     /// Returns the divergence of the replay from the snapshot, if the replay from power-on matched.
     pub fn snapshot_fault(&self) -> Option<&Divergence> {
         let matches = matches!(&self.result, Some(TaskResult::Replay(second)) if second.is_match());
-        self.doubted.as_ref().filter(|_| matches)?.verdict.divergence()
+        self.snapshot_attempt.as_ref().filter(|_| matches)?.verdict.divergence()
     }
 
     /// Restores the result of the replay from the snapshot if the replay from power-on diverged at the same
     /// position. The snapshot is then valid, and its shorter span locates the divergence more precisely.
-    pub fn believe(&mut self) {
-        let (Some(first), Some(TaskResult::Replay(second))) = (&self.doubted, &self.result) else { return };
-        let place = |verdict: &Verdict| verdict.divergence().map(|found| (found.kind, found.position));
-        if place(&first.verdict) == place(second) {
+    pub fn confirm_divergence(&mut self) {
+        let (Some(first), Some(TaskResult::Replay(second))) = (&self.snapshot_attempt, &self.result) else {
+            return;
+        };
+        let position = |verdict: &Verdict| verdict.divergence().map(|found| (found.kind, found.position));
+        if position(&first.verdict) == position(second) {
             self.span = first.span.clone();
             self.node.clone_from(&first.node);
             self.elapsed_us = self.elapsed_us.saturating_add(first.elapsed_us);

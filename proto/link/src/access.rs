@@ -101,16 +101,16 @@ impl Peer {
         let name = subject.iter_common_name().find_map(|name| name.as_str().ok()).unwrap_or_default();
         let units = subject.iter_organizational_unit().filter_map(|unit| unit.as_str().ok());
         let words: Vec<&str> = units.flat_map(|unit| unit.split(',')).map(str::trim).collect();
-        let is_limit =
+        let is_scope =
             |word: &&&str| word.get(..ONLY.len()).is_some_and(|start| start.eq_ignore_ascii_case(ONLY));
-        let limits = words.iter().filter(is_limit).map(|word| word[ONLY.len()..].split_once('='));
+        let labels = words.iter().filter(is_scope).map(|word| word[ONLY.len()..].split_once('='));
         // Treat a malformed label scope as unauthenticated, because ignoring the scope would grant more
         // access.
-        let Some(limits) = limits.collect::<Option<Vec<_>>>() else { return Peer::Nobody };
+        let Some(labels) = labels.collect::<Option<Vec<_>>>() else { return Peer::Nobody };
         Peer::Known {
             name: name.into(),
             roles: words.iter().filter_map(|role| role.parse().ok()).collect(),
-            only: limits.into_iter().map(|(key, value)| (key.trim().into(), value.trim().into())).collect(),
+            only: labels.into_iter().map(|(key, value)| (key.trim().into(), value.trim().into())).collect(),
         }
     }
 }
@@ -132,7 +132,7 @@ impl Rules {
         let _first_stay = RULES.set(self);
     }
 
-    fn ours() -> Rules {
+    fn current() -> Rules {
         RULES.get().copied().unwrap_or_default()
     }
 }
@@ -174,7 +174,7 @@ pub fn needed(path: &str) -> &'static [Role] {
 }
 
 /// The methods that read or change data of all recordings, and so are denied to label-scoped callers.
-const OF_ALL: [&str; 9] = [
+const CLUSTER_WIDE_METHODS: [&str; 9] = [
     "/Scrub",
     "/MetaScan",
     "/SetMember",
@@ -188,34 +188,34 @@ const OF_ALL: [&str; 9] = [
 
 /// Returns whether a label-scoped caller may call `path`, because its handler enforces the scope or reveals
 /// no recordings.
-fn heeds_limits(path: &str) -> bool {
-    needed(path) != [Role::Part] && !OF_ALL.iter().any(|method| path.ends_with(method))
+fn allows_label_scope(path: &str) -> bool {
+    needed(path) != [Role::Part] && !CLUSTER_WIDE_METHODS.iter().any(|method| path.ends_with(method))
 }
 
 /// Fails unless `peer` may call `path` under this process's access policy.
 pub fn check(peer: &Peer, path: &str) -> Result<(), Status> {
-    check_by(Rules::ours(), peer, path)
+    check_with_rules(Rules::current(), peer, path)
 }
 
-fn check_by(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status> {
+fn check_with_rules(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status> {
     let needed = needed(path);
     let Some(first) = needed.first() else { return Ok(()) };
     match peer {
         Peer::Trusted => Ok(()),
         Peer::Nobody if path == "/metrics" && rules.has_open_metrics => Ok(()),
         Peer::Nobody => {
-            let what = format!(
+            let message = format!(
                 "this request needs a certificate or a token with the role {first}; pass its directory with --tls DIR"
             );
-            Err(Status::unauthenticated(what))
+            Err(Status::unauthenticated(message))
         }
-        Peer::Known { only, .. } if !only.is_empty() && !heeds_limits(path) => {
+        Peer::Known { only, .. } if !only.is_empty() && !allows_label_scope(path) => {
             // Clients match on "of all recordings", so keep these words.
-            let what = format!(
+            let message = format!(
                 "this request covers data of all recordings, but the caller is limited to recordings with {}",
                 format_scope(only)
             );
-            Err(Status::permission_denied(what))
+            Err(Status::permission_denied(message))
         }
         Peer::Known { roles, .. } if roles.is_empty() && !rules.requires_roles => Ok(()),
         Peer::Known { roles, .. } if needed.iter().any(|needed| covers(roles, *needed)) => Ok(()),
@@ -240,44 +240,44 @@ mod tests {
 
     /// Each string has one character per method: `x` if the call is allowed, and `.` if it is denied.
     #[test]
-    fn each_role_may_do_what_is_its_own() {
+    fn each_role_allows_only_its_methods() {
         let methods = ["LogStore/Get", "LogStore/Open", "Coordinator/Submit", "LogStore/Delete"]
             .into_iter()
             .chain(["LogStore/SetMember", "LogStore/MetaWrite"])
             .map(|method| format!("/heddle.v1.{method}"));
         let methods: Vec<String> = methods.collect();
         let may = |peer: &Peer, rules: Rules| -> String {
-            let one = |method: &String| if check_by(rules, peer, method).is_ok() { 'x' } else { '.' };
+            let one = |method: &String| if check_with_rules(rules, peer, method).is_ok() { 'x' } else { '.' };
             methods.iter().map(one).collect()
         };
-        let usual = Rules::default();
+        let default_rules = Rules::default();
         // Recorders pass the check for `Delete`, because they may delete their own recordings.
         let expected = ["x.....", "xx.x..", "x.x...", "xxxx..", "xxxxx.", "xxxxxx"];
         for ((role, name), expected) in ROLES.into_iter().zip(expected) {
-            assert_eq!(may(&certified(&[role]), usual), expected, "{name}");
+            assert_eq!(may(&certified(&[role]), default_rules), expected, "{name}");
             assert_eq!(name.parse(), Ok(role));
         }
-        assert_eq!(may(&certified(&[Role::Recorder, Role::Replayer]), usual), "xxxx..");
+        assert_eq!(may(&certified(&[Role::Recorder, Role::Replayer]), default_rules), "xxxx..");
         assert_eq!(
-            may(&certified(&[]), usual),
+            may(&certified(&[]), default_rules),
             "xxxxxx",
             "certificates from 0.4.0 have no roles and full access"
         );
-        assert_eq!(may(&certified(&[]), Rules { requires_roles: true, ..usual }), "......");
-        assert_eq!(may(&Peer::Nobody, usual), "......");
-        assert_eq!(may(&Peer::Trusted, Rules { requires_roles: true, ..usual }), "xxxxxx");
+        assert_eq!(may(&certified(&[]), Rules { requires_roles: true, ..default_rules }), "......");
+        assert_eq!(may(&Peer::Nobody, default_rules), "......");
+        assert_eq!(may(&Peer::Trusted, Rules { requires_roles: true, ..default_rules }), "xxxxxx");
         // A label-scoped caller may not call the methods that affect all recordings.
         let only = Only::from([("team".into(), "kernel".into())]);
-        let limited = Peer::Known { name: "x".into(), roles: BTreeSet::new(), only };
-        assert_eq!(may(&limited, usual), "xxxx..");
+        let scoped = Peer::Known { name: "x".into(), roles: BTreeSet::new(), only };
+        assert_eq!(may(&scoped, default_rules), "xxxx..");
     }
 
     #[test]
-    fn who_shows_no_certificate_sees_whether_a_part_lives() {
+    fn health_checks_need_no_certificate() {
         for path in ["/healthz", "/readyz", "/grpc.health.v1.Health/Check"] {
-            check_by(Rules::default(), &Peer::Nobody, path).unwrap();
+            check_with_rules(Rules::default(), &Peer::Nobody, path).unwrap();
         }
-        let metrics = |rules| check_by(rules, &Peer::Nobody, "/metrics");
+        let metrics = |rules| check_with_rules(rules, &Peer::Nobody, "/metrics");
         assert!(metrics(Rules::default()).unwrap_err().message().contains("role reader"));
         metrics(Rules { has_open_metrics: true, ..Rules::default() }).unwrap();
         for path in ["/", "/else", "/heddle.v1.Later/Method"] {

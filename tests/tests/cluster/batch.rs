@@ -13,8 +13,8 @@ async fn heddle(cluster: &Path, args: &[&str]) -> Said {
     tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
 }
 
-fn lines(said: &Said) -> Vec<Value> {
-    said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+fn lines(output: &Said) -> Vec<Value> {
+    output.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,38 +27,43 @@ async fn a_selection_is_replayed_as_one_batch() {
         let label = format!("suite={suite}");
         heddle(&["record", "builtin", "--name", name, "--label", &label]).await.expect(0);
     }
-    let names = |said: Said| -> Vec<String> { said.out.lines().map(String::from).collect() };
+    let names = |output: Said| -> Vec<String> { output.out.lines().map(String::from).collect() };
     let selected =
         heddle(&["get", "recordings", "-o", "name", "-l", "suite=nightly,name notin (b),age<1h"]).await;
     assert_eq!(names(selected.expect(0)), ["a", "c"]);
     heddle(&["replay", "-l", "suite=yearly"]).await.expect(4);
     heddle(&["replay", "nothing", "--bisect"]).await.expect(125);
     heddle(&["replay", "-l", "suite of nightly"]).await.expect(2);
-    let said = heddle(&["replay", "-l", "suite=nightly", "--dry-run", "-o", "name"]).await.expect(0);
-    assert_eq!(names(said), ["a", "b", "c"]);
+    let output = heddle(&["replay", "-l", "suite=nightly", "--dry-run", "-o", "name"]).await.expect(0);
+    assert_eq!(names(output), ["a", "b", "c"]);
 
     let report = dir.path().join("report.xml");
     let report_at = ["--junit", report.to_str().unwrap()];
-    let said =
+    let output =
         heddle(&[&["replay", "-l", "suite=nightly", "-o", "json"][..], &report_at].concat()).await.expect(0);
-    let results = lines(&said);
-    assert_eq!(results.len(), 4, "expected one line per recording and a summary: {}", said.out);
-    assert!(results[..3].iter().all(|result| result["verdict"] == "match"), "{}", said.out);
+    let results = lines(&output);
+    assert_eq!(results.len(), 4, "expected one line per recording and a summary: {}", output.out);
+    assert!(results[..3].iter().all(|result| result["verdict"] == "match"), "{}", output.out);
     assert_eq!((&results[3]["matched"], &results[3]["diverged"]), (&3.into(), &0.into()));
     assert!(std::fs::read_to_string(&report).unwrap().contains("tests=\"3\" failures=\"0\""));
 
     // Replay against a build with an injected fault, which makes every recording diverge.
     let against = ["--against", "+flip:9000000:x10:3"];
-    let said = heddle(&[&["replay", "-l", "suite", "-o", "json"][..], &against, &report_at].concat())
+    let output = heddle(&[&["replay", "-l", "suite", "-o", "json"][..], &against, &report_at].concat())
         .await
         .expect(3);
-    let results = lines(&said);
-    assert_eq!(results[4]["diverged"], 4, "{}", said.out);
+    let results = lines(&output);
+    assert_eq!(results[4]["diverged"], 4, "{}", output.out);
     // All four divergences have the same cause, so they form one finding at the faulty instruction.
     let findings = results[4]["findings"].as_array().unwrap();
-    assert_eq!((findings.len(), findings[0]["recordings"].as_array().unwrap().len()), (1, 4), "{}", said.out);
-    assert_eq!(findings[0]["icount"], 9_000_000, "{}", said.out);
-    assert!(findings[0]["instruction"].is_string() && findings[0]["differs"][0] == "a0", "{}", said.out);
+    assert_eq!(
+        (findings.len(), findings[0]["recordings"].as_array().unwrap().len()),
+        (1, 4),
+        "{}",
+        output.out
+    );
+    assert_eq!(findings[0]["icount"], 9_000_000, "{}", output.out);
+    assert!(findings[0]["instruction"].is_string() && findings[0]["differs"][0] == "a0", "{}", output.out);
     let next = results[0]["next"].as_str().unwrap();
     assert!(next.starts_with("heddle debug ") && next.ends_with(" --at 8000000"), "{next}");
     let text = std::fs::read_to_string(&report).unwrap();
@@ -66,8 +71,8 @@ async fn a_selection_is_replayed_as_one_batch() {
         text.matches("type=\"divergence\"").count() == 4 && text.contains("classname=\"weekly\""),
         "{text}"
     );
-    let said = heddle(&[&["replay", "-l", "suite", "--fail-fast"][..], &against].concat()).await;
-    said.expect(3);
+    let output = heddle(&[&["replay", "-l", "suite", "--fail-fast"][..], &against].concat()).await;
+    output.expect(3);
     let batches = heddle(&["get", "batches", "-o", "json"]).await.expect(0).json();
     assert_eq!(batches.as_array().unwrap().len(), 3, "{batches}");
     assert_eq!(batches[1]["diverged"], 4, "{batches}");
@@ -79,7 +84,7 @@ async fn a_selection_is_replayed_as_one_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_that_nobody_wants_any_more_is_cancelled() {
+async fn cancels_a_waiting_job() {
     let dir = TempDir::new().unwrap();
     let mut cluster =
         LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
@@ -95,8 +100,8 @@ async fn a_job_that_nobody_wants_any_more_is_cancelled() {
         });
         heddle(&["cancel", &job.await]).await.expect(0);
     };
-    let (said, ()) = tokio::join!(waiting, cancel);
-    assert!(said.code == 1 && said.err.contains("it was cancelled"), "{} {}", said.code, said.err);
+    let (output, ()) = tokio::join!(waiting, cancel);
+    assert!(output.code == 1 && output.err.contains("it was cancelled"), "{} {}", output.code, output.err);
     heddle(&["cancel", "nothing"]).await.expect(4);
     cluster.stop().await;
 }

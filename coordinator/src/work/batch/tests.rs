@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(crate) fn told(jobs: u32) -> v1::BatchRequest {
+pub(crate) fn request(jobs: u32) -> v1::BatchRequest {
     let entry = |number: u32| v1::BatchEntry {
         recording: vec![number as u8; 16].into(),
         instructions: 10,
@@ -16,12 +16,12 @@ pub(crate) fn told(jobs: u32) -> v1::BatchRequest {
 }
 
 #[test]
-fn results_are_kept_fifty_a_row_and_restored() {
-    let mut batch = Batch::new(&[told(120)], 7).unwrap();
+fn results_are_stored_in_rows_of_fifty_and_restored() {
+    let mut batch = Batch::new(&[request(120)], 7).unwrap();
     let mut kept: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     // End the jobs in reverse order, and leave entry 60 waiting.
     for number in (0..120).rev().filter(|number| *number != 60) {
-        let mut job = batch.begin(number, None).unwrap();
+        let mut job = batch.start_entry(number, None).unwrap();
         job.outcome = if number == 3 { JobOutcome::Diverged } else { JobOutcome::Match }.into();
         batch.end(number, &job);
         batch.end(number, &job);
@@ -32,14 +32,14 @@ fn results_are_kept_fifty_a_row_and_restored() {
     assert_eq!((batch.row.matched, batch.row.diverged, batch.is_over()), (118, 1, false));
     assert_eq!(batch.ended_after(117), [1, 0]);
 
-    let mut again = Batch::new(&[told(120)], 7).unwrap();
+    let mut again = Batch::new(&[request(120)], 7).unwrap();
     for (row, value) in (0..).zip(kept.values()) {
         again.restore(row, decode_results(value).unwrap());
     }
     assert_eq!(again.row, batch.row);
     assert_eq!(again.waiting().map(|(number, ..)| number).collect::<Vec<_>>(), [60]);
-    let last = again.begin(60, None).unwrap();
-    assert!(again.begin(60, None).is_none());
+    let last = again.start_entry(60, None).unwrap();
+    assert!(again.start_entry(60, None).is_none());
     again.end(60, &last);
     assert!(again.is_over());
     assert_eq!(again.row.failed, 1);
@@ -47,18 +47,21 @@ fn results_are_kept_fifty_a_row_and_restored() {
 }
 
 #[test]
-fn what_can_not_be_a_batch_is_refused() {
-    let refused = |told: v1::BatchRequest| Batch::new(&[told], 0).err();
-    assert_eq!(refused(v1::BatchRequest { plan: None, ..told(1) }), Some(BadBatch::NoPlan));
-    assert_eq!(refused(told(0)), Some(BadBatch::Count));
-    assert_eq!(refused(v1::BatchRequest { builds: vec![], ..told(2) }), Some(BadBatch::Entry(0)));
+fn rejects_invalid_batch() {
+    let refused = |invalid: v1::BatchRequest| Batch::new(&[invalid], 0).err();
+    assert_eq!(refused(v1::BatchRequest { plan: None, ..request(1) }), Some(InvalidBatch::NoPlan));
+    assert_eq!(refused(request(0)), Some(InvalidBatch::Count));
+    assert_eq!(refused(v1::BatchRequest { builds: vec![], ..request(2) }), Some(InvalidBatch::Entry(0)));
     let plan = v1::BatchPlan { kind: "x".into(), ..Default::default() };
-    assert_eq!(refused(v1::BatchRequest { plan: Some(plan), ..told(1) }), Some(BadBatch::Kind("x".into())));
+    assert_eq!(
+        refused(v1::BatchRequest { plan: Some(plan), ..request(1) }),
+        Some(InvalidBatch::Kind("x".into()))
+    );
 }
 
 #[test]
-fn a_job_knows_its_batch() {
+fn job_id_round_trips() {
     assert_eq!(of_job(&job_id("batch-7f", 1_234_567)), Some(("batch-7f", 1_234_567)));
     assert_eq!((of_job("replay-7f"), of_job("a.b")), (None, None));
-    assert_eq!(place(101), (2, 1));
+    assert_eq!(row_and_index(101), (2, 1));
 }

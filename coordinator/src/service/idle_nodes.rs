@@ -11,16 +11,16 @@ use tokio::sync::Notify;
 
 /// The waiting requests of nodes that offer the same builds.
 #[derive(Default)]
-struct Alike {
+struct WaitGroup {
     waiting: AtomicU64,
     wake: Notify,
 }
 
 /// The waiting lease requests, grouped by the builds that their nodes offer.
 #[derive(Clone, Default)]
-pub(super) struct Parked(Arc<Mutex<HashMap<Vec<String>, Arc<Alike>>>>);
+pub(super) struct IdleNodes(Arc<Mutex<HashMap<Vec<String>, Arc<WaitGroup>>>>);
 
-impl Parked {
+impl IdleNodes {
     /// Calls `lease` now and after each wakeup, until it returns a value or `wait` has passed.
     pub(super) async fn wait<T>(
         &self,
@@ -29,13 +29,13 @@ impl Parked {
         mut lease: impl FnMut() -> Option<T>,
     ) -> Option<T> {
         let until = tokio::time::Instant::now() + wait;
-        let alike = {
-            let mut parked = self.0.lock();
-            parked.retain(|_, alike| Arc::strong_count(alike) > 1);
-            parked.entry(builds.to_vec()).or_default().clone()
+        let group = {
+            let mut idle_nodes = self.0.lock();
+            idle_nodes.retain(|_, group| Arc::strong_count(group) > 1);
+            idle_nodes.entry(builds.to_vec()).or_default().clone()
         };
         loop {
-            let woken = alike.wake.notified();
+            let woken = group.wake.notified();
             tokio::pin!(woken);
             // Register for the wakeup before checking for work, so that work that arrives in between is not
             // missed.
@@ -43,9 +43,9 @@ impl Parked {
             if let Some(leased) = lease() {
                 return Some(leased);
             }
-            alike.waiting.fetch_add(1, Ordering::Relaxed);
+            group.waiting.fetch_add(1, Ordering::Relaxed);
             let is_over = tokio::time::timeout_at(until, woken).await.is_err();
-            alike.waiting.fetch_sub(1, Ordering::Relaxed);
+            group.waiting.fetch_sub(1, Ordering::Relaxed);
             if is_over {
                 return None;
             }
@@ -58,11 +58,11 @@ impl Parked {
         if waiting == 0 {
             return;
         }
-        let parked = self.0.lock();
-        for (builds, alike) in &*parked {
-            let idle = alike.waiting.load(Ordering::Relaxed).min(waiting);
+        let idle_nodes = self.0.lock();
+        for (builds, group) in &*idle_nodes {
+            let idle = group.waiting.load(Ordering::Relaxed).min(waiting);
             if idle > 0 && scheduler.has_work(builds) {
-                (0..idle).for_each(|_| alike.wake.notify_one());
+                (0..idle).for_each(|_| group.wake.notify_one());
             }
         }
     }
