@@ -97,6 +97,7 @@ pub struct Scheduler {
     slots: HashMap<Vec<String>, u64>,
     ended: VecDeque<String>,
     judged: Vec<Judged>,
+    surplus_runs: Vec<SurplusRun>,
     jobs_started: u64,
     /// The ids of the single jobs that changed since the last call of `take_changed`.
     changed: HashSet<String>,
@@ -125,6 +126,17 @@ pub struct Changes {
     pub judged: Vec<Judged>,
     /// The template recordings to delete, because their batches have ended.
     pub templates: Vec<RecordingId>,
+    /// The passing runs to delete once the results in this set of changes are durable.
+    pub surplus_runs: Vec<SurplusRun>,
+}
+
+/// A passing run of a guest that its batch's `--keep` policy does not keep.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SurplusRun {
+    /// The run's recording, as the node reported it.
+    pub recording: RecordingId,
+    /// The id of the job that made the recording.
+    pub job: String,
 }
 
 fn offers(builds: &[String], wanted: &str) -> bool {
@@ -251,6 +263,7 @@ impl Scheduler {
     /// Returns the changes since the last call, and removes the batches that have ended.
     pub fn take_changed(&mut self) -> Changes {
         let mut changes = Changes { judged: std::mem::take(&mut self.judged), ..Changes::default() };
+        changes.surplus_runs = std::mem::take(&mut self.surplus_runs);
         for id in std::mem::take(&mut self.changed) {
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             changes.jobs.push(job.clone());

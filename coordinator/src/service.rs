@@ -17,7 +17,7 @@ mod stored;
 mod submissions;
 mod submit;
 
-use crate::schedule::Scheduler;
+use crate::schedule::{Scheduler, SurplusRun};
 use crate::work::batch::{self, Batch};
 use crate::work::job::Job;
 use anyhow::{Context, Result};
@@ -26,7 +26,7 @@ use heddle_link::boxed;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_link::serve::Ready;
-use heddle_proto::manifest::Manifest;
+use heddle_proto::manifest::{HOLD, Manifest};
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::v1::coordinator_server::CoordinatorServer;
 use heddle_proto::wire::{BatchState, JobState, RecordingState};
@@ -51,6 +51,8 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The maximum number of trace contexts to remember. At this limit all of them are dropped.
 const TRACES_MAX: usize = 10_000;
+/// The label that a node sets on each run that it records. Its value is the id of the job.
+const JOB_LABEL: &str = "job";
 
 /// Converts an error of the store to the status `Unavailable`.
 fn store_unavailable(error: impl std::fmt::Display) -> Status {
@@ -260,7 +262,11 @@ impl Coordinator {
         let mut changes = scheduler.take_changed();
         let templates = std::mem::take(&mut changes.templates);
         let to_hunt = std::mem::take(&mut changes.to_hunt);
+        let surplus_runs = std::mem::take(&mut changes.surplus_runs);
         let group = self.commits.add(changes);
+        for run in surplus_runs {
+            tokio::spawn(self.clone().delete_surplus_run(run, group));
+        }
         for row in to_hunt {
             tokio::spawn(self.clone().conclude_batch(row, group));
         }
@@ -288,6 +294,25 @@ impl Coordinator {
             && Manifest::decode(&row.manifest).is_ok_and(|manifest| manifest.labels.contains_key(TEMPLATE));
         if is_template && let Err(error) = self.store.delete(id).await {
             tracing::warn!(recording = %id, %error, "cannot delete the batch's template recording");
+        }
+    }
+
+    /// Deletes a passing run that its batch does not keep, once the run's result is durable. The id comes from a node,
+    /// so the recording is deleted only if its label names the job. After an error or a failover the recording stays.
+    async fn delete_surplus_run(self, run: SurplusRun, group: u64) {
+        if self.commits.written(group).await.is_err() {
+            return;
+        }
+        let deleted = async {
+            let labels = self.recording_row(run.recording).await?.1.labels;
+            // The store checks the legal hold again, in case a user sets one after this read.
+            if labels.get(JOB_LABEL) == Some(&run.job) && !labels.contains_key(HOLD) {
+                self.store.delete(run.recording).await.map_err(store_unavailable)?;
+            }
+            Ok::<(), Status>(())
+        };
+        if let Err(status) = deleted.await {
+            tracing::warn!(recording = %run.recording, error = status.message(), "cannot delete a passing run");
         }
     }
 

@@ -5,6 +5,7 @@
 pub mod batch;
 pub mod hunt;
 pub mod job;
+mod keep;
 pub mod plan;
 mod snapshot_check;
 pub mod spec;

@@ -85,6 +85,8 @@ impl Scheduler {
         let Some(job) = self.jobs.get_mut(&report.job) else { return false };
         let against = base_build(&job.against).to_string();
         let needs_snapshot_check = job.needs_snapshot_check();
+        let batch = self.entries.get(&report.job).and_then(|entry| self.batches.get(&entry.batch));
+        let keeps_passing_run = batch.is_none_or(Batch::keeps_next_passing_run);
         let Some(task) = job.tasks.get_mut(report.index as usize) else { return false };
         let result = match report.error.is_empty() {
             true => serde_json::from_slice::<TaskResult>(&report.verdict).map_err(|e| e.to_string()),
@@ -111,6 +113,16 @@ impl Scheduler {
                 if needs_snapshot_check
                     && task.retry_from_power_on(&verdict, &report.node, report.elapsed_us) => {}
             Ok(mut result) => {
+                // Delete only a run that becomes its job's result. A report that this coordinator ignores could
+                // still be accepted by the next coordinator, which would then count a deleted run as kept.
+                if let TaskResult::Recorded(run) = &mut result
+                    && run.is_kept
+                    && run.failure.is_none()
+                    && !keeps_passing_run
+                {
+                    run.is_kept = false;
+                    self.surplus_runs.push(SurplusRun { recording: run.recording, job: report.job.clone() });
+                }
                 if let (TaskResult::Replay(verdict), Some(before)) = (&mut result, task.handed_off.take()) {
                     // Merge only if the verdicts are adjacent, because an older attempt may have replayed the
                     // whole span.

@@ -4,6 +4,7 @@ use super::*;
 use crate::work::job::FAILURES_MAX;
 use crate::work::job::{Span, Target};
 use crate::work::spec::Submission;
+use heddle_proto::run::{GuestPlan, Keep, Recorded};
 use heddle_proto::verdict::{DivergenceKind, Outcome, Proof, Side, Verdict};
 use heddle_proto::{Divergence, Hash, Position, RecordingId};
 
@@ -449,5 +450,51 @@ fn stopped_batch_resumes_hunting_but_not_replaying() {
         assert_eq!(next.may_hunt("n"), !is_cancelled);
         next.finish_hunting("n");
         assert!(next.take_changed().batches[0].state == BatchState::Cancelled);
+    }
+}
+
+/// Leases the next run of a guest and reports it twice. Returns the changes that result.
+fn finish_run(s: &mut Scheduler, has_failed: bool) -> Changes {
+    let request = v1::LeaseRequest { node: "one".into(), builds: builds(), tasks: 1, ..Default::default() };
+    let task = s.lease(&request, 0, 1000).pop().unwrap();
+    assert_eq!(serde_json::from_slice::<GuestPlan>(&task.guest).unwrap().keep, Keep::All);
+    let run = Recorded { is_kept: true, failure: has_failed.then(|| "panic".into()), ..Recorded::default() };
+    let verdict = serde_json::to_vec(&TaskResult::Recorded(run)).unwrap().into();
+    let report = v1::ReportRequest { verdict, ..report(&task, "one", 1) };
+    assert!(s.handle_report(&report));
+    s.handle_report(&report);
+    let changes = s.take_changed();
+    assert!(changes.surplus_runs.iter().all(|run| run.job == task.job) && changes.surplus_runs.len() <= 1);
+    changes
+}
+
+#[test]
+fn keep_policy_selects_the_same_runs_with_and_without_failovers() {
+    // `F` is a failed run, `p` a passing run, and `-` a passing run that is deleted.
+    for (keep, expected) in [(Keep::Fail, "pp-FF-Fp-"), (Keep::FirstGood, "Fp-F-"), (Keep::All, "pppFp")] {
+        for fails_over in [false, true] {
+            let guest = serde_json::to_vec(&GuestPlan { keep, ..GuestPlan::default() }).unwrap().into();
+            let plan =
+                v1::BatchPlan { id: "n".into(), kind: JobKind::Record.into(), guest, ..Default::default() };
+            let entry = v1::BatchEntry { recording: vec![1; 16].into(), ..Default::default() };
+            let entries = vec![entry; expected.len()];
+            let mut requests = [v1::BatchRequest { plan: Some(plan), builds: builds(), entries }];
+            let batch = Batch::new(&requests, 0).unwrap();
+            requests[0].plan = Some(batch.plan().clone());
+            let mut s = Scheduler::new(100);
+            s.submit_batch(batch, vec![]);
+            for (number, run) in expected.chars().enumerate() {
+                let changes = finish_run(&mut s, run == 'F');
+                assert_eq!(changes.surplus_runs.len(), usize::from(run == '-'), "{keep:?}, run {number}");
+                if fails_over {
+                    let mut batch = Batch::new(&requests, 0).unwrap();
+                    let stored = batch::encode_results(&changes.results[0].1);
+                    batch.restore(0, batch::decode_results(&stored).unwrap());
+                    s = Scheduler::new(100);
+                    s.take_over_batch(batch, vec![], 0);
+                    s.expire(1000);
+                }
+            }
+        }
     }
 }

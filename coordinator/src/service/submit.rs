@@ -159,13 +159,15 @@ impl Coordinator {
     /// label scope.
     pub(super) async fn start_batch(
         &self,
-        requests: Vec<v1::BatchRequest>,
+        mut requests: Vec<v1::BatchRequest>,
         only: HashMap<String, String>,
     ) -> Result<(), Status> {
         let batch = Batch::new(&requests, unix_ms());
         let mut batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
         batch.set_split_threshold(self.scheduler().slots(), SPLIT_MIN);
         batch.row.only = only;
+        // Store the plan as the batch rewrote it, so that an older coordinator that takes over keeps every run.
+        requests[0].plan = Some(batch.plan().clone());
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
         let unoffered = self.scheduler().unoffered(&batch);
         if self.is_starting_up() && !unoffered.is_empty() {

@@ -10,10 +10,12 @@
 //! ```
 
 use crate::work::job::{Job, Target, Task};
+use crate::work::keep;
 use crate::work::plan::{self, Limits};
 use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::compress::{compress, decompress};
-use heddle_proto::run::GuestPlan;
+use heddle_proto::run::{GuestPlan, Keep};
+use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{BatchState, JobKind, JobOutcome};
 use heddle_proto::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
@@ -92,6 +94,10 @@ pub struct Batch {
     /// Whether a user has cancelled the batch. A batch that stops at its limit of failures still hunts them.
     pub is_cancelled_by_user: bool,
     submission: Submission,
+    /// The policy that selects the passing runs to keep. It is `Keep::All` unless the batch repeats a guest.
+    keep: Keep,
+    /// The number of passing runs that were kept. After a failover it is counted again from the stored results.
+    passing_kept: u32,
     builds: Vec<String>,
     entries: Vec<Entry>,
     /// The numbers of the entries whose jobs have ended, in the order in which they ended.
@@ -121,7 +127,8 @@ pub enum InvalidBatch {
 impl Batch {
     /// Creates a batch from the messages of its submission.
     pub fn new(requests: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, InvalidBatch> {
-        let plan = requests.first().and_then(|first| first.plan.clone()).ok_or(InvalidBatch::NoPlan)?;
+        let mut plan = requests.first().and_then(|first| first.plan.clone()).ok_or(InvalidBatch::NoPlan)?;
+        let keep = keep::take_policy(&mut plan);
         let submission = Submission::from_plan(&plan).map_err(|_| InvalidBatch::Kind(plan.kind.clone()))?;
         let builds: Vec<String> = requests.iter().flat_map(|part| part.builds.iter().cloned()).collect();
         let entry = |(at, entry): (usize, &v1::BatchEntry)| {
@@ -162,6 +169,8 @@ impl Batch {
             stage: Stage::Jobs,
             is_cancelled_by_user: false,
             submission,
+            keep,
+            passing_kept: 0,
             builds,
             entries,
             ended,
@@ -282,7 +291,15 @@ impl Batch {
         }
     }
 
+    /// Returns whether the batch's policy keeps the next run of its guest that passes.
+    pub fn keeps_next_passing_run(&self) -> bool {
+        self.keep.keeps_passing_run(self.row.diverged, self.passing_kept)
+    }
+
     fn count(&mut self, job: &Job, instructions: u64) {
+        if let Some(TaskResult::Recorded(run)) = job.tasks.first().and_then(|task| task.result.as_ref()) {
+            self.passing_kept += u32::from(run.is_kept && run.failure.is_none());
+        }
         self.row.replayed_instructions = self.row.replayed_instructions.saturating_add(instructions);
         let count = match () {
             () if job.outcome == JobOutcome::Match || job.outcome == JobOutcome::Passed => {

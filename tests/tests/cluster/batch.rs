@@ -115,7 +115,7 @@ async fn a_guest_is_recorded_until_it_fails() {
     let good = heddle(&[&record[..], &["3"]].concat()).await.expect(0).json();
     assert_eq!(
         (&good["runs"], &good["failed"], good["kept"].as_array().unwrap().len()),
-        (&3.into(), &0.into(), 1)
+        (&3.into(), &0.into(), 2)
     );
     // The bundled guest always prints "final sum", so every run fails.
     let bad = [&record[..], &["9", "--until-fail", "--fail-on", "final sum"]].concat();

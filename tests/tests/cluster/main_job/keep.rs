@@ -79,3 +79,13 @@ async fn local_repeat_keeps_as_many_passing_runs_as_failed_runs() {
     assert_kept(&p, names(summary["failures"].as_array().unwrap()), kept).await;
     p.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_repeat_keeps_as_many_passing_runs_as_failed_runs() {
+    let p = Processes::start(1, 10_000).await;
+    let output = record_repeatedly(&p, &["--on-cluster"]).await;
+    let runs: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let failed = names(runs.iter().filter(|run| run["failure"].is_string()));
+    assert_kept(&p, failed, names(runs.iter().filter(|run| run["is_kept"] == true))).await;
+    p.cluster.stop().await;
+}
