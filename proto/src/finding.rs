@@ -61,10 +61,11 @@ pub struct Finding {
     pub recordings: Vec<String>,
     /// The instruction count of the divergence in the shortest recording.
     pub icount: u64,
-    /// The build that replayed the shortest recording, unless that build also made the recording.
+    /// The build that replayed the shortest recording, unless that build also made the recording. Stored findings
+    /// have `next` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub against: Option<String>,
-    /// The command that investigates the finding. [`Finding::to_view`] sets it, and release 0.5.0 stored it.
+    /// The command that investigates the finding. [`Finding::to_view`] sets it, so every stored finding has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
     /// Every divergence with this cause, starting with the shortest recording.
@@ -91,8 +92,8 @@ impl Finding {
         }
     }
 
-    /// Returns the finding as JSON output shows it and as clients of release 0.5.0 read it: with `next` in place of
-    /// `against`.
+    /// Returns the finding in the form that notes store and JSON output shows, with `next` in place of `against`.
+    /// Clients of release 0.5.0 can read only this form.
     pub fn to_view(&self) -> Finding {
         Finding { against: None, next: Some(self.next_step()), ..self.clone() }
     }
@@ -164,10 +165,10 @@ mod tests {
     #[test]
     fn view_derives_the_next_step() {
         let finding: Finding = serde_json::from_value(released("defect")).unwrap();
-        let stored = Finding { next: None, against: Some("my qemu".into()), ..finding };
-        assert!(serde_json::to_value(&stored).unwrap().get("next").is_none());
-        assert_eq!(serde_json::to_value(stored.to_view()).unwrap(), released("defect"));
-        assert_eq!(Finding { against: None, ..stored }.next_step(), format!("heddle hunt {}", ID.short()));
+        let computed = Finding { next: None, against: Some("my qemu".into()), ..finding };
+        assert!(serde_json::to_value(&computed).unwrap().get("next").is_none());
+        assert_eq!(serde_json::to_value(computed.to_view()).unwrap(), released("defect"));
+        assert_eq!(Finding { against: None, ..computed }.next_step(), format!("heddle hunt {}", ID.short()));
     }
 
     #[test]

@@ -41,19 +41,13 @@ fn to_json(findings: &[Finding]) -> Vec<u8> {
     serde_json::to_vec(findings).expect("findings have only string keys")
 }
 
-/// Adds the `next` key to a stored list of findings, because clients of release 0.5.0 cannot read a list without it.
-/// Returns `None` if `note` is not a list of findings or already has the key.
-pub(super) fn note_view(note: &[u8]) -> Option<Vec<u8>> {
-    let findings: Vec<Finding> = serde_json::from_slice(note).ok()?;
-    let needs_view = findings.iter().any(|finding| finding.next.is_none());
-    needs_view.then(|| to_json(&findings.iter().map(Finding::to_view).collect::<Vec<_>>()))
-}
-
-/// Encodes findings as a note. Returns `None` if a backup of the note would be too large to restore.
+/// Encodes findings as a note, or returns `None` if they are too large for one.
+///
+/// The note has the form that release 0.5.0 stored, because a coordinator of that release can take over during a rolling
+/// upgrade and passes notes to its clients unchanged.
 fn to_note(findings: &[Finding]) -> Option<Vec<u8>> {
-    let note = to_json(findings);
-    let size = note_view(&note).map_or(note.len(), |view| view.len());
-    (size <= NOTE_BYTES_MAX).then_some(note)
+    let note = to_json(&findings.iter().map(Finding::to_view).collect::<Vec<_>>());
+    (note.len() <= NOTE_BYTES_MAX).then_some(note)
 }
 
 impl Coordinator {

@@ -1,7 +1,6 @@
 //! Notes are small values that the coordinator stores under keys, such as findings and the last replay result
 //! of each recording.
 
-use super::findings::note_view;
 use super::{Coordinator, store_unavailable};
 use crate::service::ended::is_result;
 use heddle_link::access::Role;
@@ -142,12 +141,7 @@ impl Coordinator {
             .meta_page(&format!("{KEY}{}", request.prefix), &after)
             .await
             .map_err(store_unavailable)?;
-        let note = |row: v1::MetaRow| {
-            let key = &row.key[KEY.len()..];
-            let has_findings = key.starts_with(FINDINGS) || key.starts_with(ACCEPTED);
-            let view = if has_findings { note_view(&row.value) } else { None };
-            v1::NoteRequest { key: key.into(), value: view.map_or(row.value, Into::into) }
-        };
+        let note = |row: v1::MetaRow| v1::NoteRequest { key: row.key[KEY.len()..].into(), value: row.value };
         Ok(v1::NotesReply { notes: rows.into_iter().map(note).collect(), more })
     }
 
