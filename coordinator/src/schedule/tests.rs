@@ -498,3 +498,17 @@ fn keep_policy_selects_the_same_runs_with_and_without_failovers() {
         }
     }
 }
+
+#[test]
+fn cancelled_batch_ends_as_cancelled_even_if_all_entries_have_started() {
+    for started in 0..=2 {
+        let (mut s, _) = batch_with_a_divergence(0);
+        for _ in 0..started {
+            lease(&mut s, "one", &builds(), 1, 0).unwrap();
+        }
+        assert_eq!(s.cancel_batch("n"), 2);
+        assert_eq!(s.take_changed().to_hunt.len(), 1);
+        s.finish_hunting("n");
+        assert_eq!(s.take_changed().batches[0].state, "cancelled", "{started} started");
+    }
+}

@@ -286,7 +286,8 @@ impl Batch {
         row[(number % ROW_JOBS) as usize] =
             Some(serde_json::to_vec(job).expect("a job has only string keys"));
         self.changed.insert(number / ROW_JOBS);
-        if self.ended.len() == self.entries.len() {
+        // A cancelled batch stays cancelled, even if cancelling its running jobs ends its last entry.
+        if self.ended.len() == self.entries.len() && !self.is_over() {
             self.row.state = BatchState::Done.into();
         }
     }
