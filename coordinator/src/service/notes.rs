@@ -35,10 +35,10 @@ struct Dated {
 
 /// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
 /// match.
-pub(super) fn replay_result_rows(dated: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
-    let value = serde_json::to_vec(dated).expect("a replay result has only string keys");
-    let kinds = if dated.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
-    let id = dated.recording;
+pub(super) fn replay_result_rows(replay: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
+    let value = serde_json::to_vec(replay).expect("a replay result has only string keys");
+    let kinds = if replay.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
+    let id = replay.recording;
     kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
 }
 

@@ -3,9 +3,10 @@
 //! results so far.
 //!
 //! ```text
-//! spans --bad--> narrowing --> repeat --> done     (other build: to the instruction)
-//! spans --bad-------------> repeat --> done        (same build: to the interval)
-//! spans --none--> tracing --found--> done, masked  (--none--> done, match)
+//! a span diverges, other build:  spans -> narrowing -> repeat -> done   (finds the instruction)
+//! a span diverges, same build:   spans -> repeat -> done                (finds the interval between two checks)
+//! all spans match, other build:  spans -> tracing -> done               (finds a difference that checks missed)
+//! all spans match, same build:   spans -> done
 //! ```
 
 use crate::work::job::{Job, JobState, Span, Task, TaskState, Work};
