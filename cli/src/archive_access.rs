@@ -1,7 +1,7 @@
 //! Opens, measures and checks archives, for the commands that work with an archive or a backup.
 
 use crate::cluster::Cluster;
-use crate::commands::get::away as coordinator_error; // TEMPORARY: moves to `crate::exit`.
+use crate::exit::coordinator_error;
 use crate::exit::{USAGE, coded};
 use anyhow::Result;
 use heddle_archive::{Archive, Bucket, Catalog};

@@ -182,14 +182,14 @@ pub fn run_token(command: &Token) -> Result<()> {
     Ok(())
 }
 
-/// Parses the `--only` options into a label scope. Commas and spaces are rejected because the scope is stored
+/// Parses the `--scope` options into a label scope. Commas and spaces are rejected because the scope is stored
 /// as a comma-separated list.
 fn parse_label_scope(only: &[String]) -> Result<Only> {
     let label = |text: &String| {
         let parts = text.split_once('=').filter(|(key, _)| !key.is_empty());
         let parts = parts.filter(|_| !text.contains(|c: char| c == ',' || c.is_whitespace()));
         let (key, value) = parts.ok_or_else(|| {
-            coded(USAGE, format!("--only {text:?}: expected KEY=VALUE, without spaces and commas"))
+            coded(USAGE, format!("--scope {text:?}: expected KEY=VALUE, without spaces and commas"))
         })?;
         Ok((key.to_string(), value.to_string()))
     };

@@ -22,6 +22,7 @@ use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
 use heddle_link::tls::Credentials;
 use heddle_node::worker::{NodeConfig, Worker};
+use heddle_node::xdg::{self, BaseDir};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_storage::{Replica, ReplicaConfig};
@@ -331,13 +332,8 @@ fn is_url(text: &str) -> bool {
 
 /// Returns Heddle's directory in the user's XDG data directory.
 fn data_dir() -> Result<PathBuf> {
-    let set = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
-    if let Some(dir) = set("XDG_DATA_HOME") {
-        return Ok(dir.join("heddle"));
-    }
-    let home =
-        set("HOME").context("cannot find a data directory, because neither XDG_DATA_HOME nor HOME is set")?;
-    Ok(home.join(".local/share/heddle"))
+    xdg::heddle_dir(BaseDir::Data)
+        .context("cannot find a data directory, because neither XDG_DATA_HOME nor HOME is set")
 }
 
 /// Waits until the coordinator answers and reports at least `nodes` ready nodes.

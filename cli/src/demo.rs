@@ -7,16 +7,17 @@ mod view;
 use crate::args::{Demo, Format};
 use crate::cluster::Cluster;
 use crate::commands::recordings;
-use crate::commands::replay::{new_job_id, run_job};
 use crate::exit::{INTERRUPTED, OK};
 use crate::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
 use crate::output;
 use anyhow::{Context, Result, bail, ensure};
+use heddle_coordinator_client::{JobSpec, Work, log};
 use heddle_link::temporary::Temporary;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::report::{Card, ReplayReport};
 use heddle_proto::v1;
-use heddle_proto::wire::{JobKind, JobOutcome, JobState, RecordingState, ReplicaRole, TaskState};
+use heddle_proto::verdict::SideB;
+use heddle_proto::wire::{JobOutcome, JobState, RecordingState, ReplicaRole, TaskState};
 use heddle_replay_engine::{Build, Fault};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -162,7 +163,7 @@ impl Demonstration {
             "expected a sealed recording, but its state is {}",
             row.state
         );
-        let events = recordings::events(&client.store, recording.id()).await?;
+        let events = log::read_all(&client.store, recording.id()).await?;
         self.killed.push(Kill::Recording { process: leader.clone() });
         story.step(
             "recorded",
@@ -195,16 +196,9 @@ impl Demonstration {
     /// Replays the recording in `spans` spans, and fails unless the replay matches.
     async fn replay(&self, client: &Cluster, spans: u32) -> Result<ReplayReport> {
         let recording = recordings::find(&client.store, NAME).await?;
-        let request = v1::SubmitRequest {
-            id: new_job_id("replay"),
-            kind: JobKind::Replay.into(),
-            recording: recording.id().to_vec().into(),
-            spans,
-            against: String::new(),
-            ..Default::default()
-        };
+        let request = Work::new(JobSpec::Replay { spans }).for_recording(&recording, None);
         let started = Instant::now();
-        let job = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name).await?;
+        let job = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name).await?;
         let report = ReplayReport::of_job(&job, started.elapsed().as_secs_f64())?;
         let divergence = report.divergence.as_ref().map_or_else(String::new, ToString::to_string);
         ensure!(report.verdict == JobOutcome::Match, "the replay did not match: {divergence}");
@@ -266,17 +260,10 @@ impl Demonstration {
     /// result.
     async fn kill_a_node_within_a_span(&mut self, story: &mut Story, client: &Cluster) -> Result<bool> {
         let recording = recordings::find(&client.store, NAME).await?;
-        let id = new_job_id("replay");
-        let request = v1::SubmitRequest {
-            id: id.clone(),
-            kind: JobKind::Replay.into(),
-            recording: recording.id().to_vec().into(),
-            spans: 2,
-            against: String::new(),
-            ..Default::default()
-        };
+        let request = Work::new(JobSpec::Replay { spans: 2 }).for_recording(&recording, None);
+        let id = request.id().to_string();
         let started = Instant::now();
-        let waiting = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name);
+        let waiting = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name);
         let killing = async {
             let node = wait_for_lease(client, &id).await?;
             self.cluster.kill(&node).await?;
@@ -328,16 +315,10 @@ impl Demonstration {
             ),
         );
         let recording = recordings::find(&client.store, NAME).await?;
-        let request = v1::SubmitRequest {
-            id: new_job_id("hunt"),
-            kind: JobKind::Hunt.into(),
-            recording: recording.id().to_vec().into(),
-            spans: 0,
-            against: build.to_string(),
-            ..Default::default()
-        };
+        let work = Work::new(JobSpec::Hunt { overrides: SideB::default() });
+        let request = work.for_recording(&recording, Some(&build.to_string()));
         let started = Instant::now();
-        let job = run_job(client, request, Some(TIMEOUT.as_secs()), Format::Name).await?;
+        let job = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name).await?;
         let card = Card::new(&job, started.elapsed().as_secs_f64())?;
         story.report(&crate::commands::hunt::report_text(&card, NAME, ""));
         let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;

@@ -3,6 +3,7 @@
 use heddle_coordinator_client::Error as ClientError;
 use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
+use heddle_node::error::QueryError;
 use heddle_node::input_file::BadFile;
 use heddle_node::worker::needs_another_build;
 use heddle_proto::manifest::ManifestError;
@@ -78,13 +79,27 @@ fn code_of_client_error(error: &ClientError) -> u8 {
         ClientError::Coordinator(status) => code_of_status(status),
         ClientError::Store(error) => code_of_store_error(error),
         ClientError::Disconnected(_) => NO_QUORUM,
-        ClientError::BatchNotFound(_) | ClientError::RecordingNotFound(_) => NOTHING,
+        ClientError::BatchNotFound(_)
+        | ClientError::RecordingNotFound(_)
+        | ClientError::FindingsNotStored(_) => NOTHING,
         ClientError::JobFailed { is_incompatible: true, .. }
+        | ClientError::FindingsUnsupported { .. }
         | ClientError::Manifest { error: ManifestError::Version(_), .. } => INCOMPATIBLE,
         ClientError::Manifest { .. }
         | ClientError::CorruptChunk { .. }
         | ClientError::MissingEvents { .. } => CORRUPT,
-        ClientError::JobFailed { .. } | ClientError::InvalidId(_) => UNEXPECTED,
+        ClientError::JobFailed { .. } | ClientError::InvalidId(_) | ClientError::InvalidFindings { .. } => {
+            UNEXPECTED
+        }
+    }
+}
+
+fn code_of_query_error(error: &QueryError) -> u8 {
+    match error {
+        QueryError::Invalid(_) => USAGE,
+        QueryError::NotFound(_) => NOTHING,
+        QueryError::Corrupt(_) => CORRUPT,
+        QueryError::Diverged(_) => DIVERGED,
     }
 }
 
@@ -137,6 +152,9 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
         if let Some(error) = cause.downcast_ref::<StoreError>() {
             return code_of_store_error(error);
         }
+        if let Some(error) = cause.downcast_ref::<QueryError>() {
+            return code_of_query_error(error);
+        }
         if let Some(status) = cause.downcast_ref::<tonic::Status>() {
             return code_of_status(status);
         }
@@ -174,6 +192,14 @@ mod tests {
     }
 
     #[test]
+    fn maps_query_errors_to_exit_codes() {
+        let errors = [QueryError::Invalid, QueryError::NotFound, QueryError::Corrupt, QueryError::Diverged];
+        let codes =
+            errors.map(|error| exit_code(&anyhow::Error::new(error(String::new())).context("context")));
+        assert_eq!(codes, [USAGE, NOTHING, CORRUPT, DIVERGED]);
+    }
+
+    #[test]
     fn maps_client_errors_to_exit_codes() {
         let id = heddle_proto::RecordingId::default();
         let failed =
@@ -187,6 +213,8 @@ mod tests {
             (failed(false), UNEXPECTED),
             (ClientError::BatchNotFound("b".into()), NOTHING),
             (ClientError::RecordingNotFound("r".into()), NOTHING),
+            (ClientError::FindingsNotStored(String::new()), NOTHING),
+            (ClientError::FindingsUnsupported { action: "accept", batch: "b".into() }, INCOMPATIBLE),
             (ClientError::Manifest { id, error: ManifestError::Version(99) }, INCOMPATIBLE),
             (ClientError::Manifest { id, error: invalid }, CORRUPT),
             (ClientError::MissingEvents { id, from: 0 }, CORRUPT),

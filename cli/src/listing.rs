@@ -3,8 +3,8 @@
 
 use crate::archive_access::{self, BYTES_NOTE, readable_error};
 use crate::cluster::Cluster;
-use crate::commands::get::away as coordinator_error; // TEMPORARY: moves to `crate::exit`.
 use crate::commands::recordings::{self, Recording};
+use crate::exit::coordinator_error;
 use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
 use crate::output;
 use anyhow::Result;
@@ -15,7 +15,7 @@ use heddle_proto::selector::Selector;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
 };
-use heddle_proto::wire::ReplicaRole;
+use heddle_proto::wire::{ReplicaRole, notes};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::{StoreClient, StoreError, replica_id};
 use serde_json::Value;
@@ -133,8 +133,8 @@ pub async fn recordings(
 
 /// Adds each recording's most recent replay and most recent matching replay to its view.
 pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
-    let replays = replay_notes(cluster, "judged/", views).await?;
-    let matches = replay_notes(cluster, "proved/", views).await?;
+    let replays = replay_notes(cluster, notes::LAST_REPLAY, views).await?;
+    let matches = replay_notes(cluster, notes::LAST_MATCH, views).await?;
     for view in views {
         if let Some(replay) = replays.get(&view.id) {
             view.set_last_replay(replay);
@@ -214,7 +214,7 @@ async fn recording_names(
     } else {
         for id in ids {
             match store.get(id).await {
-                Ok(row) => found.extend(Recording::of(row).ok()),
+                Ok(row) => found.extend(Recording::from_row(row).ok()),
                 Err(StoreError::NotFound(_) | StoreError::Corrupt(_)) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -181,10 +181,10 @@ impl LocalCluster {
             command.arg("--listen").arg(self.nodes[number - 1].address.to_string());
             command.arg("--coordinator").arg(self.url(&self.coordinator));
             if self.config.allows_fault_injection {
-                command.arg("--offer-planted");
+                command.arg("--allow-fault-injection");
             }
             if let Some(selector) = &self.config.emulators {
-                command.arg("--emulators").arg(selector);
+                command.arg("--allow-emulators").arg(selector);
             }
             for program in &self.config.qemu {
                 command.arg("--qemu").arg(program);

@@ -2,31 +2,13 @@
 
 pub mod table;
 
+pub use heddle_proto::finding::escape_controls as plain;
+
 use crate::args::Format;
 use crate::exit::{OK, coded};
 use anyhow::Result;
 use serde::Serialize;
-use serde_json::Value;
 use std::io::Write;
-
-/// A column for [`rows`]: the header, the JSON key, and whether only `-o wide` shows the column.
-pub struct Column(pub &'static str, pub &'static str, pub bool);
-
-/// Prints JSON objects as a list whose first column is the name. Prefer [`table::list`], which takes typed views.
-pub fn rows(format: Format, columns: &[Column], rows: &[Value]) -> Result<()> {
-    match format {
-        Format::Json | Format::Yaml => value(format, &rows),
-        Format::Name => {
-            let key = columns[0].1;
-            line(rows.iter().map(|row| cell(&row[key])).collect::<Vec<_>>().join("\n"))
-        }
-        Format::Table | Format::Wide => {
-            let shown: Vec<&Column> = columns.iter().filter(|c| !c.2 || format == Format::Wide).collect();
-            let cells = |row: &Value| shown.iter().map(|c| cell(&row[c.1])).collect();
-            line(table::render(shown.iter().map(|c| c.0), rows.iter().map(cells)))
-        }
-    }
-}
 
 /// Formats a count and a noun whose plural ends in "s": "1 recording", "2 recordings".
 pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
@@ -73,30 +55,6 @@ pub fn exit_on_broken_pipe(printed: Result<()>) -> Result<()> {
 /// must not stop the command.
 pub fn eprint_line(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{text}");
-}
-
-fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => plain(text),
-        Value::Number(number) => number.as_u64().map_or_else(|| number.to_string(), grouped),
-        Value::Object(map) => {
-            let pairs: Vec<String> = map.iter().map(|(k, v)| format!("{k}={}", cell(v))).collect();
-            pairs.join(",")
-        }
-        Value::Array(list) => list.iter().map(cell).collect::<Vec<_>>().join(" "),
-        Value::Bool(flag) => flag.to_string(),
-    }
-}
-
-/// Escapes control characters in user-supplied text. Otherwise a terminal would interpret escape sequences,
-/// and a newline would add a row to a table.
-pub fn plain(text: &str) -> String {
-    if !text.contains(char::is_control) {
-        return text.into();
-    }
-    let escaped = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
-    text.chars().map(escaped).collect()
 }
 
 /// Quotes `word` for a POSIX shell, unless it contains no special characters.

@@ -21,9 +21,9 @@ use heddle_cli::args::Format;
 use heddle_cli::args::{Args, Bench, Command};
 use heddle_cli::exit::{USAGE, coded};
 use heddle_cli::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
-use heddle_cli::output;
-use heddle_cli::output::Column;
-use serde_json::{Value, json};
+use heddle_cli::output::table::{self, Column, Row, column};
+use heddle_cli::output::{self, plain};
+use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -46,32 +46,60 @@ fn heddle() -> PathBuf {
     std::env::current_exe().map_or_else(|_| "heddle".into(), |program| program.with_file_name("heddle"))
 }
 
-const COLUMNS: [Column; 5] = [
-    Column("", "name", false),
-    Column("OURS", "ours", false),
-    Column("BASELINE", "peer", false),
-    Column("RATIO", "ratio", false),
-    Column("TARGET", "target", false),
-];
+/// One measurement. The numbers and the unit are `None` if the measurement was skipped.
+#[derive(Default, Serialize)]
+struct Measurement {
+    name: String,
+    /// Heddle's value.
+    ours: Option<f64>,
+    /// The name of the baseline.
+    peer: String,
+    /// The baseline's value.
+    peer_value: Option<f64>,
+    unit: Option<String>,
+    ratio: Option<f64>,
+    target: String,
+    /// Whether the ratio meets the target, or `None` if the target has no bound.
+    holds: Option<bool>,
+    /// The reason why the measurement was skipped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// Heddle's value and the baseline's value in each pair of concurrent runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pairs: Option<Vec<(f64, f64)>>,
+    /// The lower and upper quartiles of the pairs' ratios.
+    #[serde(rename = "half_between", skip_serializing_if = "Option::is_none")]
+    quartiles: Option<(f64, f64)>,
+}
 
-/// Formats a result for the table, with units and a note if the target was missed.
-fn table_row(row: &Value) -> Value {
-    let number = |key: &str| row[key].as_f64().map(|value| format!("{value:.2}"));
-    let unit = row["unit"].as_str().unwrap_or_default();
-    let peer = row["peer"].as_str().unwrap_or_default();
-    let missed = if row["holds"] == false { " missed" } else { "" };
-    json!({
-        "name": row["name"],
-        "ours": number("ours").map_or_else(|| row["reason"].clone(), |value| format!("{value} {unit}").into()),
-        "peer": number("peer_value").map_or_else(|| peer.into(), |value| format!("{peer}: {value}")),
-        "ratio": number("ratio"),
-        "target": format!("{}{missed}", row["target"].as_str().unwrap_or_default()),
-    })
+impl Row for Measurement {
+    const COLUMNS: &[Column<Self>] = &[
+        column("", |row| row.name.clone()),
+        column("OURS", |row| match row.ours {
+            Some(value) => format!("{value:.2} {}", row.unit.as_deref().unwrap_or_default()),
+            None => plain(row.reason.as_deref().unwrap_or_default()),
+        }),
+        column("BASELINE", |row| match row.peer_value {
+            Some(value) => format!("{}: {value:.2}", row.peer),
+            None => row.peer.clone(),
+        }),
+        column("RATIO", |row| row.ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()),
+        column("TARGET", |row| {
+            format!("{}{}", row.target, if row.holds == Some(false) { " missed" } else { "" })
+        }),
+    ];
+}
+
+/// The JSON and YAML output of a benchmark.
+#[derive(Serialize)]
+struct Report<'a> {
+    bench: &'a str,
+    rows: &'a [Measurement],
 }
 
 /// The results of a benchmark, one row per measurement.
 #[derive(Default)]
-pub struct Rows(Vec<Value>);
+pub struct Rows(Vec<Measurement>);
 
 impl Rows {
     /// Adds a row that compares Heddle's value with the baseline `peer`. If `target` starts with `<=` or
@@ -92,10 +120,17 @@ impl Rows {
         let bound = target.split_whitespace().nth(1).and_then(|bound| bound.parse::<f64>().ok());
         let holds = bound.map(|bound| if target.starts_with("<=") { ratio <= bound } else { ratio >= bound });
         eprintln!("  {name}: {ours:.2} {unit}, {peer} {peer_value:.2}: {ratio:.2} ({target})");
-        self.0.push(json!({
-            "name": name, "ours": ours, "peer": peer, "peer_value": peer_value, "unit": unit,
-            "ratio": ratio, "target": target, "holds": holds,
-        }));
+        self.0.push(Measurement {
+            name: name.into(),
+            ours: Some(ours),
+            peer: peer.into(),
+            peer_value: Some(peer_value),
+            unit: Some(unit.into()),
+            ratio: Some(ratio),
+            target: target.into(),
+            holds,
+            ..Measurement::default()
+        });
     }
 
     /// Adds a row for pairs of runs that executed concurrently, with the median of each side and the median
@@ -108,25 +143,27 @@ impl Rows {
         self.push_row(name, (median(ours), median(theirs)), median(ratios), peer, unit, target);
         eprintln!("    the middle half of {} ratios is between {:.3} and {:.3}", pairs.len(), half.0, half.1);
         if let Some(row) = self.0.last_mut() {
-            (row["pairs"], row["half_between"]) = (json!(pairs), json!([half.0, half.1]));
+            (row.pairs, row.quartiles) = (Some(pairs.to_vec()), Some(half));
         }
     }
 
     /// Adds a row for a measurement that was skipped, with the reason.
     pub fn skipped(&mut self, name: &str, peer: &str, target: &str, reason: &str) {
         eprintln!("  {name}: {peer}: {reason}");
-        self.0.push(json!({
-            "name": name, "ours": null, "peer": peer, "peer_value": null, "unit": null,
-            "ratio": null, "target": target, "holds": null, "reason": reason,
-        }));
+        self.0.push(Measurement {
+            name: name.into(),
+            peer: peer.into(),
+            target: target.into(),
+            reason: Some(reason.into()),
+            ..Measurement::default()
+        });
     }
 
     /// Prints all rows.
     pub fn print(self, bench: &str, format: Format) -> Result<()> {
-        let value = json!({ "bench": bench, "rows": self.0 });
         match format {
-            Format::Json | Format::Yaml => output::value(format, &value),
-            _ => output::rows(format, &COLUMNS, &self.0.iter().map(table_row).collect::<Vec<_>>()),
+            Format::Json | Format::Yaml => output::value(format, &Report { bench, rows: &self.0 }),
+            _ => table::list(format, &self.0),
         }
     }
 }

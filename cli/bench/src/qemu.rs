@@ -8,6 +8,7 @@ use heddle_cli::cluster::Cluster;
 use heddle_cli::commands::recordings;
 use heddle_cli::exit::{OK, USAGE, coded};
 use heddle_cli::local::LocalCluster;
+use heddle_coordinator_client::log;
 use heddle_node::delivery::rewrite::LARGE_BYTES;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_proto::{ChunkBuilder, RecordingId};
@@ -267,7 +268,7 @@ async fn stored(bench: &mut Bench<'_>) -> Result<()> {
     let guest = format!("{LONG_LOG} rounds={}", bench.command.log_rounds);
     bench.record("long", &guest, &["--no-last-snapshot"])?;
     let recording = recordings::find(&bench.client.store, "long").await?;
-    let events = recordings::events(&bench.client.store, recording.id()).await?;
+    let events = log::read_all(&bench.client.store, recording.id()).await?;
     let mut log = vec![];
     encode(&mut log, &mut 0, &events)?;
     let started_at = Instant::now();
@@ -298,7 +299,7 @@ async fn stored(bench: &mut Bench<'_>) -> Result<()> {
     ensure!(!found.is_empty(), "the chunk of the middle event is empty");
     let one = started_at.elapsed().as_secs_f64();
     let started_at = Instant::now();
-    recordings::events(&bench.client.store, recording.id()).await?;
+    log::read_all(&bench.client.store, recording.id()).await?;
     let all = started_at.elapsed().as_secs_f64();
     bench.rows.row("reading one event in the middle", one, "reading all", all, "s", "for information");
     Ok(())

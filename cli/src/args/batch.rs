@@ -42,7 +42,9 @@ pub struct WaitFor {
     /// Write a JUnit XML report with one test case per recording.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
-    /// Find the first diverging instruction in at most this many diverged recordings, shortest first.
+    /// With 0, print preliminary findings without waiting for the batch's hunts.
+    ///
+    /// Any other value waits for the hunts. Their number was fixed by `heddle replay --max-hunts`.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20)]
     pub hunts: usize,
     /// Stop waiting after this time, such as 90s or 10m. The batch keeps running.

@@ -96,7 +96,7 @@ pub struct Repeat {
     /// Recordings to keep after the runs.
     #[arg(long, value_name = "POLICY", requires = "repeat", default_value = "fail", help_heading = REPEAT)]
     #[arg(value_parser = [
-        PossibleValue::new("fail").help("The failed runs, and as many passing runs for comparison (at least one)"),
+        PossibleValue::new("fail").help("The failed runs, and as many passing runs for comparison (at least two)"),
         PossibleValue::new("first-good").help("The failed runs and the first passing run"),
         PossibleValue::new("all").help("Every run"),
     ])]

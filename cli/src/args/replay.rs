@@ -51,7 +51,7 @@ pub struct Replay {
     /// Stop the batch at the first recording that does not match.
     #[arg(long, requires = "selector", help_heading = BATCH)]
     pub fail_fast: bool,
-    /// With --against, find the first diverging instruction in at most this many diverged recordings, shortest first.
+    /// Maximum number of divergences whose first differing instruction the cluster finds, shortest recording first.
     ///
     /// Divergences that have the same cause are reported as one finding.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]
@@ -80,31 +80,6 @@ pub struct Replay {
     /// Verify only up to this position (built-in machine only).
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
     pub to: Option<PositionArg>,
-}
-
-impl Replay {
-    /// Returns the arguments for replaying one whole recording in this process, on the emulator that recorded it.
-    pub fn whole(recording: &str) -> Replay {
-        Replay {
-            recording: recording.into(),
-            selector: None,
-            dry_run: false,
-            fail_fast: false,
-            hunts: 0,
-            junit: None,
-            spans: None,
-            scheduling: Scheduling::default(),
-            from: None,
-            to: None,
-            against: None,
-            labels: vec![],
-            console: true,
-            show_icount: false,
-            qemu: vec![],
-            timeout: None,
-            bisect: false,
-        }
-    }
 }
 
 /// The arguments of `heddle hunt`.

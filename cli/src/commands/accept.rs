@@ -1,11 +1,11 @@
 //! `heddle accept batch`: marks the findings of a batch as known, so that only other findings fail later batches.
 
-use super::findings;
 use crate::args::{Accept, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output;
 use anyhow::Result;
+use heddle_coordinator_client::findings;
 
 /// Accepts the findings of a batch, or withdraws the acceptance.
 pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u8> {

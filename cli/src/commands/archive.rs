@@ -9,9 +9,6 @@ mod set;
 pub mod steps;
 pub mod sweep;
 
-// TEMPORARY: `label` and `findings` import this from here.
-pub(super) use crate::archive_access::readable_error;
-
 use crate::archive_access::{measure, open_cluster};
 use crate::args::{Archive as Command, Format};
 use crate::cluster::Cluster;

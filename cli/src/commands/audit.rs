@@ -1,22 +1,21 @@
 //! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
 
 use super::archive::steps;
-use super::batch::client::Entry;
 use super::batch::{self, Wanted, with_events};
 use super::recordings::{self, Recording};
 use super::rounds::run_periodically;
 use crate::archive_access::readable_error;
 use crate::args::{Audit, Format, Sample};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, user_work};
 use crate::exit::{INTERRUPTED, OK};
 use crate::listing::{add_replay_results, recording_view};
 use crate::output;
 use anyhow::Result;
+use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_link::clock::unix_ms;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
 use heddle_proto::view::RecordingView;
-use heddle_proto::wire::JobKind;
 use std::collections::HashMap;
 
 impl Sample {
@@ -70,7 +69,7 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     if verified == INTERRUPTED {
         return Ok(verified);
     }
-    let plan = batch::plan(JobKind::Replay, description, &command.scheduling);
+    let plan = user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(description);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
     let replayed =
         batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format)

@@ -20,6 +20,7 @@ use heddle_node::blocks::BlockCache;
 use heddle_node::qemu::install::builds::offered;
 use heddle_proto::view::BackupView;
 use heddle_proto::wire::RecordingState;
+use heddle_proto::wire::notes::ENDED;
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::StoreError;
 use std::collections::BTreeSet;
@@ -169,7 +170,7 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     // deleted.
     let mut all = notes::read_from_cluster(catalog).await?;
     let ended = heddle_coordinator::service::ended::rows(&cluster.store).await?;
-    all.extend(ended.into_iter().map(|row| (format!("{}{}", notes::ENDED, row.key), row.value.to_vec())));
+    all.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
     let mut totals = add_all(cluster, &mut backup).await?;
     notes::save(catalog, &archive, &all).await?;
 

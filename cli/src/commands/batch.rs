@@ -1,22 +1,23 @@
 //! Many recordings at once: as one batch, which goes on without whoever asked for it.
 
-pub mod client;
 pub mod result;
 
 use super::findings;
-use super::get::away;
 use super::recordings::{self, Recording};
-use super::replay::new_job_id;
-use crate::args::{Format, Replay, Retry, Scheduling, WaitFor};
-use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded, is_denied};
+use crate::args::{Format, Replay, Retry, WaitFor};
+use crate::cluster::{Cluster, user_work};
+use crate::exit::{
+    DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded, coordinator_error, is_denied,
+};
 use crate::junit::{self, Case, Outcome};
 use crate::output;
 use crate::process::write_output_file;
 use crate::progress::Progress;
 use crate::serve::shutdown_signal;
 use anyhow::Result;
-use client::{Entry, Following};
+use heddle_coordinator_client::{
+    self as client, Entry, Follower, JobSpec, Request, Update, Work, batches, submit,
+};
 use heddle_proto::finding::{Finding, ReplayOptions};
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
@@ -58,19 +59,6 @@ pub struct Wanted {
     pub hides_progress: bool,
 }
 
-/// The plan of a batch of this kind.
-pub fn plan(kind: JobKind, selected_by: String, share: &Scheduling) -> v1::BatchPlan {
-    v1::BatchPlan {
-        id: new_job_id("batch"),
-        kind: kind.into(),
-        selected_by,
-        user: std::env::var("USER").unwrap_or_default(),
-        priority: share.priority,
-        slots: share.slots,
-        ..Default::default()
-    }
-}
-
 /// `heddle replay -l`: exit 3 if one diverged.
 pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, format: Format) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
@@ -85,11 +73,12 @@ pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, fo
             Err(error) if is_denied(&error) => false,
             accepted => !accepted?.is_empty(),
         };
-    let plan = v1::BatchPlan {
-        failures: command.fail_fast.into(),
-        spans: if is_known { u32::MAX } else { command.spans.filter(|spans| *spans > 0).unwrap_or(0) },
-        ..plan(JobKind::Replay, selector.to_string(), &command.scheduling)
+    let spans = if is_known { u32::MAX } else { command.spans.unwrap_or(0) };
+    let work = Work {
+        max_failures: command.fail_fast.into(),
+        ..user_work(JobSpec::Replay { spans }, &command.scheduling)
     };
+    let plan = work.batch_plan(selector.to_string());
     let wanted = Wanted {
         junit: command.junit.clone(),
         hunts: command.hunts,
@@ -152,13 +141,13 @@ pub async fn run(
     if plan.kind == JobKind::Replay {
         ReplayOptions { hunts: wanted.hunts }.write_to(&mut plan);
     }
-    client::submit(&cluster.coordinator, plan, entries).await?;
+    submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;
     attend(cluster, &id, known, wanted, format).await
 }
 
 /// `heddle wait`: the results of a batch, from its beginning to its end.
 pub async fn wait(cluster: &Cluster, command: WaitFor, format: Format) -> Result<u8> {
-    client::find(&cluster.coordinator, &command.batch).await?;
+    batches::find(&cluster.coordinator, &command.batch).await?;
     let WaitFor { junit, hunts, timeout, .. } = command.clone();
     let wanted = Wanted { junit, hunts, timeout, ..Wanted::default() };
     attend(cluster, &command.batch, vec![], &wanted, format).await
@@ -167,25 +156,22 @@ pub async fn wait(cluster: &Cluster, command: WaitFor, format: Format) -> Result
 /// `heddle retry`: the same again, or what of it did not go well, or was not begun.
 pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<u8> {
     let name = &command.batch;
-    let row = client::find(&cluster.coordinator, name).await?;
-    if !client::is_over(&row) {
+    let row = batches::find(&cluster.coordinator, name).await?;
+    if !batches::is_over(&row) {
         return Err(coded(
             USAGE,
             format!("{name} has not ended: heddle wait {name}, or heddle cancel {name}"),
         ));
     }
-    let (good, told) = client::results(&cluster.coordinator, name).await?;
+    let jobs = batches::submitted_jobs(&cluster.coordinator, name).await?;
     let (mut entries, mut known, mut gone) = (vec![], vec![], 0);
-    for (number, id, against) in told {
-        if command.failed && good.contains(&number) {
-            continue;
-        }
-        match cluster.store.get(id).await {
+    for job in jobs.iter().filter(|job| !(command.failed && job.has_succeeded)) {
+        match cluster.store.get(job.recording).await {
             Ok(row) => {
-                let recording = Recording::of(row)?;
-                entries.push(match against == heddle_proto::archive::ARCHIVER {
-                    true => Entry::of_archiver(&recording),
-                    false => Entry::new(&recording, Some(&against)),
+                let recording = Recording::from_row(row)?;
+                entries.push(match job.against == heddle_proto::archive::ARCHIVER {
+                    true => Entry::for_archive(&recording),
+                    false => Entry::new(&recording, Some(&job.against)),
                 });
                 known.push(recording);
             }
@@ -201,11 +187,15 @@ pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<
     }
     let old = row.plan.unwrap_or_default();
     let ReplayOptions { hunts } = ReplayOptions::from_plan(&old);
+    // The new batch performs the same operation as the old one. Only its id and its scheduling options are new.
+    let scheduling =
+        user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(format!("batch={name}"));
     let plan = v1::BatchPlan {
+        kind: old.kind.parse::<JobKind>()?.into(),
         snapshots: old.snapshots,
         spans: old.spans,
         guest: old.guest,
-        ..plan(old.kind.parse()?, format!("batch={name}"), &command.scheduling)
+        ..scheduling
     };
     let wanted = Wanted { hunts, is_ours: true, ..Wanted::default() };
     run(cluster, plan, entries, known, &wanted, format).await
@@ -241,16 +231,16 @@ async fn see_to_its_end(
     let order: Vec<RecordingId> = known.iter().map(Recording::id).collect();
     let mut known: HashMap<RecordingId, Recording> =
         known.into_iter().map(|recording| (recording.id(), recording)).collect();
-    let mut following = Following::new(&cluster.coordinator, id);
+    let mut following = Follower::batch(&cluster.coordinator, id);
     let (mut progress, mut done, mut batch) = (None, Vec::<Done>::new(), v1::BatchRow::default());
     let is_late = loop {
         let Ok(next) = tokio::time::timeout_at(until, following.next()).await else { break true };
-        let Some((jobs, row)) = next? else { break false };
+        let Some(Update { ended: jobs, batch: row, .. }) = next? else { break false };
         for job in jobs {
             let recording = RecordingId::from_slice(&job.recording)?;
             if !known.contains_key(&recording)
                 && let Ok(row) = cluster.store.get(recording).await
-                && let Ok(found) = Recording::of(row)
+                && let Ok(found) = Recording::from_row(row)
             {
                 known.insert(recording, found);
             }
@@ -284,7 +274,7 @@ async fn see_to_its_end(
         eprintln!("heddle: {id} has not ended in time: {} of {} are done; {goes_on}", done.len(), batch.jobs);
         if wanted.is_ours {
             let request = v1::CancelRequest { batch: id.into(), ..Default::default() };
-            cluster.coordinator.clone().cancel(request).await.map_err(away)?;
+            cluster.coordinator.clone().cancel(request).await.map_err(coordinator_error)?;
         }
     }
     let findings = match done.iter().any(Done::is_diverged_replay) {
@@ -334,7 +324,7 @@ async fn read_findings(
     hunts: usize,
     deadline: tokio::time::Instant,
 ) -> Result<Vec<Finding>> {
-    let Some(findings) = findings::fetch(&cluster.coordinator, id).await? else {
+    let Some(findings) = client::findings::fetch(&cluster.coordinator, id).await? else {
         return findings::legacy::findings(&cluster.coordinator, id, done, hunts, deadline).await;
     };
     if findings.ignores_accepted {
@@ -350,7 +340,7 @@ async fn read_findings(
     let limit = hunt_limit(batch);
     if ![0, limit, ReplayOptions::default().hunts].contains(&hunts) {
         output::eprint_line(format_args!(
-            "heddle: ignoring --hunts {hunts}: {id} was submitted with --hunts {limit}"
+            "heddle: ignoring --max-hunts {hunts}: {id} was submitted with --max-hunts {limit}"
         ));
     }
     Ok(findings.list)

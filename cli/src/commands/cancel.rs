@@ -2,7 +2,7 @@
 
 use crate::args::Cancel;
 use crate::cluster::Cluster;
-use crate::commands::get::away as coordinator_error; // TEMPORARY: moves to `crate::exit`.
+use crate::exit::coordinator_error;
 use crate::exit::{NOTHING, OK, coded};
 use crate::output::counted;
 use anyhow::Result;

@@ -33,13 +33,12 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
     let recording = place::open_locally(cluster, &recording, &command.qemu);
-    let icount = resolve_within(&recording, &(&command.at).into()).await.map_err(place::with_exit_code)?;
+    let icount = resolve_within(&recording, &(&command.at).into()).await?;
     let options = DebugOptions {
         listen: command.listen,
         notify: Box::new(|notice| output::eprint_line(format_args!("heddle: {notice}"))),
     };
-    let server =
-        recording.backend().debug(&recording, icount, options).await.map_err(place::with_exit_code)?;
+    let server = recording.backend().debug(&recording, icount, options).await?;
     print(&command.recording, &server.target, format)?;
     server.serve_until(crate::serve::shutdown_signal()).await?;
     Ok(OK)
@@ -58,7 +57,7 @@ fn print(name: &str, target: &GdbTarget, format: Format) -> Result<()> {
             message: early_end.as_ref().unwrap_or(&target.monitor_output),
             gdb_commands: commands,
         };
-        return output::value(format, &serde_json::to_value(view)?);
+        return output::value(format, &view);
     }
     if let Some(reason) = early_end {
         output::line(reason.clone())?;

@@ -1,6 +1,6 @@
 //! `heddle diff`: compares the event logs of two recordings, or dispatches to the command's other forms.
 
-use super::{diff_bad, diff_batch, place, recordings};
+use super::{diff_bad, diff_batch, recordings};
 use crate::args::{Diff, Format};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK};
@@ -34,8 +34,7 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
     if !log_diff::has_comparable_digests(&a.manifest, &b.manifest) {
         eprintln!("ignoring digest events, because the two recordings have them at different icounts");
     }
-    let diff =
-        log_diff::diff(&cluster.store, &a.manifest, &b.manifest).await.map_err(place::with_exit_code)?;
+    let diff = log_diff::diff(&cluster.store, &a.manifest, &b.manifest).await?;
     let view = match &diff {
         LogDiff::Equal { events } => DiffView { equal: true, events: Some(*events), difference: None },
         LogDiff::Different(difference) => {
@@ -43,7 +42,7 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
         }
     };
     match (format, view.difference) {
-        (Format::Json | Format::Yaml, _) => output::value(format, &serde_json::to_value(&view)?)?,
+        (Format::Json | Format::Yaml, _) => output::value(format, &view)?,
         (_, None) => output::line(format!("equal: {} events", output::grouped(a.row.committed_events)))?,
         (_, Some(difference)) => output::line(format!(
             "{} at event {}\n   {:<12} {}\n   {:<12} {}",

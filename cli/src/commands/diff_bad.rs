@@ -16,7 +16,7 @@ pub async fn run(cluster: &Cluster, [a, b, bad]: [&str; 3], format: Format) -> R
     let good = [&observe(cluster, a).await?, &observe(cluster, b).await?];
     let diff = run_diff::diff(good, &observe(cluster, bad).await?);
     match format {
-        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&diff)?)?,
+        Format::Json | Format::Yaml => output::value(format, &diff)?,
         _ => print(&diff, &plain(bad))?,
     }
     Ok(if diff.equal { OK } else { DIVERGED })

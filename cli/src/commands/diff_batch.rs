@@ -1,12 +1,12 @@
 //! `heddle diff batch A B`: lists the findings that appeared and disappeared between two batches.
 
-use super::batch::client;
 use super::findings;
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, NOTHING, OK, coded};
 use crate::output;
 use anyhow::Result;
+use heddle_coordinator_client::{self as client, Error, batches};
 use heddle_proto::finding::Finding;
 use serde::Serialize;
 
@@ -37,7 +37,7 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
     let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
     let Comparison { new, gone, same } = &comparison;
     if output::is_machine_readable(format) {
-        output::value(format, &serde_json::to_value(&comparison)?)?;
+        output::value(format, &comparison)?;
     } else {
         for (heading, list) in [("new", new), ("gone", gone)] {
             for finding in list {
@@ -55,18 +55,18 @@ async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> 
     if let Ok(Some(findings)) = stored {
         return Ok(findings);
     }
-    let row = client::find(&cluster.coordinator, batch).await?;
-    if row.diverged == 0 && client::is_over(&row) {
+    let row = batches::find(&cluster.coordinator, batch).await?;
+    if row.diverged == 0 && batches::is_over(&row) {
         return Ok(vec![]);
     }
     // Up to here, the answer does not depend on permission to read findings.
     stored?;
-    if !client::is_over(&row) {
-        return Err(coded(NOTHING, format!("{batch} has not ended: heddle wait {batch}")));
+    if !batches::is_over(&row) {
+        return Err(coded(NOTHING, format!("{batch} is still running; run `heddle wait {batch}` first")));
     }
     // A batch has no stored findings if they are too large, or if it ended under release 0.5.0 while no client waited.
-    let computed = findings::fetch(&cluster.coordinator, batch).await?;
-    Ok(computed.ok_or_else(|| findings::needs_upgrade("compare", batch))?.list)
+    let computed = client::findings::fetch(&cluster.coordinator, batch).await?;
+    Ok(computed.ok_or_else(|| Error::FindingsUnsupported { action: "compare", batch: batch.into() })?.list)
 }
 
 #[cfg(test)]

@@ -77,37 +77,3 @@ impl Printer {
         }
     }
 }
-
-// TEMPORARY: everything below exists only for modules that still import it from here.
-use super::recordings::Recording;
-use heddle_proto::view::RecordingView;
-
-/// Converts an error status of the coordinator into an error with an exit code.
-pub fn away(status: tonic::Status) -> anyhow::Error {
-    crate::exit::server_error("the coordinator", &status)
-}
-
-/// See [`RecordingView::RESULT`].
-pub const RESULT: &str = RecordingView::RESULT;
-/// See [`RecordingView::FIELDS`].
-pub const FIELDS: [&str; 16] = RecordingView::FIELDS;
-
-/// Returns a recording's view as JSON.
-pub fn recording_row(recording: &Recording) -> serde_json::Value {
-    serde_json::to_value(listing::recording_view(recording)).unwrap_or_default()
-}
-
-/// See [`View::value_of`].
-pub fn value_of(row: &serde_json::Value, key: &str) -> Option<String> {
-    <RecordingView as serde::Deserialize>::deserialize(row).ok()?.value_of(key, heddle_link::clock::unix_ms())
-}
-
-/// See [`listing::add_replay_results`].
-pub async fn add_judged(cluster: &Cluster, rows: &mut [serde_json::Value]) -> Result<()> {
-    let mut views: Vec<RecordingView> = serde_json::from_value(rows.to_vec().into())?;
-    listing::add_replay_results(cluster, &mut views).await?;
-    for (row, view) in rows.iter_mut().zip(views) {
-        *row = serde_json::to_value(view)?;
-    }
-    Ok(())
-}

@@ -49,7 +49,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
         card.events = Some(inside.map(line).collect());
     }
     match format {
-        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&card)?)?,
+        Format::Json | Format::Yaml => output::value(format, &card)?,
         _ => output::line(report_text(&card, &command.recording, &override_options(&command)))?,
     }
     Ok(if card.outcome == JobOutcome::Match { OK } else { DIVERGED })

@@ -38,7 +38,7 @@ pub async fn run(cluster: &Cluster, command: Index, format: Format) -> Result<u8
     let seconds = started.elapsed().as_secs_f64();
     let summary = IndexSummary { recording: command.recording, snapshots, seconds, job: job.id };
     match format {
-        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
+        Format::Json | Format::Yaml => output::value(format, &summary)?,
         _ => output::line(text(&summary))?,
     }
     Ok(OK)

@@ -1,6 +1,7 @@
 //! `heddle label`: changes the labels of finished recordings.
 
 use super::{archive, recordings};
+use crate::archive_access::readable_error;
 use crate::args::{Format, Label};
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED, USAGE, coded};
@@ -39,7 +40,7 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
         let text = format!(
             "the legal hold was changed in the cluster, but not in the archive: {:#}. Run this command again when that \
              is fixed, or have an operator run `heddle archive push` for these recordings",
-            archive::readable_error(error)
+            readable_error(error)
         );
         return Err(coded(UNEXPECTED, text));
     }

@@ -20,7 +20,6 @@ mod findings;
 pub mod get;
 pub mod hunt;
 pub mod index;
-mod kernel;
 mod label;
 mod place;
 pub mod plot;

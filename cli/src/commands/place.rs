@@ -3,11 +3,9 @@
 use super::recordings::Recording;
 use crate::args::PositionArg;
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, DIVERGED, NOTHING, USAGE, coded};
 use anyhow::Result;
 use heddle_node::backend::{self, Emulators, TaskContext};
 use heddle_node::control::Replayed;
-use heddle_node::error::QueryError;
 use heddle_node::query::location::{self, Location};
 use std::path::PathBuf;
 
@@ -38,23 +36,11 @@ impl From<&PositionArg> for Location {
 
 /// Returns the icount of a location that was given on the command line.
 pub async fn icount(cluster: &Cluster, recording: &Recording, place: &PositionArg) -> Result<u64> {
-    location::resolve(&open_locally(cluster, recording, &[]), &place.into()).await.map_err(with_exit_code)
+    location::resolve(&open_locally(cluster, recording, &[]), &place.into()).await
 }
 
 /// Returns the icount at which each byte of a replay's console was printed.
 pub async fn printed_at(cluster: &Cluster, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
     let recording = open_locally(cluster, recording, &[]);
-    recording.backend().console_icounts(&recording, replayed).await.map_err(with_exit_code)
-}
-
-// TEMPORARY: belongs in `exit::code_of`.
-pub(super) fn with_exit_code(error: anyhow::Error) -> anyhow::Error {
-    let code = match error.downcast_ref() {
-        Some(QueryError::Invalid(_)) => USAGE,
-        Some(QueryError::NotFound(_)) => NOTHING,
-        Some(QueryError::Corrupt(_)) => CORRUPT,
-        Some(QueryError::Diverged(_)) => DIVERGED,
-        None => return error,
-    };
-    coded(code, format!("{error:#}"))
+    recording.backend().console_icounts(&recording, replayed).await
 }

@@ -2,7 +2,7 @@
 
 use super::console::Terminal;
 use super::recordings::parse_labels;
-use super::{kernel, record_cluster, repeat};
+use super::{record_cluster, repeat};
 use crate::args::{Format, RecordBuiltin, RecordCommon};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded, from_guest_code};
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use heddle_link::private::private_dir;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
 use heddle_node::console::Watermarks;
-use heddle_node::input_file;
+use heddle_node::input_file::{self, kernel};
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
 use heddle_proto::{Hash, Position, RecordingId};
 use heddle_replay_engine::guest;
@@ -108,7 +108,7 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         extra: BuiltinKeys { begins_at: recorded.from.icount },
     };
     match format {
-        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
+        Format::Json | Format::Yaml => output::value(format, &summary)?,
         Format::Name => output::line(recorded.name)?,
         Format::Table | Format::Wide => eprintln!(
             "recorded {}: {}, {}, {:.1} s",
@@ -208,7 +208,7 @@ fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest
 fn read_kernel(command: &RecordBuiltin) -> Result<Option<NamedFile>> {
     let Some(path) = &command.kernel else { return Ok(None) };
     let (name, bytes) = read_file(path)?;
-    let bytes = kernel::unpacked(&path.display().to_string(), bytes)?;
+    let bytes = kernel::unpack(&path.display().to_string(), bytes)?;
     Ok(Some((name, bytes)))
 }
 

@@ -105,7 +105,7 @@ async fn run_interactive(
                 seconds,
                 extra: ClusterKeys { batch: id },
             };
-            output::value(format, &serde_json::to_value(&summary)?)?;
+            output::value(format, &summary)?;
         }
         Format::Name => output::line(run.name)?,
         Format::Table | Format::Wide => eprintln!(

@@ -113,7 +113,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
         eprintln!("{}", recorded.stderr);
     }
     match format {
-        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(&summary)?)?,
+        Format::Json | Format::Yaml => output::value(format, &summary)?,
         Format::Name => output::line(recorded.name)?,
         Format::Table | Format::Wide => eprintln!(
             "recorded {}: {}, {}, {}, {:.1} s{}",

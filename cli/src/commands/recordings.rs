@@ -1,20 +1,19 @@
 //! Resolves the recording names, selectors and labels on a command line, and implements `heddle delete`.
 
-use super::get::{FIELDS, RESULT, add_judged, recording_row, value_of};
 use crate::args::{Delete, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, NOTHING, OK, USAGE, coded};
-use crate::output::{self, Column, counted, plain};
+use crate::listing::{add_replay_results, recording_view};
+use crate::output::{self, counted, plain};
 use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
-// TEMPORARY: callers should use `heddle_coordinator_client::log::read_all`.
-pub use heddle_coordinator_client::log::read_all as events;
 use heddle_coordinator_client::recordings::Listing;
+use heddle_link::clock::unix_ms;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
+use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_store::StoreClient;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -47,15 +46,15 @@ fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
 
 /// Returns the finished recordings that match a selector, oldest first. Fails if there are none.
 pub async fn selected(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
-    let request = v1::ListRequest { labels: selector.labels(&FIELDS), ..Default::default() };
+    let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
     let mut list = all(&cluster.store, request).await?;
     list.retain(|recording| recording.row.state != RecordingState::Recording);
-    let mut rows: Vec<Value> = list.iter().map(recording_row).collect();
-    if selector.is_about(RESULT) {
-        add_judged(cluster, &mut rows).await?;
+    let mut views: Vec<_> = list.iter().map(recording_view).collect();
+    if selector.is_about(RecordingView::RESULT) {
+        add_replay_results(cluster, &mut views).await?;
     }
-    let mut rows = rows.iter();
-    list.retain(|_| rows.next().is_some_and(|row| selector.selects(|key| value_of(row, key))));
+    let (mut views, now) = (views.iter(), unix_ms());
+    list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
     if list.is_empty() {
         return Err(coded(NOTHING, format!("no recording matches the selector {selector}")));
     }
@@ -84,11 +83,7 @@ pub fn reject_qemu_option(qemu_paths: &[PathBuf], name: &str) -> Result<()> {
 /// Prints the recordings that a `--dry-run` selected. `action` is a past participle such as "deleted".
 pub fn print_dry_run(selected: &[Recording], action: &str, format: Format) -> Result<u8> {
     if output::is_machine_readable(format) {
-        output::rows(
-            format,
-            &[Column("NAME", "name", false)],
-            &selected.iter().map(recording_row).collect::<Vec<_>>(),
-        )?;
+        output::table::list(format, &selected.iter().map(recording_view).collect::<Vec<_>>())?;
         return Ok(OK);
     }
     for recording in selected {

@@ -145,7 +145,7 @@ pub async fn run(cluster: &Cluster, repeat: &Repeat, name: &str, format: Format)
 
 fn print(summary: &Summary, format: Format) -> Result<()> {
     if output::is_machine_readable(format) {
-        return output::value(format, &serde_json::to_value(summary)?);
+        return output::value(format, summary);
     }
     let Summary { runs, failed, failures, kept, seconds } = summary;
     let percent = f64::from(*failed) / f64::from((*runs).max(1)) * 100.0;

@@ -7,26 +7,19 @@ use super::recordings::{self, Recording};
 use super::replay_range;
 use crate::args::{Format, Replay};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded};
+use crate::exit::{DIVERGED, OK, TIMEOUT, UNEXPECTED, coded};
 use crate::output::{self, counted, grouped};
-use crate::progress::Progress;
 use anyhow::Result;
-// TEMPORARY: callers should import this from `heddle_coordinator_client`.
-pub use heddle_coordinator_client::new_job_id;
-use heddle_coordinator_client::{Connection, JobSpec, Request, submit};
-use heddle_node::blocks::BlockCache;
-use heddle_node::builtin::replay::Span;
+use heddle_coordinator_client::JobSpec;
 use heddle_node::control::{Control, Replayed};
-use heddle_node::qemu::span::QemuSpan;
 use heddle_proto::report::ReplayReport;
-use heddle_proto::v1;
 use heddle_proto::verdict::{TaskResult, on_hart};
 use heddle_proto::wire::JobOutcome;
 use std::io::Write;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The width of the icount column that `--marks` prints before each console line.
+/// The width of the icount column that `--show-icount` prints before each console line.
 const ICOUNT_WIDTH: usize = 16;
 /// How long a cancelled replay may take to clean up.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,31 +55,10 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     Ok(if report.verdict == JobOutcome::Match { OK } else { DIVERGED })
 }
 
-/// Submits a job and waits until it ends or the timeout expires.
-// TEMPORARY: callers should use `Cluster::run_job`.
-pub async fn run_job(
-    cluster: &Cluster,
-    request: v1::SubmitRequest,
-    timeout: Option<u64>,
-    format: Format,
-) -> Result<v1::JobRow> {
-    cluster.run_job(Request::Job(request), timeout, format).await
-}
-
-/// Submits a job and waits until it ends.
-// TEMPORARY: callers should use `heddle_coordinator_client::submit`.
-pub async fn wait_job(
-    coordinator: Connection,
-    request: v1::SubmitRequest,
-    _progress: Option<Progress>,
-) -> Result<v1::JobRow> {
-    Ok(submit(&coordinator, Request::Job(request)).await?.finish(|_| {}).await?)
-}
-
 /// Prints the report of a replay.
 pub(super) fn print(report: &ReplayReport, name: &str, format: Format) -> Result<()> {
     match format {
-        Format::Json | Format::Yaml => output::value(format, &serde_json::to_value(report)?),
+        Format::Json | Format::Yaml => output::value(format, report),
         Format::Name => output::line(report.verdict.into()),
         Format::Table | Format::Wide => {
             let mut text = format!(
@@ -129,7 +101,9 @@ async fn replay_within(
     let control = Control { collect_console_icounts: command.show_icount, ..Control::default() };
     let cancel = control.cancel.clone();
     let limit = Duration::from_secs(seconds.unwrap_or(u64::from(u32::MAX)));
-    let mut replay = Box::pin(replay_here(cluster, recording, command, control));
+    let build = recording.resolve_build(command.against.as_deref());
+    let recording = place::open_locally(cluster, recording, &command.qemu);
+    let mut replay = Box::pin(recording.replay(build, control));
     if let Ok(done) = tokio::time::timeout(limit, replay.as_mut()).await {
         return done;
     }
@@ -137,35 +111,6 @@ async fn replay_within(
     // The thread that monitors QEMU must see the cancellation and stop QEMU before this process exits.
     let _ = tokio::time::timeout(CANCEL_TIMEOUT, replay.as_mut()).await;
     Err(coded(TIMEOUT, format!("the replay did not finish within {} s", limit.as_secs())))
-}
-
-/// Replays the whole recording in this process.
-pub(super) async fn replay_here(
-    cluster: &Cluster,
-    recording: &Recording,
-    command: &Replay,
-    control: Control,
-) -> Result<Replayed> {
-    let name = recording.build(command.against.as_deref());
-    let name = name.as_ref().unwrap_or(&recording.manifest.build);
-    let blocks = BlockCache::new(cluster.store.clone());
-    let bounds = v1::SpanBounds::default();
-    if recording.manifest.qemu().is_some() {
-        let offered = crate::serve::find_qemu_builds(&command.qemu).await;
-        let build = offered.into_iter().find(|build| build.has_name(name));
-        let build = build.ok_or_else(|| {
-            coded(INCOMPATIBLE, format!("{name} is not on this machine; --qemu names another QEMU"))
-        })?;
-        let span = QemuSpan::fetch(&cluster.store, &blocks, recording.id(), bounds).await?;
-        tokio::task::spawn_blocking(move || heddle_node::qemu::replay::replay(&span, &build, &control))
-            .await?
-    } else {
-        let build = name
-            .parse()
-            .map_err(|error: heddle_replay_engine::builds::UnknownBuild| anyhow::Error::new(error))?;
-        let span = Span::fetch(&cluster.store, &blocks, recording.id(), bounds).await?;
-        heddle_node::builtin::replay::replay(span, build, control).await
-    }
 }
 
 /// Prefixes each console line with the icount at which the guest printed the line's first byte.

@@ -21,10 +21,10 @@ pub(super) async fn run(
     command: &Replay,
     format: Format,
 ) -> Result<u8> {
-    let build = recording.build(command.against.as_deref());
+    let build = recording.resolve_build(command.against.as_deref());
     let recording = place::open_locally(cluster, recording, &[]);
     let [from, to] = [&command.from, &command.to].map(|place| place.as_ref().map(Location::from));
-    let range = Range::resolve(&recording, from, to).await.map_err(place::with_exit_code)?;
+    let range = Range::resolve(&recording, from, to).await?;
     let started = Instant::now();
     let control = Control::default();
     let cancel = control.cancel.clone();
@@ -33,7 +33,7 @@ pub(super) async fn run(
         cancel.store(true, Ordering::Relaxed);
         return Err(coded(TIMEOUT, format!("the replay has not ended in {} s", timeout.as_secs())));
     };
-    let verdict = verdict.map_err(place::with_exit_code)?;
+    let verdict = verdict?;
     let report = ReplayReport::of_verdict(&verdict, started.elapsed().as_secs_f64());
     print(&report, &command.recording, format)?;
     Ok(if verdict.is_match() { OK } else { DIVERGED })

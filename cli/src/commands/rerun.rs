@@ -1,7 +1,6 @@
 //! `heddle rerun`: runs the guests of existing recordings again on the cluster, and records the new runs.
 
 use super::batch::{self, Wanted};
-use super::kernel;
 use super::recordings::{self, Recording, parse_labels};
 use crate::args::{Format, Rerun};
 use crate::cluster::{Cluster, user_work};
@@ -11,6 +10,7 @@ use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::blocks::put_image;
 use heddle_node::input_file;
+use heddle_node::input_file::kernel;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
 use heddle_store::StoreClient;
@@ -72,7 +72,7 @@ async fn store_replacements(
         };
         let mut bytes: bytes::Bytes = bytes.into();
         if selected.iter().any(is_kernel) {
-            bytes = kernel::unpacked(path, bytes)?;
+            bytes = kernel::unpack(path, bytes)?;
         }
         let file = std::path::Path::new(path).file_name().unwrap_or_default().to_string_lossy();
         // Store the file for every recording, because a node reads only files that belong to its job's

@@ -32,11 +32,11 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     let memory =
         command.memory.map(|MemoryRange { address, bytes }| MemoryRequest { address, bytes, is_virtual });
     let request = StateRequest { hart: command.hart, memory };
-    let state = state_at(&recording, &(&command.at).into(), request).await.map_err(place::with_exit_code)?;
+    let state = state_at(&recording, &(&command.at).into(), request).await?;
     match format {
         Format::Json | Format::Yaml => {
             let view = StateView { recording: &command.recording, state: &state };
-            output::value(format, &serde_json::to_value(view)?)?;
+            output::value(format, &view)?;
         }
         _ => output::line(state_text(&command.recording, &state, command.show_devices))?,
     }

@@ -43,7 +43,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     check_urls(replicas.iter().chain([&coordinator]))?;
     if emulators.is_some() {
         heddle_node::qemu::install::uploaded::check_namespaces()
-            .map_err(|error| coded(USAGE, format!("--emulators: {error:#}")))?;
+            .map_err(|error| coded(USAGE, format!("--allow-emulators: {error:#}")))?;
     }
     let listener = bind(listen, with_parent)?;
     let address = format!("{}://{listen}", tls::scheme());

@@ -12,6 +12,7 @@
 
 pub mod batches;
 mod error;
+pub mod findings;
 mod follow;
 pub mod log;
 pub mod recordings;

@@ -26,12 +26,6 @@ impl Recording {
         }
     }
 
-    /// Decodes the manifest in a row of the store.
-    // TEMPORARY: callers should use `from_row`.
-    pub fn of(row: v1::RecordingRow) -> anyhow::Result<Recording> {
-        Ok(Recording::from_row(row)?)
-    }
-
     /// Returns the id of the recording.
     pub fn id(&self) -> RecordingId {
         self.manifest.id
@@ -42,12 +36,6 @@ impl Recording {
     pub fn resolve_build(&self, name: Option<&str>) -> Option<String> {
         let name = name?;
         Some(if name.starts_with('+') { format!("{}{name}", self.manifest.build) } else { name.into() })
-    }
-
-    /// Returns the full name of the build that a user specified.
-    // TEMPORARY: callers should use `resolve_build`.
-    pub fn build(&self, name: Option<&str>) -> Option<String> {
-        self.resolve_build(name)
     }
 }
 

@@ -184,12 +184,6 @@ impl Entry {
         let (build, against) = (ARCHIVER.to_string(), ARCHIVER.to_string());
         Entry { recording: recording.id(), build, against, instructions: 0, can_split: false, files: 0 }
     }
-
-    /// Creates an entry for an archive job.
-    // TEMPORARY: callers should use `for_archive`.
-    pub fn of_archiver(recording: &Recording) -> Entry {
-        Entry::for_archive(recording)
-    }
 }
 
 /// Returns a random id such as `replay-3f2a9c01d4`. The client chooses ids so that a retried submission is idempotent.

@@ -7,8 +7,8 @@ use super::{Load, MESSAGE_BYTES_MAX, Measured, STALL, Timing};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use connection::{Connection, Incoming, Outgoing, ServerMessage};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -89,6 +89,48 @@ fn name(member: usize) -> String {
     format!("nats-{}", member + 1)
 }
 
+/// A server's configuration file.
+#[derive(Serialize)]
+struct ServerConfig<'a> {
+    server_name: &'a str,
+    listen: &'a SocketAddr,
+    max_payload: usize,
+    jetstream: JetStreamConfig,
+    cluster: ClusterConfig<'a>,
+}
+
+/// The directory and the size limits, in bytes, of a server's streams.
+#[derive(Serialize)]
+struct JetStreamConfig {
+    store_dir: String,
+    max_file_store: u64,
+    max_memory_store: u64,
+}
+
+/// The addresses at which the servers connect to each other.
+#[derive(Serialize)]
+struct ClusterConfig<'a> {
+    name: &'a str,
+    listen: &'a SocketAddr,
+    routes: Vec<String>,
+}
+
+/// The request that creates a stream. A limit of -1, or an age of 0, means no limit.
+#[derive(Serialize)]
+struct StreamConfig {
+    name: &'static str,
+    subjects: [&'static str; 1],
+    storage: &'static str,
+    num_replicas: usize,
+    retention: &'static str,
+    discard: &'static str,
+    max_bytes: u64,
+    max_age: u64,
+    max_msgs: i64,
+    max_msg_size: i64,
+    max_consumers: i64,
+}
+
 /// Returns a server's configuration file. NATS accepts JSON as configuration syntax.
 fn config(
     name: &str,
@@ -98,18 +140,18 @@ fn config(
     routes: &[SocketAddr],
 ) -> String {
     let routes: Vec<String> = routes.iter().map(|route| format!("nats://{route}")).collect();
-    let value = json!({
-        "server_name": name,
-        "listen": client.to_string(),
-        "max_payload": MESSAGE_BYTES_MAX,
-        "jetstream": {
-            "store_dir": store.display().to_string(),
-            "max_file_store": STORE_BYTES,
-            "max_memory_store": 64 << 20,
+    let config = ServerConfig {
+        server_name: name,
+        listen: client,
+        max_payload: MESSAGE_BYTES_MAX,
+        jetstream: JetStreamConfig {
+            store_dir: store.display().to_string(),
+            max_file_store: STORE_BYTES,
+            max_memory_store: 64 << 20,
         },
-        "cluster": { "name": "bench", "listen": route.to_string(), "routes": routes },
-    });
-    format!("{value:#}")
+        cluster: ClusterConfig { name: "bench", listen: route, routes },
+    };
+    serde_json::to_string_pretty(&config).expect("the configuration contains only strings and numbers")
 }
 
 /// Returns the address of the stream's leader, and creates the stream if necessary. Fails unless both
@@ -119,12 +161,20 @@ async fn stream_leader(clients: &[SocketAddr]) -> Result<SocketAddr> {
     let mut connection = Connection::open(*any).await?;
     let mut stream = connection.request(INFO, b"").await?;
     if stream["error"]["err_code"] == STREAM_NOT_FOUND {
-        let config = json!({
-            "name": "BENCH", "subjects": ["bench.>"], "storage": "file", "num_replicas": MEMBERS,
-            "retention": "limits", "discard": "old", "max_bytes": STREAM_BYTES, "max_age": 0,
-            "max_msgs": -1, "max_msg_size": -1, "max_consumers": -1,
-        });
-        stream = connection.request(CREATE, config.to_string().as_bytes()).await?;
+        let config = StreamConfig {
+            name: "BENCH",
+            subjects: ["bench.>"],
+            storage: "file",
+            num_replicas: MEMBERS,
+            retention: "limits",
+            discard: "old",
+            max_bytes: STREAM_BYTES,
+            max_age: 0,
+            max_msgs: -1,
+            max_msg_size: -1,
+            max_consumers: -1,
+        };
+        stream = connection.request(CREATE, &serde_json::to_vec(&config)?).await?;
     }
     let (error, cluster) = (&stream["error"], &stream["cluster"]);
     ensure!(error.is_null(), "JetStream returned an error: {error}");

@@ -2,16 +2,16 @@
 
 use crate::archive_access::probe;
 use crate::args::Scheduling;
-use crate::cluster::Cluster;
-use crate::commands::batch::{self, client};
+use crate::cluster::{Cluster, user_work};
+use crate::commands::batch;
 use crate::commands::recordings::Recording;
 use crate::listing;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::is_current;
 use heddle_archive::push::push;
+use heddle_coordinator_client::{Entry, JobSpec, Request, submit};
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
 use heddle_proto::manifest::HOLD;
-use heddle_proto::wire::JobKind;
 use heddle_proto::{RecordingId, v1};
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()
 async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recording>> {
     let (mut outdated, mut can_probe) = (vec![], true);
     for id in ids {
-        let recording = Recording::of(cluster.store.get(*id).await?)?;
+        let recording = Recording::from_row(cluster.store.get(*id).await?)?;
         let row = &recording.row;
         let mut is_outdated = row.archived.is_some() && !is_current(row);
         // After a rollback or a restore from a backup, the archive can have entries that the row does not know of.
@@ -71,19 +71,16 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
 /// Pushes the recordings in a batch, without printing the results. Returns the error of the first job that
 /// failed.
 async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording]) -> Result<Option<String>> {
-    let plan = v1::BatchPlan {
-        guest: serde_json::to_vec(&ArchiveStep::Push { keeps_here: true })?.into(),
-        ..batch::plan(JobKind::Archive, "legal hold".into(), &Scheduling { priority: i32::MAX, slots: 0 })
-    };
-    let mut results = client::Following::new(&cluster.coordinator, &plan.id);
+    let spec = JobSpec::Archive(ArchiveStep::Push { keeps_here: true });
+    let plan = user_work(spec, &Scheduling { priority: i32::MAX, slots: 0 }).batch_plan("legal hold".into());
     let timed_out = format!("the nodes did not finish batch {} within {} s", plan.id, TIMEOUT.as_secs());
-    client::submit(&cluster.coordinator, plan, recordings.iter().map(client::Entry::of_archiver).collect())
-        .await?;
+    let entries = recordings.iter().map(Entry::for_archive).collect();
+    let mut results = submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;
     let (mut first_error, mut deadline) = (None, tokio::time::Instant::now() + TIMEOUT);
-    while let Some((jobs, _)) =
+    while let Some(update) =
         tokio::time::timeout_at(deadline, results.next()).await.context(timed_out.clone())??
     {
-        for job in jobs {
+        for job in update.ended {
             deadline = tokio::time::Instant::now() + TIMEOUT;
             first_error = first_error
                 .or(batch::result::Done::new(&job, None).what.err().map(|error| format!("{error:#}")));

@@ -4,23 +4,19 @@ use crate::output;
 use anyhow::Result;
 use heddle_archive::notes::{self, Note};
 use heddle_archive::{Archive, Bucket, Catalog};
+use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
 use std::collections::HashSet;
-
-/// The key prefixes of the coordinator's notes that are archived together with the recordings.
-const PREFIXES: [&str; 4] = ["findings/", "accepted/", "judged/", "proved/"];
-/// The key prefix of finished jobs and batches. Only backups contain these notes.
-pub const ENDED: &str = "ended/";
 
 /// Returns the key under which the cluster stores the sequence number of the last notes object that it wrote
 /// to `archive`.
 fn last_written_key(archive: &Archive) -> String {
-    format!("archive/notes/{}", archive.settings.owner)
+    format!("{ARCHIVE}notes/{}", archive.settings.owner)
 }
 
 /// Returns the cluster's results and accepted findings.
 pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     let mut all = vec![];
-    for prefix in PREFIXES {
+    for prefix in BACKED_UP {
         all.extend(catalog.notes(prefix).await?.into_iter().map(|note| (note.key, note.value.to_vec())));
     }
     Ok(all)
@@ -32,7 +28,7 @@ pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
     let known: HashSet<String> = read_from_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
     for (key, value) in notes {
-        if !known.contains(&key) && PREFIXES.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
+        if !known.contains(&key) && BACKED_UP.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
             catalog.set_raw_note(key, value).await?;
         }
     }

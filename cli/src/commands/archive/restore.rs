@@ -216,7 +216,7 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
             bytes_stored: entry.log.iter().map(|part| u64::from(part.bytes)).sum(),
             ..Default::default()
         };
-        let recording = Recording::of(row)?;
+        let recording = Recording::from_row(row)?;
         if recording_view(&recording).matches(selector, unix_ms()) {
             needs_emulators |= recording.manifest.qemu().is_some();
             selected.push(name);

@@ -149,7 +149,8 @@ async fn relocate(
 
     let incomplete = incomplete_recordings(catalog, &new).await?;
     let archived = incomplete.into_iter().filter(|recording| recording.row.archived.is_some());
-    let to_upload = archived.map(|recording| Recording::of(recording.row)).collect::<Result<Vec<_>>>()?;
+    let to_upload =
+        archived.map(|recording| Recording::from_row(recording.row)).collect::<Result<Vec<_>, _>>()?;
     if !to_upload.is_empty() {
         eprintln!("uploading {} that {url} lacks", counted(to_upload.len(), "recording"));
     }
@@ -173,7 +174,8 @@ async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
         // show this. Completing the pull reveals whether the replicas have everything.
         if is_evicted || catalog.store.shelve(id, true).await.is_err() {
             lacking.push(
-                Recording::of(row).map_or_else(|_| id.short(), |recording| plain(&recording.manifest.name)),
+                Recording::from_row(row)
+                    .map_or_else(|_| id.short(), |recording| plain(&recording.manifest.name)),
             );
         }
     }

@@ -5,17 +5,17 @@ use super::cost::{Cost, count_fitting, show_progress};
 use super::notes;
 use crate::archive_access::{measure, open_cluster};
 use crate::args::{ArchiveTargets, Format, Scheduling};
-use crate::cluster::Cluster;
-use crate::commands::batch::{self, Wanted, client::Entry};
+use crate::cluster::{Cluster, user_work};
+use crate::commands::batch::{self, Wanted};
 use crate::commands::recordings::{self, Recording};
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, grouped};
 use anyhow::Result;
+use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::qemu::BROUGHT;
 use heddle_proto::v1;
-use heddle_proto::wire::JobKind;
 use std::collections::BTreeSet;
 
 /// Applies `step` to the recordings that the command line selects.
@@ -60,15 +60,12 @@ pub async fn apply_step(
     (step, share): (ArchiveStep, &Scheduling),
     format: Format,
 ) -> Result<u8> {
-    let plan = v1::BatchPlan {
-        guest: serde_json::to_vec(&step)?.into(),
-        ..batch::plan(JobKind::Archive, selected_by, share)
-    };
+    let plan = user_work(JobSpec::Archive(step), share).batch_plan(selected_by);
     let wanted = Wanted { is_ours: true, hides_progress: step != ArchiveStep::Verify, ..Wanted::default() };
     let run = async |selected: Vec<Recording>| match selected.is_empty() {
         true => Ok(OK),
         false => {
-            let entries = selected.iter().map(Entry::of_archiver).collect();
+            let entries = selected.iter().map(Entry::for_archive).collect();
             batch::run(cluster, plan, entries, selected, &wanted, format).await
         }
     };

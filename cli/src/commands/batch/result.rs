@@ -6,6 +6,7 @@ use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
 use crate::junit::{Case, Outcome};
 use crate::output::{self, grouped, plain};
 use anyhow::Result;
+use heddle_coordinator_client::Error as ClientError;
 use heddle_proto::archive::Archived;
 use heddle_proto::finding::{Classification, Finding};
 use heddle_proto::report::{CANCELLED, Card, JobResult, ReplayReport};
@@ -107,18 +108,9 @@ enum Details<'a> {
     },
 }
 
-/// Why a job failed.
-pub fn failure(job: &v1::JobRow) -> anyhow::Error {
-    let (error, incompatible) = match serde_json::from_slice(&job.result) {
-        Ok(JobResult::Failed { error, incompatible }) => (error, incompatible),
-        _ => ("failed".to_string(), false),
-    };
-    coded(if incompatible { INCOMPATIBLE } else { UNEXPECTED }, format!("job {}: {error}", job.id))
-}
-
 fn what(job: &v1::JobRow, seconds: f64) -> Result<What> {
     if job.state == JobState::Failed {
-        return Err(failure(job));
+        return Err(ClientError::from_failed_job(job).into());
     }
     Ok(match job.kind.parse()? {
         JobKind::Replay => What::Replayed(Box::new(ReplayReport::of_job(job, seconds)?)),

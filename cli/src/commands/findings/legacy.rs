@@ -4,23 +4,21 @@
 //! It does not store the result.
 
 use crate::commands::batch::result::{Done, What};
-use crate::commands::replay::{new_job_id, wait_job};
 use crate::exit::is_denied;
 use crate::output;
 use anyhow::Result;
 use heddle_coordinator::findings::{Analysis, Baseline, CONCURRENT_HUNTS, Hunt, Replay};
-use heddle_link::channel::Channel;
+use heddle_coordinator_client::{Connection, Request, new_job_id, submit};
 use heddle_proto::finding::Finding;
 use heddle_proto::report::Card;
 use heddle_proto::v1;
-use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::wire::JobKind;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Returns the findings for the results in `done`. Runs up to `hunts` hunts, and stops waiting for them at `deadline`.
 pub async fn findings(
-    coordinator: &CoordinatorClient<Channel>,
+    coordinator: &Connection,
     batch: &str,
     done: &[Done],
     hunts: usize,
@@ -64,18 +62,13 @@ fn to_replay(done: &Done) -> Option<Replay> {
     })
 }
 
-async fn run_hunts(
-    coordinator: &CoordinatorClient<Channel>,
-    batch: &str,
-    analysis: &mut Analysis,
-    limit: usize,
-) {
+async fn run_hunts(coordinator: &Connection, batch: &str, analysis: &mut Analysis, limit: usize) {
     let (mut running, mut hunts) = (JoinSet::new(), analysis.hunts(limit).into_iter());
     loop {
         while running.len() < CONCURRENT_HUNTS
             && let Some(hunt) = hunts.next()
         {
-            let job = wait_job(coordinator.clone(), request(batch, &hunt), None);
+            let job = run_job(coordinator.clone(), request(batch, &hunt));
             running.spawn(async move { (hunt, job.await) });
         }
         match running.join_next().await {
@@ -92,6 +85,10 @@ async fn run_hunts(
             None => return,
         }
     }
+}
+
+async fn run_job(coordinator: Connection, request: v1::SubmitRequest) -> Result<v1::JobRow> {
+    Ok(submit(&coordinator, Request::Job(request)).await?.finish(|_| {}).await?)
 }
 
 fn request(batch: &str, hunt: &Hunt) -> v1::SubmitRequest {

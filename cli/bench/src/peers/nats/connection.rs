@@ -19,6 +19,13 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
 
+/// The JSON argument of the `CONNECT` command.
+const CONNECT_OPTIONS: &str = concat!(
+    r#"{"verbose":false,"pedantic":false,"headers":false,"no_responders":false,"echo":true,"#,
+    r#""protocol":1,"lang":"rust","name":"heddle-bench","version":""#,
+    env!("CARGO_PKG_VERSION"),
+    r#""}"#,
+);
 /// The maximum length of a protocol line. The longest line, INFO, has about 600 bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// The maximum size of a received body. The client receives only replies, which have about 1 KB.
@@ -56,11 +63,7 @@ impl Connection {
         let incoming = Incoming { socket: BufReader::new(reading), line: String::new() };
         let outgoing = Outgoing { socket: BufWriter::with_capacity(BUFFER_BYTES, writing) };
         let mut connection = Connection { incoming, outgoing, inbox };
-        let options = serde_json::json!({
-            "verbose": false, "pedantic": false, "headers": false, "no_responders": false, "echo": true,
-            "protocol": 1, "lang": "rust", "name": "heddle-bench", "version": env!("CARGO_PKG_VERSION"),
-        });
-        let hello = format!("CONNECT {options}\r\nSUB {}* 1\r\nPING\r\n", connection.inbox);
+        let hello = format!("CONNECT {CONNECT_OPTIONS}\r\nSUB {}* 1\r\nPING\r\n", connection.inbox);
         connection.outgoing.write_text(&hello).await?;
         connection.outgoing.flush().await?;
         while !matches!(connection.incoming.next().await?, ServerMessage::Pong) {}

@@ -1,0 +1,58 @@
+//! Reads and accepts the findings that the coordinator computes for a batch of replays.
+
+use crate::{Connection, Error, Result, backoff};
+use heddle_link::channel::is_transient;
+use heddle_proto::finding::Finding;
+use heddle_proto::v1;
+use tonic::{Code, Status};
+
+/// The maximum size of a `Findings` reply. It allows for a million recordings that all diverged.
+const REPLY_BYTES_MAX: usize = 512 << 20;
+
+/// The findings of a batch, as the coordinator reports them to this user.
+pub struct Findings {
+    /// The findings. The one that affects the most recordings comes first.
+    pub list: Vec<Finding>,
+    /// Whether the batch has ended, so that the list will not change.
+    pub is_final: bool,
+    /// Whether accepted findings do not apply, because this user is label-scoped.
+    pub ignores_accepted: bool,
+}
+
+/// Returns the findings of a batch, or `None` if the coordinator is too old to compute findings.
+pub async fn fetch(coordinator: &Connection, batch: &str) -> Result<Option<Findings>> {
+    let mut coordinator = coordinator.clone().max_decoding_message_size(REPLY_BYTES_MAX);
+    let mut backoff = backoff();
+    let reply = loop {
+        match coordinator.findings(v1::FindingsRequest { batch: batch.into() }).await {
+            Ok(reply) => break reply.into_inner(),
+            Err(status) if is_unknown_method(&status) => return Ok(None),
+            Err(status) if is_transient(&status) && backoff.wait().await => {}
+            Err(status) => return Err(Error::Coordinator(status)),
+        }
+    };
+    let list = serde_json::from_slice(&reply.findings)
+        .map_err(|error| Error::InvalidFindings { batch: batch.into(), error })?;
+    Ok(Some(Findings { list, is_final: reply.is_final, ignores_accepted: reply.ignores_accepted }))
+}
+
+/// Accepts the findings of a batch, or withdraws the acceptance if `undo` is set. Returns the number of findings.
+pub async fn accept(coordinator: &Connection, batch: &str, undo: bool) -> Result<u32> {
+    match coordinator.clone().accept_findings(v1::AcceptFindingsRequest { batch: batch.into(), undo }).await {
+        Ok(reply) => Ok(reply.into_inner().findings),
+        Err(status) if is_unknown_method(&status) => {
+            Err(Error::FindingsUnsupported { action: "accept", batch: batch.into() })
+        }
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(Error::FindingsNotStored(status.message().into()))
+        }
+        Err(status) => Err(Error::Coordinator(status)),
+    }
+}
+
+/// Returns whether the coordinator does not know the method. With roles enabled, release 0.5.0 reserves unknown
+/// methods for the cluster's own components instead of answering `Unimplemented`.
+fn is_unknown_method(status: &Status) -> bool {
+    status.code() == Code::Unimplemented
+        || (status.code() == Code::PermissionDenied && status.message().contains("needs the role part"))
+}
