@@ -173,7 +173,7 @@ fn run_arguments(
             qemu_command.extend(original.by_ref());
             break;
         }
-        let (flag, value) = text.split_once('=').map_or((text, None), |(flag, value)| (flag, Some(value)));
+        let (flag, value) = split_option(text);
         if flag == "--seed" {
             let seed = value.map(OsString::from).or_else(|| original.next()).unwrap_or_default();
             let run_seed = seed.to_str().and_then(|seed| seed.parse::<u64>().ok());
@@ -191,6 +191,19 @@ fn run_arguments(
     arguments.extend(["--label".into(), format!("{SERIES}={series}").into()]);
     arguments.extend(qemu_command);
     arguments
+}
+
+/// Splits an argument into a flag and its attached value, if any: `--output=json`, `-o=json` or `-ojson`.
+fn split_option(argument: &str) -> (&str, Option<&str>) {
+    if argument.starts_with("--") {
+        return argument.split_once('=').map_or((argument, None), |(flag, value)| (flag, Some(value)));
+    }
+    match argument.split_at_checked(2) {
+        Some((flag, value)) if !value.is_empty() && flag.starts_with('-') => {
+            (flag, Some(value.strip_prefix('=').unwrap_or(value)))
+        }
+        _ => (argument, None),
+    }
 }
 
 /// Returns the recording that a run made. The series label distinguishes it from other recordings with the same name.
@@ -269,6 +282,32 @@ fn interrupt(child: &Child) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn run_arguments_omit_every_spelling_that_the_parser_accepts() {
+        let mut root = <crate::args::Args as clap::CommandFactory>::command();
+        root.build();
+        let record = root.find_subcommand("record").unwrap();
+        let is_removed = |long| REMOVED_OPTIONS.iter().any(|(flag, _)| flag.strip_prefix("--") == Some(long));
+        let arguments = |line: &str| run_arguments(line.split(' ').map(OsString::from), "x", 1, "s");
+        let options = record.get_subcommands().flat_map(|command| command.get_arguments());
+        for option in options.filter(|option| option.get_long().is_some_and(is_removed)) {
+            let longs = option.get_long().into_iter().chain(option.get_all_aliases().unwrap_or_default());
+            let shorts =
+                option.get_short().into_iter().chain(option.get_all_short_aliases().unwrap_or_default());
+            for flag in longs.map(|long| format!("--{long}")).chain(shorts.map(|short| format!("-{short}"))) {
+                let suffixes: &[&str] = match (option.get_action().takes_values(), flag.starts_with("--")) {
+                    (false, _) => &[""],
+                    (true, true) => &[" v", "=v", "=a=b"],
+                    (true, false) => &[" v", "=v", "v"],
+                };
+                for suffix in suffixes {
+                    let line = format!("record {flag}{suffix} builtin");
+                    assert_eq!(arguments(&line), arguments("record builtin"), "{line}");
+                }
+            }
+        }
+    }
 
     #[test]
     fn run_arguments_omit_the_repeat_options() {
