@@ -152,4 +152,8 @@ pub struct Plot {
     /// Image file to write, ending in .svg or .png. In this command, -o means --out and not --output.
     #[arg(short = 'o', long = "out", value_name = "FILE")]
     pub out: PathBuf,
+    /// Accepted like in every other command, but has no effect on the image.
+    // This replaces the global option with the same id, whose short form would collide with that of `--out`.
+    #[arg(long, value_name = "FORMAT", hide = true)]
+    pub output: Option<super::Format>,
 }

@@ -75,3 +75,33 @@ fn every_timeout_accepts_seconds_or_a_duration() {
         assert_eq!(seconds, years, "{command}");
     }
 }
+
+#[test]
+fn no_command_defines_a_flag_twice() {
+    // Clap's own checks run only in builds with debug assertions, so the flags are also compared here.
+    fn check(command: &clap::Command) {
+        let mut flags = std::collections::HashSet::new();
+        for arg in command.get_arguments() {
+            let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+            for flag in
+                longs.map(|long| format!("--{long}")).chain(arg.get_short().map(|short| format!("-{short}")))
+            {
+                assert!(flags.insert(flag.clone()), "{} defines {flag} twice", command.get_name());
+            }
+        }
+        command.get_subcommands().for_each(check);
+    }
+    let mut root = <Args as clap::CommandFactory>::command();
+    root.clone().debug_assert();
+    root.build();
+    check(&root);
+}
+
+#[test]
+fn short_o_names_the_image_only_after_plot() {
+    for line in ["heddle -o json plot a -o a.svg", "heddle plot a --output json -o a.svg"] {
+        let args = Args::try_parse_from(line.split(' ')).unwrap();
+        assert_eq!(args.output, Format::Json, "{line}");
+        assert!(matches!(args.command, Command::Plot(plot) if plot.out.as_os_str() == "a.svg"), "{line}");
+    }
+}
