@@ -3,7 +3,7 @@
 use crate::args::{Delete, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, NOTHING, OK, USAGE, coded};
-use crate::listing::{add_replay_results, recording_view};
+use crate::listing::{add_replay_results, needs_replay_results, recording_fields, recording_view};
 use crate::output::{self, counted, plain};
 use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
@@ -46,11 +46,22 @@ fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
 
 /// Returns the finished recordings that match a selector, oldest first. Fails if there are none.
 pub async fn selected(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
-    let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
+    select(cluster, selector, &recording_fields()).await
+}
+
+/// Like [`selected`], but a term such as `epoch=1` or `harts=2` matches only a label, unless its key is in
+/// [`RecordingView::FIELDS`]. A script that deletes by such a label must never delete recordings that lack the label.
+pub async fn selected_for_deletion(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
+    select(cluster, selector, &RecordingView::FIELDS).await
+}
+
+/// Evaluates a selector. A `KEY=VALUE` term can match a field only if its key is in `fields`.
+async fn select(cluster: &Cluster, selector: &Selector, fields: &[&str]) -> Result<Vec<Recording>> {
+    let request = v1::ListRequest { labels: selector.labels(fields), ..Default::default() };
     let mut list = all(&cluster.store, request).await?;
     list.retain(|recording| recording.row.state != RecordingState::Recording);
     let mut views: Vec<_> = list.iter().map(recording_view).collect();
-    if selector.is_about(RecordingView::RESULT) {
+    if needs_replay_results(selector) {
         add_replay_results(cluster, &mut views).await?;
     }
     let (mut views, now) = (views.iter(), unix_ms());
@@ -103,7 +114,7 @@ pub async fn delete(cluster: &Cluster, command: Delete, format: Format) -> Resul
         delete_named(&cluster.store, &command.name.unwrap_or_default()).await?;
         return Ok(OK);
     };
-    let selected = selected(cluster, selector).await?;
+    let selected = selected_for_deletion(cluster, selector).await?;
     if command.dry_run {
         return print_dry_run(&selected, "deleted", format);
     }
