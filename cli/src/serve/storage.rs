@@ -2,7 +2,7 @@
 
 use super::{bind, check_urls, shutdown_signal};
 use crate::cold;
-use crate::exit::{UNEXPECTED, USAGE, coded};
+use crate::exit::{UNEXPECTED, USAGE, coded, server_error};
 use crate::process::restart;
 use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
@@ -178,7 +178,10 @@ fn next_step(end: StopReason, uptime: Duration, may_replace: bool) -> Result<Nex
 /// `url`.
 async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     let mut client = StoreClient::new(vec![url.clone()]).at(&url)?;
-    let query = async { anyhow::Ok(timeout(JOIN_TIMEOUT, client.replicas(v1::ReplicasRequest {})).await??) };
+    let query = async {
+        let reply = timeout(JOIN_TIMEOUT, client.replicas(v1::ReplicasRequest {})).await?;
+        reply.map_err(|status| server_error("the replica", &status))
+    };
     let reply = match query.await.with_context(|| format!("cannot query {url} about its cluster")) {
         Ok(reply) => reply.into_inner(),
         // This is a restart, and the replica that `--join` names may have left the cluster long ago.
