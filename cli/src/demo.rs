@@ -168,10 +168,10 @@ impl Demonstration {
         story.step(
             "recorded",
             &format!(
-                "{} instructions, {} events, {} snapshots in {:.1} s; the log takes {} in {} ({} uncompressed)",
+                "{} instructions, {} events, {} in {:.1} s; the log takes {} in {} ({} uncompressed)",
                 output::grouped(recorded.instructions),
                 output::grouped(row.committed_events),
-                row.snapshots.len(),
+                output::counted(row.snapshots.len(), "snapshot"),
                 started.elapsed().as_secs_f64(),
                 output::bytes(row.bytes_stored),
                 output::counted(row.chunks, "chunk"),

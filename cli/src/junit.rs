@@ -1,59 +1,60 @@
-//! JUnit's XML, as Jenkins' own schema has it: a test case a recording.
+//! Writes JUnit XML reports that conform to the schema of Jenkins, with one test case for each recording.
 
 use std::fmt::Write;
 
 /// A test case.
 pub struct Case {
-    /// The suite's part of its name.
+    /// The class name, by which CI systems group test cases.
     pub class: String,
-    /// Its name.
+    /// The name of the test case.
     pub name: String,
-    /// How long it took.
+    /// The running time of the test case.
     pub seconds: f64,
-    /// How it ended.
+    /// The result of the test case.
     pub outcome: Outcome,
 }
 
-/// How a test case ended.
+/// The result of a test case.
 pub enum Outcome {
-    /// As it should.
+    /// The test passed.
     Passed,
-    /// It diverged: in one line, and all that is known.
+    /// The replay diverged or the guest failed. The fields are a one-line summary and the details.
     Failed(String, String),
-    /// It can't be judged.
+    /// An error prevented a verdict. The field is the error message.
     Error(String),
-    /// It was not run.
+    /// The test did not run.
     Skipped,
 }
 
-/// The report of one suite.
+/// Returns the XML report of one test suite.
 pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
-    let count = |is: fn(&Outcome) -> bool| cases.iter().filter(|case| is(&case.outcome)).count();
-    let numbers = format!(
+    let count =
+        |predicate: fn(&Outcome) -> bool| cases.iter().filter(|case| predicate(&case.outcome)).count();
+    let totals = format!(
         "tests=\"{}\" failures=\"{}\" errors=\"{}\"",
         cases.len(),
         count(|outcome| matches!(outcome, Outcome::Failed(..))),
         count(|outcome| matches!(outcome, Outcome::Error(_))),
     );
     let skipped = count(|outcome| matches!(outcome, Outcome::Skipped));
-    let suite = escaped(suite);
+    let suite = escape(suite);
     let mut text = format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites name=\"heddle\" {numbers} time=\"{seconds:.3}\">\n\
-         <testsuite name=\"{suite}\" {numbers} skipped=\"{skipped}\" time=\"{seconds:.3}\">\n"
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites name=\"heddle\" {totals} time=\"{seconds:.3}\">\n\
+         <testsuite name=\"{suite}\" {totals} skipped=\"{skipped}\" time=\"{seconds:.3}\">\n"
     );
     for case in cases {
-        let (class, name) = (escaped(&case.class), escaped(&case.name));
+        let (class, name) = (escape(&case.class), escape(&case.name));
         let _ = write!(text, "<testcase classname=\"{class}\" name=\"{name}\" time=\"{:.3}\"", case.seconds);
         let _ = match &case.outcome {
             Outcome::Passed => writeln!(text, "/>"),
-            Outcome::Failed(line, card) => writeln!(
+            Outcome::Failed(line, details) => writeln!(
                 text,
                 "><failure message=\"{}\" type=\"divergence\">{}</failure></testcase>",
-                escaped(line),
-                escaped(card)
+                escape(line),
+                escape(details)
             ),
-            Outcome::Error(why) => {
-                writeln!(text, "><error message=\"{}\" type=\"error\"/></testcase>", escaped(why))
+            Outcome::Error(message) => {
+                writeln!(text, "><error message=\"{}\" type=\"error\"/></testcase>", escape(message))
             }
             Outcome::Skipped => writeln!(text, "><skipped/></testcase>"),
         };
@@ -61,8 +62,8 @@ pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
     text + "</testsuite>\n</testsuites>\n"
 }
 
-/// Text as XML has it, without the characters that it can't have.
-fn escaped(text: &str) -> String {
+/// Escapes text for XML, and replaces the characters that XML forbids with U+FFFD.
+fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_name_has_in_it_stays_text() {
+    fn escapes_markup_and_control_characters() {
         let case = Case {
             class: "nightly".into(),
             name: "a<b>&\"c\"\u{1b}[2J".into(),

@@ -24,12 +24,12 @@ use heddle_proto::view::CompactionView;
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     match command {
         Command::Set(command) => set::run(cluster, command, format).await,
-        Command::Push { targets: of, keep_local: keep_here } => {
-            steps::run(cluster, of, ArchiveStep::Push { keeps_here: keep_here }, format).await
+        Command::Push { targets, keep_local } => {
+            steps::run(cluster, targets, ArchiveStep::Push { keeps_here: keep_local }, format).await
         }
         Command::Apply(command) => rules::run(cluster, command, format).await,
-        Command::Pull { targets: of } => steps::run(cluster, of, ArchiveStep::Pull, format).await,
-        Command::Verify { targets: of } => steps::run(cluster, of, ArchiveStep::Verify, format).await,
+        Command::Pull { targets } => steps::run(cluster, targets, ArchiveStep::Pull, format).await,
+        Command::Verify { targets } => steps::run(cluster, targets, ArchiveStep::Verify, format).await,
         Command::Compact { level, limit } => compact(cluster, level, limit, format).await,
         Command::Sweep { dry_run, older_than, remove_unreferenced } => {
             let options = Options {

@@ -1,7 +1,7 @@
 //! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
 
 use super::archive::steps;
-use super::batch::{self, Wanted, with_events};
+use super::batch::{self, WaitOptions, with_events};
 use super::recordings::{self, Recording};
 use super::rounds::run_periodically;
 use crate::archive_access::readable_error;
@@ -71,9 +71,15 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     }
     let plan = user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(description);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
-    let replayed =
-        batch::run(cluster, plan, entries, sample, &Wanted { is_ours: true, ..Wanted::default() }, format)
-            .await?;
+    let replayed = batch::run(
+        cluster,
+        plan,
+        entries,
+        sample,
+        &WaitOptions { cancels_on_timeout: true, ..WaitOptions::default() },
+        format,
+    )
+    .await?;
     Ok(if replayed == OK { verified } else { replayed })
 }
 

@@ -1,4 +1,5 @@
-//! Many recordings at once: as one batch, which goes on without whoever asked for it.
+//! Submits a batch, prints its results as they arrive, and summarizes them. A batch keeps running on the cluster if
+//! this process exits.
 
 pub mod result;
 
@@ -10,7 +11,7 @@ use crate::exit::{
     DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded, coordinator_error, is_denied,
 };
 use crate::junit::{self, Case, Outcome};
-use crate::output;
+use crate::output::{self, counted};
 use crate::process::write_output_file;
 use crate::progress::Progress;
 use crate::serve::shutdown_signal;
@@ -23,7 +24,7 @@ use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
-use result::{Done, Excuse, What};
+use result::{Exemption, FinishedJob, JobOutput};
 use serde::Serialize;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -43,54 +44,55 @@ struct Summary<'a> {
     seconds: f64,
 }
 
-/// What a user wants to know of a batch.
+/// The options that control how a command waits for a batch and reports its results.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
-    /// Write JUnit's XML.
+pub struct WaitOptions {
+    /// The path of the JUnit XML report to write.
     pub junit: Option<PathBuf>,
     /// For a new batch, the maximum number of divergences that the coordinator hunts. For an existing batch, 0 means
     /// that the client does not wait for the hunts.
     pub hunts: usize,
-    /// Give up after so many seconds.
+    /// The maximum time to wait, in seconds.
     pub timeout: Option<u64>,
-    /// Who gives up ends the batch, too.
-    pub is_ours: bool,
-    /// The caller shows how far it is.
+    /// Whether the batch is cancelled when the timeout expires.
+    pub cancels_on_timeout: bool,
+    /// Whether to omit the progress bar, because the caller shows its own.
     pub hides_progress: bool,
 }
 
-/// `heddle replay -l`: exit 3 if one diverged.
+/// Runs `heddle replay -l`, which replays the selected recordings in a batch. Returns exit code 3 if any diverged.
 pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, format: Format) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
     if command.dry_run {
         return recordings::print_dry_run(&selected, "replayed", format);
     }
     let against = command.against.as_deref();
-    // Where findings are known already, there may be others behind them: each span is judged from its own snapshot.
-    let is_known = against.is_some()
+    // An accepted divergence could hide a new one later in the same recording. So if any findings are accepted, every
+    // span is verified separately, starting from its own snapshot.
+    let has_accepted = against.is_some()
         && match findings::accepted(&cluster.coordinator).await {
-            // Accepted findings do not apply to a label-scoped user, who is told so if anything diverges.
+            // Accepted findings do not apply to a label-scoped user, who gets a warning if anything diverges.
             Err(error) if is_denied(&error) => false,
             accepted => !accepted?.is_empty(),
         };
-    let spans = if is_known { u32::MAX } else { command.spans.unwrap_or(0) };
+    let spans = if has_accepted { u32::MAX } else { command.spans.unwrap_or(0) };
     let work = Work {
         max_failures: command.fail_fast.into(),
         ..user_work(JobSpec::Replay { spans }, &command.scheduling)
     };
     let plan = work.batch_plan(selector.to_string());
-    let wanted = Wanted {
+    let options = WaitOptions {
         junit: command.junit.clone(),
         hunts: command.hunts,
         timeout: command.timeout,
-        is_ours: true,
+        cancels_on_timeout: true,
         hides_progress: false,
     };
     let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
-    run(cluster, plan, entries, selected, &wanted, format).await
+    run(cluster, plan, entries, selected, &options, format).await
 }
 
-/// Those that somebody has run: others are guests alone, or emulators.
+/// Removes the recordings that have no events, such as stored guests and uploaded emulators. Fails if none remain.
 pub fn with_events(mut selected: Vec<Recording>, selector: &Selector) -> Result<Vec<Recording>> {
     let is_empty = |recording: &Recording| recording.row.committed_events == 0;
     for recording in
@@ -104,67 +106,79 @@ pub fn with_events(mut selected: Vec<Recording>, selector: &Selector) -> Result<
     }
     selected.retain(|recording| !is_empty(recording));
     match selected.is_empty() {
-        true => Err(coded(NOTHING, format!("no recording that is selected by {selector} has events"))),
+        true => Err(coded(
+            NOTHING,
+            format!("none of the recordings that match the selector {selector} has any events"),
+        )),
         false => Ok(selected),
     }
 }
 
-/// A hunt, or an index, of all that are selected.
-pub async fn of_selected(
+/// Runs a batch of hunts or index jobs on the recordings that match a selector, or lists them in a dry run.
+pub async fn run_selected(
     cluster: &Cluster,
     plan: v1::BatchPlan,
-    (selector, is_dry): (&Selector, bool),
+    (selector, is_dry_run): (&Selector, bool),
     against: Option<&str>,
     timeout: Option<u64>,
     format: Format,
 ) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
-    if is_dry {
-        let done = if plan.kind == JobKind::Index { "indexed" } else { "hunted" };
-        return recordings::print_dry_run(&selected, done, format);
+    if is_dry_run {
+        let action = if plan.kind == JobKind::Index { "indexed" } else { "hunted" };
+        return recordings::print_dry_run(&selected, action, format);
     }
     let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
-    run(cluster, plan, entries, selected, &Wanted { timeout, is_ours: true, ..Wanted::default() }, format)
-        .await
+    run(
+        cluster,
+        plan,
+        entries,
+        selected,
+        &WaitOptions { timeout, cancels_on_timeout: true, ..WaitOptions::default() },
+        format,
+    )
+    .await
 }
 
-/// Asks for a batch, and sees it to its end.
+/// Submits a batch, reports its results, and returns the exit code. `recordings` holds the recordings that the caller
+/// has already fetched, in the order of the JUnit report.
 pub async fn run(
     cluster: &Cluster,
     mut plan: v1::BatchPlan,
     entries: Vec<Entry>,
-    known: Vec<Recording>,
-    wanted: &Wanted,
+    recordings: Vec<Recording>,
+    options: &WaitOptions,
     format: Format,
 ) -> Result<u8> {
     let id = plan.id.clone();
     if plan.kind == JobKind::Replay {
-        ReplayOptions { hunts: wanted.hunts }.write_to(&mut plan);
+        ReplayOptions { hunts: options.hunts }.write_to(&mut plan);
     }
     submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;
-    attend(cluster, &id, known, wanted, format).await
+    follow(cluster, &id, recordings, options, format).await
 }
 
-/// `heddle wait`: the results of a batch, from its beginning to its end.
+/// Runs `heddle wait`, which prints all results of a batch and waits for the batch to end.
 pub async fn wait(cluster: &Cluster, command: WaitFor, format: Format) -> Result<u8> {
     batches::find(&cluster.coordinator, &command.batch).await?;
     let WaitFor { junit, hunts, timeout, .. } = command.clone();
-    let wanted = Wanted { junit, hunts, timeout, ..Wanted::default() };
-    attend(cluster, &command.batch, vec![], &wanted, format).await
+    let options = WaitOptions { junit, hunts, timeout, ..WaitOptions::default() };
+    follow(cluster, &command.batch, vec![], &options, format).await
 }
 
-/// `heddle retry`: the same again, or what of it did not go well, or was not begun.
+/// Runs `heddle retry`, which submits the jobs of a finished batch again. With `--failed`, it skips the jobs that
+/// succeeded.
 pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<u8> {
     let name = &command.batch;
     let row = batches::find(&cluster.coordinator, name).await?;
     if !batches::is_over(&row) {
         return Err(coded(
             USAGE,
-            format!("{name} has not ended: heddle wait {name}, or heddle cancel {name}"),
+            format!("{name} is still running; run `heddle wait {name}` or `heddle cancel {name}` first"),
         ));
     }
     let jobs = batches::submitted_jobs(&cluster.coordinator, name).await?;
-    let (mut entries, mut known, mut gone) = (vec![], vec![], 0);
+    let (mut entries, mut recordings, mut deleted) = (vec![], vec![], 0);
     for job in jobs.iter().filter(|job| !(command.failed && job.has_succeeded)) {
         match cluster.store.get(job.recording).await {
             Ok(row) => {
@@ -173,17 +187,17 @@ pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<
                     true => Entry::for_archive(&recording),
                     false => Entry::new(&recording, Some(&job.against)),
                 });
-                known.push(recording);
+                recordings.push(recording);
             }
-            Err(StoreError::NotFound(_)) => gone += 1,
+            Err(StoreError::NotFound(_)) => deleted += 1,
             Err(error) => return Err(error.into()),
         }
     }
-    if gone > 0 {
-        eprintln!("heddle: {gone} recordings of {name} are deleted, and left out");
+    if deleted > 0 {
+        eprintln!("heddle: skipping {} of {name}", counted(deleted, "deleted recording"));
     }
     if entries.is_empty() {
-        return Err(coded(NOTHING, format!("{name} has nothing to do again")));
+        return Err(coded(NOTHING, format!("{name} has no jobs to retry")));
     }
     let old = row.plan.unwrap_or_default();
     let ReplayOptions { hunts } = ReplayOptions::from_plan(&old);
@@ -197,104 +211,118 @@ pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<
         guest: old.guest,
         ..scheduling
     };
-    let wanted = Wanted { hunts, is_ours: true, ..Wanted::default() };
-    run(cluster, plan, entries, known, &wanted, format).await
+    let options = WaitOptions { hunts, cancels_on_timeout: true, ..WaitOptions::default() };
+    run(cluster, plan, entries, recordings, &options, format).await
 }
 
-/// Says what comes of a batch, until somebody does not want to wait any more; exit 3 if something went wrong that
-/// nobody has accepted.
-async fn attend(
+/// Reports the results of a batch until it ends, the timeout expires, or the user presses Ctrl-C. Returns exit code 3
+/// if a guest failed or a divergence has not been accepted.
+async fn follow(
     cluster: &Cluster,
     id: &str,
-    known: Vec<Recording>,
-    wanted: &Wanted,
+    recordings: Vec<Recording>,
+    options: &WaitOptions,
     format: Format,
 ) -> Result<u8> {
     tokio::select! {
-        code = see_to_its_end(cluster, id, known, wanted, format) => code,
+        code = report_results(cluster, id, recordings, options, format) => code,
         () = shutdown_signal() => {
-            eprintln!("heddle: {id} goes on: heddle wait {id}, or heddle cancel {id}");
+            eprintln!("heddle: {id} is still running; follow it with `heddle wait {id}`, or stop it with `heddle cancel {id}`");
             Ok(INTERRUPTED)
         }
     }
 }
 
-async fn see_to_its_end(
+async fn report_results(
     cluster: &Cluster,
     id: &str,
-    known: Vec<Recording>,
-    wanted: &Wanted,
+    recordings: Vec<Recording>,
+    options: &WaitOptions,
     format: Format,
 ) -> Result<u8> {
-    let until = in_seconds(wanted.timeout);
-    let began = Instant::now();
-    let order: Vec<RecordingId> = known.iter().map(Recording::id).collect();
-    let mut known: HashMap<RecordingId, Recording> =
-        known.into_iter().map(|recording| (recording.id(), recording)).collect();
-    let mut following = Follower::batch(&cluster.coordinator, id);
-    let (mut progress, mut done, mut batch) = (None, Vec::<Done>::new(), v1::BatchRow::default());
-    let is_late = loop {
-        let Ok(next) = tokio::time::timeout_at(until, following.next()).await else { break true };
+    let deadline = deadline_after(options.timeout);
+    let started = Instant::now();
+    let order: Vec<RecordingId> = recordings.iter().map(Recording::id).collect();
+    let mut recordings: HashMap<RecordingId, Recording> =
+        recordings.into_iter().map(|recording| (recording.id(), recording)).collect();
+    let mut follower = Follower::batch(&cluster.coordinator, id);
+    let (mut progress, mut results, mut batch) = (None, Vec::<FinishedJob>::new(), v1::BatchRow::default());
+    let has_timed_out = loop {
+        let Ok(next) = tokio::time::timeout_at(deadline, follower.next()).await else { break true };
         let Some(Update { ended: jobs, batch: row, .. }) = next? else { break false };
         for job in jobs {
             let recording = RecordingId::from_slice(&job.recording)?;
-            if !known.contains_key(&recording)
+            if !recordings.contains_key(&recording)
                 && let Ok(row) = cluster.store.get(recording).await
                 && let Ok(found) = Recording::from_row(row)
             {
-                known.insert(recording, found);
+                recordings.insert(recording, found);
             }
-            let ended = Done::new(&job, known.get(&recording));
-            // What was left out, once something had failed, went neither well nor wrong.
+            let ended = FinishedJob::new(&job, recordings.get(&recording));
+            // A job that was cancelled, for example by `--fail-fast`, counts as neither a success nor a failure.
             if !ended.is_cancelled() {
-                ended.say(format)?;
-                done.push(ended);
+                ended.print(format)?;
+                results.push(ended);
             }
         }
         batch = row.unwrap_or(batch);
-        if wanted.hunts == 0 && is_hunting(&batch) && hunt_limit(&batch) > 0 {
+        if options.hunts == 0 && is_hunting(&batch) && hunt_limit(&batch) > 0 {
             break false;
         }
-        if wanted.hides_progress {
+        if options.hides_progress {
             continue;
         }
-        let progress = progress.get_or_insert_with(|| Progress::new(verb(&batch), u64::from(batch.jobs)));
+        let progress =
+            progress.get_or_insert_with(|| Progress::new(progress_title(&batch), u64::from(batch.jobs)));
         let text = if is_hunting(&batch) {
             "hunting the divergences".into()
         } else {
-            how_far(&batch, began.elapsed())
+            progress_text(&batch, started.elapsed())
         };
-        progress.update(done.len() as u64, &text);
+        progress.update(results.len() as u64, &text);
     };
     drop(progress);
     // Once every replay has a verdict, a timeout only means that the findings have less detail.
-    let is_late = is_late && !is_hunting(&batch);
-    if is_late {
-        let goes_on = if wanted.is_ours { "it is ended" } else { "it goes on" };
-        eprintln!("heddle: {id} has not ended in time: {} of {} are done; {goes_on}", done.len(), batch.jobs);
-        if wanted.is_ours {
+    let has_timed_out = has_timed_out && !is_hunting(&batch);
+    if has_timed_out {
+        let consequence =
+            if options.cancels_on_timeout { "cancelling the batch" } else { "the batch is still running" };
+        eprintln!(
+            "heddle: timed out waiting for {id} after {} of {}; {consequence}",
+            results.len(),
+            counted(batch.jobs, "job")
+        );
+        if options.cancels_on_timeout {
             let request = v1::CancelRequest { batch: id.into(), ..Default::default() };
             cluster.coordinator.clone().cancel(request).await.map_err(coordinator_error)?;
         }
     }
-    let findings = match done.iter().any(Done::is_diverged_replay) {
+    let findings = match results.iter().any(FinishedJob::is_diverged_replay) {
         true => {
-            read_findings(cluster, &batch, id, &done, if is_late { 0 } else { wanted.hunts }, until).await?
+            read_findings(
+                cluster,
+                &batch,
+                id,
+                &results,
+                if has_timed_out { 0 } else { options.hunts },
+                deadline,
+            )
+            .await?
         }
         false => vec![],
     };
-    done.iter_mut().for_each(|done| done.take_findings(&findings));
-    if let Some(path) = &wanted.junit {
+    results.iter_mut().for_each(|job| job.apply_findings(&findings));
+    if let Some(path) = &options.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
-        let cases = cases(&order, &known, &done);
-        write_output_file(path, junit::report(&selected_by, began.elapsed().as_secs_f64(), &cases))?;
+        let test_cases = test_cases(&order, &recordings, &results);
+        write_output_file(path, junit::report(&selected_by, started.elapsed().as_secs_f64(), &test_cases))?;
     }
-    conclude(id, &batch, &done, &findings, began.elapsed().as_secs_f64(), format)?;
-    let code = code(&done);
+    print_summary(id, &batch, &results, &findings, started.elapsed().as_secs_f64(), format)?;
+    let code = combined_exit_code(&results);
     let is_cancelled =
         batch.state == BatchState::Cancelled && batch.plan.is_some_and(|plan| plan.failures == 0);
     Ok(match code {
-        OK if is_late => TIMEOUT,
+        OK if has_timed_out => TIMEOUT,
         OK if is_cancelled => UNEXPECTED,
         code => code,
     })
@@ -320,12 +348,12 @@ async fn read_findings(
     cluster: &Cluster,
     batch: &v1::BatchRow,
     id: &str,
-    done: &[Done],
+    results: &[FinishedJob],
     hunts: usize,
     deadline: tokio::time::Instant,
 ) -> Result<Vec<Finding>> {
     let Some(findings) = client::findings::fetch(&cluster.coordinator, id).await? else {
-        return findings::legacy::findings(&cluster.coordinator, id, done, hunts, deadline).await;
+        return findings::legacy::findings(&cluster.coordinator, id, results, hunts, deadline).await;
     };
     if findings.ignores_accepted {
         output::eprint_line(
@@ -346,12 +374,13 @@ async fn read_findings(
     Ok(findings.list)
 }
 
-/// Without a number, in a lifetime.
-fn in_seconds(seconds: Option<u64>) -> tokio::time::Instant {
+/// Returns the time at which a timeout expires. Without a timeout, the deadline is more than a century away.
+fn deadline_after(seconds: Option<u64>) -> tokio::time::Instant {
     tokio::time::Instant::now() + Duration::from_secs(seconds.unwrap_or(u64::from(u32::MAX)))
 }
 
-fn verb(batch: &v1::BatchRow) -> &'static str {
+/// Returns the title of the batch's progress bar.
+fn progress_title(batch: &v1::BatchRow) -> &'static str {
     match batch.plan.as_ref().and_then(|plan| plan.kind.parse().ok()) {
         Some(JobKind::Hunt) => "hunting",
         Some(JobKind::Index) => "indexing",
@@ -361,25 +390,26 @@ fn verb(batch: &v1::BatchRow) -> &'static str {
     }
 }
 
-fn how_far(batch: &v1::BatchRow, elapsed: Duration) -> String {
+/// Formats the number of finished jobs and an estimate of the remaining time.
+fn progress_text(batch: &v1::BatchRow, elapsed: Duration) -> String {
     let ended = batch.matched + batch.diverged + batch.failed;
-    // By instructions, where they are known: the longest are begun first.
-    let share = match batch.instructions {
+    // Measure progress in instructions if they are known, because the longest jobs start first.
+    let fraction = match batch.instructions {
         0 => f64::from(ended) / f64::from(batch.jobs.max(1)),
         all => batch.replayed_instructions as f64 / all as f64,
     };
     let bad = batch.diverged + batch.failed;
-    let wrong = if bad > 0 { format!(", {bad} went wrong") } else { String::new() };
-    if share == 0.0 {
-        return format!("{ended} of {}{wrong}", batch.jobs);
+    let failures = if bad > 0 { format!(", {bad} unsuccessful") } else { String::new() };
+    if fraction == 0.0 {
+        return format!("{ended} of {}{failures}", batch.jobs);
     }
-    let left = elapsed.as_secs_f64() * (1.0 - share) / share;
-    format!("{ended} of {}{wrong}, some {left:.0} s left", batch.jobs)
+    let left = elapsed.as_secs_f64() * (1.0 - fraction) / fraction;
+    format!("{ended} of {}{failures}, about {left:.0} s left", batch.jobs)
 }
 
-/// A divergence counts more than what could not be judged.
-fn code(done: &[Done]) -> u8 {
-    done.iter().map(Done::code).fold(OK, |all, code| match (all, code) {
+/// Returns the exit code of a batch. A divergence takes precedence over other failures, among which the first decides.
+fn combined_exit_code(results: &[FinishedJob]) -> u8 {
+    results.iter().map(FinishedJob::exit_code).fold(OK, |all, code| match (all, code) {
         (all, OK) => all,
         (_, DIVERGED) | (DIVERGED, _) => DIVERGED,
         (OK, code) => code,
@@ -387,18 +417,19 @@ fn code(done: &[Done]) -> u8 {
     })
 }
 
-fn conclude(
+/// Prints the findings and the totals of a batch.
+fn print_summary(
     id: &str,
     batch: &v1::BatchRow,
-    done: &[Done],
+    results: &[FinishedJob],
     findings: &[Finding],
     seconds: f64,
     format: Format,
 ) -> Result<()> {
-    let known = done.iter().filter(|done| done.excuse == Some(Excuse::Known)).count();
-    let good = done.iter().filter(|done| done.code() == OK).count() - known;
-    let bad = done.iter().filter(|done| done.code() == DIVERGED).count();
-    let failed = done.len() - good - bad - known;
+    let known = results.iter().filter(|job| job.exemption == Some(Exemption::Accepted)).count();
+    let good = results.iter().filter(|job| job.exit_code() == OK).count() - known;
+    let bad = results.iter().filter(|job| job.exit_code() == DIVERGED).count();
+    let failed = results.len() - good - bad - known;
     match format {
         Format::Json | Format::Yaml => {
             let findings = findings.iter().map(Finding::to_view).collect();
@@ -418,38 +449,38 @@ fn conclude(
         Format::Name => Ok(()),
         Format::Table | Format::Wide => {
             let findings: String = findings.iter().map(|finding| findings::text(finding) + "\n").collect();
-            if done.iter().any(|done| matches!(done.what, Ok(What::Ran(_)))) {
-                let rate = bad as f64 / done.len() as f64 * 100.0;
-                let next = compare(done).map_or_else(String::new, |next| format!("\nnext: {next}"));
+            if results.iter().any(|job| matches!(job.output, Ok(JobOutput::Ran(_)))) {
+                let rate = bad as f64 / results.len() as f64 * 100.0;
+                let next = diff_command(results).map_or_else(String::new, |next| format!("\nnext: {next}"));
                 return output::line(format!(
-                    "{id}: {bad} of {} runs failed ({rate:.2} %), {failed} could not be done, {seconds:.1} s{next}",
-                    done.len()
+                    "{id}: {bad} of {} failed ({rate:.2} %), {failed} could not be run, {seconds:.1} s{next}",
+                    counted(results.len(), "run")
                 ));
             }
             if batch.plan.as_ref().is_some_and(|plan| plan.kind == JobKind::Archive) {
                 return output::line(format!(
-                    "{id}: {good} of {} recordings done, {failed} could not be, {seconds:.1} s",
-                    batch.jobs
+                    "{id}: {good} of {} done, {failed} failed, {seconds:.1} s",
+                    counted(batch.jobs, "recording")
                 ));
             }
-            let known = if known > 0 { format!("{known} diverged as is known, ") } else { String::new() };
+            let known = if known > 0 { format!("{known} with accepted findings, ") } else { String::new() };
             output::line(format!(
-                "{findings}{id}: {} recordings, {good} match, {bad} diverged, {known}{failed} could not be judged, \
-                 {seconds:.1} s",
-                batch.jobs
+                "{findings}{id}: {}, {good} matched, {bad} diverged, {known}{failed} could not be verified, {seconds:.1} s",
+                counted(batch.jobs, "recording")
             ))
         }
     }
 }
 
-/// What tells a run that failed from two that did not, if there are such of one guest.
-fn compare(done: &[Done]) -> Option<String> {
-    if done.iter().any(|other| other.id != done[0].id) {
+/// Returns the `heddle diff` command that compares a failed run with two passing runs, if all runs have the same guest
+/// and three such recordings were kept.
+fn diff_command(results: &[FinishedJob]) -> Option<String> {
+    if results.iter().any(|other| other.id != results[0].id) {
         return None;
     }
     let kept = |has_failed: bool| {
-        done.iter().filter_map(move |done| match &done.what {
-            Ok(What::Ran(run)) if run.is_kept && run.failure.is_some() == has_failed => {
+        results.iter().filter_map(move |job| match &job.output {
+            Ok(JobOutput::Ran(run)) if run.is_kept && run.failure.is_some() == has_failed => {
                 Some(run.recording.short())
             }
             _ => None,
@@ -459,10 +490,15 @@ fn compare(done: &[Done]) -> Option<String> {
     Some(format!("heddle diff {} {} {}", good.next()?, good.next()?, kept(true).next()?))
 }
 
-/// The test cases: a class by the label `suite`, and where several recordings have one name, their ids.
-fn cases(order: &[RecordingId], known: &HashMap<RecordingId, Recording>, done: &[Done]) -> Vec<Case> {
+/// Returns the JUnit test cases. The class of a case is the label `suite` of its recording. If several recordings have
+/// the same name, their ids are appended.
+fn test_cases(
+    order: &[RecordingId],
+    recordings: &HashMap<RecordingId, Recording>,
+    results: &[FinishedJob],
+) -> Vec<Case> {
     let mut counts: HashMap<&str, usize> = HashMap::new();
-    for recording in order.iter().filter_map(|id| known.get(id)) {
+    for recording in order.iter().filter_map(|id| recordings.get(id)) {
         *counts.entry(&recording.manifest.name).or_default() += 1;
     }
     let name_of = |id: RecordingId, name: &str, suite: Option<&String>| {
@@ -470,21 +506,21 @@ fn cases(order: &[RecordingId], known: &HashMap<RecordingId, Recording>, done: &
         let is_shared = counts.get(name).is_some_and(|count| *count > 1);
         (class, if is_shared { format!("{name} {}", id.short()) } else { name.to_string() })
     };
-    let ended: HashMap<RecordingId, &Done> = done.iter().map(|done| (done.id, done)).collect();
-    // Runs of one guest, and whoever did not select the recordings, have only those that ended.
-    if ended.len() < done.len() || order.is_empty() {
-        return done
+    let ended: HashMap<RecordingId, &FinishedJob> = results.iter().map(|job| (job.id, job)).collect();
+    // List only the finished jobs if several runs share one recording, or if the caller did not pass the recordings.
+    if ended.len() < results.len() || order.is_empty() {
+        return results
             .iter()
-            .map(|done| done.case(name_of(done.id, &done.name, done.suite.as_ref())))
+            .map(|job| job.test_case(name_of(job.id, &job.name, job.suite.as_ref())))
             .collect();
     }
-    let cases = order.iter().filter_map(|id| known.get(id)).map(|recording| {
+    let test_cases = order.iter().filter_map(|id| recordings.get(id)).map(|recording| {
         let (id, manifest) = (recording.id(), &recording.manifest);
         let (class, name) = name_of(id, &manifest.name, manifest.labels.get("suite"));
         match ended.get(&id) {
-            Some(done) => done.case((class, name)),
+            Some(job) => job.test_case((class, name)),
             None => Case { class, name, seconds: 0.0, outcome: Outcome::Skipped },
         }
     });
-    cases.collect()
+    test_cases.collect()
 }

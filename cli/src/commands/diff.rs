@@ -43,7 +43,10 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
     };
     match (format, view.difference) {
         (Format::Json | Format::Yaml, _) => output::value(format, &view)?,
-        (_, None) => output::line(format!("equal: {} events", output::grouped(a.row.committed_events)))?,
+        (_, None) => output::line(format!(
+            "equal: {}",
+            output::counted(output::grouped(a.row.committed_events), "event")
+        ))?,
         (_, Some(difference)) => output::line(format!(
             "{} at event {}\n   {:<12} {}\n   {:<12} {}",
             difference.kind,

@@ -27,7 +27,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     if let Some(selector) = &command.batch.selector {
         let plan = work(SideB::default()).batch_plan(selector.to_string());
         let selected = (selector, command.batch.dry_run);
-        return batch::of_selected(cluster, plan, selected, against, command.timeout, format).await;
+        return batch::run_selected(cluster, plan, selected, against, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     let request =
@@ -180,9 +180,9 @@ pub fn report_text(card: &Card, name: &str, options: &str) -> String {
     }
     if let Some(Masked { from, to }) = finding.masked {
         out.push_str(&format!(
-            "   masked    the states are equal again from icount {} (after {} instructions)\n",
+            "   masked    the states are equal again from icount {} (after {})\n",
             grouped(to),
-            to.saturating_sub(from)
+            counted(to.saturating_sub(from), "instruction")
         ));
     }
     if let Some(snapshot) = card.hunted.last_good_snapshot {

@@ -1,6 +1,6 @@
 //! `heddle record --on-cluster`: records a guest on one of the cluster's nodes, or repeatedly on many nodes.
 
-use super::batch::{self, Wanted};
+use super::batch::{self, WaitOptions};
 use super::console::{Terminal, read_piped_input};
 use super::record::Summary;
 use crate::args::{Format, RecordCommon, Scheduling};
@@ -66,7 +66,15 @@ pub async fn run(
     };
     let plan = work(read_piped_input()?).batch_plan(name);
     let entries = (0..count).map(|_| Entry::new(&guest, None)).collect();
-    batch::run(cluster, plan, entries, vec![], &Wanted { is_ours: true, ..Wanted::default() }, format).await
+    batch::run(
+        cluster,
+        plan,
+        entries,
+        vec![],
+        &WaitOptions { cancels_on_timeout: true, ..WaitOptions::default() },
+        format,
+    )
+    .await
 }
 
 /// Runs the guest once with this terminal as its console, and returns the guest's exit code.

@@ -45,10 +45,10 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
     if let Some(first) = faults.first() {
         eprintln!(
-            "heddle: {} of {} spans diverged when started from a snapshot and were replayed from power-on, because \
+            "heddle: replayed {} of {} again from power-on after a divergence from a snapshot, because \
              QEMU does not save the full state of some devices. First divergence: {first}",
             faults.len(),
-            job.tasks.len(),
+            counted(job.tasks.len(), "span"),
         );
     }
     print(&report, &command.recording, format)?;

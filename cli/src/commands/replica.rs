@@ -104,7 +104,7 @@ async fn wait_for_shards(
         let leaders = leaders.filter(|(_, shard)| shard.role == ReplicaRole::Leader);
         let done = leaders.filter(|(leader, shard)| condition(shard, *leader)).count();
         if printed != Some(done) {
-            eprintln!("heddle: {progress_text} {done} of {total} shards");
+            eprintln!("heddle: {progress_text} {done} of {}", crate::output::counted(total, "shard"));
             printed = Some(done);
         }
         if total > 0 && done == total {

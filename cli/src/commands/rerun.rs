@@ -1,6 +1,6 @@
 //! `heddle rerun`: runs the guests of existing recordings again on the cluster, and records the new runs.
 
-use super::batch::{self, Wanted};
+use super::batch::{self, WaitOptions};
 use super::recordings::{self, Recording, parse_labels};
 use crate::args::{Format, Rerun};
 use crate::cluster::{Cluster, user_work};
@@ -37,8 +37,9 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
     let selected_by = command.batch.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
     let plan = user_work(JobSpec::Record(Box::new(guest)), &command.batch.scheduling).batch_plan(selected_by);
     let entries = selected.iter().map(|recording| Entry::new(recording, None)).collect();
-    let wanted = Wanted { junit: command.junit.clone(), is_ours: true, ..Wanted::default() };
-    batch::run(cluster, plan, entries, selected, &wanted, format).await
+    let options =
+        WaitOptions { junit: command.junit.clone(), cancels_on_timeout: true, ..WaitOptions::default() };
+    batch::run(cluster, plan, entries, selected, &options, format).await
 }
 
 /// Uploads the files of `--with`, and returns each with the name of the file that it replaces.

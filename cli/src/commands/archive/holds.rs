@@ -82,8 +82,10 @@ async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording]) -> Result<Op
     {
         for job in update.ended {
             deadline = tokio::time::Instant::now() + TIMEOUT;
-            first_error = first_error
-                .or(batch::result::Done::new(&job, None).what.err().map(|error| format!("{error:#}")));
+            first_error = first_error.or(batch::result::FinishedJob::new(&job, None)
+                .output
+                .err()
+                .map(|error| format!("{error:#}")));
         }
     }
     Ok(first_error)

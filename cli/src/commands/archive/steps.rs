@@ -6,7 +6,7 @@ use super::notes;
 use crate::archive_access::{measure, open_cluster};
 use crate::args::{ArchiveTargets, Format, Scheduling};
 use crate::cluster::{Cluster, user_work};
-use crate::commands::batch::{self, Wanted};
+use crate::commands::batch::{self, WaitOptions};
 use crate::commands::recordings::{self, Recording};
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, grouped};
@@ -61,12 +61,16 @@ pub async fn apply_step(
     format: Format,
 ) -> Result<u8> {
     let plan = user_work(JobSpec::Archive(step), share).batch_plan(selected_by);
-    let wanted = Wanted { is_ours: true, hides_progress: step != ArchiveStep::Verify, ..Wanted::default() };
+    let options = WaitOptions {
+        cancels_on_timeout: true,
+        hides_progress: step != ArchiveStep::Verify,
+        ..WaitOptions::default()
+    };
     let run = async |selected: Vec<Recording>| match selected.is_empty() {
         true => Ok(OK),
         false => {
             let entries = selected.iter().map(Entry::for_archive).collect();
-            batch::run(cluster, plan, entries, selected, &wanted, format).await
+            batch::run(cluster, plan, entries, selected, &options, format).await
         }
     };
     if step == ArchiveStep::Verify {
@@ -115,8 +119,8 @@ async fn add_emulators(cluster: &Cluster, selected: &mut Vec<Recording>) -> Resu
     let manifests =
         selected.iter().map(|recording| &recording.manifest).filter(|manifest| manifest.qemu().is_some());
     for name in BTreeSet::from_iter(manifests.map(|manifest| format!("{BROUGHT}{}", manifest.build))) {
-        let wanted = v1::ListRequest { labels: [(EMULATOR.into(), name)].into(), ..Default::default() };
-        for emulator in recordings::all(&cluster.store, wanted).await? {
+        let options = v1::ListRequest { labels: [(EMULATOR.into(), name)].into(), ..Default::default() };
+        for emulator in recordings::all(&cluster.store, options).await? {
             if emulator.row.archived.is_some() && selected.iter().all(|known| known.id() != emulator.id()) {
                 selected.push(emulator);
             }

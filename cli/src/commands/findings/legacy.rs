@@ -3,7 +3,7 @@
 //! A batch's exit code depends on its findings, so during an upgrade the client runs the coordinator's analysis itself.
 //! It does not store the result.
 
-use crate::commands::batch::result::{Done, What};
+use crate::commands::batch::result::{FinishedJob, JobOutput};
 use crate::exit::is_denied;
 use crate::output;
 use anyhow::Result;
@@ -16,11 +16,11 @@ use heddle_proto::wire::JobKind;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Returns the findings for the results in `done`. Runs up to `hunts` hunts, and stops waiting for them at `deadline`.
+/// Returns the findings for the results in `results`. Runs up to `hunts` hunts, and stops waiting for them at `deadline`.
 pub async fn findings(
     coordinator: &Connection,
     batch: &str,
-    done: &[Done],
+    results: &[FinishedJob],
     hunts: usize,
     deadline: Instant,
 ) -> Result<Vec<Finding>> {
@@ -39,7 +39,7 @@ pub async fn findings(
                 "heddle: these findings are not saved, because the coordinator runs release 0.5.0 or older; \
                  upgrade the coordinator to use `heddle accept` and `heddle diff batch`",
             );
-            let mut analysis = Analysis::new(done.iter().filter_map(to_replay).collect(), &baseline);
+            let mut analysis = Analysis::new(results.iter().filter_map(to_replay).collect(), &baseline);
             let _timed_out =
                 tokio::time::timeout_at(deadline, run_hunts(coordinator, batch, &mut analysis, hunts)).await;
             analysis.findings()
@@ -49,15 +49,15 @@ pub async fn findings(
     Ok(findings)
 }
 
-fn to_replay(done: &Done) -> Option<Replay> {
-    let Ok(What::Replayed(report)) = &done.what else { return None };
+fn to_replay(job: &FinishedJob) -> Option<Replay> {
+    let Ok(JobOutput::Replayed(report)) = &job.output else { return None };
     Some(Replay {
         job: report.job.clone(),
-        recording: done.id,
-        name: done.name.clone(),
-        instructions: done.instructions,
-        build: done.build.clone(),
-        against: done.against.clone(),
+        recording: job.id,
+        name: job.name.clone(),
+        instructions: job.instructions,
+        build: job.build.clone(),
+        against: job.against.clone(),
         divergences: Replay::divergences_in(report),
     })
 }
