@@ -320,7 +320,7 @@ impl Demonstration {
         let started = Instant::now();
         let job = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name).await?;
         let card = Card::new(&job, started.elapsed().as_secs_f64())?;
-        story.report(&crate::commands::hunt::report_text(&card, NAME, ""));
+        story.report(&output::divergence::report_text(&card, NAME, ""));
         let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;
         ensure!(
             finding.icount == fault.icount,

@@ -1,5 +1,6 @@
 //! Prints results: tables for people, and JSON or YAML with the same structure for programs.
 
+pub mod divergence;
 pub mod table;
 
 pub use heddle_proto::finding::escape_controls as plain;

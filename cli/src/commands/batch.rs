@@ -5,25 +5,20 @@ pub mod result;
 
 use super::findings;
 use super::recordings::{self, Recording};
-use crate::args::{Format, Replay, Retry, WaitFor};
-use crate::cluster::{Cluster, user_work};
-use crate::exit::{
-    DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded, coordinator_error, is_denied,
-};
+use crate::args::Format;
+use crate::cluster::Cluster;
+use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded, coordinator_error};
 use crate::junit::{self, Case, Outcome};
 use crate::output::{self, counted};
 use crate::process::write_output_file;
 use crate::progress::Progress;
 use crate::serve::shutdown_signal;
 use anyhow::Result;
-use heddle_coordinator_client::{
-    self as client, Entry, Follower, JobSpec, Request, Update, Work, batches, submit,
-};
+use heddle_coordinator_client::{self as client, Entry, Follower, Request, Update, submit};
 use heddle_proto::finding::{Finding, ReplayOptions};
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
-use heddle_store::StoreError;
 use result::{Exemption, FinishedJob, JobOutput};
 use serde::Serialize;
 use std::collections::HashMap;
@@ -58,38 +53,6 @@ pub struct WaitOptions {
     pub cancels_on_timeout: bool,
     /// Whether to omit the progress bar, because the caller shows its own.
     pub hides_progress: bool,
-}
-
-/// Runs `heddle replay -l`, which replays the selected recordings in a batch. Returns exit code 3 if any diverged.
-pub async fn replay(cluster: &Cluster, command: &Replay, selector: &Selector, format: Format) -> Result<u8> {
-    let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
-    if command.dry_run {
-        return recordings::print_dry_run(&selected, "replayed", format);
-    }
-    let against = command.against.as_deref();
-    // An accepted divergence could hide a new one later in the same recording. So if any findings are accepted, every
-    // span is verified separately, starting from its own snapshot.
-    let has_accepted = against.is_some()
-        && match findings::accepted(&cluster.coordinator).await {
-            // Accepted findings do not apply to a label-scoped user, who gets a warning if anything diverges.
-            Err(error) if is_denied(&error) => false,
-            accepted => !accepted?.is_empty(),
-        };
-    let spans = if has_accepted { u32::MAX } else { command.spans.unwrap_or(0) };
-    let work = Work {
-        max_failures: command.fail_fast.into(),
-        ..user_work(JobSpec::Replay { spans }, &command.scheduling)
-    };
-    let plan = work.batch_plan(selector.to_string());
-    let options = WaitOptions {
-        junit: command.junit.clone(),
-        hunts: command.hunts,
-        timeout: command.timeout,
-        cancels_on_timeout: true,
-        hides_progress: false,
-    };
-    let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
-    run(cluster, plan, entries, selected, &options, format).await
 }
 
 /// Removes the recordings that have no events, such as stored guests and uploaded emulators. Fails if none remain.
@@ -158,66 +121,9 @@ pub async fn run(
     follow(cluster, &id, recordings, options, format).await
 }
 
-/// Runs `heddle wait`, which prints all results of a batch and waits for the batch to end.
-pub async fn wait(cluster: &Cluster, command: WaitFor, format: Format) -> Result<u8> {
-    batches::find(&cluster.coordinator, &command.batch).await?;
-    let WaitFor { junit, hunts, timeout, .. } = command.clone();
-    let options = WaitOptions { junit, hunts, timeout, ..WaitOptions::default() };
-    follow(cluster, &command.batch, vec![], &options, format).await
-}
-
-/// Runs `heddle retry`, which submits the jobs of a finished batch again. With `--failed`, it skips the jobs that
-/// succeeded.
-pub async fn retry(cluster: &Cluster, command: Retry, format: Format) -> Result<u8> {
-    let name = &command.batch;
-    let row = batches::find(&cluster.coordinator, name).await?;
-    if !batches::is_over(&row) {
-        return Err(coded(
-            USAGE,
-            format!("{name} is still running; run `heddle wait {name}` or `heddle cancel {name}` first"),
-        ));
-    }
-    let jobs = batches::submitted_jobs(&cluster.coordinator, name).await?;
-    let (mut entries, mut recordings, mut deleted) = (vec![], vec![], 0);
-    for job in jobs.iter().filter(|job| !(command.failed && job.has_succeeded)) {
-        match cluster.store.get(job.recording).await {
-            Ok(row) => {
-                let recording = Recording::from_row(row)?;
-                entries.push(match job.against == heddle_proto::archive::ARCHIVER {
-                    true => Entry::for_archive(&recording),
-                    false => Entry::new(&recording, Some(&job.against)),
-                });
-                recordings.push(recording);
-            }
-            Err(StoreError::NotFound(_)) => deleted += 1,
-            Err(error) => return Err(error.into()),
-        }
-    }
-    if deleted > 0 {
-        eprintln!("heddle: skipping {} of {name}", counted(deleted, "deleted recording"));
-    }
-    if entries.is_empty() {
-        return Err(coded(NOTHING, format!("{name} has no jobs to retry")));
-    }
-    let old = row.plan.unwrap_or_default();
-    let ReplayOptions { hunts } = ReplayOptions::from_plan(&old);
-    // The new batch performs the same operation as the old one. Only its id and its scheduling options are new.
-    let scheduling =
-        user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(format!("batch={name}"));
-    let plan = v1::BatchPlan {
-        kind: old.kind.parse::<JobKind>()?.into(),
-        snapshots: old.snapshots,
-        spans: old.spans,
-        guest: old.guest,
-        ..scheduling
-    };
-    let options = WaitOptions { hunts, cancels_on_timeout: true, ..WaitOptions::default() };
-    run(cluster, plan, entries, recordings, &options, format).await
-}
-
 /// Reports the results of a batch until it ends, the timeout expires, or the user presses Ctrl-C. Returns exit code 3
 /// if a guest failed or a divergence has not been accepted.
-async fn follow(
+pub async fn follow(
     cluster: &Cluster,
     id: &str,
     recordings: Vec<Recording>,

@@ -9,6 +9,7 @@ mod bench;
 mod cancel;
 pub mod console;
 pub mod debug;
+mod delete;
 mod describe;
 pub mod diff;
 mod diff_bad;
@@ -26,12 +27,15 @@ pub mod plot;
 pub mod record;
 mod record_cluster;
 pub mod record_qemu;
+mod record_session;
 pub mod recordings;
 mod repeat;
 pub mod replay;
+mod replay_batch;
 pub mod replay_range;
 pub mod replica;
 mod rerun;
+mod retry;
 mod rounds;
 pub mod run;
 mod scrub;
@@ -39,6 +43,7 @@ pub mod state;
 pub mod transfer;
 mod typed;
 mod up;
+mod wait;
 
 use crate::archive_access::readable_error;
 use crate::args::{Args, Command, Format, Record};
@@ -118,10 +123,10 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Record(Record::Qemu(command)) => record_qemu::run(cluster, *command, format).await,
         Command::Get(command) => get::run(cluster, command, format).await,
         Command::Describe(command) => describe::run(cluster, command, format).await,
-        Command::Delete(command) => recordings::delete(cluster, command, format).await,
+        Command::Delete(command) => delete::run(cluster, command, format).await,
         Command::Cancel(command) => cancel::run(cluster, command).await,
-        Command::Wait(command) => batch::wait(cluster, command, format).await,
-        Command::Retry(command) => batch::retry(cluster, command, format).await,
+        Command::Wait(command) => wait::run(cluster, command, format).await,
+        Command::Retry(command) => retry::run(cluster, command, format).await,
         Command::Accept(command) => accept::run(cluster, command, format).await,
         Command::Archive(command) => archive::run(cluster, command, format).await.map_err(readable_error),
         Command::Backup(command) => backup::run(cluster, command, format).await.map_err(readable_error),

@@ -1,21 +1,20 @@
 //! `heddle record builtin`: runs a guest on the built-in machine in this process and records it.
 
 use super::console::Terminal;
+use super::record_session::{Summary, instructions, prepare_outbox};
 use super::recordings::parse_labels;
 use super::{record_cluster, repeat};
-use crate::args::{Format, RecordBuiltin, RecordCommon};
+use crate::args::{Format, RecordBuiltin};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded, from_guest_code};
 use crate::output::{self, counted};
 use crate::process::write_output_file;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use bytes::Bytes;
-use heddle_link::private::private_dir;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
 use heddle_node::console::Watermarks;
 use heddle_node::input_file::{self, kernel};
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
-use heddle_proto::{Hash, Position, RecordingId};
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::SECTOR;
 use heddle_replay_engine::machine::loader::{self, Images};
@@ -44,23 +43,6 @@ const OPENSBI: [&str; 3] = [
 ];
 /// The first bytes of a qcow2 disk image.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
-
-/// A finished recording, as printed by `-o json`. Each way of recording adds its own keys to these.
-#[derive(Serialize)]
-pub(super) struct Summary<Extra> {
-    /// The name of the recording.
-    pub recording: String,
-    pub id: RecordingId,
-    pub instructions: u64,
-    pub events: u64,
-    pub committed_events: u64,
-    /// The digest of the guest's final state, if it could be taken.
-    pub digest: Option<Hash>,
-    pub exit_code: u16,
-    pub seconds: f64,
-    #[serde(flatten)]
-    pub extra: Extra,
-}
 
 /// The additional summary keys of a recording of the built-in machine.
 #[derive(Serialize)]
@@ -119,29 +101,6 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         ),
     }
     Ok(from_guest_code(recorded.exit_code))
-}
-
-/// Formats the number of recorded instructions, and the total if the recording does not start at power-on.
-pub fn instructions(from: Position, end: Position) -> String {
-    let all = output::grouped(end.icount);
-    match from.icount {
-        0 => format!("{all} instructions"),
-        start => format!("the last {} of {all} instructions", output::grouped(end.icount - start)),
-    }
-}
-
-/// Returns the outbox directory, after delivering any events that a crashed recorder left in it.
-pub async fn prepare_outbox(cluster: &Cluster, common: &RecordCommon) -> Result<PathBuf> {
-    let dir = common.outbox.clone().unwrap_or_else(|| cluster.outbox_dir.clone());
-    if common.outbox.is_none() {
-        private_dir(&dir, true)?;
-    }
-    let dir =
-        std::path::absolute(&dir).with_context(|| format!("cannot resolve the path {}", dir.display()))?;
-    for message in heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &dir).await {
-        eprintln!("heddle: {message}");
-    }
-    Ok(dir)
 }
 
 /// Returns the check, digest and snapshot intervals of a recording. The digest interval is the longest

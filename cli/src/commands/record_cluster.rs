@@ -2,7 +2,7 @@
 
 use super::batch::{self, WaitOptions};
 use super::console::{Terminal, read_piped_input};
-use super::record::Summary;
+use super::record_session::Summary;
 use crate::args::{Format, RecordCommon, Scheduling};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, USAGE, coded, from_guest_code};

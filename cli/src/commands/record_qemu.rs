@@ -1,7 +1,7 @@
 //! `heddle record qemu`: runs the user's QEMU as a child process and records its guest.
 
 use super::console::Terminal;
-use super::record::{Summary, instructions, prepare_outbox};
+use super::record_session::{Summary, instructions, prepare_outbox};
 use super::recordings::parse_labels;
 use super::{record_cluster, repeat};
 use crate::args::{Format, RecordQemu};

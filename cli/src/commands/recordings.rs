@@ -1,8 +1,8 @@
-//! Resolves the recording names, selectors and labels on a command line, and implements `heddle delete`.
+//! Resolves the recording names, selectors and labels on a command line.
 
-use crate::args::{Delete, Format, Kind};
+use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, NOTHING, OK, USAGE, coded};
+use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::listing::{add_replay_results, needs_replay_results, recording_fields, recording_view};
 use crate::output::{self, counted, plain};
 use anyhow::Result;
@@ -29,7 +29,8 @@ pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
     find_in(Listing::fetch_named(store, name).await?, name)
 }
 
-fn find_in(listing: Listing, name: &str) -> Result<Recording> {
+/// Like [`find`], but searches a listing that was already fetched.
+pub fn find_in(listing: Listing, name: &str) -> Result<Recording> {
     Ok(warn_about_unreadable(listing)?.into_named(name)?)
 }
 
@@ -104,53 +105,7 @@ pub fn print_dry_run(selected: &[Recording], action: &str, format: Format) -> Re
     Ok(OK)
 }
 
-/// Runs `heddle delete`, which deletes one recording or all that match a selector. Blocks that other recordings
-/// also use stay in the store.
-pub async fn delete(cluster: &Cluster, command: Delete, format: Format) -> Result<u8> {
-    if command.kind != Kind::Recordings {
-        return Err(coded(USAGE, "only recordings can be deleted"));
-    }
-    let Some(selector) = &command.selector else {
-        delete_named(&cluster.store, &command.name.unwrap_or_default()).await?;
-        return Ok(OK);
-    };
-    let selected = selected_for_deletion(cluster, selector).await?;
-    if command.dry_run {
-        return print_dry_run(&selected, "deleted", format);
-    }
-    for recording in &selected {
-        cluster.store.delete(recording.id()).await?;
-        eprintln!("deleted {}", name_and_id(recording));
-    }
-    Ok(OK)
-}
-
-async fn delete_named(store: &StoreClient, name: &str) -> Result<()> {
-    let listing = Listing::fetch_named(store, name).await?;
-    let (has_unreadable, unreadable_id) = (!listing.unreadable.is_empty(), listing.unreadable_id(name));
-    let recording = match find_in(listing, name) {
-        Ok(recording) => recording,
-        Err(error) => {
-            // The name of an unreadable recording is unknown, but the recording can still be deleted by its id.
-            let id = unreadable_id.ok_or(error)?;
-            store.delete(id).await?;
-            eprintln!("deleted unreadable recording {}", id.short());
-            return Ok(());
-        }
-    };
-    if recording.manifest.name == name && has_unreadable {
-        let text = format!(
-            "cannot tell which recording named {name:?} is the newest, because some recordings are unreadable; \
-             to delete the newest readable one, give its id: {}",
-            recording.id()
-        );
-        return Err(coded(CORRUPT, text));
-    }
-    store.delete(recording.id()).await?;
-    eprintln!("deleted {}", name_and_id(&recording));
-    Ok(())
-}
-
-fn name_and_id(recording: &Recording) -> String {
+/// Formats a recording's name and short id for a terminal.
+pub fn name_and_id(recording: &Recording) -> String {
     format!("{} ({})", plain(&recording.manifest.name), recording.id().short())
 }

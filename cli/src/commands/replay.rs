@@ -1,9 +1,9 @@
 //! `heddle replay`: replays recordings on the cluster, or replays one recording in this process to print its
 //! console.
 
-use super::batch;
 use super::place;
 use super::recordings::{self, Recording};
+use super::replay_batch;
 use super::replay_range;
 use crate::args::{Format, Replay};
 use crate::cluster::{Cluster, user_work};
@@ -27,7 +27,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs `heddle replay`. Returns exit code 0 if the replay matches and 3 if it diverges.
 pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u8> {
     if let Some(selector) = &command.selector {
-        return batch::replay(cluster, &command, selector, format).await;
+        return replay_batch::run(cluster, &command, selector, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.from.is_some() || command.to.is_some() {
