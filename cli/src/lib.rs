@@ -4,21 +4,26 @@
 //! This is a library so that tests can start clusters in the same way as the binary.
 #![forbid(unsafe_code)]
 
-mod archive_access;
+mod archive;
 pub mod args;
+mod batch;
 pub mod certificates;
 pub mod cluster;
 mod cold;
 pub mod commands;
-mod demo;
+mod console;
+mod emulators;
 pub mod exit;
-mod junit;
+mod findings;
 pub mod listing;
 pub mod local;
+mod local_replay;
 pub mod output;
+mod periodic;
 mod picture;
 mod process;
 pub mod progress;
+pub mod recordings;
 mod replacement;
 pub mod serve;
 

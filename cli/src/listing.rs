@@ -1,12 +1,11 @@
 //! Fetches views of a cluster's objects, and sorts and filters them. `heddle get`, `heddle describe` and other commands
 //! share these functions.
 
-use crate::archive_access::{self, BYTES_NOTE, readable_error};
+use crate::archive::{self, BYTES_NOTE, readable_error};
 use crate::cluster::Cluster;
-use crate::commands::recordings::{self, Recording};
-use crate::exit::coordinator_error;
-use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
+use crate::exit::{NOTHING, USAGE, coded, coordinator_error, is_denied, server_error};
 use crate::output;
+use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_archive::format::is_current;
 use heddle_link::clock::unix_ms;
@@ -311,7 +310,7 @@ async fn replica_rows_with_warnings(store: &StoreClient) -> Result<Vec<v1::Repli
 pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
     let catalog = cluster.catalog();
     let Some(settings) = catalog.settings().await.map_err(readable_error)? else { return Ok(vec![]) };
-    let probe = archive_access::probe(cluster, v1::ProbeArchiveRequest::default()).await?;
+    let probe = archive::probe(cluster, v1::ProbeArchiveRequest::default()).await?;
     let rows = cluster.store.list().await?;
     let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
     Ok(vec![ArchiveView {

@@ -1,15 +1,13 @@
 //! `heddle archive`: manages the cluster's archive, which keeps recordings in an object store.
 
-pub mod cost;
-pub mod holds;
-pub mod notes;
-pub mod restore;
+pub(super) mod audit;
+pub(super) mod backup;
 mod rules;
 mod set;
-pub mod steps;
-pub mod sweep;
+mod steps;
+mod sweep;
 
-use crate::archive_access::{measure, open_cluster};
+use crate::archive::{measure, open_cluster, restore};
 use crate::args::{Archive as Command, Format};
 use crate::cluster::Cluster;
 use crate::exit::OK;

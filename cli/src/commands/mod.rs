@@ -1,58 +1,30 @@
 //! The commands of `heddle`, and the dispatch from parsed arguments to a command.
+//!
+//! The folders match the groups of `heddle --help`. A group never imports another group; the code that groups share is
+//! outside this module.
 
-mod accept;
-pub mod archive;
-mod audit;
-mod backup;
-mod batch;
+mod archive;
 mod bench;
-mod cancel;
-pub mod console;
-pub mod debug;
-mod delete;
-mod describe;
-pub mod diff;
-mod diff_bad;
-mod diff_batch;
-pub mod doctor;
-mod emulators;
-pub mod events;
-mod findings;
-pub mod get;
-pub mod hunt;
-pub mod index;
-mod label;
-mod place;
-pub mod plot;
+mod cluster;
+mod demo;
+mod doctor;
+mod inspect;
 pub mod record;
-mod record_cluster;
-pub mod record_qemu;
-mod record_session;
-pub mod recordings;
-mod repeat;
-pub mod replay;
-mod replay_batch;
-pub mod replay_range;
-pub mod replica;
-mod rerun;
-mod retry;
-mod rounds;
-pub mod run;
-mod scrub;
-pub mod state;
-pub mod transfer;
-mod typed;
-mod up;
-mod wait;
+mod replay;
 
-use crate::archive_access::readable_error;
+use crate::archive::readable_error;
 use crate::args::{Args, Command, Format, Record};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
-use crate::{certificates, demo, serve};
+use crate::{certificates, emulators, serve};
 use anyhow::Result;
+use archive::{audit, backup};
 use clap::CommandFactory;
+use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
+use inspect::{debug, describe, diff, events, get, plot, state};
+use record::{builtin, delete, label, qemu, rerun, run, transfer};
+use replay::{accept, cancel, hunt, index, retry, wait};
 use tracing::Instrument;
 
 /// The exit code that makes `git bisect run` skip a commit.
@@ -92,7 +64,7 @@ async fn dispatch(args: Args) -> Result<u8> {
     if let Command::Record(Record::Builtin(command)) = &args.command
         && let Some(to) = &command.dump_dtb
     {
-        return record::dump_dtb(command, to);
+        return builtin::dump_dtb(command, to);
     }
     let cluster = Cluster::open(args.cluster.as_deref()).await?;
     // This span is the root of the trace, and so the parent of the spans that servers create for this
@@ -119,8 +91,8 @@ fn trace_name(command: &Command) -> &'static str {
 /// Runs a command that needs a connection to a cluster.
 async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     match command {
-        Command::Record(Record::Builtin(command)) => record::run(cluster, *command, format).await,
-        Command::Record(Record::Qemu(command)) => record_qemu::run(cluster, *command, format).await,
+        Command::Record(Record::Builtin(command)) => builtin::run(cluster, *command, format).await,
+        Command::Record(Record::Qemu(command)) => qemu::run(cluster, *command, format).await,
         Command::Get(command) => get::run(cluster, command, format).await,
         Command::Describe(command) => describe::run(cluster, command, format).await,
         Command::Delete(command) => delete::run(cluster, command, format).await,

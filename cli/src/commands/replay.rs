@@ -1,14 +1,21 @@
 //! `heddle replay`: replays recordings on the cluster, or replays one recording in this process to print its
 //! console.
 
-use super::place;
-use super::recordings::{self, Recording};
-use super::replay_batch;
-use super::replay_range;
+pub(super) mod accept;
+pub(super) mod cancel;
+pub(super) mod hunt;
+pub(super) mod index;
+mod range;
+pub(super) mod retry;
+mod selected;
+pub(super) mod wait;
+
 use crate::args::{Format, Replay};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, OK, TIMEOUT, UNEXPECTED, coded};
+use crate::local_replay;
 use crate::output::{self, counted, grouped};
+use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_coordinator_client::JobSpec;
 use heddle_node::control::{Control, Replayed};
@@ -27,11 +34,11 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs `heddle replay`. Returns exit code 0 if the replay matches and 3 if it diverges.
 pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u8> {
     if let Some(selector) = &command.selector {
-        return replay_batch::run(cluster, &command, selector, format).await;
+        return selected::run(cluster, &command, selector, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.from.is_some() || command.to.is_some() {
-        return replay_range::run(cluster, &recording, &command, format).await;
+        return range::run(cluster, &recording, &command, format).await;
     }
     if command.console {
         return replay_with_console(cluster, &recording, &command, format).await;
@@ -56,7 +63,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
 }
 
 /// Prints the report of a replay.
-pub(super) fn print(report: &ReplayReport, name: &str, format: Format) -> Result<()> {
+fn print(report: &ReplayReport, name: &str, format: Format) -> Result<()> {
     match format {
         Format::Json | Format::Yaml => output::value(format, report),
         Format::Name => output::line(report.verdict.into()),
@@ -102,7 +109,7 @@ async fn replay_within(
     let cancel = control.cancel.clone();
     let limit = Duration::from_secs(seconds.unwrap_or(u64::from(u32::MAX)));
     let build = recording.resolve_build(command.against.as_deref());
-    let recording = place::open_locally(cluster, recording, &command.qemu);
+    let recording = local_replay::open_locally(cluster, recording, &command.qemu);
     let mut replay = Box::pin(recording.replay(build, control));
     if let Ok(done) = tokio::time::timeout(limit, replay.as_mut()).await {
         return done;
@@ -138,7 +145,7 @@ async fn replay_with_console(
     let started = Instant::now();
     let mut replayed = replay_within(command.timeout, cluster, recording, command).await?;
     if command.show_icount {
-        let printed_at = place::printed_at(cluster, recording, &replayed).await?;
+        let printed_at = local_replay::printed_at(cluster, recording, &replayed).await?;
         replayed.console = with_icounts(&replayed.console, &printed_at);
     }
     match format {

@@ -5,7 +5,7 @@ use crate::cost::{Cost, Meter, cluster_cpu_seconds, wait_until_cluster_idle};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use heddle_cli::cluster::Cluster;
-use heddle_cli::commands::record::positions;
+use heddle_cli::commands::record::builtin::positions;
 use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::record::{NamedFile, RecordRequest, record};
 use heddle_node::builtin::replay::Span;

@@ -5,7 +5,7 @@ use super::engine::Guest;
 use crate::Rows;
 use crate::cost::lowest_quarter_mean;
 use anyhow::{Result, bail, ensure};
-use heddle_cli::commands::record::positions;
+use heddle_cli::commands::record::builtin::positions;
 use heddle_proto::manifest::Sleep;
 use heddle_replay_engine::machine::{Exit, Machine, NullHost};
 use heddle_replay_engine::{AsyncQueue, Emulator};

@@ -1,16 +1,16 @@
 //! `heddle archive apply`: applies a retention policy, which archives old recordings and deletes expired
 //! ones.
 
-use super::cost::{Cost, count_fitting};
 use super::sweep::sweep_and_report;
 use super::{compact, steps};
-use crate::archive_access::{GRACE_PERIOD, open_cluster};
+use crate::archive::cost::{Cost, count_fitting};
+use crate::archive::{GRACE_PERIOD, open_cluster};
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
-use crate::commands::recordings::{self, Recording};
-use crate::commands::rounds::run_periodically;
 use crate::exit::{INTERRUPTED, NOTHING, OK, exit_code};
 use crate::output::{self, counted, grouped, plain};
+use crate::periodic::run_periodically;
+use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_archive::compact::DEFAULT_LEVEL;
 use heddle_archive::format::is_current;

@@ -1,12 +1,12 @@
 //! `heddle archive set`: configures the cluster's archive, changes its limits, or moves it to another URL.
 
-use super::{notes, steps};
-use crate::archive_access::open;
+use super::steps;
+use crate::archive::{notes, open};
 use crate::args::{Format, Scheduling, Set};
 use crate::cluster::Cluster;
-use crate::commands::recordings::Recording;
 use crate::exit::{OK, USAGE, coded};
 use crate::output::{self, counted, plain};
+use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_archive::names::{Name, new_owner};
 use heddle_archive::owner::{self, Ownership};

@@ -1,15 +1,14 @@
 //! `heddle archive push`, `pull` and `verify`: each runs a batch in which the nodes apply one archive step to
 //! every selected recording.
 
-use super::cost::{Cost, count_fitting, show_progress};
-use super::notes;
-use crate::archive_access::{measure, open_cluster};
+use crate::archive::cost::{Cost, count_fitting, show_progress};
+use crate::archive::{measure, notes, open_cluster};
 use crate::args::{ArchiveTargets, Format, Scheduling};
+use crate::batch::{self, WaitOptions};
 use crate::cluster::{Cluster, user_work};
-use crate::commands::batch::{self, WaitOptions};
-use crate::commands::recordings::{self, Recording};
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, grouped};
+use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::qemu::install::uploaded::EMULATOR;

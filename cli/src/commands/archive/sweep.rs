@@ -1,6 +1,6 @@
 //! `heddle archive sweep`, and the warnings about objects that a sweep or a backup did not delete.
 
-use crate::archive_access::{measure, open_cluster};
+use crate::archive::{measure, open_cluster};
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED};

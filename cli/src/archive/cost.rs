@@ -1,0 +1,101 @@
+//! Computes how many bytes recordings use on the replicas and in the archive, for dry runs, quotas and
+//! progress bars.
+
+use crate::progress::Progress;
+use crate::recordings::Recording;
+use anyhow::Result;
+use heddle_proto::archive::ArchiveStep;
+use heddle_proto::{Hash, RecordingId, v1};
+use heddle_store::StoreClient;
+use std::collections::{HashSet, VecDeque};
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// The maximum number of unfinished recordings that one progress update checks.
+const POLLED_MAX: usize = 16;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The size of a recording's log and packs, by where they are stored.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cost {
+    /// The bytes on each replica's disk.
+    pub local: u64,
+    /// The bytes on the replicas' disks that are not yet in the archive.
+    pub unarchived: u64,
+    /// The bytes that exist only in the archive.
+    pub archive_only: u64,
+}
+
+impl Cost {
+    fn add(&mut self, bytes: u64, is_archived: bool, is_evicted: bool) {
+        *(if is_evicted { &mut self.archive_only } else { &mut self.local }) += bytes;
+        self.unarchived += if is_archived { 0 } else { bytes };
+    }
+
+    /// Measures a recording's log, and those of its packs for which `include_pack` returns true.
+    pub async fn measure(
+        store: &StoreClient,
+        row: &v1::RecordingRow,
+        mut include_pack: impl FnMut(Hash) -> bool,
+    ) -> Result<Cost> {
+        let (mut cost, archived) = (Cost::default(), row.archived.as_ref());
+        cost.add(row.bytes_stored, archived.is_some(), archived.is_some_and(|archived| archived.shelved));
+        for pack in store.packs(RecordingId::from_slice(&row.recording)?).await?.0 {
+            if include_pack(Hash::from_slice(&pack.pack)?) {
+                cost.add(pack.bytes.into(), pack.object > 0, pack.shelved);
+            }
+        }
+        Ok(cost)
+    }
+
+    /// Measures each recording. A pack that several recordings share counts only for the first of them.
+    pub async fn measure_each(
+        store: &StoreClient,
+        recordings: impl Iterator<Item = &Recording>,
+    ) -> Result<Vec<Cost>> {
+        let (mut seen, mut costs) = (HashSet::new(), vec![]);
+        for recording in recordings {
+            costs.push(Cost::measure(store, &recording.row, |pack| seen.insert(pack)).await?);
+        }
+        Ok(costs)
+    }
+
+    /// Returns the number of bytes that `step` transfers.
+    pub fn moved_by(&self, step: ArchiveStep) -> u64 {
+        match step {
+            ArchiveStep::Push { .. } => self.unarchived,
+            ArchiveStep::Pull => self.archive_only,
+            ArchiveStep::Verify => self.local + self.archive_only - self.unarchived,
+        }
+    }
+}
+
+/// Returns how many of the leading `sizes` fit into `capacity` bytes together.
+pub fn count_fitting(sizes: impl Iterator<Item = u64>, mut capacity: u64) -> usize {
+    sizes.map_while(|bytes| capacity.checked_sub(bytes).map(|left| capacity = left)).count()
+}
+
+/// Shows a progress bar for a push or a pull by polling the store, until the future is dropped. `waiting`
+/// lists each recording with the number of bytes to transfer.
+pub async fn show_progress(
+    store: &StoreClient,
+    step: ArchiveStep,
+    mut waiting: VecDeque<(RecordingId, u64)>,
+) -> Infallible {
+    let label = if step == ArchiveStep::Pull { "pulling" } else { "archiving" };
+    let (mut progress, mut finished_bytes) =
+        (Progress::new(label, waiting.iter().map(|(_, bytes)| bytes).sum()), 0);
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (mut index, mut partial_bytes) = (0, 0);
+        while let Some(&(id, bytes)) = waiting.get(index).filter(|_| index < POLLED_MAX) {
+            let cost = async { Cost::measure(store, &store.get(id).await?, |_| true).await };
+            // Ignore errors here, because the batch reports them.
+            match cost.await.map_or(0, |cost| cost.moved_by(step)) {
+                0 => finished_bytes += waiting.remove(index).map_or(0, |(_, bytes)| bytes),
+                left => (index, partial_bytes) = (index + 1, partial_bytes + bytes.saturating_sub(left)),
+            }
+        }
+        progress.update_bytes(finished_bytes + partial_bytes);
+    }
+}

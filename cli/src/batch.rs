@@ -1,0 +1,433 @@
+//! Submits a batch, prints its results as they arrive, and summarizes them. A batch keeps running on the cluster if
+//! this process exits.
+
+mod junit;
+pub mod result;
+
+use crate::args::Format;
+use crate::cluster::Cluster;
+use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded, coordinator_error};
+use crate::findings;
+use crate::output::{self, counted};
+use crate::process::write_output_file;
+use crate::progress::Progress;
+use crate::recordings::{self, Recording};
+use crate::serve::shutdown_signal;
+use anyhow::Result;
+use heddle_coordinator_client::{self as client, Entry, Follower, Request, Update, submit};
+use heddle_proto::finding::{Finding, ReplayOptions};
+use heddle_proto::selector::Selector;
+use heddle_proto::wire::{BatchState, JobKind, RecordingState};
+use heddle_proto::{RecordingId, v1};
+use junit::{Case, Outcome};
+use result::{Exemption, FinishedJob, JobOutput};
+use serde::Serialize;
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// The last line of a batch's JSON output.
+#[derive(Serialize)]
+struct Summary<'a> {
+    batch: &'a str,
+    recordings: u32,
+    matched: usize,
+    diverged: usize,
+    /// The number of recordings whose findings have all been accepted.
+    known: usize,
+    failed: usize,
+    findings: Vec<Finding>,
+    seconds: f64,
+}
+
+/// The options that control how a command waits for a batch and reports its results.
+#[derive(Clone, Debug, Default)]
+pub struct WaitOptions {
+    /// The path of the JUnit XML report to write.
+    pub junit: Option<PathBuf>,
+    /// For a new batch, the maximum number of divergences that the coordinator hunts. For an existing batch, 0 means
+    /// that the client does not wait for the hunts.
+    pub hunts: usize,
+    /// The maximum time to wait, in seconds.
+    pub timeout: Option<u64>,
+    /// Whether the batch is cancelled when the timeout expires.
+    pub cancels_on_timeout: bool,
+    /// Whether to omit the progress bar, because the caller shows its own.
+    pub hides_progress: bool,
+}
+
+/// Removes the recordings that have no events, such as stored guests and uploaded emulators. Fails if none remain.
+pub fn with_events(mut selected: Vec<Recording>, selector: &Selector) -> Result<Vec<Recording>> {
+    let is_empty = |recording: &Recording| recording.row.committed_events == 0;
+    for recording in
+        selected.iter().filter(|recording| is_empty(recording) && recording.row.state == RecordingState::Cut)
+    {
+        let name = output::plain(&recording.manifest.name);
+        output::eprint_line(format_args!(
+            "heddle: skipping {name} ({}), which was interrupted before its first event",
+            recording.id().short()
+        ));
+    }
+    selected.retain(|recording| !is_empty(recording));
+    match selected.is_empty() {
+        true => Err(coded(
+            NOTHING,
+            format!("none of the recordings that match the selector {selector} has any events"),
+        )),
+        false => Ok(selected),
+    }
+}
+
+/// Runs a batch of hunts or index jobs on the recordings that match a selector, or lists them in a dry run.
+pub async fn run_selected(
+    cluster: &Cluster,
+    plan: v1::BatchPlan,
+    (selector, is_dry_run): (&Selector, bool),
+    against: Option<&str>,
+    timeout: Option<u64>,
+    format: Format,
+) -> Result<u8> {
+    let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
+    if is_dry_run {
+        let action = if plan.kind == JobKind::Index { "indexed" } else { "hunted" };
+        return recordings::print_dry_run(&selected, action, format);
+    }
+    let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
+    run(
+        cluster,
+        plan,
+        entries,
+        selected,
+        &WaitOptions { timeout, cancels_on_timeout: true, ..WaitOptions::default() },
+        format,
+    )
+    .await
+}
+
+/// Submits a batch, reports its results, and returns the exit code. `recordings` holds the recordings that the caller
+/// has already fetched, in the order of the JUnit report.
+pub async fn run(
+    cluster: &Cluster,
+    mut plan: v1::BatchPlan,
+    entries: Vec<Entry>,
+    recordings: Vec<Recording>,
+    options: &WaitOptions,
+    format: Format,
+) -> Result<u8> {
+    let id = plan.id.clone();
+    if plan.kind == JobKind::Replay {
+        ReplayOptions { hunts: options.hunts }.write_to(&mut plan);
+    }
+    submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;
+    follow(cluster, &id, recordings, options, format).await
+}
+
+/// Reports the results of a batch until it ends, the timeout expires, or the user presses Ctrl-C. Returns exit code 3
+/// if a guest failed or a divergence has not been accepted.
+pub async fn follow(
+    cluster: &Cluster,
+    id: &str,
+    recordings: Vec<Recording>,
+    options: &WaitOptions,
+    format: Format,
+) -> Result<u8> {
+    tokio::select! {
+        code = report_results(cluster, id, recordings, options, format) => code,
+        () = shutdown_signal() => {
+            eprintln!("heddle: {id} is still running; follow it with `heddle wait {id}`, or stop it with `heddle cancel {id}`");
+            Ok(INTERRUPTED)
+        }
+    }
+}
+
+async fn report_results(
+    cluster: &Cluster,
+    id: &str,
+    recordings: Vec<Recording>,
+    options: &WaitOptions,
+    format: Format,
+) -> Result<u8> {
+    let deadline = deadline_after(options.timeout);
+    let started = Instant::now();
+    let order: Vec<RecordingId> = recordings.iter().map(Recording::id).collect();
+    let mut recordings: HashMap<RecordingId, Recording> =
+        recordings.into_iter().map(|recording| (recording.id(), recording)).collect();
+    let mut follower = Follower::batch(&cluster.coordinator, id);
+    let (mut progress, mut results, mut batch) = (None, Vec::<FinishedJob>::new(), v1::BatchRow::default());
+    let has_timed_out = loop {
+        let Ok(next) = tokio::time::timeout_at(deadline, follower.next()).await else { break true };
+        let Some(Update { ended: jobs, batch: row, .. }) = next? else { break false };
+        for job in jobs {
+            let recording = RecordingId::from_slice(&job.recording)?;
+            if !recordings.contains_key(&recording)
+                && let Ok(row) = cluster.store.get(recording).await
+                && let Ok(found) = Recording::from_row(row)
+            {
+                recordings.insert(recording, found);
+            }
+            let ended = FinishedJob::new(&job, recordings.get(&recording));
+            // A job that was cancelled, for example by `--fail-fast`, counts as neither a success nor a failure.
+            if !ended.is_cancelled() {
+                ended.print(format)?;
+                results.push(ended);
+            }
+        }
+        batch = row.unwrap_or(batch);
+        if options.hunts == 0 && is_hunting(&batch) && hunt_limit(&batch) > 0 {
+            break false;
+        }
+        if options.hides_progress {
+            continue;
+        }
+        let progress =
+            progress.get_or_insert_with(|| Progress::new(progress_title(&batch), u64::from(batch.jobs)));
+        let text = if is_hunting(&batch) {
+            "hunting the divergences".into()
+        } else {
+            progress_text(&batch, started.elapsed())
+        };
+        progress.update(results.len() as u64, &text);
+    };
+    drop(progress);
+    // Once every replay has a verdict, a timeout only means that the findings have less detail.
+    let has_timed_out = has_timed_out && !is_hunting(&batch);
+    if has_timed_out {
+        let consequence =
+            if options.cancels_on_timeout { "cancelling the batch" } else { "the batch is still running" };
+        eprintln!(
+            "heddle: timed out waiting for {id} after {} of {}; {consequence}",
+            results.len(),
+            counted(batch.jobs, "job")
+        );
+        if options.cancels_on_timeout {
+            let request = v1::CancelRequest { batch: id.into(), ..Default::default() };
+            cluster.coordinator.clone().cancel(request).await.map_err(coordinator_error)?;
+        }
+    }
+    let findings = match results.iter().any(FinishedJob::is_diverged_replay) {
+        true => {
+            read_findings(
+                cluster,
+                &batch,
+                id,
+                &results,
+                if has_timed_out { 0 } else { options.hunts },
+                deadline,
+            )
+            .await?
+        }
+        false => vec![],
+    };
+    results.iter_mut().for_each(|job| job.apply_findings(&findings));
+    if let Some(path) = &options.junit {
+        let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
+        let test_cases = test_cases(&order, &recordings, &results);
+        write_output_file(path, junit::report(&selected_by, started.elapsed().as_secs_f64(), &test_cases))?;
+    }
+    print_summary(id, &batch, &results, &findings, started.elapsed().as_secs_f64(), format)?;
+    let code = combined_exit_code(&results);
+    let is_cancelled =
+        batch.state == BatchState::Cancelled && batch.plan.is_some_and(|plan| plan.failures == 0);
+    Ok(match code {
+        OK if has_timed_out => TIMEOUT,
+        OK if is_cancelled => UNEXPECTED,
+        code => code,
+    })
+}
+
+/// Returns whether the batch is in its last phase: all replays have ended, and the coordinator hunts the divergences.
+fn is_hunting(batch: &v1::BatchRow) -> bool {
+    let Some(plan) = batch.plan.as_ref().filter(|plan| plan.kind == JobKind::Replay) else { return false };
+    let unsuccessful = batch.diverged + batch.failed;
+    let has_stopped = plan.failures > 0 && unsuccessful >= plan.failures;
+    batch.state == BatchState::Running
+        && batch.diverged > 0
+        && (has_stopped || batch.matched + unsuccessful == batch.jobs)
+}
+
+/// Returns the maximum number of divergences that the coordinator hunts for this batch.
+fn hunt_limit(batch: &v1::BatchRow) -> usize {
+    batch.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default().hunts
+}
+
+/// Returns the findings of a batch, and warns if they are incomplete or if `hunts` had no effect.
+async fn read_findings(
+    cluster: &Cluster,
+    batch: &v1::BatchRow,
+    id: &str,
+    results: &[FinishedJob],
+    hunts: usize,
+    deadline: tokio::time::Instant,
+) -> Result<Vec<Finding>> {
+    let Some(findings) = client::findings::fetch(&cluster.coordinator, id).await? else {
+        return findings::legacy::findings(&cluster.coordinator, id, results, hunts, deadline).await;
+    };
+    if findings.ignores_accepted {
+        output::eprint_line(
+            "heddle: accepted findings are not applied, because your access is limited to some labels",
+        );
+    }
+    if !findings.is_final {
+        output::eprint_line(format_args!(
+            "heddle: these findings are preliminary; `heddle wait {id}` shows the final ones"
+        ));
+    }
+    let limit = hunt_limit(batch);
+    if ![0, limit, ReplayOptions::default().hunts].contains(&hunts) {
+        output::eprint_line(format_args!(
+            "heddle: ignoring --max-hunts {hunts}: {id} was submitted with --max-hunts {limit}"
+        ));
+    }
+    Ok(findings.list)
+}
+
+/// Returns the time at which a timeout expires. Without a timeout, the deadline is more than a century away.
+fn deadline_after(seconds: Option<u64>) -> tokio::time::Instant {
+    tokio::time::Instant::now() + Duration::from_secs(seconds.unwrap_or(u64::from(u32::MAX)))
+}
+
+/// Returns the title of the batch's progress bar.
+fn progress_title(batch: &v1::BatchRow) -> &'static str {
+    match batch.plan.as_ref().and_then(|plan| plan.kind.parse().ok()) {
+        Some(JobKind::Hunt) => "hunting",
+        Some(JobKind::Index) => "indexing",
+        Some(JobKind::Record) => "recording",
+        Some(JobKind::Archive) => "archiving",
+        _ => "replaying",
+    }
+}
+
+/// Formats the number of finished jobs and an estimate of the remaining time.
+fn progress_text(batch: &v1::BatchRow, elapsed: Duration) -> String {
+    let ended = batch.matched + batch.diverged + batch.failed;
+    // Measure progress in instructions if they are known, because the longest jobs start first.
+    let fraction = match batch.instructions {
+        0 => f64::from(ended) / f64::from(batch.jobs.max(1)),
+        all => batch.replayed_instructions as f64 / all as f64,
+    };
+    let bad = batch.diverged + batch.failed;
+    let failures = if bad > 0 { format!(", {bad} unsuccessful") } else { String::new() };
+    if fraction == 0.0 {
+        return format!("{ended} of {}{failures}", batch.jobs);
+    }
+    let left = elapsed.as_secs_f64() * (1.0 - fraction) / fraction;
+    format!("{ended} of {}{failures}, about {left:.0} s left", batch.jobs)
+}
+
+/// Returns the exit code of a batch. A divergence takes precedence over other failures, among which the first decides.
+fn combined_exit_code(results: &[FinishedJob]) -> u8 {
+    results.iter().map(FinishedJob::exit_code).fold(OK, |all, code| match (all, code) {
+        (all, OK) => all,
+        (_, DIVERGED) | (DIVERGED, _) => DIVERGED,
+        (OK, code) => code,
+        (all, _) => all,
+    })
+}
+
+/// Prints the findings and the totals of a batch.
+fn print_summary(
+    id: &str,
+    batch: &v1::BatchRow,
+    results: &[FinishedJob],
+    findings: &[Finding],
+    seconds: f64,
+    format: Format,
+) -> Result<()> {
+    let known = results.iter().filter(|job| job.exemption == Some(Exemption::Accepted)).count();
+    let good = results.iter().filter(|job| job.exit_code() == OK).count() - known;
+    let bad = results.iter().filter(|job| job.exit_code() == DIVERGED).count();
+    let failed = results.len() - good - bad - known;
+    match format {
+        Format::Json | Format::Yaml => {
+            let findings = findings.iter().map(Finding::to_view).collect();
+            let summary = Summary {
+                batch: id,
+                recordings: batch.jobs,
+                matched: good,
+                diverged: bad,
+                known,
+                failed,
+                findings,
+                seconds,
+            };
+            // Converting to a `Value` sorts the keys.
+            output::line(serde_json::to_value(summary)?.to_string())
+        }
+        Format::Name => Ok(()),
+        Format::Table | Format::Wide => {
+            let findings: String = findings.iter().map(|finding| findings::text(finding) + "\n").collect();
+            if results.iter().any(|job| matches!(job.output, Ok(JobOutput::Ran(_)))) {
+                let rate = bad as f64 / results.len() as f64 * 100.0;
+                let next = diff_command(results).map_or_else(String::new, |next| format!("\nnext: {next}"));
+                return output::line(format!(
+                    "{id}: {bad} of {} failed ({rate:.2} %), {failed} could not be run, {seconds:.1} s{next}",
+                    counted(results.len(), "run")
+                ));
+            }
+            if batch.plan.as_ref().is_some_and(|plan| plan.kind == JobKind::Archive) {
+                return output::line(format!(
+                    "{id}: {good} of {} done, {failed} failed, {seconds:.1} s",
+                    counted(batch.jobs, "recording")
+                ));
+            }
+            let known = if known > 0 { format!("{known} with accepted findings, ") } else { String::new() };
+            output::line(format!(
+                "{findings}{id}: {}, {good} matched, {bad} diverged, {known}{failed} could not be verified, {seconds:.1} s",
+                counted(batch.jobs, "recording")
+            ))
+        }
+    }
+}
+
+/// Returns the `heddle diff` command that compares a failed run with two passing runs, if all runs have the same guest
+/// and three such recordings were kept.
+fn diff_command(results: &[FinishedJob]) -> Option<String> {
+    if results.iter().any(|other| other.id != results[0].id) {
+        return None;
+    }
+    let kept = |has_failed: bool| {
+        results.iter().filter_map(move |job| match &job.output {
+            Ok(JobOutput::Ran(run)) if run.is_kept && run.failure.is_some() == has_failed => {
+                Some(run.recording.short())
+            }
+            _ => None,
+        })
+    };
+    let mut good = kept(false);
+    Some(format!("heddle diff {} {} {}", good.next()?, good.next()?, kept(true).next()?))
+}
+
+/// Returns the JUnit test cases. The class of a case is the label `suite` of its recording. If several recordings have
+/// the same name, their ids are appended.
+fn test_cases(
+    order: &[RecordingId],
+    recordings: &HashMap<RecordingId, Recording>,
+    results: &[FinishedJob],
+) -> Vec<Case> {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    for recording in order.iter().filter_map(|id| recordings.get(id)) {
+        *counts.entry(&recording.manifest.name).or_default() += 1;
+    }
+    let name_of = |id: RecordingId, name: &str, suite: Option<&String>| {
+        let class = suite.cloned().unwrap_or_else(|| "recordings".into());
+        let is_shared = counts.get(name).is_some_and(|count| *count > 1);
+        (class, if is_shared { format!("{name} {}", id.short()) } else { name.to_string() })
+    };
+    let ended: HashMap<RecordingId, &FinishedJob> = results.iter().map(|job| (job.id, job)).collect();
+    // List only the finished jobs if several runs share one recording, or if the caller did not pass the recordings.
+    if ended.len() < results.len() || order.is_empty() {
+        return results
+            .iter()
+            .map(|job| job.test_case(name_of(job.id, &job.name, job.suite.as_ref())))
+            .collect();
+    }
+    let test_cases = order.iter().filter_map(|id| recordings.get(id)).map(|recording| {
+        let (id, manifest) = (recording.id(), &recording.manifest);
+        let (class, name) = name_of(id, &manifest.name, manifest.labels.get("suite"));
+        match ended.get(&id) {
+            Some(job) => job.test_case((class, name)),
+            None => Case { class, name, seconds: 0.0, outcome: Outcome::Skipped },
+        }
+    });
+    test_cases.collect()
+}

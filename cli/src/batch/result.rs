@@ -1,0 +1,344 @@
+//! Interprets the result of one job in a batch, and formats it as text, as JSON or as a JUnit test case.
+
+use super::junit::{Case, Outcome};
+use crate::args::Format;
+use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
+use crate::output::{self, counted, grouped, plain};
+use crate::recordings::Recording;
+use anyhow::Result;
+use heddle_coordinator_client::Error as ClientError;
+use heddle_proto::archive::Archived;
+use heddle_proto::finding::{Classification, Finding};
+use heddle_proto::report::{CANCELLED, Card, JobResult, ReplayReport};
+use heddle_proto::run::Recorded;
+use heddle_proto::verdict::TaskResult;
+use heddle_proto::wire::{JobKind, JobOutcome, JobState};
+use heddle_proto::{RecordingId, v1};
+use serde::Serialize;
+use serde_json::Value;
+
+/// A passing run is reported if it executes more than this multiple of the instructions of the original recording.
+const SLOWDOWN_MAX: f64 = 1.25;
+
+/// The output of a job that ran to completion.
+pub enum JobOutput {
+    /// The report of a replay.
+    Replayed(Box<ReplayReport>),
+    /// The divergence report of a hunt.
+    Hunted(Box<Card>),
+    /// The icounts of the snapshots that an index job added.
+    Indexed(Vec<u64>),
+    /// The outcome of a guest's run.
+    Ran(Box<Recorded>),
+    /// The result of an archive step.
+    Archived(Archived),
+}
+
+/// The reason why a divergence does not count as a new defect in the guest or the emulator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exemption {
+    /// A user has accepted all findings that affect the recording.
+    Accepted,
+    /// A second replay gave a different result.
+    Flaky,
+    /// The emulator is unable to verify this kind of recording.
+    Incompatible,
+}
+
+/// A job of a batch that has ended, with details of its recording.
+pub struct FinishedJob {
+    /// The id of the recording that the job worked on.
+    pub id: RecordingId,
+    /// The name of the recording, or of the new run if the job recorded a guest.
+    pub name: String,
+    /// The recording's label `suite`.
+    pub suite: Option<String>,
+    /// The number of instructions in the recording.
+    pub instructions: u64,
+    /// The emulator build that made the recording.
+    pub build: String,
+    /// The emulator build that ran the job.
+    pub against: String,
+    /// The total running time of the job's tasks.
+    pub seconds: f64,
+    /// The job's output, or the error that ended the job.
+    pub output: Result<JobOutput>,
+    /// The reason why the divergence, if any, does not count as a new defect.
+    pub exemption: Option<Exemption>,
+}
+
+/// One line of a batch's JSON output.
+#[derive(Serialize)]
+struct ResultView<'a> {
+    /// This field comes first, so that the fields below replace its keys of the same name.
+    #[serde(flatten)]
+    details: Details<'a>,
+    /// The recording's name.
+    recording: &'a str,
+    id: RecordingId,
+    /// The command that investigates a failure.
+    next: Option<String>,
+}
+
+/// The keys of a [`ResultView`] that depend on the kind of job.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Replayed(&'a ReplayReport),
+    Hunted(&'a Card),
+    Ran(&'a Recorded),
+    Indexed {
+        snapshots: &'a [u64],
+        seconds: f64,
+    },
+    Archived {
+        generation: u64,
+        bytes: u64,
+        moved_bytes: u64,
+        mended: u64,
+        lacks_emulator: bool,
+        seconds: f64,
+    },
+    /// The job ended without a verdict, so `verdict` is always null.
+    Failed {
+        verdict: (),
+        error: String,
+        exit_code: u8,
+        seconds: f64,
+    },
+}
+
+fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
+    if job.state == JobState::Failed {
+        return Err(ClientError::from_failed_job(job).into());
+    }
+    Ok(match job.kind.parse()? {
+        JobKind::Replay => JobOutput::Replayed(Box::new(ReplayReport::of_job(job, seconds)?)),
+        JobKind::Hunt => JobOutput::Hunted(Box::new(Card::new(job, seconds)?)),
+        JobKind::Index => match serde_json::from_slice(&job.result)? {
+            JobResult::Index { snapshots } => JobOutput::Indexed(snapshots),
+            _ => JobOutput::Indexed(vec![]),
+        },
+        JobKind::Archive => {
+            let result = job.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
+            match result {
+                Some(TaskResult::Archived(archived)) => JobOutput::Archived(archived),
+                _ => {
+                    return Err(coded(UNEXPECTED, format!("job {} ended without an archive result", job.id)));
+                }
+            }
+        }
+        JobKind::Record => {
+            let run = job.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
+            match run {
+                Some(TaskResult::Recorded(run)) => JobOutput::Ran(Box::new(run)),
+                _ => {
+                    return Err(coded(
+                        UNEXPECTED,
+                        format!("job {} ended without the outcome of its guest", job.id),
+                    ));
+                }
+            }
+        }
+    })
+}
+
+impl FinishedJob {
+    /// Decodes the result of a job. `recording` is `None` if the recording was deleted or cannot be read.
+    pub fn new(job: &v1::JobRow, recording: Option<&Recording>) -> FinishedJob {
+        let seconds = job.tasks.iter().map(|task| task.elapsed_us).sum::<u64>() as f64 / 1e6;
+        let id = RecordingId::from_slice(&job.recording).unwrap_or_default();
+        let output = decode_output(job, seconds);
+        let name = match &output {
+            Ok(JobOutput::Ran(run)) => run.name.clone(),
+            _ => recording.map_or_else(|| id.short(), |recording| recording.manifest.name.clone()),
+        };
+        FinishedJob {
+            id,
+            name,
+            suite: recording.and_then(|recording| recording.manifest.labels.get("suite").cloned()),
+            instructions: recording.map_or(0, |recording| recording.row.committed_icount),
+            build: recording.map_or_else(String::new, |recording| recording.manifest.build.clone()),
+            against: job.against.clone(),
+            seconds,
+            output,
+            exemption: None,
+        }
+    }
+
+    /// Sets the exemption according to the findings that affect the job's recording.
+    pub fn apply_findings(&mut self, findings: &[Finding]) {
+        let relevant: Vec<&Finding> = findings.iter().filter(|finding| finding.affects(self.id)).collect();
+        let all =
+            |is: fn(&Finding) -> bool| !relevant.is_empty() && relevant.iter().all(|finding| is(finding));
+        self.exemption = match () {
+            () if all(|finding| finding.is_known) => Some(Exemption::Accepted),
+            () if all(|finding| finding.classification == Classification::Incompatible) => {
+                Some(Exemption::Incompatible)
+            }
+            () if all(|finding| finding.classification == Classification::Flaky) => Some(Exemption::Flaky),
+            () => None,
+        };
+    }
+
+    /// Returns whether the job is a replay that diverged.
+    pub fn is_diverged_replay(&self) -> bool {
+        matches!(&self.output, Ok(JobOutput::Replayed(report)) if report.divergence.is_some())
+    }
+
+    /// Returns whether the job was cancelled before it produced a result.
+    pub fn is_cancelled(&self) -> bool {
+        self.output.as_ref().is_err_and(|error| format!("{error:#}").ends_with(CANCELLED))
+    }
+
+    /// Returns the exit code that this job would cause if it were the only one.
+    pub fn exit_code(&self) -> u8 {
+        match self.exemption {
+            Some(Exemption::Accepted) => return OK,
+            Some(Exemption::Flaky) => return UNEXPECTED,
+            Some(Exemption::Incompatible) => return INCOMPATIBLE,
+            None => {}
+        }
+        let is_good = match &self.output {
+            Ok(JobOutput::Replayed(report)) => report.verdict == JobOutcome::Match,
+            Ok(JobOutput::Hunted(card)) => card.outcome == JobOutcome::Match,
+            Ok(JobOutput::Indexed(_) | JobOutput::Archived(_)) => true,
+            Ok(JobOutput::Ran(run)) => run.failure.is_none(),
+            Err(error) => return exit_code(error),
+        };
+        if is_good { OK } else { DIVERGED }
+    }
+
+    /// Returns a command that investigates the failure, if there is one.
+    fn next_step(&self) -> Option<String> {
+        // Use the id, because several recordings can have the same name.
+        let id = self.id.short();
+        match &self.output {
+            Ok(JobOutput::Replayed(report)) => {
+                let divergence = report.divergence.as_ref()?;
+                Some(format!("heddle debug {id} --at {}", divergence.last_good.icount))
+            }
+            Ok(JobOutput::Hunted(card)) => {
+                let finding = card.hunted.finding.as_ref()?;
+                Some(format!("heddle debug {id} --at {}", finding.icount.saturating_sub(1)))
+            }
+            Ok(JobOutput::Ran(run)) if run.is_kept && run.failure.is_some() => {
+                Some(format!("heddle replay {} --console", run.recording.short()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Formats the result as one line, or returns `None` if there is nothing to report.
+    fn line(&self) -> Option<String> {
+        let name = plain(&self.name);
+        let next = self.next_step().map_or_else(String::new, |next| format!("; next: {next}"));
+        match &self.output {
+            Ok(JobOutput::Replayed(report)) => {
+                let divergence = report.divergence.as_ref()?;
+                let at = grouped(divergence.position.icount);
+                Some(format!("{name}: {}, at {at}{next}", divergence.kind))
+            }
+            Ok(JobOutput::Hunted(card)) => match &card.hunted.finding {
+                Some(finding) => {
+                    let at = grouped(finding.icount);
+                    Some(format!("{name}: {} at {at}: {}{next}", finding.kind, finding.instruction))
+                }
+                None => (card.outcome != JobOutcome::Match).then(|| format!("{name}: diverged{next}")),
+            },
+            Ok(JobOutput::Indexed(snapshots)) => {
+                Some(format!("{name}: {}", counted(snapshots.len(), "new snapshot")))
+            }
+            Ok(JobOutput::Archived(archived)) => {
+                let (moved, all) = (grouped(archived.moved_bytes), grouped(archived.bytes));
+                let mut text = format!("{name}: transferred {moved} of {all} bytes");
+                if archived.mended > 0 {
+                    text += &format!("; repaired {}", counted(archived.mended, "corrupt extent"));
+                }
+                if archived.lacks_emulator {
+                    text += "; its QEMU build is not archived; push the recording again when a node has that build";
+                }
+                Some(text)
+            }
+            Ok(JobOutput::Ran(run)) => match &run.failure {
+                Some(reason) => Some(format!("{name}: {}{next}", plain(reason))),
+                None => self
+                    .slowdown(run)
+                    .map(|ratio| format!("{name}: executed {ratio:.2} times as many instructions as before")),
+            },
+            Err(error) => Some(format!("{name}: error: {}", plain(&format!("{error:#}")))),
+        }
+    }
+
+    /// Returns the ratio of the instructions of `run` to those of the original recording, if it exceeds
+    /// [`SLOWDOWN_MAX`].
+    fn slowdown(&self, run: &Recorded) -> Option<f64> {
+        let ratio = run.instructions as f64 / self.instructions as f64;
+        (self.instructions > 0 && ratio > SLOWDOWN_MAX).then_some(ratio)
+    }
+
+    /// Returns the result as a JSON object with sorted keys.
+    fn json(&self) -> Result<Value> {
+        let seconds = self.seconds;
+        let details = match &self.output {
+            Ok(JobOutput::Replayed(report)) => Details::Replayed(report),
+            Ok(JobOutput::Hunted(card)) => Details::Hunted(card),
+            Ok(JobOutput::Ran(run)) => Details::Ran(run),
+            Ok(JobOutput::Indexed(snapshots)) => Details::Indexed { snapshots, seconds },
+            Ok(JobOutput::Archived(archived)) => Details::Archived {
+                generation: archived.generation,
+                bytes: archived.bytes,
+                moved_bytes: archived.moved_bytes,
+                mended: archived.mended,
+                lacks_emulator: archived.lacks_emulator,
+                seconds,
+            },
+            Err(error) => Details::Failed {
+                verdict: (),
+                error: format!("{error:#}"),
+                exit_code: exit_code(error),
+                seconds,
+            },
+        };
+        let id = if let Ok(JobOutput::Ran(run)) = &self.output { run.recording } else { self.id };
+        Ok(serde_json::to_value(ResultView { details, recording: &self.name, id, next: self.next_step() })?)
+    }
+
+    /// Prints the result. JSON and YAML output have one JSON line for every job; the other formats omit matches and
+    /// passing runs.
+    pub fn print(&self, format: Format) -> Result<()> {
+        match format {
+            Format::Json | Format::Yaml => output::line(self.json()?.to_string()),
+            Format::Name if self.exit_code() == OK => Ok(()),
+            Format::Name => output::line(plain(&self.name)),
+            Format::Table | Format::Wide => self.line().map_or(Ok(()), output::line),
+        }
+    }
+
+    /// Converts the result to a JUnit test case with the given class and name.
+    pub fn test_case(&self, (class, name): (String, String)) -> Case {
+        let next = self.next_step().unwrap_or_default();
+        let divergence = match &self.output {
+            Ok(JobOutput::Replayed(report)) => report.divergence.as_ref(),
+            _ => None,
+        };
+        let outcome = match (&self.output, divergence) {
+            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => Outcome::Passed,
+            (Ok(_), _) if self.exemption.is_some() => Outcome::Error(self.line().unwrap_or_default()),
+            (_, Some(divergence)) => {
+                let card = format!(
+                    "at {}\nexpected {}\nfound {}\nlast good {}\n{next}",
+                    divergence.position, divergence.expected, divergence.found, divergence.last_good,
+                );
+                Outcome::Failed(divergence.to_string(), card)
+            }
+            (Ok(JobOutput::Ran(run)), _) if run.failure.is_some() => {
+                Outcome::Failed(run.failure.clone().unwrap_or_default(), format!("{}\n{next}", run.console))
+            }
+            (Ok(_), _) if self.exit_code() == OK => Outcome::Passed,
+            (Ok(_), _) => Outcome::Failed(self.line().unwrap_or_else(|| "the replay diverged".into()), next),
+            (Err(error), _) => Outcome::Error(format!("{error:#}")),
+        };
+        Case { class, name, seconds: self.seconds, outcome }
+    }
+}

@@ -1,0 +1,120 @@
+//! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
+
+use super::steps;
+use crate::archive::readable_error;
+use crate::args::{Audit, Format, Sample};
+use crate::batch::{self, WaitOptions, with_events};
+use crate::cluster::{Cluster, user_work};
+use crate::exit::{INTERRUPTED, OK};
+use crate::listing::{add_replay_results, recording_view};
+use crate::output;
+use crate::periodic::run_periodically;
+use crate::recordings::{self, Recording};
+use anyhow::Result;
+use heddle_coordinator_client::{Entry, JobSpec};
+use heddle_link::clock::unix_ms;
+use heddle_proto::RecordingId;
+use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
+use heddle_proto::view::RecordingView;
+use std::collections::HashMap;
+
+impl Sample {
+    /// Returns the sample size for `total` recordings. The size is at least 1.
+    fn size(self, total: usize) -> usize {
+        let count = match self {
+            Sample::Count(count) => count,
+            Sample::Fraction(share) => (total as f64 * share).ceil() as usize,
+        };
+        count.clamp(1, total.max(1))
+    }
+}
+
+/// Audits once, or periodically until Ctrl-C. Exits with code 3 if a recording no longer replays to a match.
+pub async fn run(cluster: &Cluster, command: Audit, format: Format) -> Result<u8> {
+    run_periodically(command.every, async || audit_once(cluster, &command, format).await).await
+}
+
+async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> {
+    let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
+    let mut views: Vec<RecordingView> = selected.iter().map(recording_view).collect();
+    add_replay_results(cluster, &mut views).await?;
+    // Failed attempts count as checks too. Otherwise every audit would choose the same unverifiable
+    // recordings.
+    let attempts = last_attempts(cluster).await?;
+    let last_checked = |(view, recording): (&RecordingView, Recording)| {
+        let verified = view.verified_unix_ms.unwrap_or(0);
+        (verified.max(attempts.get(&recording.id()).copied().unwrap_or(0)), recording)
+    };
+    let mut by_age: Vec<(u64, Recording)> = views.iter().zip(selected).map(last_checked).collect();
+    by_age.sort_by_key(|(checked, _)| *checked);
+    by_age.truncate(command.sample.size(by_age.len()));
+    let sample: Vec<Recording> = by_age.into_iter().map(|(_, recording)| recording).collect();
+    if command.dry_run {
+        return recordings::print_dry_run(&sample, "replayed", format);
+    }
+    // A coordinator of release 0.5.0 or a full store refuses to record the attempts. The audit is still worth
+    // running.
+    if let Err(error) = record_attempts(cluster, &sample).await {
+        output::eprint_line(format_args!(
+            "heddle: the next audit may choose the same recordings: {:#}",
+            readable_error(error)
+        ));
+    }
+    // A replay does not prove that the archived copy is intact, because it may read from the replicas' disks
+    // or caches and skips intermediate snapshots. So the archived copies are verified separately.
+    let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
+    let (description, verify) =
+        (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.scheduling));
+    let verified = steps::apply_step(cluster, archived, description.clone(), verify, format).await?;
+    if verified == INTERRUPTED {
+        return Ok(verified);
+    }
+    let plan = user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(description);
+    let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
+    let replayed = batch::run(
+        cluster,
+        plan,
+        entries,
+        sample,
+        &WaitOptions { cancels_on_timeout: true, ..WaitOptions::default() },
+        format,
+    )
+    .await?;
+    Ok(if replayed == OK { verified } else { replayed })
+}
+
+/// Returns the time at which an audit last chose each recording.
+async fn last_attempts(cluster: &Cluster) -> Result<HashMap<RecordingId, u64>> {
+    let notes = cluster.catalog().notes(AUDITED_NOTES).await?;
+    let attempts = notes.iter().filter_map(|note| serde_json::from_slice::<AuditAttempt>(&note.value).ok());
+    Ok(attempts.map(|attempt| (attempt.recording, attempt.at_unix_ms)).collect())
+}
+
+/// Records in the cluster that an audit has just chosen these recordings.
+async fn record_attempts(cluster: &Cluster, sample: &[Recording]) -> Result<()> {
+    let at_unix_ms = unix_ms();
+    for recording in sample.iter().map(Recording::id) {
+        let attempt = AuditAttempt { recording, at_unix_ms };
+        cluster.catalog().set_note(&format!("{AUDITED_NOTES}{recording}"), &attempt).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sample_size_is_between_one_and_the_total() {
+        for (sample, all, expected) in
+            [("1%", 1000, 10), ("1%", 20, 1), ("150%", 7, 7), ("5", 3, 3), ("5", 30, 5)]
+        {
+            assert_eq!(
+                sample.parse::<Sample>().map(|sample| sample.size(all)),
+                Ok(expected),
+                "{sample} of {all}"
+            );
+        }
+        assert!(["", "%", "-1%", "0", "x"].iter().all(|bad| bad.parse::<Sample>().is_err()));
+    }
+}

@@ -1,0 +1,53 @@
+//! `heddle up`: runs a cluster of separate processes on this machine.
+
+use crate::archive::{self, readable_error};
+use crate::args::Up;
+use crate::cluster::Cluster;
+use crate::exit::OK;
+use crate::local::{LocalCluster, LocalConfig, TLS_DIR};
+use crate::{output, serve};
+use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+
+/// Starts a cluster on this machine, and restarts components that fail until the user presses Ctrl-C.
+pub async fn run(command: Up) -> Result<u8> {
+    let mut cluster = LocalCluster::start(LocalConfig {
+        program: std::env::current_exe().context("cannot find the heddle executable")?,
+        dir: command.data.clone(),
+        replicas: command.replicas,
+        nodes: command.nodes,
+        slots: command.slots,
+        lease_ms: command.lease_ms,
+        allows_fault_injection: command.allow_fault_injection,
+        emulators: command.emulators.as_ref().map(ToString::to_string),
+        qemu: command.qemu.clone(),
+        shards: command.shards,
+        tls: command.mtls.then(|| command.data.join(TLS_DIR)),
+        environment: BTreeMap::new(),
+    })
+    .await?;
+    let mut is_complete = true;
+    if let Some(url) = &command.restore {
+        let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
+        is_complete = restored.map_err(readable_error)? == OK;
+    }
+    println!("{}", serde_json::to_string_pretty(&cluster.file())?);
+    output::eprint_line(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
+    if !is_complete {
+        output::eprint_line(format_args!("heddle: the restore is incomplete; see the errors above"));
+    }
+    let mut stop = std::pin::pin!(serve::shutdown_signal());
+    loop {
+        tokio::select! {
+            () = &mut stop => break,
+            () = tokio::time::sleep(std::time::Duration::from_millis(500)) => {
+                if let Some((name, failure)) = cluster.failed_component() {
+                    output::eprint_line(format_args!("heddle: {failure}\nheddle: restarting {name}"));
+                    cluster.start_component(&name)?;
+                }
+            }
+        }
+    }
+    cluster.stop().await;
+    Ok(OK)
+}

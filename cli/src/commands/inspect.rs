@@ -1,0 +1,9 @@
+//! The commands that list the objects of a cluster and examine recordings.
+
+pub(super) mod debug;
+pub(super) mod describe;
+pub(super) mod diff;
+pub(super) mod events;
+pub(super) mod get;
+pub(super) mod plot;
+pub(super) mod state;

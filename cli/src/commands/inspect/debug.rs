@@ -1,0 +1,71 @@
+//! `heddle debug`: pauses a replay and serves gdb.
+
+use crate::args::{Debug, Format};
+use crate::cluster::Cluster;
+use crate::exit::OK;
+use crate::{local_replay, output, recordings};
+use anyhow::Result;
+use heddle_node::gdb_server::{DebugOptions, GdbTarget};
+use heddle_node::query::location::resolve_within;
+use heddle_proto::verdict::on_hart;
+use serde::Serialize;
+
+/// The JSON and YAML output of the command.
+#[derive(Serialize)]
+struct SessionView<'a> {
+    recording: &'a str,
+    icount: u64,
+    pc: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hart: Option<u32>,
+    instruction: &'a str,
+    socket: &'a str,
+    #[serde(rename = "said")]
+    message: &'a str,
+    gdb_commands: &'a [String],
+}
+
+/// Replays up to `--at` and serves gdb until the user presses Ctrl-C or gdb kills the guest.
+pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8> {
+    let recording = recordings::find(&cluster.store, &command.recording).await?;
+    if recording.manifest.builtin().is_some() {
+        recordings::reject_qemu_option(&command.qemu, &command.recording)?;
+    }
+    let recording = local_replay::open_locally(cluster, &recording, &command.qemu);
+    let icount = resolve_within(&recording, &(&command.at).into()).await?;
+    let options = DebugOptions {
+        listen: command.listen,
+        notify: Box::new(|notice| output::eprint_line(format_args!("heddle: {notice}"))),
+    };
+    let server = recording.backend().debug(&recording, icount, options).await?;
+    print(&command.recording, &server.target, format)?;
+    server.serve_until(crate::serve::shutdown_signal()).await?;
+    Ok(OK)
+}
+
+fn print(name: &str, target: &GdbTarget, format: Format) -> Result<()> {
+    let GdbTarget { icount, pc, hart, instruction, early_end, program, commands, features, .. } = target;
+    if matches!(format, Format::Json | Format::Yaml) {
+        let view = SessionView {
+            recording: name,
+            icount: *icount,
+            pc: *pc,
+            hart: *hart,
+            instruction,
+            socket: &target.address,
+            message: early_end.as_ref().unwrap_or(&target.monitor_output),
+            gdb_commands: commands,
+        };
+        return output::value(format, &view);
+    }
+    if let Some(reason) = early_end {
+        output::line(reason.clone())?;
+    }
+    let arguments = String::from_iter(commands.iter().map(|command| format!(" -ex '{command}'")));
+    output::line(format!(
+        "{name} is paused at icount {}: pc {pc:#x}{}  {instruction}\n  {program}{arguments}\n  \
+         gdb can use {features}; press Ctrl-C here to end the session",
+        output::grouped(*icount),
+        on_hart(*hart),
+    ))
+}

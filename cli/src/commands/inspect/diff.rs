@@ -1,0 +1,67 @@
+//! `heddle diff`: compares the event logs of two recordings, or dispatches to the command's other forms.
+
+mod batches;
+mod runs;
+
+use crate::args::{Diff, Format};
+use crate::cluster::Cluster;
+use crate::exit::{DIVERGED, OK};
+use crate::{output, recordings};
+use anyhow::Result;
+use heddle_node::query::log_diff::{self, Difference, EventView, LogDiff};
+use serde::Serialize;
+
+/// The JSON and YAML output for two recordings.
+#[derive(Serialize)]
+struct DiffView<'a> {
+    equal: bool,
+    /// The number of events that were compared, if the logs are equal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    events: Option<u64>,
+    #[serde(flatten)]
+    difference: Option<&'a Difference>,
+}
+
+/// Runs the comparison. The exit code is 0 if there is no difference, and 3 otherwise.
+pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8> {
+    match &command.c {
+        Some(second) if command.a == "batch" => {
+            return batches::run(cluster, &command.b, second, format).await;
+        }
+        Some(bad) => return runs::run(cluster, [&command.a, &command.b, bad], format).await,
+        None => {}
+    }
+    let a = recordings::find(&cluster.store, &command.a).await?;
+    let b = recordings::find(&cluster.store, &command.b).await?;
+    if !log_diff::has_comparable_digests(&a.manifest, &b.manifest) {
+        eprintln!("ignoring digest events, because the two recordings have them at different icounts");
+    }
+    let diff = log_diff::diff(&cluster.store, &a.manifest, &b.manifest).await?;
+    let view = match &diff {
+        LogDiff::Equal { events } => DiffView { equal: true, events: Some(*events), difference: None },
+        LogDiff::Different(difference) => {
+            DiffView { equal: false, events: None, difference: Some(difference) }
+        }
+    };
+    match (format, view.difference) {
+        (Format::Json | Format::Yaml, _) => output::value(format, &view)?,
+        (_, None) => output::line(format!(
+            "equal: {}",
+            output::counted(output::grouped(a.row.committed_events), "event")
+        ))?,
+        (_, Some(difference)) => output::line(format!(
+            "{} at event {}\n   {:<12} {}\n   {:<12} {}",
+            difference.kind,
+            difference.event,
+            command.a,
+            event_text(difference.a.as_ref()),
+            command.b,
+            event_text(difference.b.as_ref()),
+        ))?,
+    }
+    Ok(if view.equal { OK } else { DIVERGED })
+}
+
+fn event_text(event: Option<&EventView>) -> &str {
+    event.map_or("(the log has ended)", |event| &event.text)
+}

@@ -1,0 +1,89 @@
+//! `heddle diff batch A B`: lists the findings that appeared and disappeared between two batches.
+
+use crate::args::Format;
+use crate::cluster::Cluster;
+use crate::exit::{DIVERGED, NOTHING, OK, coded};
+use crate::{findings, output};
+use anyhow::Result;
+use heddle_coordinator_client::{self as client, Error, batches};
+use heddle_proto::finding::Finding;
+use serde::Serialize;
+
+/// The differences between the findings of two batches.
+#[derive(Serialize)]
+struct Comparison {
+    /// The findings that only the second batch has.
+    new: Vec<Finding>,
+    /// The findings that only the first batch has.
+    gone: Vec<Finding>,
+    /// The number of findings that both batches have.
+    same: usize,
+}
+
+impl Comparison {
+    fn new(before: &[Finding], after: &[Finding]) -> Comparison {
+        let only_in = |findings: &[Finding], others: &[Finding]| -> Vec<Finding> {
+            let is_shared = |finding: &Finding| others.iter().any(|other| other.cause == finding.cause);
+            findings.iter().filter(|finding| !is_shared(finding)).map(Finding::to_view).collect()
+        };
+        let new = only_in(after, before);
+        Comparison { same: after.len() - new.len(), new, gone: only_in(before, after) }
+    }
+}
+
+/// Compares the findings of two batches. Exits with code 3 if the second batch has new findings.
+pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
+    let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
+    let Comparison { new, gone, same } = &comparison;
+    if output::is_machine_readable(format) {
+        output::value(format, &comparison)?;
+    } else {
+        for (heading, list) in [("new", new), ("gone", gone)] {
+            for finding in list {
+                output::line(format!("{heading}:{}", findings::text(finding)))?;
+            }
+        }
+        output::line(format!("{} new, {} gone, {same} in both", new.len(), gone.len()))?;
+    }
+    Ok(if new.is_empty() { OK } else { DIVERGED })
+}
+
+/// Returns the findings of a batch that has ended.
+async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> {
+    let stored = findings::stored(&cluster.coordinator, batch).await;
+    if let Ok(Some(findings)) = stored {
+        return Ok(findings);
+    }
+    let row = batches::find(&cluster.coordinator, batch).await?;
+    if row.diverged == 0 && batches::is_over(&row) {
+        return Ok(vec![]);
+    }
+    // Up to here, the answer does not depend on permission to read findings.
+    stored?;
+    if !batches::is_over(&row) {
+        return Err(coded(NOTHING, format!("{batch} is still running; run `heddle wait {batch}` first")));
+    }
+    // A batch has no stored findings if they are too large, or if it ended under release 0.5.0 while no client waited.
+    let computed = client::findings::fetch(&cluster.coordinator, batch).await?;
+    Ok(computed.ok_or_else(|| Error::FindingsUnsupported { action: "compare", batch: batch.into() })?.list)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finding(pc: u64) -> Finding {
+        let finding = serde_json::json!({
+            "kind": "state", "differs": [], "pc": pc, "standing": "defect", "known": false, "recordings": ["a"],
+            "icount": 1, "places": [],
+        });
+        serde_json::from_value(finding).unwrap()
+    }
+
+    #[test]
+    fn compares_findings_by_cause() {
+        let moved = Finding { icount: 2, ..finding(2) };
+        let Comparison { new, gone, same } = Comparison::new(&[finding(1), finding(2)], &[moved, finding(3)]);
+        assert_eq!((new, gone, same), (vec![finding(3).to_view()], vec![finding(1).to_view()], 1));
+    }
+}

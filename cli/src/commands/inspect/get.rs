@@ -1,0 +1,80 @@
+//! `heddle get`: lists recordings, jobs, batches, nodes, replicas, shards or the archive.
+
+use crate::args::{Format, Get, Kind};
+use crate::cluster::Cluster;
+use crate::exit::OK;
+use crate::listing::{self, Query};
+use crate::output;
+use crate::output::table::Row;
+use anyhow::Result;
+use heddle_proto::view::View;
+use std::time::Duration;
+
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Prints the objects that the command selects. With `--watch`, prints them again whenever they change.
+pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> {
+    let query = Query {
+        name: command.name.as_deref(),
+        selector: command.selector.as_ref(),
+        sort: command.sort.as_deref(),
+        limit: command.limit,
+    };
+    let printer = Printer { format, watches: command.watch };
+    match command.kind {
+        Kind::Recordings => {
+            // The default table has no column for replay results.
+            let wants_results = format != Format::Table;
+            printer
+                .run(async || Ok((query, listing::recordings(cluster, &query, wants_results).await?)))
+                .await
+        }
+        Kind::Jobs => {
+            let fetch = async || {
+                let jobs = listing::jobs(cluster, query.name).await?;
+                // The name of a batch stands for all of its jobs, so it must not filter them by name.
+                let is_batch = !jobs.is_empty() && jobs.iter().all(|job| query.name == Some(&job.batch));
+                Ok((Query { name: query.name.filter(|_| !is_batch), ..query }, jobs))
+            };
+            printer.run(fetch).await
+        }
+        Kind::Batches => printer.run(async || Ok((query, listing::batches(cluster).await?))).await,
+        Kind::Nodes => printer.run(async || Ok((query, listing::nodes(cluster).await?))).await,
+        Kind::Replicas => printer.run(async || Ok((query, listing::replicas(cluster).await?))).await,
+        Kind::Shards => printer.run(async || Ok((query, listing::shards(cluster).await?))).await,
+        Kind::Archives => printer.run(async || Ok((query, listing::archives(cluster).await?))).await,
+    }
+}
+
+/// The options that control how and how often a listing is printed.
+struct Printer {
+    format: Format,
+    watches: bool,
+}
+
+impl Printer {
+    /// Prints a listing once, or after every change. `fetch` returns the query to apply and the views to apply it to.
+    async fn run<'a, V: View + Row + PartialEq>(
+        &self,
+        fetch: impl AsyncFn() -> Result<(Query<'a>, Vec<V>)>,
+    ) -> Result<u8> {
+        let mut printed = None;
+        loop {
+            let (query, views) = fetch().await?;
+            let views = query.apply(views)?;
+            if printed.as_ref() != Some(&views) {
+                match (self.format, views.as_slice()) {
+                    (Format::Json | Format::Yaml, [view]) if query.name.is_some() => {
+                        output::value(self.format, view)?
+                    }
+                    _ => output::table::list(self.format, &views)?,
+                }
+            }
+            if !self.watches {
+                return Ok(OK);
+            }
+            printed = Some(views);
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    }
+}

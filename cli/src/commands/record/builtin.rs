@@ -1,0 +1,334 @@
+//! `heddle record builtin`: runs a guest on the built-in machine in this process and records it.
+
+use super::session::{Summary, instructions, prepare_outbox};
+use super::{on_cluster, repeat};
+use crate::args::{Format, RecordBuiltin};
+use crate::cluster::Cluster;
+use crate::console::Terminal;
+use crate::exit::{OK, USAGE, coded, from_guest_code};
+use crate::output::{self, counted};
+use crate::process::write_output_file;
+use crate::recordings::parse_labels;
+use anyhow::Result;
+use bytes::Bytes;
+use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
+use heddle_node::console::Watermarks;
+use heddle_node::input_file::{self, kernel};
+use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
+use heddle_replay_engine::guest;
+use heddle_replay_engine::machine::SECTOR;
+use heddle_replay_engine::machine::loader::{self, Images};
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+/// The number of instructions between two check events.
+const CHECK_EVERY: u64 = 1_000_000;
+/// The maximum number of instructions between two digests, which is about 0.1 s of replay. Each digest hashes
+/// the pages written since the previous one. Guests write the same pages repeatedly, so fewer digests are
+/// cheaper.
+const DIGEST_EVERY: u64 = 100_000_000;
+/// The snapshot interval and the digest interval are multiples of this number of instructions.
+const INTERVAL_UNIT: u64 = 10_000_000;
+/// The RAM size of the bundled guest in bytes.
+const BUNDLED_MEMORY: u64 = 16 << 20;
+/// The default RAM size of other guests in bytes.
+const DEFAULT_MEMORY: u64 = 128 << 20;
+/// The paths at which Debian and QEMU install the OpenSBI firmware.
+const OPENSBI: [&str; 3] = [
+    "/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_dynamic.bin",
+    "/usr/share/qemu/opensbi-riscv64-generic-fw_dynamic.bin",
+    "/usr/local/share/qemu/opensbi-riscv64-generic-fw_dynamic.bin",
+];
+/// The first bytes of a qcow2 disk image.
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
+
+/// The additional summary keys of a recording of the built-in machine.
+#[derive(Serialize)]
+struct BuiltinKeys {
+    /// The icount at which the recording starts. It is 0 unless `--keep-last` dropped the beginning.
+    begins_at: u64,
+}
+
+/// Records a guest with this terminal as its console, and returns the guest's exit code.
+pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> Result<u8> {
+    let command = with_firmware(command)?;
+    if command.common.on_cluster {
+        if command.netdev.is_some() {
+            return Err(coded(
+                USAGE,
+                "--netdev cannot be used with --on-cluster, because the socket is on this machine",
+            ));
+        }
+        let template = store_guest(&cluster.store, request(&command, PathBuf::new())?).await?;
+        return on_cluster::run(cluster, &command.common, template, None, format).await;
+    }
+    if command.common.repeat.repeat.is_some() {
+        let name = command.common.name.as_deref().unwrap_or("run");
+        return repeat::run(cluster, &command.common.repeat, name, format).await;
+    }
+    let outbox_dir = prepare_outbox(cluster, &command.common).await?;
+    let request = request(&command, outbox_dir.clone())?;
+    let (terminal, console) = Terminal::open(&command.common, &outbox_dir, format)?;
+    let watermarks = Watermarks::default();
+    let started = Instant::now();
+    let coordinator = Some(cluster.file.coordinator.clone());
+    let recorded =
+        record(&cluster.store, coordinator, request, console, watermarks.clone(), &mut |_| {}).await;
+    terminal.close();
+    let recorded = recorded?;
+    let summary = Summary {
+        recording: recorded.name.clone(),
+        id: recorded.id,
+        instructions: recorded.end.icount,
+        events: recorded.end.event,
+        committed_events: watermarks.committed.load(Ordering::Relaxed),
+        digest: recorded.digest,
+        exit_code: recorded.exit_code,
+        seconds: started.elapsed().as_secs_f64(),
+        extra: BuiltinKeys { begins_at: recorded.from.icount },
+    };
+    match format {
+        Format::Json | Format::Yaml => output::value(format, &summary)?,
+        Format::Name => output::line(recorded.name)?,
+        Format::Table | Format::Wide => eprintln!(
+            "recorded {}: {}, {}, {:.1} s",
+            recorded.name,
+            instructions(recorded.from, recorded.end),
+            counted(output::grouped(recorded.end.event), "event"),
+            summary.seconds
+        ),
+    }
+    Ok(from_guest_code(recorded.exit_code))
+}
+
+/// Returns the check, digest and snapshot intervals of a recording. The digest interval is the longest
+/// allowed one that puts a digest at every snapshot.
+pub fn positions(snapshot_every: u64) -> Positions {
+    let divides = |every: u64| snapshot_every % every == 0;
+    let digest_every = (1..=DIGEST_EVERY / INTERVAL_UNIT)
+        .rev()
+        .map(|units| units * INTERVAL_UNIT)
+        .find(|every| divides(*every));
+    Positions {
+        check_every: CHECK_EVERY,
+        digest_every: digest_every.unwrap_or(INTERVAL_UNIT),
+        snapshot_every,
+        snapshots_at: vec![],
+    }
+}
+
+fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest> {
+    let file = |path: &Option<PathBuf>| path.as_deref().map(read_file).transpose();
+    let (is_bundled, seed) = (is_bundled(command)?, seed(command)?);
+    let mut drives = command.drives.iter().map(|path| read_drive(path)).collect::<Result<Vec<_>>>()?;
+    let kernel = if is_bundled {
+        drives.insert(0, ("loom.disk".into(), Bytes::from(guest::disk())));
+        Some(("loom.elf".into(), Bytes::from_static(guest::LOOM_ELF)))
+    } else {
+        read_kernel(command)?
+    };
+    if command.snapshot_every % INTERVAL_UNIT != 0 {
+        return Err(coded(USAGE, format!("--snapshot-every must be a multiple of {INTERVAL_UNIT}")));
+    }
+    if command.snapshot_every == 0 && command.common.keep_last.is_some() {
+        return Err(coded(
+            USAGE,
+            "--keep-last needs snapshots, so it cannot be used with --snapshot-every 0",
+        ));
+    }
+    Ok(RecordRequest {
+        name: command.common.name.clone(),
+        labels: parse_labels(&command.common.labels)?,
+        harts: command.harts,
+        memory_bytes: memory(command, is_bundled),
+        shift: command.shift,
+        sleep: if command.sleep == "off" { Sleep::Off } else { Sleep::On },
+        bios: file(&command.bios)?,
+        kernel,
+        initrd: file(&command.initrd)?,
+        dtb: file(&command.dtb)?,
+        seed,
+        append: command.append.clone(),
+        drives,
+        machine: command.machine.unwrap_or_default(),
+        netdev: command.netdev.clone(),
+        has_rng: command.rng,
+        has_virtio_console: command.virtio_console,
+        positions: positions(command.snapshot_every),
+        is_preallocated: false,
+        keep_last: command.common.keep_last,
+        outbox_dir,
+        outbox_bytes: command.common.outbox_bytes,
+    })
+}
+
+fn read_kernel(command: &RecordBuiltin) -> Result<Option<NamedFile>> {
+    let Some(path) = &command.kernel else { return Ok(None) };
+    let (name, bytes) = read_file(path)?;
+    let bytes = kernel::unpack(&path.display().to_string(), bytes)?;
+    Ok(Some((name, bytes)))
+}
+
+/// Resolves `--bios` as QEMU does: `none` means no firmware, and `default` means the installed OpenSBI.
+fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
+    match command.bios.as_deref().and_then(Path::to_str) {
+        Some("none") => command.bios = None,
+        Some("default") => {
+            let found = OPENSBI.iter().map(PathBuf::from).find(|path| path.is_file());
+            let missing = || {
+                coded(
+                    USAGE,
+                    "--bios default needs OpenSBI, which is not installed; on Debian, run `apt install opensbi`",
+                )
+            };
+            command.bios = Some(found.ok_or_else(missing)?);
+        }
+        _ => {}
+    }
+    command.bios.iter().chain(&command.kernel).try_for_each(|path| input_file::validate_program(path))?;
+    Ok(command)
+}
+
+/// Returns whether the command runs the bundled guest. Fails if it also has options that the bundled guest
+/// does not support.
+fn is_bundled(command: &RecordBuiltin) -> Result<bool> {
+    let is_bundled = command.bios.is_none() && command.kernel.is_none();
+    let unsupported = [
+        ("harts", command.harts > 1, "one hart"),
+        ("memory", command.memory.is_some(), "16M of RAM"),
+        ("initrd", command.initrd.is_some(), "no initial RAM disk"),
+        ("append", !command.append.is_empty(), "no kernel command line"),
+    ];
+    if is_bundled && let Some((name, _, has)) = unsupported.iter().find(|(_, is_given, _)| *is_given) {
+        let text =
+            format!("--{name}: the bundled guest has {has}; use --kernel or --bios to run another guest");
+        return Err(coded(USAGE, text));
+    }
+    Ok(is_bundled)
+}
+
+/// Returns the guest's RAM size in bytes.
+fn memory(command: &RecordBuiltin, is_bundled: bool) -> u64 {
+    let default = if is_bundled { BUNDLED_MEMORY } else { DEFAULT_MEMORY };
+    command.memory.unwrap_or(default)
+}
+
+/// Returns the seed for the generated device tree. Fails with `--dtb`, because Heddle does not modify the
+/// user's device tree.
+fn seed(command: &RecordBuiltin) -> Result<Option<u64>> {
+    if let (Some(seed), Some(dtb)) = (command.seed, &command.dtb) {
+        let text = format!(
+            "--seed {seed} cannot be used with --dtb {}, because that device tree is not modified; \
+             add an rng-seed property to its /chosen node instead",
+            dtb.display()
+        );
+        return Err(coded(USAGE, text));
+    }
+    Ok(command.seed)
+}
+
+/// Writes the device tree that the guest would receive to the file `to`, without running the guest.
+pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
+    let command = &with_firmware(command.clone())?;
+    let file = |path: &Option<PathBuf>| -> Result<Option<Bytes>> {
+        Ok(path.as_deref().map(read_file).transpose()?.map(|(_, bytes)| bytes))
+    };
+    let is_bundled = is_bundled(command)?;
+    let spec = MachineSpec {
+        harts: command.harts,
+        memory_bytes: memory(command, is_bundled),
+        seed: seed(command)?,
+        append: command.append.clone(),
+        ..guest::spec()
+    };
+    spec.check().map_err(BadRequest::from)?;
+    let images = Images {
+        bios: file(&command.bios)?,
+        kernel: if is_bundled {
+            Some(Bytes::from(guest::LOOM_ELF))
+        } else {
+            read_kernel(command)?.map(|(_, bytes)| bytes)
+        },
+        initrd: file(&command.initrd)?,
+        dtb: file(&command.dtb)?,
+        drives: vec![],
+    };
+    let blob =
+        loader::device_tree(command.machine.unwrap_or_default(), &spec, &images).map_err(BadRequest::from)?;
+    write_output_file(to, blob)?;
+    Ok(OK)
+}
+
+/// Reads a raw disk image. Rejects qcow2, because the guest would see the qcow2 file itself as the disk's
+/// contents.
+fn read_drive(path: &Path) -> Result<NamedFile> {
+    let (name, mut bytes) = read_file(path)?;
+    if bytes.starts_with(QCOW2_MAGIC) {
+        let text = format!(
+            "{} is a qcow2 image, but --drive needs a raw image; convert it with `qemu-img convert -O raw`",
+            path.display()
+        );
+        return Err(coded(USAGE, text));
+    }
+    // Pad the image with zeros to a whole number of sectors, as QEMU does.
+    let padded_len = bytes.len().next_multiple_of(SECTOR as usize);
+    if bytes.len() < padded_len {
+        let mut padded = Vec::from(bytes);
+        padded.resize(padded_len, 0);
+        bytes = padded.into();
+    }
+    Ok((name, bytes))
+}
+
+fn read_file(path: &Path) -> Result<NamedFile> {
+    let bytes = input_file::read(path)?;
+    let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned();
+    Ok((name, Bytes::from(bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::exit_code;
+    use heddle_node::blocks::IMAGE_BYTES_MAX;
+
+    #[test]
+    fn drive_must_be_a_raw_image() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("disk");
+        std::fs::write(&path, b"QFI raw")?;
+        // A short file is padded to one sector.
+        let (_, drive) = read_drive(&path)?;
+        assert_eq!((drive.len() as u64, &drive[..7]), (SECTOR, &b"QFI raw"[..]));
+        assert!(drive[7..].iter().all(|byte| *byte == 0));
+        std::fs::write(&path, [7; 1024])?;
+        assert_eq!(read_drive(&path)?.1, [7; 1024][..]);
+        std::fs::write(&path, b"QFI\xfb\0\0\0\x03")?;
+        let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
+        let text = format!(
+            "{} is a qcow2 image, but --drive needs a raw image; convert it with `qemu-img convert -O raw`",
+            path.display()
+        );
+        assert_eq!(error, Err((USAGE, text)));
+        // The file is sparse, so it uses no disk space.
+        std::fs::File::create(&path)?.set_len(IMAGE_BYTES_MAX + 1)?;
+        let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
+        let text = format!("read {}: a guest's file may have at most 4 GiB", path.display());
+        assert_eq!(error, Err((USAGE, text)));
+        Ok(())
+    }
+
+    #[test]
+    fn digests_align_with_checks_and_snapshots() {
+        for snapshot_every in (0..=60).map(|units| units * INTERVAL_UNIT) {
+            let positions = positions(snapshot_every);
+            let Positions { check_every, digest_every, .. } = positions;
+            assert_eq!(positions.snapshot_every, snapshot_every);
+            assert_eq!(snapshot_every % digest_every, 0, "{snapshot_every}: {digest_every}");
+            assert_eq!(digest_every % check_every, 0, "{snapshot_every}: {digest_every}");
+            assert!((1..=DIGEST_EVERY).contains(&digest_every), "{snapshot_every}: {digest_every}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! `heddle label`: changes the labels of finished recordings.
+
+use crate::archive::{self, readable_error};
+use crate::args::{Format, Label};
+use crate::cluster::Cluster;
+use crate::exit::{OK, UNEXPECTED, USAGE, coded};
+use crate::{output, recordings};
+use anyhow::Result;
+use heddle_proto::manifest::HOLD;
+use heddle_proto::v1;
+
+/// Sets and removes labels on one recording or on all recordings that match a selector.
+pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8> {
+    let (selected, changes) = match &command.selector {
+        Some(selector) => (recordings::selected(cluster, selector).await?, &command.arguments[..]),
+        None => {
+            let (name, changes) =
+                command.arguments.split_first().expect("clap requires at least one argument");
+            (vec![recordings::find(&cluster.store, name).await?], changes)
+        }
+    };
+    let change = parse_changes(changes)?;
+    if command.dry_run {
+        return recordings::print_dry_run(&selected, "labelled", format);
+    }
+    let (mut labelled, mut result) = (vec![], Ok(()));
+    for recording in &selected {
+        let change = v1::LabelRequest { recording: recording.id().to_vec().into(), ..change.clone() };
+        result = cluster.store.label(change).await;
+        if result.is_err() {
+            break;
+        }
+        labelled.push(recording.id());
+    }
+    // Update the archive entries even after an error, because some recordings may already have the new label.
+    if (change.set.contains_key(HOLD) || change.remove.iter().any(|key| key == HOLD))
+        && let Err(error) = archive::holds::update_entries(cluster, &labelled).await
+    {
+        let text = format!(
+            "the legal hold was changed in the cluster, but not in the archive: {:#}. Run this command again when that \
+             is fixed, or have an operator run `heddle archive push` for these recordings",
+            readable_error(error)
+        );
+        return Err(coded(UNEXPECTED, text));
+    }
+    result?;
+    if !output::is_machine_readable(format) {
+        eprintln!("labelled {}", output::counted(selected.len(), "recording"));
+    }
+    Ok(OK)
+}
+
+/// Parses label changes: `KEY=VALUE` sets a label and `KEY-` removes one.
+fn parse_changes(arguments: &[String]) -> Result<v1::LabelRequest> {
+    let mut change = v1::LabelRequest::default();
+    for text in arguments {
+        match (text.split_once('='), text.strip_suffix('-')) {
+            (Some((key, value)), _) if !key.is_empty() => drop(change.set.insert(key.into(), value.into())),
+            (None, Some(key)) if !key.is_empty() => change.remove.push(key.into()),
+            _ => {
+                return Err(coded(
+                    USAGE,
+                    format!(
+                        "invalid label {text:?}: expected KEY=VALUE to set a label, or KEY- to remove one"
+                    ),
+                ));
+            }
+        }
+    }
+    if change.set.is_empty() && change.remove.is_empty() {
+        return Err(coded(USAGE, "no label was given: use KEY=VALUE to set a label, or KEY- to remove one"));
+    }
+    Ok(change)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_labels_to_set_and_remove() -> Result<()> {
+        let parse = |labels: &[&str]| {
+            parse_changes(&labels.iter().map(|label| label.to_string()).collect::<Vec<_>>())
+        };
+        let change = parse(&["result=fail", "a=b=c-", "old-"])?;
+        assert_eq!(change.set["result"], "fail");
+        assert_eq!((change.set["a"].as_str(), &change.remove[..]), ("b=c-", &["old".to_string()][..]));
+        assert!(
+            parse(&[]).is_err()
+                && parse(&["x"]).is_err()
+                && parse(&["=x"]).is_err()
+                && parse(&["-"]).is_err()
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,88 @@
+//! `heddle rerun`: runs the guests of existing recordings again on the cluster, and records the new runs.
+
+use crate::args::{Format, Rerun};
+use crate::batch::{self, WaitOptions};
+use crate::cluster::{Cluster, user_work};
+use crate::exit::{USAGE, coded};
+use crate::output::plain;
+use crate::recordings::{self, Recording, parse_labels};
+use anyhow::Result;
+use heddle_coordinator_client::{Entry, JobSpec};
+use heddle_node::blocks::put_image;
+use heddle_node::input_file;
+use heddle_node::input_file::kernel;
+use heddle_proto::manifest::Image;
+use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
+use heddle_store::StoreClient;
+
+/// Runs `heddle rerun`. Returns exit code 3 if any guest fails.
+pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8> {
+    let selected = match &command.batch.selector {
+        Some(selector) => batch::with_events(recordings::selected(cluster, selector).await?, selector)?,
+        None => vec![recordings::find(&cluster.store, &command.recording).await?],
+    };
+    if command.batch.dry_run {
+        return recordings::print_dry_run(&selected, "run again", format);
+    }
+    let guest = GuestPlan {
+        labels: parse_labels(&command.labels)?,
+        with: store_replacements(&cluster.store, &selected, &command.with).await?,
+        typed: Typed::AsRecorded,
+        fail_on: command.fail_on.clone(),
+        stall_seconds: command.stall,
+        timeout_seconds: command.timeout,
+        keep: Keep::All,
+        ..GuestPlan::default()
+    };
+    let selected_by = command.batch.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
+    let plan = user_work(JobSpec::Record(Box::new(guest)), &command.batch.scheduling).batch_plan(selected_by);
+    let entries = selected.iter().map(|recording| Entry::new(recording, None)).collect();
+    let options =
+        WaitOptions { junit: command.junit.clone(), cancels_on_timeout: true, ..WaitOptions::default() };
+    batch::run(cluster, plan, entries, selected, &options, format).await
+}
+
+/// Uploads the files of `--with`, and returns each with the name of the file that it replaces.
+async fn store_replacements(
+    store: &StoreClient,
+    selected: &[Recording],
+    arguments: &[String],
+) -> Result<Vec<(String, Image)>> {
+    let mut with = vec![];
+    for argument in arguments {
+        let (name, path) = argument
+            .split_once('=')
+            .ok_or_else(|| coded(USAGE, format!("--with {argument}: expected NAME=FILE")))?;
+        for recording in selected {
+            if slot_of(&recording.manifest, name).is_none() {
+                let slots = slots(&recording.manifest);
+                let names: Vec<String> =
+                    slots.iter().map(|slot| format!("{} ({})", slot.role, slot.image.name)).collect();
+                let names = plain(&names.join(", ")).to_string();
+                let text = format!(
+                    "--with {argument}: {} has no such file; its files are {names}",
+                    plain(&recording.manifest.name)
+                );
+                return Err(coded(USAGE, text));
+            }
+        }
+        let bytes = input_file::read(path.as_ref())?;
+        let is_kernel = |recording: &Recording| {
+            recording.manifest.builtin().is_some()
+                && slot_of(&recording.manifest, name).as_deref() == Some("kernel")
+        };
+        let mut bytes: bytes::Bytes = bytes.into();
+        if selected.iter().any(is_kernel) {
+            bytes = kernel::unpack(path, bytes)?;
+        }
+        let file = std::path::Path::new(path).file_name().unwrap_or_default().to_string_lossy();
+        // Store the file for every recording, because a node reads only files that belong to its job's
+        // recording.
+        let mut image = None;
+        for recording in selected {
+            image = Some(put_image(store, recording.id(), &file, &bytes).await?);
+        }
+        with.extend(image.map(|image| (name.to_string(), image)));
+    }
+    Ok(with)
+}

@@ -1,0 +1,25 @@
+//! `heddle cancel`: stops a job or a batch.
+
+use crate::args::Cancel;
+use crate::cluster::Cluster;
+use crate::exit::{NOTHING, OK, coded, coordinator_error};
+use crate::output::counted;
+use anyhow::Result;
+use heddle_proto::v1;
+
+/// Cancels the job with the given name, or all jobs of the batch with that name.
+pub async fn run(cluster: &Cluster, command: Cancel) -> Result<u8> {
+    let mut coordinator = cluster.coordinator.clone();
+    let mut cancelled = 0;
+    for request in [
+        v1::CancelRequest { job: command.name.clone(), ..Default::default() },
+        v1::CancelRequest { batch: command.name.clone(), ..Default::default() },
+    ] {
+        cancelled += coordinator.cancel(request).await.map_err(coordinator_error)?.into_inner().cancelled;
+    }
+    if cancelled == 0 {
+        return Err(coded(NOTHING, format!("no running job or batch is named {:?}", command.name)));
+    }
+    eprintln!("cancelled {}", counted(cancelled, "job"));
+    Ok(OK)
+}

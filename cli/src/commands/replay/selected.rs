@@ -1,0 +1,47 @@
+//! `heddle replay -l`: replays all recordings that match a selector in one batch.
+
+use crate::args::{Format, Replay};
+use crate::batch::{self, WaitOptions, with_events};
+use crate::cluster::{Cluster, user_work};
+use crate::exit::is_denied;
+use crate::{findings, recordings};
+use anyhow::Result;
+use heddle_coordinator_client::{Entry, JobSpec, Work};
+use heddle_proto::selector::Selector;
+
+/// Replays the selected recordings in a batch. Returns exit code 3 if any diverged.
+pub(super) async fn run(
+    cluster: &Cluster,
+    command: &Replay,
+    selector: &Selector,
+    format: Format,
+) -> Result<u8> {
+    let selected = with_events(recordings::selected(cluster, selector).await?, selector)?;
+    if command.dry_run {
+        return recordings::print_dry_run(&selected, "replayed", format);
+    }
+    let against = command.against.as_deref();
+    // An accepted divergence could hide a new one later in the same recording. So if any findings are accepted, every
+    // span is verified separately, starting from its own snapshot.
+    let has_accepted = against.is_some()
+        && match findings::accepted(&cluster.coordinator).await {
+            // Accepted findings do not apply to a label-scoped user, who gets a warning if anything diverges.
+            Err(error) if is_denied(&error) => false,
+            accepted => !accepted?.is_empty(),
+        };
+    let spans = if has_accepted { u32::MAX } else { command.spans.unwrap_or(0) };
+    let work = Work {
+        max_failures: command.fail_fast.into(),
+        ..user_work(JobSpec::Replay { spans }, &command.scheduling)
+    };
+    let plan = work.batch_plan(selector.to_string());
+    let options = WaitOptions {
+        junit: command.junit.clone(),
+        hunts: command.hunts,
+        timeout: command.timeout,
+        cancels_on_timeout: true,
+        hides_progress: false,
+    };
+    let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
+    batch::run(cluster, plan, entries, selected, &options, format).await
+}

@@ -1,0 +1,214 @@
+//! Connects this process's terminal to a guest's console.
+
+mod input;
+
+use crate::args::{Format, RecordCommon};
+use crate::console::input::{KEY_HELP, Keys, Lines};
+use crate::output;
+use anyhow::{Context, Result};
+use heddle_node::console::Console;
+use std::io::{IsTerminal, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::mpsc;
+
+/// The exit code of a recording that was stopped with Ctrl-C. Shells use the same code for SIGINT.
+const INTERRUPTED: u16 = 130;
+
+/// The terminal while it is connected to a guest's console.
+pub struct Terminal {
+    raw: Arc<Option<RawTerminal>>,
+    interrupt: tokio::task::JoinHandle<()>,
+    /// Whether the guest's output so far ends in the middle of a line.
+    is_mid_line: Arc<AtomicBool>,
+}
+
+impl Terminal {
+    /// Connects standard input and output to a new console. Puts standard input into raw mode if it is a
+    /// terminal.
+    pub fn open(options: &RecordCommon, outbox_dir: &Path, format: Format) -> Result<(Terminal, Console)> {
+        let (stop_sender, stop) = mpsc::unbounded_channel();
+        let (input_sender, input) = mpsc::channel(16);
+        let (prompt_sender, prompts) = std::sync::mpsc::channel();
+        let waits_for_prompt = options.prompt.is_some();
+        let mut watcher = Watcher {
+            until: options.until.clone().unwrap_or_default().into_bytes(),
+            prompt: options.prompt.clone().unwrap_or_default().into_bytes(),
+            recent: vec![],
+            stop: stop_sender.clone(),
+            prompts: prompt_sender,
+            is_quiet: output::is_machine_readable(format),
+            is_mid_line: Arc::default(),
+        };
+        let raw = Arc::new(std::io::stdin().is_terminal().then(RawTerminal::enter).flatten());
+        if raw.is_some() && !watcher.is_quiet {
+            eprintln!("heddle: {KEY_HELP}");
+        }
+        let is_mid_line = watcher.is_mid_line.clone();
+        let (interrupt_sender, interrupted) = mpsc::unbounded_channel();
+        std::thread::Builder::new()
+            .name("console".into())
+            .spawn(move || {
+                read_console(&input_sender, &interrupt_sender, waits_for_prompt.then_some(prompts))
+            })
+            .context("cannot start the console thread")?;
+        let stopping =
+            stop_on_interrupt(interrupted, stop_sender, outbox_dir.display().to_string(), raw.clone());
+        let interrupt = tokio::spawn(stopping);
+        let console = Console { input, output: Box::new(move |bytes| watcher.print(bytes)), stop };
+        Ok((Terminal { raw, interrupt, is_mid_line }, console))
+    }
+
+    /// Restores the terminal's settings.
+    pub fn close(self) {
+        self.interrupt.abort();
+        if let Some(raw) = &*self.raw {
+            raw.restore();
+        }
+        // Make the next message start on a new line.
+        if self.is_mid_line.load(Ordering::Relaxed) {
+            eprintln!();
+        }
+    }
+}
+
+/// Reads all of standard input, which each run of a repeated guest then receives. Returns nothing for a terminal.
+pub fn read_piped_input() -> Result<Vec<u8>> {
+    let mut input = vec![];
+    if !std::io::stdin().is_terminal() {
+        std::io::stdin()
+            .read_to_end(&mut input)
+            .context("cannot read the guest's input from standard input")?;
+    }
+    Ok(input)
+}
+
+/// Signals that arrive within this interval count as one interrupt.
+const INTERRUPT_DEBOUNCE: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// Handles Ctrl-C. The first interrupt stops the guest and lets the recorder deliver its remaining events.
+/// The second interrupt exits immediately, because the store may be unreachable for a long time.
+async fn stop_on_interrupt(
+    mut keys: mpsc::UnboundedReceiver<()>,
+    stop: mpsc::UnboundedSender<u16>,
+    outbox: String,
+    raw: Arc<Option<RawTerminal>>,
+) {
+    for is_second in [false, true] {
+        tokio::select! {
+            () = crate::serve::shutdown_signal() => {}
+            Some(()) = keys.recv() => {}
+        }
+        if !is_second {
+            let _ = stop.send(INTERRUPTED);
+            // `timeout` signals its child and then the child's process group. That must not count as two
+            // interrupts.
+            tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
+            continue;
+        }
+        if let Some(raw) = &*raw {
+            raw.restore();
+        }
+        eprintln!("heddle: interrupted; events that the store has not committed remain in {outbox}");
+        std::process::exit(i32::from(INTERRUPTED));
+    }
+}
+
+/// Prints the guest's output, and searches it for the texts of `--until` and `--prompt`.
+struct Watcher {
+    until: Vec<u8>,
+    prompt: Vec<u8>,
+    recent: Vec<u8>,
+    stop: mpsc::UnboundedSender<u16>,
+    prompts: std::sync::mpsc::Sender<()>,
+    is_quiet: bool,
+    is_mid_line: Arc<AtomicBool>,
+}
+
+impl Watcher {
+    fn print(&mut self, bytes: &[u8]) {
+        if !self.is_quiet {
+            let mut out = std::io::stdout().lock();
+            let _ = out.write_all(bytes).and_then(|()| out.flush());
+            if let Some(last) = bytes.last() {
+                self.is_mid_line.store(*last != b'\n', Ordering::Relaxed);
+            }
+        }
+        for byte in bytes {
+            self.recent.push(*byte);
+            if !self.until.is_empty() && self.recent.ends_with(&self.until) {
+                let _ = self.stop.send(0);
+            }
+            if !self.prompt.is_empty() && self.recent.ends_with(&self.prompt) {
+                let _ = self.prompts.send(());
+            }
+        }
+        let keep = self.until.len().max(self.prompt.len());
+        let drop = self.recent.len().saturating_sub(keep);
+        self.recent.drain(..drop);
+    }
+}
+
+/// Sends standard input to the guest. With `prompts`, sends one line after each prompt; otherwise sends bytes
+/// as they arrive.
+fn read_console(
+    input: &mpsc::Sender<Vec<u8>>,
+    interrupt: &mpsc::UnboundedSender<()>,
+    prompts: Option<std::sync::mpsc::Receiver<()>>,
+) {
+    let mut keys = std::io::stdin().is_terminal().then(Keys::default);
+    let mut buffer = [0; 256];
+    let mut lines = Lines::default();
+    // Returns false once the guest has stopped.
+    let type_lines = |lines: Vec<Vec<u8>>, prompts: &std::sync::mpsc::Receiver<()>| {
+        lines.into_iter().all(|line| prompts.recv().is_ok() && input.blocking_send(line).is_ok())
+    };
+    while let Ok(count @ 1..) = std::io::stdin().read(&mut buffer) {
+        let mut bytes = buffer[..count].to_vec();
+        if let Some(keys) = &mut keys {
+            let pressed = keys.press(&bytes);
+            bytes = pressed.typed;
+            if pressed.stops_recording {
+                // The send fails only if the terminal was already closed.
+                let _ = interrupt.send(());
+            }
+        }
+        let is_running = match &prompts {
+            Some(prompts) => type_lines(lines.push(&bytes), prompts),
+            None => bytes.is_empty() || input.blocking_send(bytes).is_ok(),
+        };
+        if !is_running {
+            return;
+        }
+    }
+    if let Some(prompts) = &prompts {
+        type_lines(lines.finish(), prompts);
+    }
+}
+
+/// Keeps the terminal in raw mode, in which it passes on each key immediately. Restores the saved settings
+/// when dropped.
+struct RawTerminal(rustix::termios::Termios);
+
+impl RawTerminal {
+    fn enter() -> Option<RawTerminal> {
+        let before = rustix::termios::tcgetattr(std::io::stdin()).ok()?;
+        let mut raw = before.clone();
+        raw.make_raw();
+        raw.output_modes = before.output_modes;
+        rustix::termios::tcsetattr(std::io::stdin(), rustix::termios::OptionalActions::Now, &raw).ok()?;
+        Some(RawTerminal(before))
+    }
+
+    fn restore(&self) {
+        let now = rustix::termios::OptionalActions::Now;
+        let _ = rustix::termios::tcsetattr(std::io::stdin(), now, &self.0);
+    }
+}
+
+impl Drop for RawTerminal {
+    fn drop(&mut self) {
+        self.restore();
+    }
+}

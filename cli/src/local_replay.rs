@@ -1,0 +1,46 @@
+//! Connects the commands that inspect a recording to the queries in `heddle_node`.
+
+use crate::args::PositionArg;
+use crate::cluster::Cluster;
+use crate::recordings::Recording;
+use anyhow::Result;
+use heddle_node::backend::{self, Emulators, TaskContext};
+use heddle_node::control::Replayed;
+use heddle_node::query::location::{self, Location};
+use std::path::PathBuf;
+
+/// Prepares a recording for replays and queries in this process.
+///
+/// `qemu` lists the QEMU programs to choose from. If it is empty, all installed programs are considered.
+pub fn open_locally(cluster: &Cluster, recording: &Recording, qemu: &[PathBuf]) -> backend::Recording {
+    let emulators = Emulators::Local { qemu_programs: qemu.to_vec() };
+    let context = TaskContext::new(
+        cluster.store.clone(),
+        cluster.coordinator.clone(),
+        cluster.file.coordinator.clone(),
+        emulators,
+    );
+    backend::Recording { context, row: recording.row.clone(), manifest: recording.manifest.clone() }
+}
+
+impl From<&PositionArg> for Location {
+    fn from(place: &PositionArg) -> Location {
+        match place {
+            PositionArg::Icount(icount) => Location::Icount(*icount),
+            PositionArg::End(back) => Location::End(*back),
+            PositionArg::Clock(time) => Location::Clock(*time),
+            PositionArg::Text(text) => Location::Text(text.clone()),
+        }
+    }
+}
+
+/// Returns the icount of a location that was given on the command line.
+pub async fn icount(cluster: &Cluster, recording: &Recording, place: &PositionArg) -> Result<u64> {
+    location::resolve(&open_locally(cluster, recording, &[]), &place.into()).await
+}
+
+/// Returns the icount at which each byte of a replay's console was printed.
+pub async fn printed_at(cluster: &Cluster, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
+    let recording = open_locally(cluster, recording, &[]);
+    recording.backend().console_icounts(&recording, replayed).await
+}
