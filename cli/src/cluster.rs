@@ -15,7 +15,7 @@ use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
 use crate::serve::find_qemu_builds;
 use anyhow::{Context, Result};
 use heddle_archive::Catalog;
-use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
+use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
 use heddle_link::backoff::Backoff;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
 use heddle_link::private::private_dir;
@@ -230,7 +230,7 @@ impl Cluster {
             replicas: vec![store_address],
             lease_ms: DEFAULT_LEASE_MS,
             address: None,
-            keeps: Keeps::default(),
+            retention: Retention::default(),
         })
         .await?;
         let slots = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);

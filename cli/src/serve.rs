@@ -7,7 +7,7 @@ mod storage;
 use crate::args;
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result};
-use heddle_coordinator::{CoordinatorConfig, Keeps};
+use heddle_coordinator::{CoordinatorConfig, Retention};
 use heddle_link::access::Rules;
 use heddle_link::channel::each;
 use heddle_link::serve::Listener;
@@ -66,10 +66,10 @@ pub async fn run(command: args::Serve) -> Result<()> {
         } => {
             exit_with_parent(with_parent)?;
             door.apply()?;
-            let keeps = Keeps { days: keep_days, results: keep_results };
+            let retention = Retention { days: keep_days, results: keep_results };
             let name = format!("coordinator at {listen}");
             let address = standby.then(|| address.unwrap_or_else(|| format!("{}://{listen}", tls::scheme())));
-            let config = CoordinatorConfig { name, replicas, lease_ms, address, keeps };
+            let config = CoordinatorConfig { name, replicas, lease_ms, address, retention };
             coordinator::run(config, listen, with_parent).await
         }
         args::Serve::Node {

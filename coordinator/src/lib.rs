@@ -16,4 +16,4 @@ pub mod schedule;
 pub mod service;
 pub mod work;
 
-pub use service::{Coordinator, CoordinatorConfig, Keeps};
+pub use service::{Coordinator, CoordinatorConfig, Retention};

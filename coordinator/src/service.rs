@@ -72,21 +72,21 @@ pub struct CoordinatorConfig {
     /// standbys.
     pub address: Option<String>,
     /// The retention policy for results.
-    pub keeps: Keeps,
+    pub retention: Retention,
 }
 
 /// The retention policy for the results of jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keeps {
+pub struct Retention {
     /// The number of days for which a result is kept after its job has ended.
     pub days: u32,
     /// The maximum number of results. The oldest results are deleted first.
     pub results: u64,
 }
 
-impl Default for Keeps {
-    fn default() -> Keeps {
-        Keeps { days: 400, results: 1_000_000 }
+impl Default for Retention {
+    fn default() -> Retention {
+        Retention { days: 400, results: 1_000_000 }
     }
 }
 
@@ -154,7 +154,7 @@ impl Coordinator {
         tokio::spawn(coordinator.clone().expire_leases());
         tokio::spawn(coordinator.clone().truncate_abandoned_recordings(is_store_full));
         tokio::spawn(coordinator.clone().update_metrics());
-        tokio::spawn(coordinator.clone().sweep(config.keeps));
+        tokio::spawn(coordinator.clone().sweep(config.retention));
         Ok(coordinator)
     }
 

@@ -239,15 +239,27 @@ pub struct ReplayReport {
 }
 
 impl ReplayReport {
-    /// Builds the report for a finished replay job.
+    /// The former name of [`ReplayReport::from_job`].
+    #[deprecated = "use `from_job`"]
     pub fn of_job(job: &v1::JobRow, seconds: f64) -> Result<ReplayReport, UnknownWord> {
+        ReplayReport::from_job(job, seconds)
+    }
+
+    /// The former name of [`ReplayReport::from_verdict`].
+    #[deprecated = "use `from_verdict`"]
+    pub fn of_verdict(verdict: &Verdict, seconds: f64) -> ReplayReport {
+        ReplayReport::from_verdict(verdict, seconds)
+    }
+
+    /// Builds the report for a finished replay job.
+    pub fn from_job(job: &v1::JobRow, seconds: f64) -> Result<ReplayReport, UnknownWord> {
         let verdicts: Vec<Verdict> = job.tasks.iter().filter_map(verdict_of).collect();
         let spans = job.tasks.iter().map(SpanReport::from).collect();
         Ok(ReplayReport::new(job.outcome.parse()?, job.id.clone(), &verdicts, spans, seconds))
     }
 
     /// Builds the report for a replay that ran in this process.
-    pub fn of_verdict(verdict: &Verdict, seconds: f64) -> ReplayReport {
+    pub fn from_verdict(verdict: &Verdict, seconds: f64) -> ReplayReport {
         let span = SpanReport {
             from: verdict.from.icount,
             to: verdict.to.icount,

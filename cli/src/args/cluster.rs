@@ -3,7 +3,7 @@
 use super::values;
 use crate::local::{DEFAULT_LEASE_MS, DEFAULT_SHARDS};
 use clap::{Args as ClapArgs, Subcommand};
-use heddle_coordinator::Keeps;
+use heddle_coordinator::Retention;
 use heddle_link::access::Role;
 use heddle_proto::selector::Selector;
 use std::net::SocketAddr;
@@ -142,10 +142,10 @@ pub enum Serve {
         #[arg(long, value_name = "URL", requires = "standby")]
         address: Option<String>,
         /// Keep the result of a job for this many days after the job ends.
-        #[arg(long, default_value_t = Keeps::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, default_value_t = Retention::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
         keep_days: u32,
         /// Maximum number of job results to keep. The oldest are deleted first.
-        #[arg(long, default_value_t = Keeps::default().results, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
+        #[arg(long, default_value_t = Retention::default().results, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
         keep_results: u64,
         /// The access control options.
         #[command(flatten)]

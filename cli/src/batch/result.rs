@@ -113,7 +113,7 @@ fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
         return Err(ClientError::from_failed_job(job).into());
     }
     Ok(match job.kind.parse()? {
-        JobKind::Replay => JobOutput::Replayed(Box::new(ReplayReport::of_job(job, seconds)?)),
+        JobKind::Replay => JobOutput::Replayed(Box::new(ReplayReport::from_job(job, seconds)?)),
         JobKind::Hunt => JobOutput::Hunted(Box::new(Card::new(job, seconds)?)),
         JobKind::Index => match serde_json::from_slice(&job.result)? {
             JobResult::Index { snapshots } => JobOutput::Indexed(snapshots),

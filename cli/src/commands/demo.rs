@@ -198,7 +198,7 @@ impl Demonstration {
         let request = Work::new(JobSpec::Replay { spans }).for_recording(&recording, None);
         let started = Instant::now();
         let job = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name).await?;
-        let report = ReplayReport::of_job(&job, started.elapsed().as_secs_f64())?;
+        let report = ReplayReport::from_job(&job, started.elapsed().as_secs_f64())?;
         let divergence = report.divergence.as_ref().map_or_else(String::new, ToString::to_string);
         ensure!(report.verdict == JobOutcome::Match, "the replay did not match: {divergence}");
         Ok(report)

@@ -47,7 +47,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     let request = work.for_recording(&recording, command.against.as_deref());
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;
-    let report = ReplayReport::of_job(&job, started.elapsed().as_secs_f64())?;
+    let report = ReplayReport::from_job(&job, started.elapsed().as_secs_f64())?;
     let faults =
         Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
     if let Some(first) = faults.first() {
@@ -162,7 +162,7 @@ async fn replay_with_console(
         ),
         Format::Json | Format::Yaml => {
             print(
-                &ReplayReport::of_verdict(verdict, started.elapsed().as_secs_f64()),
+                &ReplayReport::from_verdict(verdict, started.elapsed().as_secs_f64()),
                 &command.recording,
                 format,
             )?;

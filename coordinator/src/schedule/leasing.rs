@@ -95,7 +95,7 @@ impl Scheduler {
         let (batch, number) = match self.entries.get(id) {
             Some(entry) => (entry.batch.as_str(), entry.number),
             None if self.jobs.contains_key(id) => return None,
-            None => batch::of_job(id)?,
+            None => batch::parse_job_id(id)?,
         };
         Some((self.batches.get(batch)?, number))
     }

@@ -45,7 +45,7 @@ impl Coordinator {
     /// Returns whether `job` belongs to a running batch. A batch creates an entry's job only when the entry
     /// is leased.
     fn may_start_later(&self, job: &str) -> bool {
-        batch::of_job(job).is_some_and(|(batch, _)| self.scheduler().batches.contains_key(batch))
+        batch::parse_job_id(job).is_some_and(|(batch, _)| self.scheduler().batches.contains_key(batch))
     }
 
     pub(super) async fn proxy_console(

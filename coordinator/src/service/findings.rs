@@ -165,7 +165,7 @@ impl Coordinator {
                 {
                     continue;
                 }
-                let Ok(report) = ReplayReport::of_job(&job_row(&job), 0.0) else { continue };
+                let Ok(report) = ReplayReport::from_job(&job_row(&job), 0.0) else { continue };
                 replays.push(Replay {
                     job: job.id,
                     recording: job.recording,

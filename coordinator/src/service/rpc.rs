@@ -273,7 +273,7 @@ impl Service for Coordinator {
             return Ok(Response::new(page(job.iter().map(job_row))));
         }
         if !batch.is_empty() {
-            let (from, _) = batch::of_job(&after)
+            let (from, _) = batch::parse_job_id(&after)
                 .map_or((0, 0), |(_, number)| batch::row_and_index(number.saturating_add(1)));
             let rows = self.stored_results(&batch, from).await?;
             let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
@@ -422,7 +422,7 @@ impl Service for Coordinator {
         let mut tasks = self.idle_nodes.wait(&builds, wait, lease).await.unwrap_or_default();
         for task in &mut tasks {
             let traces = self.traces();
-            let batch = batch::of_job(&task.job).map_or("", |(batch, _)| batch);
+            let batch = batch::parse_job_id(&task.job).map_or("", |(batch, _)| batch);
             if let Some(trace) = traces.get(&task.job).or_else(|| traces.get(batch)) {
                 let span = tracing::info_span!("lease", job = task.job, task = task.index);
                 telemetry::follow(&span, trace);

@@ -1,6 +1,6 @@
 //! Reads jobs and batches from the store, and deletes finished ones when their retention expires.
 
-use super::{Coordinator, DAY_MS, Keeps, store_unavailable};
+use super::{Coordinator, DAY_MS, Retention, store_unavailable};
 use crate::work::batch::{self, decode_results};
 use crate::work::job::Job;
 use heddle_link::clock::unix_ms;
@@ -65,7 +65,7 @@ impl Coordinator {
         if let Some(job) = self.read_durable(|scheduler| scheduler.jobs.get(id).cloned()).await? {
             return Ok(Some(job));
         }
-        if let Some((batch, number)) = batch::of_job(id) {
+        if let Some((batch, number)) = batch::parse_job_id(id) {
             let (row, at) = batch::row_and_index(number);
             let rows = self.stored_results(batch, row).await?;
             let jobs = rows.into_iter().find(|(number, _)| *number == row);
@@ -92,7 +92,7 @@ impl Coordinator {
     }
 
     /// Deletes expired results periodically.
-    pub(super) async fn sweep(self, retention: Keeps) {
+    pub(super) async fn sweep(self, retention: Retention) {
         tokio::time::sleep(SWEEP_DELAY).await;
         while self.stopping.borrow().is_none() {
             if let Err(error) = self.sweep_once(retention).await {
@@ -103,7 +103,7 @@ impl Coordinator {
     }
 
     /// Deletes the results that exceed the retention policy's age or count.
-    pub async fn sweep_once(&self, retention: Keeps) -> Result<(), Status> {
+    pub async fn sweep_once(&self, retention: Retention) -> Result<(), Status> {
         /// A finished job or batch: its end time, its id, whether it is a batch, and its number of results.
         type Ended = (u64, String, bool, u64);
         let mut ended: Vec<Ended> = vec![];

@@ -412,7 +412,7 @@ pub fn job_ids(batch: &str) -> Range<String> {
 /// Splits an id that [`job_id`] made into the batch and the entry's number.
 ///
 /// Use this only for an id that arrives in a request, because an entry that has not started has no job to look up.
-pub fn of_job(id: &str) -> Option<(&str, u32)> {
+pub fn parse_job_id(id: &str) -> Option<(&str, u32)> {
     let (batch, number) = id.split_once('.')?;
     Some((batch, number.parse().ok()?))
 }

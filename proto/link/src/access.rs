@@ -95,7 +95,7 @@ pub enum Peer {
 pub const ONLY: &str = "only:";
 
 impl Peer {
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Peer {
+    pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Peer {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Peer::Nobody };
         let subject = certificate.subject();
         let name = subject.iter_common_name().find_map(|name| name.as_str().ok()).unwrap_or_default();

@@ -130,7 +130,7 @@ impl Connected for Io {
             Io::Tcp(_) | Io::Unix(_) => Connection { peer: Peer::Trusted, certificate: None },
             Io::Tls { stream, monitor, .. } => Connection {
                 peer: match stream.get_ref().1.peer_certificates() {
-                    Some([first, ..]) => Peer::of(first),
+                    Some([first, ..]) => Peer::from_certificate(first),
                     _ => Peer::Nobody,
                 },
                 certificate: monitor.as_ref().map(|monitor| monitor.certificate.clone()),

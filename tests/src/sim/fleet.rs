@@ -6,7 +6,7 @@
 
 use heddle_coordinator::schedule::{Changes, Scheduler};
 use heddle_coordinator::work::batch::{
-    Batch, ResultsRow, decode_results, encode_results, of_job, results_prefix,
+    Batch, ResultsRow, decode_results, encode_results, parse_job_id, results_prefix,
 };
 use heddle_proto::v1;
 use heddle_proto::verdict::{Outcome, Proof, TaskResult, Verdict};
@@ -300,7 +300,7 @@ impl Fleet {
             return self.idle.push(node);
         }
         let instructions = |task: &v1::Task| {
-            let (_, number) = of_job(&task.job).expect("the job belongs to the batch");
+            let (_, number) = parse_job_id(&task.job).expect("the job belongs to the batch");
             self.batch_request.entries[number as usize].instructions
         };
         let mut duration_ms = tasks.iter().map(|task| instructions(task) / SPEED).sum::<u64>() + OVERHEAD_MS;
@@ -316,7 +316,7 @@ impl Fleet {
         let tasks = std::mem::take(&mut self.nodes[node].tasks);
         for task in &tasks {
             let is_faulty = self.nodes[node].is_faulty && self.rng.gen_ratio(1, 10);
-            let (_, number) = of_job(&task.job).expect("the job belongs to the batch");
+            let (_, number) = parse_job_id(&task.job).expect("the job belongs to the batch");
             let entry = &self.batch_request.entries[number as usize];
             let report = v1::ReportRequest {
                 node: format!("n{node}"),
@@ -363,7 +363,7 @@ impl Fleet {
         let mut results: HashMap<u32, String> = HashMap::new();
         for value in self.results.values() {
             for job in decode_results(value).expect("cannot decode a result row").into_iter().flatten() {
-                let (_, number) = of_job(&job.id).expect("the job belongs to the batch");
+                let (_, number) = parse_job_id(&job.id).expect("the job belongs to the batch");
                 let entry = &self.batch_request.entries[number as usize];
                 assert_eq!(job.recording.to_vec(), entry.recording, "seed {seed}: {}", job.id);
                 let task = &job.tasks[0];

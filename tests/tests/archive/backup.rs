@@ -134,7 +134,7 @@ fn corrupt_files(dir: &std::path::Path) {
 fn damage_is_repaired_from_replicas_or_backup_or_reported() {
     let (heddle, dir, url) = with_archive(&["warp"]);
     let (archive, backup) = (dir.path().join("archive"), dir.path().join("backup"));
-    let repairs = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("were mended");
+    let repairs = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("; repaired ");
     heddle.heddle(&["archive", "push", "warp", "--keep-here"]).expect(0);
     // A push must repair a corrupt archived copy before the replicas evict their own copy.
     corrupt_files(&archive.join("data"));
@@ -187,7 +187,7 @@ fn shared_packs_are_repaired_before_eviction() {
     for object in std::fs::read_dir(dir.path().join("archive/data")).unwrap().map(Result::unwrap) {
         std::fs::write(object.path(), vec![0; object.metadata().unwrap().len() as usize]).unwrap();
     }
-    assert!(heddle.heddle(&["archive", "push", "weft"]).expect(0).out.contains("were mended"));
+    assert!(heddle.heddle(&["archive", "push", "weft"]).expect(0).out.contains("; repaired "));
     heddle.heddle(&["replay", "weft", "--spans", "2"]).expect(0);
 }
 

@@ -273,7 +273,7 @@ async fn readiness_probe_reports_the_reason() {
     cluster.kill("replica-2").await.unwrap();
     cluster.kill("replica-3").await.unwrap();
     wait_for_readiness(&file.replicas[0], 503, "no leader").await;
-    wait_for_readiness(&file.coordinator, 503, "waits for the store").await;
+    wait_for_readiness(&file.coordinator, 503, "is waiting for the store").await;
     cluster.start_component("replica-2").unwrap();
     wait_for_readiness(&file.coordinator, 200, "ready").await;
     cluster.kill("coordinator").await.unwrap();

@@ -4,7 +4,7 @@
 mod findings;
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_coordinator::{Coordinator, CoordinatorConfig, Keeps};
+use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
 use heddle_link::channel::connect;
 use heddle_proto::finding::ReplayOptions;
 use heddle_proto::report::JobResult;
@@ -244,7 +244,7 @@ async fn oldest_results_are_deleted_beyond_the_retention_limit() {
         replicas: processes.cluster.file().replicas,
         lease_ms: 10_000,
         address: None,
-        keeps: Keeps::default(),
+        retention: Retention::default(),
     };
     let coordinator = Coordinator::start(config).await.unwrap();
     let kept = async || {
@@ -256,16 +256,16 @@ async fn oldest_results_are_deleted_beyond_the_retention_limit() {
     };
     // Each batch has three rows: the batch itself, its entries and its results.
     assert_eq!(kept().await, [6, 2, 1]);
-    coordinator.sweep_once(Keeps::default()).await.unwrap();
+    coordinator.sweep_once(Retention::default()).await.unwrap();
     assert_eq!(kept().await, [6, 2, 1]);
-    coordinator.sweep_once(Keeps { results: 2, ..Keeps::default() }).await.unwrap();
+    coordinator.sweep_once(Retention { results: 2, ..Retention::default() }).await.unwrap();
     assert_eq!(kept().await, [3, 1, 1], "the newest two results must be kept");
     tokio::time::sleep(Duration::from_millis(5)).await;
-    coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
+    coordinator.sweep_once(Retention { days: 0, ..Retention::default() }).await.unwrap();
     assert_eq!(kept().await, [0, 0, 1], "a recording must keep its last verification time");
     let id = heddle_proto::RecordingId::from_slice(&processes.row("a").await.unwrap().recording).unwrap();
     processes.client.store.delete(id).await.unwrap();
-    coordinator.sweep_once(Keeps { days: 0, ..Keeps::default() }).await.unwrap();
+    coordinator.sweep_once(Retention { days: 0, ..Retention::default() }).await.unwrap();
     assert_eq!(kept().await, [0, 0, 0]);
     processes.cluster.stop().await;
 }

@@ -79,7 +79,7 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
     let spans = spans["spans"].as_array().unwrap();
     // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
     let from_snapshots = spans.iter().filter(|span| span["from"] != 0).count();
-    assert_eq!(output.err.contains("were replayed from power-on"), from_snapshots + 1 < spans.len());
+    assert_eq!(output.err.contains("again from power-on"), from_snapshots + 1 < spans.len());
     match from_snapshots {
         0 => Whole,
         _ if from_snapshots + 1 < spans.len() => InPart,

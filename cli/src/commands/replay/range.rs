@@ -34,7 +34,7 @@ pub(super) async fn run(
         return Err(coded(TIMEOUT, format!("the replay has not ended in {} s", timeout.as_secs())));
     };
     let verdict = verdict?;
-    let report = ReplayReport::of_verdict(&verdict, started.elapsed().as_secs_f64());
+    let report = ReplayReport::from_verdict(&verdict, started.elapsed().as_secs_f64());
     print(&report, &command.recording, format)?;
     Ok(if verdict.is_match() { OK } else { DIVERGED })
 }

@@ -61,7 +61,7 @@ fn rejects_invalid_batch() {
 
 #[test]
 fn job_id_round_trips() {
-    assert_eq!(of_job(&job_id("batch-7f", 1_234_567)), Some(("batch-7f", 1_234_567)));
-    assert_eq!((of_job("replay-7f"), of_job("a.b")), (None, None));
+    assert_eq!(parse_job_id(&job_id("batch-7f", 1_234_567)), Some(("batch-7f", 1_234_567)));
+    assert_eq!((parse_job_id("replay-7f"), parse_job_id("a.b")), (None, None));
     assert_eq!(row_and_index(101), (2, 1));
 }
