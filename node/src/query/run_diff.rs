@@ -4,8 +4,10 @@
 
 use crate::backend::Recording;
 use crate::control::{Control, Replayed};
+use crate::error::QueryError;
 use anyhow::Result;
 use heddle_link::boxed;
+use heddle_proto::verdict::TaskResult;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashSet};
 
@@ -18,10 +20,16 @@ pub struct Run {
 
 impl Run {
     /// Replays a whole recording and collects its console output and the functions that it executes.
+    /// Fails if the replay diverges, because its output would then be incomplete or wrong.
     #[boxed]
     pub async fn observe(recording: &Recording) -> Result<Run> {
         let control = Control { collect_functions: true, ..Control::default() };
-        let Replayed { console, functions, .. } = recording.replay(None, control).await?;
+        let Replayed { result, console, functions, .. } = recording.replay(None, control).await?;
+        if let TaskResult::Replay(verdict) = &result
+            && let Some(divergence) = verdict.divergence()
+        {
+            return Err(QueryError::Diverged(format!("the replay diverged: {divergence}")).into());
+        }
         let lines =
             String::from_utf8_lossy(&console).lines().map(|line| line.trim_end().to_string()).collect();
         Ok(Run { lines, functions, instructions: recording.row.committed_icount })
