@@ -6,6 +6,8 @@ use heddle_store::StoreClient;
 use rustix::process::{Pid, Signal, kill_process};
 use std::net::TcpListener;
 use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
@@ -14,11 +16,21 @@ use tempfile::TempDir;
 
 /// Returns an unused port below Linux's ephemeral range. An outgoing connection could take an ephemeral port
 /// before the server starts, or between two starts.
+///
+/// Tests run in separate processes, so the port is also reserved against other tests: this process holds an abstract
+/// Unix socket named after the port until it exits.
 pub fn free_port() -> u16 {
     const PORTS: Range<u16> = 24_000..32_000;
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(rand::random()));
     let next = || PORTS.start + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
-    PORTS.map(|_| next()).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
+    let reserve = |port: u16| {
+        let name = SocketAddr::from_abstract_name(format!("heddle-test-port-{port}")).unwrap();
+        UnixListener::bind_addr(&name).map(std::mem::forget).is_ok()
+    };
+    PORTS
+        .map(|_| next())
+        .find(|port| reserve(*port) && TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap()
 }
 
 /// A replica process. Dropping it kills the process.

@@ -3,6 +3,8 @@
 use heddle_replay_engine::schedule::SeededRng;
 use heddle_replay_engine::{Build, Fault};
 use heddle_tests::{Processes, count};
+use rustix::process::{Pid, Signal};
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +45,8 @@ struct Load(std::process::Child);
 
 impl Drop for Load {
     fn drop(&mut self) {
-        let _ = self.0.kill();
+        // `stress` forks its workers, so kill its whole process group.
+        let _ = rustix::process::kill_process_group(Pid::from_child(&self.0), Signal::KILL);
         let _ = self.0.wait();
     }
 }
@@ -52,7 +55,11 @@ impl Drop for Load {
 async fn replays_match_under_cpu_load() {
     let p = Processes::start(2, 20_000).await;
     // Both cores are busy while recording and while replaying.
-    let load = Command::new("stress").args(["--cpu", "2", "--timeout", "900"]).stdout(Stdio::null()).spawn();
+    let load = Command::new("stress")
+        .args(["--cpu", "2", "--timeout", "900"])
+        .stdout(Stdio::null())
+        .process_group(0)
+        .spawn();
     let _load = Load(load.expect("cannot run `stress`: install it with `./test install`"));
     let recorded = p
         .heddle(&["record", "builtin", "--name", "guest", "--snapshot-every", "20000000", "-o", "json"])
