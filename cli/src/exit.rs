@@ -85,9 +85,7 @@ fn code_of_client_error(error: &ClientError) -> u8 {
         ClientError::JobFailed { is_incompatible: true, .. }
         | ClientError::FindingsUnsupported { .. }
         | ClientError::Manifest { error: ManifestError::Version(_), .. } => INCOMPATIBLE,
-        ClientError::Manifest { .. }
-        | ClientError::CorruptChunk { .. }
-        | ClientError::MissingEvents { .. } => CORRUPT,
+        ClientError::Manifest { .. } => CORRUPT,
         ClientError::JobFailed { .. } | ClientError::InvalidId(_) | ClientError::InvalidFindings { .. } => {
             UNEXPECTED
         }
@@ -217,7 +215,6 @@ mod tests {
             (ClientError::FindingsUnsupported { action: "accept", batch: "b".into() }, INCOMPATIBLE),
             (ClientError::Manifest { id, error: ManifestError::Version(99) }, INCOMPATIBLE),
             (ClientError::Manifest { id, error: invalid }, CORRUPT),
-            (ClientError::MissingEvents { id, from: 0 }, CORRUPT),
             (ClientError::Store(StoreError::Corrupt(String::new())), CORRUPT),
         ] {
             let error = anyhow::Error::new(error).context("context");

@@ -3,7 +3,7 @@
 pub mod divergence;
 pub mod table;
 
-pub use heddle_proto::finding::escape_controls as plain;
+pub use heddle_proto::finding::{escape_controls as plain, shell_quote as quoted};
 
 use crate::args::Format;
 use crate::exit::{OK, coded};
@@ -56,15 +56,6 @@ pub fn exit_on_broken_pipe(printed: Result<()>) -> Result<()> {
 /// must not stop the command.
 pub fn eprint_line(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{text}");
-}
-
-/// Quotes `word` for a POSIX shell, unless it contains no special characters.
-pub fn quoted(word: &str) -> String {
-    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.,:/+@%=".contains(c);
-    if !word.is_empty() && word.chars().all(is_safe) {
-        return word.into();
-    }
-    format!("'{}'", plain(word).replace('\'', r"'\''"))
 }
 
 /// Formats a number with thousands separators: `1234567` becomes `1,234,567`.

@@ -25,7 +25,6 @@ pub mod error;
 pub mod gdb_server;
 pub mod guest;
 pub mod input_file;
-pub mod log_reader;
 mod metrics;
 pub mod qemu;
 pub mod query;

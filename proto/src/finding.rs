@@ -131,7 +131,7 @@ pub fn escape_controls(text: &str) -> String {
 }
 
 /// Quotes a word for a POSIX shell, unless it needs no quoting.
-fn shell_quote(word: &str) -> String {
+pub fn shell_quote(word: &str) -> String {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.,:/+@%=".contains(c);
     if !word.is_empty() && word.chars().all(is_safe) {
         return word.into();

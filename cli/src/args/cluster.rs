@@ -219,7 +219,8 @@ pub enum ReplicaCommand {
     /// First start the replica with `heddle serve storage --join`. It receives a copy of all data and then becomes a
     /// voting member.
     Add {
-        /// Id and URL of the new replica. The id must never have been used in this cluster.
+        /// Id and URL of the replica. Give an id that this cluster has never used, or a current member's id to change
+        /// its URL.
         #[arg(value_name = "ID=URL")]
         replica: String,
         /// The timeout option.

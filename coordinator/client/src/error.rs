@@ -4,7 +4,7 @@ use heddle_link::channel::is_certificate_error;
 use heddle_proto::id::IdError;
 use heddle_proto::manifest::ManifestError;
 use heddle_proto::report::JobResult;
-use heddle_proto::{ChunkError, RecordingId, v1};
+use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use tonic::{Code, Status};
 
@@ -64,24 +64,6 @@ pub enum Error {
         id: RecordingId,
         /// The reason why the manifest cannot be decoded.
         error: ManifestError,
-    },
-    /// A chunk of a recording's log is corrupt or does not continue the previous chunk.
-    #[error("the chunk at event {event} of recording {id} is corrupt: {error}")]
-    CorruptChunk {
-        /// The id of the recording.
-        id: RecordingId,
-        /// The index of the chunk's first event.
-        event: u64,
-        /// The check that failed.
-        error: ChunkError,
-    },
-    /// The store did not return events that it reports as committed.
-    #[error("the events of recording {id} are missing from event {from} onward")]
-    MissingEvents {
-        /// The id of the recording.
-        id: RecordingId,
-        /// The index of the first missing event.
-        from: u64,
     },
     /// A reply contains an id or a hash of the wrong length.
     #[error(transparent)]

@@ -14,7 +14,6 @@ pub mod batches;
 mod error;
 pub mod findings;
 mod follow;
-pub mod log;
 pub mod recordings;
 mod submit;
 mod work;

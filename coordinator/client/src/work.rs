@@ -186,7 +186,7 @@ impl Entry {
     }
 }
 
-/// Returns a random id such as `replay-3f2a9c01d4`. The client chooses ids so that a retried submission is idempotent.
+/// Returns a random id such as `batch-3f2a9c01d4`. The client chooses ids so that a retried submission is idempotent.
 pub fn new_job_id(prefix: &str) -> String {
     format!("{prefix}-{:010x}", rand::random::<u64>() >> 24)
 }

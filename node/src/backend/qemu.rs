@@ -8,7 +8,6 @@ use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer};
-use crate::log_reader::LogReader;
 use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
@@ -16,6 +15,7 @@ use crate::qemu::{debug, index, record, replay, timeline};
 use anyhow::{Context, Result, bail};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::qemu::QemuSpec;
+use heddle_store::log::LogReader;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
@@ -136,7 +136,7 @@ async fn fetch(recording: &Recording, request: &SpanRequest) -> Result<(QemuSpan
 }
 
 async fn open_log(recording: &Recording) -> Result<LogReader> {
-    LogReader::open(&recording.context.store, recording.manifest.id).await
+    Ok(LogReader::open(&recording.context.store, recording.manifest.id).await?)
 }
 
 fn spec(recording: &Recording) -> Result<&QemuSpec> {

@@ -394,7 +394,7 @@ pub fn console(scratch: &Scratch) -> Result<Vec<u8>> {
     if bytes.is_empty()
         && let Ok(line) = File::open(scratch.path().join("serial0"))
     {
-        line.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("cannot read the serial line's file")?;
+        line.take(CONSOLE_BYTES_MAX).read_to_end(&mut bytes).context("cannot read the serial port's file")?;
     }
     Ok(bytes)
 }

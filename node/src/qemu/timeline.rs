@@ -1,10 +1,10 @@
 //! Maps guest time and console output to icounts, using only the event log of a QEMU recording.
 
 use crate::error::QueryError;
-use crate::log_reader::LogReader;
 use anyhow::{Result, bail};
 use heddle_proto::{Body, QemuEvent, QemuSpec};
 use heddle_qemu::clock::GuestClock;
+use heddle_store::log::LogReader;
 use std::time::Duration;
 
 /// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
@@ -44,7 +44,7 @@ pub(crate) async fn console_icounts(
             if let Body::Qemu(QemuEvent::CharWrite { written, .. }) = event.body {
                 let remaining = console_bytes.saturating_sub(icounts.len());
                 if serial_lines > 1 && written as usize > remaining {
-                    let message = "cannot map console output to icounts: the guest wrote to several serial lines, and \
+                    let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
                                    QEMU's log does not record which line each write went to; use icounts instead";
                     bail!(QueryError::NotFound(message.into()));
                 }

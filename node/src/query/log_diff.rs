@@ -1,10 +1,10 @@
 //! Finds the first difference between the event logs of two recordings, without replaying them.
 
-use crate::log_reader::LogReader;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::{Body, Event, Manifest, Role};
 use heddle_store::StoreClient;
+use heddle_store::log::LogReader;
 use serde::{Serialize, Serializer};
 use std::collections::VecDeque;
 use std::fmt;

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod client;
+pub mod log;
 pub mod placement;
 pub mod replica_id;
 pub mod wire;

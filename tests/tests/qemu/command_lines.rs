@@ -401,7 +401,7 @@ fn console_can_be_a_file_or_a_character_device() {
     assert_eq!(guests.run("replay file --console").expect(0).out, "Z");
     guests.run("events file --from text:Z").expect(0);
     guests.check("two", "", &format!("{line} -m 0.0625G -serial stdio -serial null"));
-    assert!(guests.run("events two --from text:Z").expect(4).err.contains("several serial lines"));
+    assert!(guests.run("events two --from text:Z").expect(4).err.contains("several serial ports"));
 
     multiboot(guests.dir.path(), ECHO);
     let line = format!(

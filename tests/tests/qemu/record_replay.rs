@@ -78,7 +78,7 @@ async fn replay(p: &Processes, name: &str, more: &[&str]) -> Value {
 async fn events_of(p: &Processes, name: &str) -> Vec<Event> {
     let row = p.row(name).await.unwrap();
     let id = Manifest::decode(&row.manifest).unwrap().id;
-    heddle_coordinator_client::log::read_all(&p.client.store, id).await.unwrap()
+    heddle_store::log::read_all(&p.client.store, id).await.unwrap()
 }
 
 /// Returns the ids of the QEMU processes whose parent has `cluster_dir` in its command line.

@@ -5,9 +5,9 @@ use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::{local_replay, output, recordings};
 use anyhow::Result;
-use heddle_coordinator_client::log::Log;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::{Body, Chunk, Event, RecordingId, Role};
+use heddle_store::log::LogReader;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::Write;
@@ -51,7 +51,7 @@ pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u
     if command.follow {
         return follow(cluster, recording.id(), is_selected, format).await;
     }
-    let mut log = Log::open(&cluster.store, recording.id()).await?;
+    let mut log = LogReader::open(&cluster.store, recording.id()).await?;
     let mut out = std::io::BufWriter::new(std::io::stdout());
     output::exit_on_broken_pipe(print(&mut log, is_selected, format, &mut out).await)?;
     output::exit_on_broken_pipe(out.flush().map_err(Into::into))?;

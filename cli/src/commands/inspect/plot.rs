@@ -12,9 +12,9 @@ use crate::picture::{Anchor, Picture, Point};
 use crate::process::write_output_file;
 use crate::recordings;
 use anyhow::Result;
-use heddle_coordinator_client::log;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::{Body, ClockKind, Event, Role};
+use heddle_store::log;
 use std::collections::BTreeMap;
 
 const WIDTH: f64 = 1100.0;

@@ -7,13 +7,14 @@ use crate::output::divergence::report_text;
 use crate::recordings::{self, Recording};
 use crate::{batch, output};
 use anyhow::Result;
-use heddle_coordinator_client::{JobSpec, log};
+use heddle_coordinator_client::JobSpec;
 use heddle_node::blocks::put_image;
 use heddle_node::input_file;
 use heddle_proto::Event;
 use heddle_proto::report::{Card, EventLine, Interval};
 use heddle_proto::verdict::SideB;
 use heddle_proto::wire::JobOutcome;
+use heddle_store::log;
 use std::time::Instant;
 
 /// Runs `heddle hunt`. Returns exit code 0 if nothing diverges and 3 otherwise.

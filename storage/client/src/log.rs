@@ -1,14 +1,13 @@
 //! Reads a recording's event log in pieces, because a log can be larger than memory.
 
-use crate::{Error, Result};
+use crate::{StoreClient, StoreError};
 use heddle_proto::{ChunkHeader, Event, Hash, RecordingId};
-use heddle_store::StoreClient;
 
 /// The number of events to request at once. The store rounds the range up to whole chunks.
 const EVENTS_PER_READ: u64 = 1 << 16;
 
 /// A reader that returns a recording's events in order and verifies the hash chain of its chunks.
-pub struct Log {
+pub struct LogReader {
     store: StoreClient,
     id: RecordingId,
     /// The hash that the first chunk must name as its predecessor.
@@ -19,17 +18,17 @@ pub struct Log {
     pub end: u64,
 }
 
-impl Log {
+impl LogReader {
     /// Opens the log of a recording at its first event.
-    pub async fn open(store: &StoreClient, id: RecordingId) -> Result<Log> {
+    pub async fn open(store: &StoreClient, id: RecordingId) -> Result<LogReader, StoreError> {
         let row = store.get(id).await?;
         let anchor = Hash::from_slice(&row.rewritten_from).unwrap_or(Hash::ZERO);
         let end = row.committed_events;
-        Ok(Log { store: store.clone(), id, anchor, previous_chunk: None, next_event: 0, end })
+        Ok(LogReader { store: store.clone(), id, anchor, previous_chunk: None, next_event: 0, end })
     }
 
     /// Returns the index of the next event and the events that start there, or `None` at the end of the log.
-    pub async fn next(&mut self) -> Result<Option<(u64, Vec<Event>)>> {
+    pub async fn next(&mut self) -> Result<Option<(u64, Vec<Event>)>, StoreError> {
         if self.next_event >= self.end {
             return Ok(None);
         }
@@ -38,11 +37,14 @@ impl Log {
         let mut events: Vec<Event> = vec![];
         for chunk in &chunks {
             let chunk_start = chunk.header.first_event;
-            let corrupt = |error| Error::CorruptChunk { id, event: chunk_start, error };
+            let corrupt = |error| {
+                StoreError::Corrupt(format!("chunk at event {chunk_start} of recording {id}: {error}"))
+            };
             if let Err(error) = chunk.check_follows(self.previous_chunk.as_ref(), self.anchor) {
                 // The log may have been rewritten since the last read. The new chunks then have different
                 // boundaries, and form a new hash chain with a new anchor.
-                let anchor = Hash::from_slice(&self.store.get(id).await?.rewritten_from)?;
+                let anchor =
+                    Hash::from_slice(&self.store.get(id).await?.rewritten_from).unwrap_or(Hash::ZERO);
                 if anchor == self.anchor || chunk_start > self.next_event {
                     return Err(corrupt(error));
                 }
@@ -57,7 +59,9 @@ impl Log {
             self.previous_chunk = Some(chunk.header.clone());
         }
         if self.next_event == first {
-            return Err(Error::MissingEvents { id, from: first });
+            return Err(StoreError::Corrupt(format!(
+                "recording {id} is missing event {first} and later events"
+            )));
         }
         // The last chunk may contain events that were committed after the log was opened.
         events.truncate((self.end - first) as usize);
@@ -66,8 +70,8 @@ impl Log {
 }
 
 /// Reads all events of a recording into memory, and verifies the hash chain of its chunks.
-pub async fn read_all(store: &StoreClient, id: RecordingId) -> Result<Vec<Event>> {
-    let mut log = Log::open(store, id).await?;
+pub async fn read_all(store: &StoreClient, id: RecordingId) -> Result<Vec<Event>, StoreError> {
+    let mut log = LogReader::open(store, id).await?;
     let mut all = vec![];
     while let Some((_, events)) = log.next().await? {
         all.extend(events);
