@@ -10,7 +10,7 @@ use crate::process::apply_user_umask;
 use crate::replacement::{Replacement, remove_abandoned};
 use anyhow::{Context, Result};
 use heddle_link::access::{ONLY, Role};
-use heddle_link::caller::Only;
+use heddle_link::caller::LabelScope;
 use heddle_link::tls::{AUTHORITY, CERTIFICATE, KEY};
 use heddle_link::tokens;
 use heddle_proto::Hash;
@@ -184,7 +184,7 @@ pub fn run_token(command: &Token) -> Result<()> {
 
 /// Parses the `--scope` options into a label scope. Commas and spaces are rejected because the scope is stored
 /// as a comma-separated list.
-fn parse_label_scope(only: &[String]) -> Result<Only> {
+fn parse_label_scope(only: &[String]) -> Result<LabelScope> {
     let label = |text: &String| {
         let parts = text.split_once('=').filter(|(key, _)| !key.is_empty());
         let parts = parts.filter(|_| !text.contains(|c: char| c == ',' || c.is_whitespace()));

@@ -9,7 +9,7 @@ use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_archive::format::is_current;
 use heddle_link::clock::unix_ms;
-use heddle_proto::report::Judged;
+use heddle_proto::report::LastReplay;
 use heddle_proto::selector::Selector;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
@@ -176,7 +176,7 @@ async fn replay_notes(
     cluster: &Cluster,
     prefix: &str,
     views: &[RecordingView],
-) -> Result<HashMap<RecordingId, Judged>> {
+) -> Result<HashMap<RecordingId, LastReplay>> {
     let prefixes = match views.len() <= LOOKUPS_MAX {
         true => views.iter().map(|view| format!("{prefix}{}", view.id)).collect(),
         false => vec![prefix.to_string()],
@@ -185,7 +185,7 @@ async fn replay_notes(
     for prefix in prefixes {
         notes.extend(cluster.catalog().notes(&prefix).await.map_err(readable_error)?);
     }
-    let replays = notes.iter().filter_map(|note| serde_json::from_slice::<Judged>(&note.value).ok());
+    let replays = notes.iter().filter_map(|note| serde_json::from_slice::<LastReplay>(&note.value).ok());
     Ok(replays.map(|replay| (replay.recording, replay)).collect())
 }
 

@@ -11,7 +11,7 @@ mod group;
 pub use baseline::Baseline;
 
 use heddle_proto::finding::{Cause, Classification, Finding, Occurrence};
-use heddle_proto::report::{Hunted, ReplayReport};
+use heddle_proto::report::{HuntResult, ReplayReport};
 use heddle_proto::wire::JobOutcome;
 use heddle_proto::{Divergence, DivergenceKind, RecordingId};
 use std::collections::BTreeMap;
@@ -157,7 +157,7 @@ impl Analysis {
 
     /// Records the result of one of this analysis's hunts. A divergence without a successful hunt is identified by the
     /// program counter at which the replay noticed it.
-    pub fn apply_hunt(&mut self, hunt: &Hunt, outcome: JobOutcome, hunted: &Hunted) {
+    pub fn apply_hunt(&mut self, hunt: &Hunt, outcome: JobOutcome, hunted: &HuntResult) {
         let case = &mut self.cases[hunt.case];
         if outcome == JobOutcome::Match || hunted.repeated.as_ref().is_some_and(|repeated| !repeated.same) {
             case.classification = Classification::Flaky;

@@ -13,7 +13,7 @@ use crate::work::hunt;
 use crate::work::job::{Job, JobKind, JobState, Lease, Task, TaskState, Work};
 use crate::work::plan;
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
-use heddle_proto::report::{CANCELLED, JobResult, Judged};
+use heddle_proto::report::{CANCELLED, JobResult, LastReplay};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{BatchState, JobOutcome, Phase, TaskKind};
 use heddle_proto::{RecordingId, v1};
@@ -96,7 +96,7 @@ pub struct Scheduler {
     /// The total number of slots on live nodes, grouped by the list of builds that the nodes offer.
     slots: HashMap<Vec<String>, u64>,
     ended: VecDeque<String>,
-    judged: Vec<Judged>,
+    judged: Vec<LastReplay>,
     surplus_runs: Vec<SurplusRun>,
     jobs_started: u64,
     /// The ids of the single jobs that changed since the last call of `take_changed`.
@@ -123,7 +123,7 @@ pub struct Changes {
     /// The batches whose last phase the service must now run. It calls [`Scheduler::finish_hunting`] for each.
     pub to_hunt: Vec<v1::BatchRow>,
     /// The outcomes of the replays that have ended.
-    pub judged: Vec<Judged>,
+    pub judged: Vec<LastReplay>,
     /// The template recordings to delete, because their batches have ended.
     pub templates: Vec<RecordingId>,
     /// The passing runs to delete once the results in this set of changes are durable.

@@ -16,7 +16,7 @@ use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use anyhow::{Context, Result};
-use heddle_proto::verdict::{Finding, SideB};
+use heddle_proto::verdict::{Finding, Overrides};
 use heddle_proto::{EmulatorSpec, Manifest, RecordingId, v1};
 use std::time::Duration;
 
@@ -120,7 +120,7 @@ pub struct SpanRequest {
     /// The emulator build to run, or `None` for the recorded build.
     pub build: Option<String>,
     /// Files, disks or a log that replace the recorded ones. Only QEMU supports them.
-    pub overrides: SideB,
+    pub overrides: Overrides,
 }
 
 impl SpanRequest {

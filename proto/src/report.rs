@@ -33,7 +33,7 @@ pub enum JobResult {
         spans: usize,
         /// The hunt's findings.
         #[serde(flatten)]
-        hunted: Box<Hunted>,
+        hunted: Box<HuntResult>,
     },
     /// The result of an index job.
     Index {
@@ -44,7 +44,7 @@ pub enum JobResult {
 
 /// The outcome of one replay of a recording, which the coordinator stores as the recording's last result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Judged {
+pub struct LastReplay {
     /// The recording that was replayed.
     pub recording: RecordingId,
     /// Whether the replay matched or diverged.
@@ -57,7 +57,7 @@ pub struct Judged {
     pub seconds: f64,
 }
 
-impl Judged {
+impl LastReplay {
     /// Returns whether the replay matched.
     pub fn is_match(&self) -> bool {
         self.outcome == JobOutcome::Match
@@ -66,7 +66,7 @@ impl Judged {
 
 /// The findings of a hunt.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Hunted {
+pub struct HuntResult {
     /// The first instruction after which the two machines differed.
     pub finding: Option<Finding>,
     /// The overridden inputs that differed between the two machines without affecting the guest.
@@ -308,7 +308,7 @@ impl ReplayReport {
 
 /// The divergence report of a hunt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Card {
+pub struct DivergenceReport {
     /// Whether the hunt found a divergence.
     pub outcome: JobOutcome,
     /// The build that was compared with the build that made the recording.
@@ -321,7 +321,7 @@ pub struct Card {
     pub spans: Vec<SpanReport>,
     /// The hunt's findings.
     #[serde(flatten)]
-    pub hunted: Hunted,
+    pub hunted: HuntResult,
     /// The log's events within the interval in which the replay diverged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events: Option<Vec<EventLine>>,
@@ -351,14 +351,14 @@ pub enum UnreadableJob {
     Result(#[from] serde_json::Error),
 }
 
-impl Card {
+impl DivergenceReport {
     /// Builds the report for a finished hunt.
-    pub fn new(job: &v1::JobRow, seconds: f64) -> Result<Card, UnreadableJob> {
+    pub fn new(job: &v1::JobRow, seconds: f64) -> Result<DivergenceReport, UnreadableJob> {
         let hunted = match serde_json::from_slice(&job.result)? {
             JobResult::Hunt { hunted, .. } => *hunted,
-            JobResult::Nothing | JobResult::Failed { .. } | JobResult::Index { .. } => Hunted::default(),
+            JobResult::Nothing | JobResult::Failed { .. } | JobResult::Index { .. } => HuntResult::default(),
         };
-        Ok(Card {
+        Ok(DivergenceReport {
             outcome: job.outcome.parse()?,
             against: job.against.clone(),
             job: job.id.clone(),
@@ -369,3 +369,15 @@ impl Card {
         })
     }
 }
+
+/// The former name of [`LastReplay`].
+#[deprecated = "use `LastReplay`"]
+pub type Judged = LastReplay;
+
+/// The former name of [`DivergenceReport`].
+#[deprecated = "use `DivergenceReport`"]
+pub type Card = DivergenceReport;
+
+/// The former name of [`HuntResult`].
+#[deprecated = "use `HuntResult`"]
+pub type Hunted = HuntResult;

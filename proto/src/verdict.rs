@@ -251,7 +251,7 @@ pub enum TaskResult {
 
 /// The inputs that a hunt overrides in the candidate execution ("side B"), apart from the emulator version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SideB {
+pub struct Overrides {
     /// Replacements for files on the command line, by file index.
     #[serde(default)]
     pub files: Vec<(usize, Image)>,
@@ -263,9 +263,13 @@ pub struct SideB {
     pub log: Option<RecordingId>,
 }
 
-impl SideB {
+impl Overrides {
     /// Returns whether there are no overrides.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.disks.is_empty() && self.log.is_none()
     }
 }
+
+/// The former name of [`Overrides`].
+#[deprecated = "use `Overrides`"]
+pub type SideB = Overrides;

@@ -205,7 +205,7 @@ words! {
         Unreachable = "unreachable",
     }
     /// The membership state that an administrator has requested for a replica.
-    Wish ("desired replica state") {
+    DesiredState ("desired replica state") {
         /// The replica is a full member of the store.
         Member = "member",
         /// The replica remains a member, but leads no shard.
@@ -214,3 +214,7 @@ words! {
         Removed = "removed",
     }
 }
+
+/// The former name of [`DesiredState`].
+#[deprecated = "use `DesiredState`"]
+pub use DesiredState as Wish;

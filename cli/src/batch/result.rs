@@ -9,7 +9,7 @@ use anyhow::Result;
 use heddle_coordinator_client::Error as ClientError;
 use heddle_proto::archive::Archived;
 use heddle_proto::finding::{Classification, Finding};
-use heddle_proto::report::{CANCELLED, Card, JobResult, ReplayReport};
+use heddle_proto::report::{CANCELLED, DivergenceReport, JobResult, ReplayReport};
 use heddle_proto::run::Recorded;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobKind, JobOutcome, JobState};
@@ -25,7 +25,7 @@ pub enum JobOutput {
     /// The report of a replay.
     Replayed(Box<ReplayReport>),
     /// The divergence report of a hunt.
-    Hunted(Box<Card>),
+    HuntResult(Box<DivergenceReport>),
     /// The icounts of the snapshots that an index job added.
     Indexed(Vec<u64>),
     /// The outcome of a guest's run.
@@ -85,7 +85,7 @@ struct ResultView<'a> {
 #[serde(untagged)]
 enum Details<'a> {
     Replayed(&'a ReplayReport),
-    Hunted(&'a Card),
+    HuntResult(&'a DivergenceReport),
     Ran(&'a Recorded),
     Indexed {
         snapshots: &'a [u64],
@@ -114,7 +114,7 @@ fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
     }
     Ok(match job.kind.parse()? {
         JobKind::Replay => JobOutput::Replayed(Box::new(ReplayReport::from_job(job, seconds)?)),
-        JobKind::Hunt => JobOutput::Hunted(Box::new(Card::new(job, seconds)?)),
+        JobKind::Hunt => JobOutput::HuntResult(Box::new(DivergenceReport::new(job, seconds)?)),
         JobKind::Index => match serde_json::from_slice(&job.result)? {
             JobResult::Index { snapshots } => JobOutput::Indexed(snapshots),
             _ => JobOutput::Indexed(vec![]),
@@ -201,7 +201,7 @@ impl FinishedJob {
         }
         let is_good = match &self.output {
             Ok(JobOutput::Replayed(report)) => report.verdict == JobOutcome::Match,
-            Ok(JobOutput::Hunted(card)) => card.outcome == JobOutcome::Match,
+            Ok(JobOutput::HuntResult(card)) => card.outcome == JobOutcome::Match,
             Ok(JobOutput::Indexed(_) | JobOutput::Archived(_)) => true,
             Ok(JobOutput::Ran(run)) => run.failure.is_none(),
             Err(error) => return exit_code(error),
@@ -218,7 +218,7 @@ impl FinishedJob {
                 let divergence = report.divergence.as_ref()?;
                 Some(format!("heddle debug {id} --at {}", divergence.last_good.icount))
             }
-            Ok(JobOutput::Hunted(card)) => {
+            Ok(JobOutput::HuntResult(card)) => {
                 let finding = card.hunted.finding.as_ref()?;
                 Some(format!("heddle debug {id} --at {}", finding.icount.saturating_sub(1)))
             }
@@ -239,7 +239,7 @@ impl FinishedJob {
                 let at = grouped(divergence.position.icount);
                 Some(format!("{name}: {}, at {at}{next}", divergence.kind))
             }
-            Ok(JobOutput::Hunted(card)) => match &card.hunted.finding {
+            Ok(JobOutput::HuntResult(card)) => match &card.hunted.finding {
                 Some(finding) => {
                     let at = grouped(finding.icount);
                     Some(format!("{name}: {} at {at}: {}{next}", finding.kind, finding.instruction))
@@ -282,7 +282,7 @@ impl FinishedJob {
         let seconds = self.seconds;
         let details = match &self.output {
             Ok(JobOutput::Replayed(report)) => Details::Replayed(report),
-            Ok(JobOutput::Hunted(card)) => Details::Hunted(card),
+            Ok(JobOutput::HuntResult(card)) => Details::HuntResult(card),
             Ok(JobOutput::Ran(run)) => Details::Ran(run),
             Ok(JobOutput::Indexed(snapshots)) => Details::Indexed { snapshots, seconds },
             Ok(JobOutput::Archived(archived)) => Details::Archived {

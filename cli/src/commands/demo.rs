@@ -13,9 +13,9 @@ use anyhow::{Context, Result, bail, ensure};
 use heddle_coordinator_client::{JobSpec, Work};
 use heddle_link::temporary::Temporary;
 use heddle_proto::event::KIND_NAMES;
-use heddle_proto::report::{Card, ReplayReport};
+use heddle_proto::report::{DivergenceReport, ReplayReport};
 use heddle_proto::v1;
-use heddle_proto::verdict::SideB;
+use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::{JobOutcome, JobState, RecordingState, ReplicaRole, TaskState};
 use heddle_replay_engine::{Build, Fault};
 use heddle_store::log;
@@ -315,11 +315,11 @@ impl Demonstration {
             ),
         );
         let recording = recordings::find(&client.store, NAME).await?;
-        let work = Work::new(JobSpec::Hunt { overrides: SideB::default() });
+        let work = Work::new(JobSpec::Hunt { overrides: Overrides::default() });
         let request = work.for_recording(&recording, Some(&build.to_string()));
         let started = Instant::now();
         let job = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name).await?;
-        let card = Card::new(&job, started.elapsed().as_secs_f64())?;
+        let card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
         story.report(&output::divergence::report_text(&card, NAME, ""));
         let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;
         ensure!(

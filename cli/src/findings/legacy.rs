@@ -10,7 +10,7 @@ use anyhow::Result;
 use heddle_coordinator::findings::{Analysis, Baseline, CONCURRENT_HUNTS, Hunt, Replay};
 use heddle_coordinator_client::{Connection, Request, new_job_id, submit};
 use heddle_proto::finding::Finding;
-use heddle_proto::report::Card;
+use heddle_proto::report::DivergenceReport;
 use heddle_proto::v1;
 use heddle_proto::wire::JobKind;
 use tokio::task::JoinSet;
@@ -73,7 +73,7 @@ async fn run_hunts(coordinator: &Connection, batch: &str, analysis: &mut Analysi
         }
         match running.join_next().await {
             Some(Ok((hunt, Ok(job)))) => {
-                if let Ok(card) = Card::new(&job, 0.0) {
+                if let Ok(card) = DivergenceReport::new(&job, 0.0) {
                     analysis.apply_hunt(&hunt, card.outcome, &card.hunted);
                 }
             }

@@ -1,7 +1,7 @@
 //! Formats the divergence report of a hunt for a terminal.
 
 use super::{counted, grouped, quoted};
-use heddle_proto::report::{Card, Hunted, Interval, Repeated};
+use heddle_proto::report::{DivergenceReport, HuntResult, Interval, Repeated};
 use heddle_proto::verdict::{Masked, on_hart};
 use heddle_proto::wire::JobOutcome;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ const LISTED_EVENTS_MAX: usize = 20;
 
 /// Formats a divergence report as text. `options` is appended to the suggested command line that repeats the
 /// hunt.
-pub fn report_text(card: &Card, name: &str, options: &str) -> String {
+pub fn report_text(card: &DivergenceReport, name: &str, options: &str) -> String {
     let span_verdicts: Vec<&str> = card
         .spans
         .iter()
@@ -23,7 +23,7 @@ pub fn report_text(card: &Card, name: &str, options: &str) -> String {
         .collect();
     let nodes: BTreeSet<&str> =
         card.spans.iter().map(|span| span.node.as_str()).filter(|node| !node.is_empty()).collect();
-    let Hunted { finding, interval, repeated, .. } = &card.hunted;
+    let HuntResult { finding, interval, repeated, .. } = &card.hunted;
     let mut out = format!(
         " spans           {} on {}   {}   {:.1} s total, {} instructions replayed\n",
         card.spans.len(),

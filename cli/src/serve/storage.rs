@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
 use heddle_link::serve::{Listener, serve_when_ready};
 use heddle_proto::v1::{self, log_store_server};
-use heddle_proto::wire::Wish;
+use heddle_proto::wire::DesiredState;
 use heddle_storage::{Replica, ReplicaConfig, StopReason};
 use heddle_store::{StoreClient, StoreError};
 use std::collections::BTreeMap;
@@ -193,7 +193,7 @@ async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     };
     (config.cluster, config.shards, config.joins) = (reply.cluster, reply.shards, true);
     for row in reply.peers.into_iter().chain(reply.me) {
-        if row.wish != Wish::Removed {
+        if row.wish != DesiredState::Removed {
             config.peers.entry(row.id).or_insert(row.address);
         }
     }

@@ -4,7 +4,7 @@ use crate::Recording;
 use bytes::Bytes;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
 use heddle_proto::run::{GuestPlan, files_key};
-use heddle_proto::verdict::SideB;
+use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::JobKind;
 use heddle_proto::{RecordingId, v1};
 
@@ -20,7 +20,7 @@ pub enum JobSpec {
     /// Finds the first instruction at which a replay diverges.
     Hunt {
         /// The files or log that replace the recorded ones. Batches do not support overrides.
-        overrides: SideB,
+        overrides: Overrides,
     },
     /// Replays the recording to add snapshots to it.
     Index {

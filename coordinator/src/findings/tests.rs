@@ -29,7 +29,7 @@ fn replay(number: u8, instructions: u64, divergences: Vec<(u64, Divergence)>) ->
     }
 }
 
-fn hunted(icount: u64, differs: &[&str]) -> Hunted {
+fn hunted(icount: u64, differs: &[&str]) -> HuntResult {
     let differs = differs.iter().map(ToString::to_string).collect();
     let difference = verdict::Finding {
         icount,
@@ -38,7 +38,7 @@ fn hunted(icount: u64, differs: &[&str]) -> Hunted {
         differs,
         ..Default::default()
     };
-    Hunted { finding: Some(difference), ..Hunted::default() }
+    HuntResult { finding: Some(difference), ..HuntResult::default() }
 }
 
 fn analyze(replays: Vec<Replay>) -> Analysis {
@@ -102,12 +102,12 @@ fn hunts_merge_divergences_that_differ_only_in_values() {
 
 #[test]
 fn divergence_that_does_not_repeat_is_flaky() {
-    let repeated = |same| Hunted {
+    let repeated = |same| HuntResult {
         repeated: Some(Repeated { first: "one".into(), node: "two".into(), same }),
-        ..Hunted::default()
+        ..HuntResult::default()
     };
     for (outcome, hunted, expected) in [
-        (JobOutcome::Match, Hunted::default(), Classification::Flaky),
+        (JobOutcome::Match, HuntResult::default(), Classification::Flaky),
         (JobOutcome::Diverged, repeated(false), Classification::Flaky),
         (JobOutcome::Diverged, repeated(true), Classification::Defect),
     ] {

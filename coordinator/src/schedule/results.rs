@@ -265,7 +265,7 @@ impl Scheduler {
             && let Ok(outcome @ (JobOutcome::Match | JobOutcome::Diverged)) = job.outcome.parse()
         {
             let elapsed_us: u64 = job.tasks.iter().map(|task| task.elapsed_us).sum();
-            self.judged.push(Judged {
+            self.judged.push(LastReplay {
                 recording: job.recording,
                 outcome,
                 emulator: job.against.clone(),

@@ -7,7 +7,7 @@ use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};
-use heddle_proto::report::Judged;
+use heddle_proto::report::LastReplay;
 use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY};
 use heddle_proto::{RecordingId, v1};
 use serde::Deserialize;
@@ -35,7 +35,7 @@ struct Dated {
 
 /// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
 /// match.
-pub(super) fn replay_result_rows(replay: &Judged) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
+pub(super) fn replay_result_rows(replay: &LastReplay) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
     let value = serde_json::to_vec(replay).expect("a replay result has only string keys");
     let kinds = if replay.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
     let id = replay.recording;

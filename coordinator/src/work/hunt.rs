@@ -10,7 +10,7 @@
 //! ```
 
 use crate::work::job::{Job, JobState, Span, Task, TaskState, Work};
-use heddle_proto::report::{Hunted, JobResult, Repeated};
+use heddle_proto::report::{HuntResult, JobResult, Repeated};
 use heddle_proto::verdict::{Finding, TaskResult};
 use heddle_proto::wire::{JobOutcome, Phase};
 use heddle_proto::{Divergence, Verdict};
@@ -128,7 +128,7 @@ fn finish(job: &mut Job) {
     // The counts come from nodes, so their sum could overflow.
     let replayed = job.tasks.iter().map(instructions).fold(0, u64::saturating_add);
     let is_found = bad.is_some() || finding.is_some();
-    let hunted = Hunted {
+    let hunted = HuntResult {
         finding,
         inputs,
         bad_span: bad,

@@ -1,7 +1,7 @@
 //! Describes the work that a client asked for. A single job and a batch use the same description.
 
 use heddle_proto::v1;
-use heddle_proto::verdict::SideB;
+use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::{JobKind, UnknownWord};
 use prost::bytes::Bytes;
 
@@ -22,7 +22,7 @@ pub enum JobSpec {
     },
     /// Finds the first instruction at which a replay diverges.
     Hunt {
-        /// The files, disks or log to replace on the candidate's side: a [`SideB`] as JSON, or empty.
+        /// The files, disks or log to replace on the candidate's side: a [`Overrides`] as JSON, or empty.
         overrides: Vec<u8>,
         /// Whether `overrides` replaces a file or a disk.
         replaces_files: bool,
@@ -155,7 +155,7 @@ fn replaces_files(overrides: &[u8]) -> Result<bool, InvalidSpec> {
     if overrides.len() > OVERRIDES_BYTES_MAX {
         return Err(InvalidSpec::OverridesTooLong(overrides.len()));
     }
-    let side: SideB = serde_json::from_slice(overrides)
+    let side: Overrides = serde_json::from_slice(overrides)
         .map_err(|error| InvalidSpec::MalformedOverrides(error.to_string()))?;
     Ok(!side.files.is_empty() || !side.disks.is_empty())
 }

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
-use heddle_proto::verdict::SideB;
+use heddle_proto::verdict::Overrides;
 use heddle_proto::{Body, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowlist;
 use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
@@ -215,7 +215,11 @@ impl QemuSpan {
     }
 
     /// Returns the span with some of its files, its disks or its log replaced.
-    pub(crate) async fn with_overrides(mut self, store: &StoreClient, overrides: &SideB) -> Result<QemuSpan> {
+    pub(crate) async fn with_overrides(
+        mut self,
+        store: &StoreClient,
+        overrides: &Overrides,
+    ) -> Result<QemuSpan> {
         for (number, image) in &overrides.files {
             let file = self.contents.files.get_mut(*number);
             *file.with_context(|| format!("the recording has no file {number}"))? =

@@ -6,7 +6,7 @@ use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
-use heddle_proto::verdict::{SideB, TaskResult};
+use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::wire::TaskKind;
 use heddle_proto::{CheckpointKind, RecordingId, Verdict, v1};
 use heddle_replay_engine::Snapshot;
@@ -89,7 +89,7 @@ impl Worker {
 
 fn span_request(task: &v1::Task) -> Result<SpanRequest> {
     let overrides = match task.side_b.is_empty() {
-        true => SideB::default(),
+        true => Overrides::default(),
         false => serde_json::from_slice(&task.side_b).context("cannot parse the task's overrides")?,
     };
     Ok(SpanRequest {

@@ -1,7 +1,7 @@
 //! Role-based access control. Each request is checked against the roles that its method requires, before any
 //! handler runs.
 
-use crate::caller::{Only, format_scope};
+use crate::caller::{LabelScope, format_scope};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
@@ -87,7 +87,7 @@ pub enum Peer {
         /// The client's roles. Certificates from release 0.4.0 have none.
         roles: BTreeSet<Role>,
         /// The labels that a recording must have for this client to access it.
-        only: Only,
+        only: LabelScope,
     },
 }
 
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     fn certified(roles: &[Role]) -> Peer {
-        Peer::Known { name: "x".into(), roles: roles.iter().copied().collect(), only: Only::new() }
+        Peer::Known { name: "x".into(), roles: roles.iter().copied().collect(), only: LabelScope::new() }
     }
 
     /// Each string has one character per method: `x` if the call is allowed, and `.` if it is denied.
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(may(&Peer::Nobody, default_rules), "......");
         assert_eq!(may(&Peer::Trusted, Rules { requires_roles: true, ..default_rules }), "xxxxxx");
         // A label-scoped caller may not call the methods that affect all recordings.
-        let only = Only::from([("team".into(), "kernel".into())]);
+        let only = LabelScope::from([("team".into(), "kernel".into())]);
         let scoped = Peer::Known { name: "x".into(), roles: BTreeSet::new(), only };
         assert_eq!(may(&scoped, default_rules), "xxxx..");
     }

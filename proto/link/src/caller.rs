@@ -10,14 +10,14 @@ use tonic::{Request, Status};
 
 /// A label scope: the labels that a recording must have for a caller to access it. An empty scope allows all
 /// recordings.
-pub type Only = BTreeMap<String, String>;
+pub type LabelScope = BTreeMap<String, String>;
 
 /// The caller of one request. Clones share the details that are collected for the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
     /// The caller's roles, or `None` if the caller has every permission.
     roles: Option<Arc<BTreeSet<Role>>>,
-    only: Arc<Only>,
+    only: Arc<LabelScope>,
     touched: Arc<OnceLock<String>>,
     label_changes: Arc<OnceLock<Value>>,
 }
@@ -44,7 +44,7 @@ impl Caller {
     }
 
     /// Returns the caller's label scope, or `None` if the caller may access all recordings.
-    pub fn only(&self) -> Option<&Only> {
+    pub fn only(&self) -> Option<&LabelScope> {
         (!self.only.is_empty()).then_some(&*self.only)
     }
 
@@ -78,7 +78,11 @@ impl Caller {
 }
 
 /// Formats a label scope as `KEY=VALUE,...` for messages.
-pub(crate) fn format_scope(only: &Only) -> String {
+pub(crate) fn format_scope(only: &LabelScope) -> String {
     let labels: Vec<String> = only.iter().map(|(key, value)| format!("{key}={value}")).collect();
     labels.join(",")
 }
+
+/// The former name of [`LabelScope`].
+#[deprecated = "use `LabelScope`"]
+pub type Only = LabelScope;

@@ -3,7 +3,7 @@
 
 use crate::LinkError;
 use crate::access::{Peer, Role};
-use crate::caller::Only;
+use crate::caller::LabelScope;
 use heddle_proto::Hash;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::Jwk;
@@ -72,7 +72,7 @@ struct GrantEntry {
     any_subject: bool,
     roles: Vec<String>,
     #[serde(default)]
-    only: Only,
+    only: LabelScope,
 }
 
 /// An issuer of JWTs.
@@ -92,7 +92,7 @@ struct Grant {
     claims: Map<String, Value>,
     /// Empty if the grant is invalid. Such a grant refuses its tokens, because a later one may be broader.
     roles: BTreeSet<Role>,
-    only: Only,
+    only: LabelScope,
 }
 
 impl Tokens {
@@ -202,7 +202,7 @@ impl Issuer {
                 Err(what) => {
                     // Without readable claims, the grant may have been meant for any token.
                     let claims = entry["claims"].as_object().cloned().unwrap_or_default();
-                    grants.push(Grant { claims, roles: BTreeSet::new(), only: Only::new() });
+                    grants.push(Grant { claims, roles: BTreeSet::new(), only: LabelScope::new() });
                     format!("{what}; tokens that it may be meant for are refused")
                 }
             };
@@ -275,7 +275,7 @@ fn claim_matches(claim: Option<&Value>, wanted: &Value) -> bool {
 }
 
 /// Formats a line of the [`TOKENS`] file for a new static token.
-pub fn line(name: &str, roles: &[Role], token: &str, only: &Only) -> String {
+pub fn line(name: &str, roles: &[Role], token: &str, only: &LabelScope) -> String {
     let roles: Vec<String> = roles.iter().map(ToString::to_string).collect();
     let mut line = format!("{name} {} {}", roles.join(","), Hash::of(token.as_bytes()));
     for (key, value) in only {
@@ -296,7 +296,7 @@ fn parse(line: &str) -> Result<(Hash, Peer), String> {
             word.split_once('=').ok_or_else(|| format!("{word:?} is not of the form KEY=VALUE"))?;
         Ok::<_, String>((key.to_string(), value.to_string()))
     };
-    let only = words.map(label).collect::<Result<Only, _>>()?;
+    let only = words.map(label).collect::<Result<LabelScope, _>>()?;
     Ok((hash, Peer::Known { name: name.into(), roles, only }))
 }
 
@@ -356,7 +356,8 @@ mod tests {
             let token = write_issuer(dir.path(), &json!([first, { "claims": ours, "roles": ["reader"] }]));
             let (tokens, problems) = read(dir.path());
             assert_eq!((problems.files.len(), problems.grants.len()), (0, errors), "{first}");
-            let peer = |role| Peer::Known { name: String::new(), roles: [role].into(), only: Only::new() };
+            let peer =
+                |role| Peer::Known { name: String::new(), roles: [role].into(), only: LabelScope::new() };
             assert_eq!(tokens.peer(&token).ok(), expected.map(peer), "{first}");
         }
     }
@@ -382,7 +383,7 @@ mod tests {
     #[test]
     fn static_token_is_identified_by_its_hash() {
         let dir = tempfile::tempdir().unwrap();
-        let only = Only::from([("team".into(), "kernel".into())]);
+        let only = LabelScope::from([("team".into(), "kernel".into())]);
         let ann = line("ann", &[Role::Reader, Role::Recorder], "secret", &only);
         std::fs::write(dir.path().join(TOKENS), format!("# a comment\r\n\r\n{ann}\r\n")).unwrap();
         let tokens = read(dir.path()).0;

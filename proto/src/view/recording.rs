@@ -2,7 +2,7 @@
 
 use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
-use crate::report::Judged;
+use crate::report::LastReplay;
 use crate::wire::JobOutcome;
 use crate::{EmulatorSpec, Manifest, RecordingId, v1};
 use serde::{Deserialize, Serialize};
@@ -121,12 +121,12 @@ impl RecordingView {
     }
 
     /// Adds the most recent replay, which the coordinator stores in the note `judged/ID`.
-    pub fn set_last_replay(&mut self, replay: &Judged) {
+    pub fn set_last_replay(&mut self, replay: &LastReplay) {
         self.result = Some(replay.outcome);
     }
 
     /// Adds the most recent matching replay, which the coordinator stores in the note `proved/ID`.
-    pub fn set_last_match(&mut self, replay: &Judged) {
+    pub fn set_last_match(&mut self, replay: &LastReplay) {
         self.verified_by = Some(replay.emulator.clone());
         self.verified_unix_ms = Some(replay.at_unix_ms);
         self.verified_seconds = Some(replay.seconds);

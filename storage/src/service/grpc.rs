@@ -350,9 +350,9 @@ impl LogStore for StoreService {
         let service = self.for_attempt(&request);
         let r = request.into_inner();
         let wish = match r.wish.parse() {
-            Ok(wire::Wish::Member) => DesiredState::Member,
-            Ok(wire::Wish::Drained) => DesiredState::Drained,
-            Ok(wire::Wish::Removed) => DesiredState::Removed,
+            Ok(wire::DesiredState::Member) => DesiredState::Member,
+            Ok(wire::DesiredState::Drained) => DesiredState::Drained,
+            Ok(wire::DesiredState::Removed) => DesiredState::Removed,
             Err(error) => return Err(Status::invalid_argument(error.to_string())),
         };
         if r.id == 0 || r.address.len() > ADDRESS_BYTES_MAX {

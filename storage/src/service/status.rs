@@ -15,9 +15,9 @@ impl StoreService {
             id,
             address,
             wish: match members.get(&id).map(|row| row.desired_state) {
-                Some(DesiredState::Removed) => wire::Wish::Removed,
-                Some(DesiredState::Drained) => wire::Wish::Drained,
-                Some(DesiredState::Member) | None => wire::Wish::Member,
+                Some(DesiredState::Removed) => wire::DesiredState::Removed,
+                Some(DesiredState::Drained) => wire::DesiredState::Drained,
+                Some(DesiredState::Member) | None => wire::DesiredState::Member,
             }
             .into(),
             ..Default::default()

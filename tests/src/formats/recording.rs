@@ -15,7 +15,7 @@ use heddle_proto::manifest::{
 use heddle_proto::qemu::{QemuDisk, RoleSource};
 use heddle_proto::report::JobResult;
 use heddle_proto::slabs::Slabs;
-use heddle_proto::verdict::{Finding, Proof, Side, SideB, TaskResult};
+use heddle_proto::verdict::{Finding, Overrides, Proof, Side, TaskResult};
 use heddle_proto::wire::Phase;
 use heddle_proto::{
     Block, Chunk, Divergence, DivergenceKind, Hash, Outcome, Pack, QemuEvent, QemuSpec, RecordingId,
@@ -257,9 +257,9 @@ pub(super) fn manifest_seeds() -> Vec<Vec<u8>> {
 
 /// Checks the JSON of a task result, and of a hunt's candidate overrides.
 pub(super) fn check_result(bytes: &[u8]) -> bool {
-    let side: Result<SideB, _> = serde_json::from_slice(bytes);
+    let side: Result<Overrides, _> = serde_json::from_slice(bytes);
     if let Ok(side) = &side {
-        let again: SideB = serde_json::from_slice(&serde_json::to_vec(side).unwrap()).unwrap();
+        let again: Overrides = serde_json::from_slice(&serde_json::to_vec(side).unwrap()).unwrap();
         assert_eq!(again, *side);
     }
     let Ok(result) = serde_json::from_slice::<TaskResult>(bytes) else { return side.is_ok() };
@@ -303,7 +303,7 @@ fn lockstep() -> TaskResult {
 pub(super) fn result_seeds() -> Vec<Vec<u8>> {
     let results = [replayed(), lockstep(), TaskResult::Index { snapshots: vec![5, 6] }];
     let image = image_of("a", b"a").0;
-    let side = SideB { files: vec![(0, image.clone())], disks: vec![(1, image)], log: Some(ID) };
+    let side = Overrides { files: vec![(0, image.clone())], disks: vec![(1, image)], log: Some(ID) };
     let side = serde_json::to_vec(&side).unwrap();
     results.iter().map(|result| serde_json::to_vec(result).unwrap()).chain([side]).collect()
 }

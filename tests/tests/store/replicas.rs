@@ -3,7 +3,7 @@
 
 use heddle_cli::local::DEFAULT_SHARDS;
 use heddle_link::channel::connect;
-use heddle_proto::wire::{ReplicaRole, Wish};
+use heddle_proto::wire::{DesiredState, ReplicaRole};
 use heddle_proto::{Body, Event, Hash, Manifest, RecordingId, Role, v1};
 use heddle_store::StoreClient;
 use heddle_tests::delay::DelayingProxy;
@@ -128,7 +128,7 @@ async fn older_copy_is_refused_when_restored_in_place() {
         let client = stores.client();
         store(&client, "first", 500).await;
         // Move leadership to the other replicas, which then remember how much of the log replica 1 had.
-        client.set_member(1, "", Wish::Drained).await.unwrap();
+        client.set_member(1, "", DesiredState::Drained).await.unwrap();
         until("others to lead", async || leaders(&client).await.filter(|all| !all.contains(&1))).await;
         let (dir, copy) = (stores.dir(1), stores.dir(4));
         let direct = StoreClient::new(vec![client.addresses()[0].clone()]);
@@ -199,7 +199,7 @@ async fn moved_replica_is_found_and_removed_replica_exits() {
         (rows.len() == 3 && is_there(3, &moved)).then_some(())
     })
     .await;
-    client.set_member(3, "", Wish::Removed).await.unwrap();
+    client.set_member(3, "", DesiredState::Removed).await.unwrap();
     assert!(stores.one(3).ended().await.success());
     assert!(stores.one(3).said().contains("removed from the cluster"));
     until("replica 3 to leave the member list", async || (client.replicas().await.len() == 2).then_some(()))
@@ -339,7 +339,7 @@ async fn leaders_of_a_thousand_shards_are_stable() {
     for id in [2, 3] {
         // The first 1,000 elections can take longer than the client's timeout.
         until("the store to accept the drain request", async || {
-            client.set_member(id, "", Wish::Drained).await.ok()
+            client.set_member(id, "", DesiredState::Drained).await.ok()
         })
         .await;
     }
@@ -371,10 +371,10 @@ async fn delayed_attempt_is_not_applied_after_its_retry() {
     assert_eq!(other.meta_scan("key").await.unwrap(), row("new"));
 
     proxy.hold_next();
-    client.set_member(1, "", Wish::Drained).await.unwrap();
-    other.set_member(1, "", Wish::Member).await.unwrap();
+    client.set_member(1, "", DesiredState::Drained).await.unwrap();
+    other.set_member(1, "", DesiredState::Member).await.unwrap();
     proxy.deliver().await;
-    assert_eq!(other.replicas().await[0].wish, Wish::Member);
+    assert_eq!(other.replicas().await[0].wish, DesiredState::Member);
 
     proxy.hold_next();
     client.delete(first).await.unwrap();

@@ -6,7 +6,7 @@ use crate::exit::{OK, TIMEOUT, USAGE, coded};
 use crate::listing::replica_rows;
 use anyhow::Result;
 use heddle_proto::v1;
-use heddle_proto::wire::{ReplicaRole, Wish};
+use heddle_proto::wire::{DesiredState, ReplicaRole};
 use heddle_store::{StoreClient, replica_id};
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
                     )
                 })?;
             let id = current_id(store, id).await?;
-            store.set_member(id, url, Wish::Member).await?;
+            store.set_member(id, url, DesiredState::Member).await?;
             wait_for_shards(cluster, wait.timeout, "the replica is a voter in", |shard, _| {
                 shard.voters.contains(&id)
             })
@@ -37,22 +37,22 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
         ReplicaCommand::Remove { id, wait } => {
             let id = current_id(store, id).await?;
             let rows = replica_rows(store).await?.0;
-            let others = rows.iter().filter(|row| row.id != id && row.wish != Wish::Removed).count();
+            let others = rows.iter().filter(|row| row.id != id && row.wish != DesiredState::Removed).count();
             if others == 0 {
                 return Err(coded(USAGE, "cannot remove the last replica of the store"));
             }
-            store.set_member(id, "", Wish::Removed).await?;
+            store.set_member(id, "", DesiredState::Removed).await?;
             let is_gone =
                 |shard: &v1::ShardRow, _| !shard.voters.contains(&id) && !shard.learners.contains(&id);
             wait_for_shards(cluster, wait.timeout, "the replica has left", is_gone).await
         }
         ReplicaCommand::Drain { id, wait } => {
             let id = current_id(store, id).await?;
-            store.set_member(id, "", Wish::Drained).await?;
+            store.set_member(id, "", DesiredState::Drained).await?;
             wait_for_shards(cluster, wait.timeout, "other replicas lead", |_, leader| leader != id).await
         }
         ReplicaCommand::Undrain { id } => {
-            store.set_member(current_id(store, id).await?, "", Wish::Member).await?;
+            store.set_member(current_id(store, id).await?, "", DesiredState::Member).await?;
             Ok(OK)
         }
     }

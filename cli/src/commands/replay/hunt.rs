@@ -11,8 +11,8 @@ use heddle_coordinator_client::JobSpec;
 use heddle_node::blocks::put_image;
 use heddle_node::input_file;
 use heddle_proto::Event;
-use heddle_proto::report::{Card, EventLine, Interval};
-use heddle_proto::verdict::SideB;
+use heddle_proto::report::{DivergenceReport, EventLine, Interval};
+use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::JobOutcome;
 use heddle_store::log;
 use std::time::Instant;
@@ -22,7 +22,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling);
     let against = command.against.as_deref();
     if let Some(selector) = &command.batch.selector {
-        let plan = work(SideB::default()).batch_plan(selector.to_string());
+        let plan = work(Overrides::default()).batch_plan(selector.to_string());
         let selected = (selector, command.batch.dry_run);
         return batch::run_selected(cluster, plan, selected, against, command.timeout, format).await;
     }
@@ -31,7 +31,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
         work(store_overrides(cluster, &recording, &command).await?).for_recording(&recording, against);
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;
-    let mut card = Card::new(&job, started.elapsed().as_secs_f64())?;
+    let mut card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
     // Add the events between the last check that matched and the first check that failed.
     if let Some(Interval { from, to, .. }) = &card.hunted.interval {
         let events = log::read_all(&cluster.store, recording.id()).await?;
@@ -54,8 +54,8 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
 
 /// Uploads the files of `--with`, looks up the recording of `--log`, and returns them as overrides for the
 /// hunt.
-async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Result<SideB> {
-    let mut overrides = SideB::default();
+async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Result<Overrides> {
+    let mut overrides = Overrides::default();
     for argument in &command.with {
         let spec = recording.manifest.qemu();
         let spec = spec.ok_or_else(|| coded(USAGE, "--with applies only to QEMU recordings"))?;

@@ -4,7 +4,7 @@ use super::{Client, Route, StoreClient, StoreError};
 use crate::replica_id;
 use heddle_link::boxed;
 use heddle_link::channel::{is_certificate_error, is_denied};
-use heddle_proto::wire::{ReplicaRole, Wish};
+use heddle_proto::wire::{DesiredState, ReplicaRole};
 use heddle_proto::{RecordingId, v1};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl StoreClient {
                 continue;
             };
             for peer in reply.peers {
-                if peer.wish != Wish::Removed {
+                if peer.wish != DesiredState::Removed {
                     to_ask.push(peer.address.clone());
                     others.insert(peer.address.clone(), peer);
                 } else {
@@ -77,7 +77,7 @@ impl StoreClient {
             _ if row.role != ReplicaRole::Unreachable => true,
             Some(known) => {
                 (row.id, row.wish) = (known.id, known.wish.clone());
-                row.wish != Wish::Removed
+                row.wish != DesiredState::Removed
             }
             None => !is_answered,
         });
@@ -90,7 +90,7 @@ impl StoreClient {
 
     /// Sets the desired state of a replica: `member`, `drained` or `removed`.
     #[boxed]
-    pub async fn set_member(&self, id: u64, address: &str, wish: Wish) -> Result<(), StoreError> {
+    pub async fn set_member(&self, id: u64, address: &str, wish: DesiredState) -> Result<(), StoreError> {
         let request = v1::SetMemberRequest { id, address: address.into(), wish: wish.into() };
         let set = |mut client: Client, request| async move { client.set_member(request).await };
         self.write(Route::Shard(0), request, set).await.map(drop)
@@ -104,7 +104,7 @@ impl StoreClient {
         let reply = self.call(Route::Shard(0), ask).await?;
         let (lost, others): (Vec<v1::ReplicaRow>, _) =
             reply.peers.into_iter().chain(reply.me).partition(|row| replica_id::number(row.id) == number);
-        for row in lost.iter().filter(|row| row.wish != Wish::Removed) {
+        for row in lost.iter().filter(|row| row.wish != DesiredState::Removed) {
             let found = self.status(&row.address).await.and_then(|reply| reply.me);
             if found.is_some_and(|me| me.id == row.id) {
                 let message =
@@ -113,11 +113,11 @@ impl StoreClient {
             }
         }
         let id = lost.iter().map(|row| row.id).max().map_or(number, replica_id::next);
-        self.set_member(id, address, Wish::Member).await?;
-        for row in lost.iter().filter(|row| row.wish != Wish::Removed) {
-            self.set_member(row.id, &row.address, Wish::Removed).await?;
+        self.set_member(id, address, DesiredState::Member).await?;
+        for row in lost.iter().filter(|row| row.wish != DesiredState::Removed) {
+            self.set_member(row.id, &row.address, DesiredState::Removed).await?;
         }
-        let peers = others.into_iter().filter(|row: &v1::ReplicaRow| row.wish != Wish::Removed);
+        let peers = others.into_iter().filter(|row: &v1::ReplicaRow| row.wish != DesiredState::Removed);
         let peers = peers.map(|row| (row.id, row.address)).collect();
         Ok(Replaced { id, cluster: reply.cluster, shards: reply.shards, peers })
     }
