@@ -61,7 +61,7 @@ pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u
 /// Prints the selected events while it reads the log. JSON and YAML form one list, which is never held in
 /// memory as a whole.
 async fn print(
-    log: &mut Log,
+    log: &mut LogReader,
     is_selected: impl Fn(&Event) -> bool,
     format: Format,
     out: &mut impl Write,
