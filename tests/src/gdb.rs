@@ -12,7 +12,7 @@ const SETTINGS: [&str; 2] = ["maint set internal-error quit yes", "maint set int
 pub struct Session {
     child: Child,
     /// The JSON that `heddle debug` printed at startup, with the position and the socket.
-    pub said: Value,
+    pub startup: Value,
 }
 
 impl Session {
@@ -28,7 +28,7 @@ impl Session {
                 &lines.next().expect("`heddle debug` exited without printing its position").unwrap(),
             );
         }
-        Session { child, said: serde_json::from_str(&text).unwrap() }
+        Session { child, startup: serde_json::from_str(&text).unwrap() }
     }
 
     /// Runs the commands in a RISC-V gdb and returns its output. Panics if gdb fails.
@@ -40,9 +40,9 @@ impl Session {
     /// debug` instructed, and then runs `steps`.
     pub fn gdb_after(&self, first: &[&str], steps: &[&str]) -> String {
         let connect =
-            Vec::from_iter(self.said["gdb_commands"].as_array().unwrap().iter().filter_map(Value::as_str));
+            Vec::from_iter(self.startup["gdb_commands"].as_array().unwrap().iter().filter_map(Value::as_str));
         assert!(
-            connect.contains(&format!("target remote {}", self.said["socket"].as_str().unwrap()).as_str())
+            connect.contains(&format!("target remote {}", self.startup["socket"].as_str().unwrap()).as_str())
         );
         let mut gdb = Command::new("timeout");
         // The timeout fails the test if QEMU never completes a command.
@@ -64,7 +64,7 @@ impl Session {
 
     /// Returns the initial pc in hexadecimal.
     pub fn pc(&self) -> String {
-        format!("{:#x}", self.said["pc"].as_u64().unwrap())
+        format!("{:#x}", self.startup["pc"].as_u64().unwrap())
     }
 }
 

@@ -1,7 +1,7 @@
 //! A mock of Google Cloud Storage's XML interface, written from its documentation: create if absent, read a range,
 //! list and delete. Tests can change its objects and inject faults that a real service cannot produce on demand.
 
-use crate::http::{Request, answer, serve};
+use crate::http::{Request, response, serve};
 use crate::run;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,24 +85,24 @@ impl State {
             }
             ("PUT", _) => {
                 self.objects.insert(key.into(), request.body);
-                answer("200 OK", FOUND, b"")
+                response("200 OK", FOUND, b"")
             }
             ("GET", _) if key.is_empty() => self.list(query),
             ("DELETE", _) if self.refuses_deletes => error("403 Forbidden", "RetentionPolicyNotMet"),
             (_, None) => error("404 Not Found", "NoSuchKey"),
             ("DELETE", Some(_)) => {
                 self.deleted.extend(self.objects.remove_entry(key));
-                answer("204 No Content", "", b"")
+                response("204 No Content", "", b"")
             }
             ("HEAD", Some(bytes)) => {
-                let mut head = answer("200 OK", FOUND, bytes);
+                let mut head = response("200 OK", FOUND, bytes);
                 head.truncate(head.len() - bytes.len());
                 head
             }
             _ if self.offline.contains(key) => {
                 let body =
                     "<Error><Code>InvalidObjectState</Code><StorageClass>GLACIER</StorageClass></Error>";
-                answer("403 Forbidden", "", body.as_bytes())
+                response("403 Forbidden", "", body.as_bytes())
             }
             (_, Some(bytes)) => read(bytes, request.header("range"))?,
         })
@@ -123,13 +123,13 @@ impl State {
             "<?xml version='1.0' encoding='UTF-8'?><ListBucketResult><IsTruncated>false</IsTruncated>{}</ListBucketResult>",
             listed.collect::<String>()
         );
-        answer("200 OK", "Content-Type: application/xml\r\n", body.as_bytes())
+        response("200 OK", "Content-Type: application/xml\r\n", body.as_bytes())
     }
 }
 
 fn read(bytes: &[u8], range: Option<&str>) -> Option<Vec<u8>> {
     let Some((from, to)) = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-')) else {
-        return Some(answer("200 OK", FOUND, bytes));
+        return Some(response("200 OK", FOUND, bytes));
     };
     let from: usize = from.parse().ok()?;
     if from >= bytes.len() {
@@ -137,11 +137,11 @@ fn read(bytes: &[u8], range: Option<&str>) -> Option<Vec<u8>> {
     }
     let to = to.parse().map_or(bytes.len(), |to: usize| (to + 1).min(bytes.len()));
     let headers = format!("{FOUND}Content-Range: bytes {from}-{}/{}\r\n", to - 1, bytes.len());
-    Some(answer("206 Partial Content", &headers, &bytes[from..to]))
+    Some(response("206 Partial Content", &headers, &bytes[from..to]))
 }
 
 fn error(status: &str, code: &str) -> Vec<u8> {
-    answer(status, "", format!("<Error><Code>{code}</Code></Error>").as_bytes())
+    response(status, "", format!("<Error><Code>{code}</Code></Error>").as_bytes())
 }
 
 /// Decodes the percent escapes in a part of a URL.

@@ -41,7 +41,7 @@ impl Request {
     }
 }
 
-pub(crate) fn answer(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
+pub(crate) fn response(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let head =
         format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n{headers}\r\n", body.len());
     [head.as_bytes(), body].concat()
@@ -68,16 +68,16 @@ pub(crate) fn serve(
 
 /// The faults that the proxy injects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Weather {
+pub enum FaultMode {
     /// No faults.
     #[default]
-    Fine,
+    Healthy,
     /// A third of the requests fail with a transient fault.
-    Rough,
+    Flaky,
     /// The next data request with this method takes effect, but its response stalls at the given point.
     Hanging(&'static str, Hang),
     /// Data uploads take effect, but get no response.
-    Mute,
+    DropUploadResponses,
     /// All requests are rejected with this HTTP status and error code.
     Refusing(&'static str, &'static str),
 }
@@ -95,26 +95,26 @@ pub enum Hang {
 const UNANSWERED: i32 = 2;
 
 /// A fault-injecting proxy in front of a local object store.
-pub struct Between {
+pub struct FaultProxy {
     /// The address that the proxy listens on.
     pub address: SocketAddr,
-    mode: Arc<Mutex<(Weather, u32)>>,
+    mode: Arc<Mutex<(FaultMode, u32)>>,
 }
 
-impl Between {
+impl FaultProxy {
     /// Starts a proxy for the service at `upstream`.
-    pub fn start(upstream: &str, seed: u64) -> Between {
-        let mode = Arc::new(Mutex::new((Weather::default(), 0)));
+    pub fn start(upstream: &str, seed: u64) -> FaultProxy {
+        let mode = Arc::new(Mutex::new((FaultMode::default(), 0)));
         let (current, upstream) = (mode.clone(), upstream.to_string());
         let random = Mutex::new(StdRng::seed_from_u64(seed));
         let address = serve(move |request, mut stream| {
             let fault = {
                 let mut current = current.lock().unwrap();
                 match &current.0 {
-                    &Weather::Hanging(method, hang)
+                    &FaultMode::Hanging(method, hang)
                         if request.method == method && request.target.contains("/data/") =>
                     {
-                        *current = (Weather::Fine, current.1 + 1);
+                        *current = (FaultMode::Healthy, current.1 + 1);
                         drop(current);
                         let answer = forward(&upstream, &request)?;
                         let sent = if hang == Hang::Halfway { halfway(&answer)? } else { 0 };
@@ -122,16 +122,18 @@ impl Between {
                         let _given_up = stream.read(&mut [0]);
                         return None;
                     }
-                    Weather::Mute if request.method == "PUT" && request.target.contains("/data/") => {
+                    FaultMode::DropUploadResponses
+                        if request.method == "PUT" && request.target.contains("/data/") =>
+                    {
                         current.1 += 1;
                         Some(UNANSWERED)
                     }
-                    Weather::Fine | Weather::Hanging(..) | Weather::Mute => None,
-                    Weather::Refusing(status, code) => {
+                    FaultMode::Healthy | FaultMode::Hanging(..) | FaultMode::DropUploadResponses => None,
+                    FaultMode::Refusing(status, code) => {
                         let body = format!("<Error><Code>{code}</Code><Message>refused</Message></Error>");
-                        return Some(answer(status, "", body.as_bytes()));
+                        return Some(response(status, "", body.as_bytes()));
                     }
-                    Weather::Rough => {
+                    FaultMode::Flaky => {
                         let fault_number = random.lock().unwrap().gen_range(0..15);
                         current.1 += u32::from(fault_number < 5);
                         Some(fault_number)
@@ -140,13 +142,15 @@ impl Between {
             };
             match fault {
                 Some(0) => {
-                    return Some(answer(
+                    return Some(response(
                         "500 Internal Server Error",
                         "",
                         b"<Error><Code>InternalError</Code></Error>",
                     ));
                 }
-                Some(1) => return Some(answer("503 Slow Down", "", b"<Error><Code>SlowDown</Code></Error>")),
+                Some(1) => {
+                    return Some(response("503 Slow Down", "", b"<Error><Code>SlowDown</Code></Error>"));
+                }
                 _ => {}
             }
             let mut answer = forward(&upstream, &request)?;
@@ -160,11 +164,11 @@ impl Between {
             }
             Some(answer)
         });
-        Between { address, mode }
+        FaultProxy { address, mode }
     }
 
     /// Sets the fault mode for later requests, and returns the number of faults injected so far.
-    pub fn set(&self, mode: Weather) -> u32 {
+    pub fn set(&self, mode: FaultMode) -> u32 {
         let mut current = self.mode.lock().unwrap();
         current.0 = mode;
         current.1

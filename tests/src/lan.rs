@@ -39,7 +39,7 @@ impl Neighbour {
     }
 
     /// Stops the host, removes its socket, and returns all frames that it sent, in order.
-    pub fn leave(self) -> Vec<Vec<u8>> {
+    pub fn stop(self) -> Vec<Vec<u8>> {
         let sender = UnixDatagram::unbound().unwrap();
         sender.send_to(b"", &self.path).unwrap();
         std::fs::remove_file(&self.path).unwrap();

@@ -105,7 +105,7 @@ pub fn multiboot(dir: &Path, source: &str) {
 }
 
 /// The exit code and output of a finished command.
-pub struct Said {
+pub struct CommandOutput {
     /// The exit code, or -1 if a signal killed the process.
     pub code: i32,
     /// Standard output.
@@ -114,9 +114,9 @@ pub struct Said {
     pub err: String,
 }
 
-impl Said {
-    fn new(output: Output) -> Said {
-        Said {
+impl CommandOutput {
+    fn new(output: Output) -> CommandOutput {
+        CommandOutput {
             code: output.status.code().unwrap_or(-1),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
             err: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -129,21 +129,21 @@ impl Said {
     }
 
     /// Asserts that the command exited with `code`, and returns `self`.
-    pub fn expect(self, code: i32) -> Said {
+    pub fn expect(self, code: i32) -> CommandOutput {
         assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.out, self.err);
         self
     }
 }
 
 /// Runs a command to completion with `input` on its standard input.
-pub fn run(command: &mut Command, input: &[u8]) -> Said {
+pub fn run(command: &mut Command, input: &[u8]) -> CommandOutput {
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     // The write fails if the child exits without reading its input.
     let _ = stdin.write_all(input);
     drop(stdin);
-    Said::new(child.wait_with_output().unwrap())
+    CommandOutput::new(child.wait_with_output().unwrap())
 }
 
 impl Embedded {
@@ -155,7 +155,7 @@ impl Embedded {
     }
 
     /// Like [`Embedded::command`], but puts the directory of `qemu` first in `PATH`.
-    pub fn finding(&self, qemu: &Path) -> Command {
+    pub fn command_with_qemu(&self, qemu: &Path) -> Command {
         let first = qemu.parent().filter(|dir| dir.is_absolute()).unwrap_or(Path::new("/usr/bin"));
         let mut command = self.command();
         command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
@@ -163,7 +163,7 @@ impl Embedded {
     }
 
     /// Runs `heddle` with `args`.
-    pub fn heddle(&self, args: &[&str]) -> Said {
+    pub fn heddle(&self, args: &[&str]) -> CommandOutput {
         run(self.command().args(args), b"")
     }
 
@@ -204,12 +204,12 @@ pub struct Processes {
 impl Processes {
     /// Starts three replicas, a coordinator and `nodes` worker nodes, and waits until all replicas are up.
     pub async fn start(nodes: u64, lease_ms: u64) -> Processes {
-        Processes::offering(nodes, lease_ms, vec![]).await
+        Processes::with_qemu(nodes, lease_ms, vec![]).await
     }
 
     /// Like [`Processes::start`], but the worker nodes offer only the given QEMU binaries. An empty list
     /// means the installed ones.
-    pub async fn offering(nodes: u64, lease_ms: u64, qemu: Vec<PathBuf>) -> Processes {
+    pub async fn with_qemu(nodes: u64, lease_ms: u64, qemu: Vec<PathBuf>) -> Processes {
         let dir = TempDir::new().unwrap();
         let config = LocalConfig { nodes, lease_ms, qemu, ..three_replicas(dir.path()) };
         let cluster = LocalCluster::start(config).await.unwrap();
@@ -245,7 +245,7 @@ impl Processes {
     }
 
     /// Runs `heddle` with `args` on a blocking thread.
-    pub async fn heddle(&self, args: &[&str]) -> Said {
+    pub async fn heddle(&self, args: &[&str]) -> CommandOutput {
         let mut command = self.command();
         command.args(args);
         tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()

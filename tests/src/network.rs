@@ -12,7 +12,7 @@
 //! address. The bridge floods these packets and every host discards them. This method works on kernels
 //! without `tc` actions and, unlike a blackhole route, reports no error to the sender.
 
-use crate::{Said, leave_out, run};
+use crate::{CommandOutput, leave_out, run};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -115,18 +115,18 @@ impl Network {
     }
 
     /// Isolates a host from all other hosts and from the hub.
-    pub fn cut(&self, host: u64) {
+    pub fn isolate(&self, host: u64) {
         self.set(HUB, &format!("link set port{host} down\n"));
     }
 
     /// Drops all packets between two hosts.
-    pub fn cut_between(&self, a: u64, b: u64) {
-        self.cut_one_way(a, b);
-        self.cut_one_way(b, a);
+    pub fn partition(&self, a: u64, b: u64) {
+        self.partition_one_way(a, b);
+        self.partition_one_way(b, a);
     }
 
     /// Drops the packets from `from` to `to`. Packets in the other direction still arrive.
-    pub fn cut_one_way(&self, from: u64, to: u64) {
+    pub fn partition_one_way(&self, from: u64, to: u64) {
         self.set(from, &neighbour(to, UNUSED_HOST));
     }
 
@@ -159,7 +159,7 @@ impl Drop for Network {
     }
 }
 
-fn ip(arguments: &[&str], input: &str) -> Said {
+fn ip(arguments: &[&str], input: &str) -> CommandOutput {
     run(Command::new("ip").args(arguments), input.as_bytes())
 }
 

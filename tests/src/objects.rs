@@ -2,8 +2,8 @@
 //! loopback.
 
 use crate::google::Google;
-use crate::http::Between;
-use crate::{Said, run, until};
+use crate::http::FaultProxy;
+use crate::{CommandOutput, run, until};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -103,9 +103,9 @@ impl ObjectStore {
     }
 
     /// Like [`ObjectStore::s3`], but clients connect through a fault-injecting proxy.
-    pub async fn s3_behind(seed: u64) -> Option<(ObjectStore, Between)> {
+    pub async fn s3_with_proxy(seed: u64) -> Option<(ObjectStore, FaultProxy)> {
         let mut objects = ObjectStore::s3().await?;
-        let proxy = Between::start(&format!("127.0.0.1:{S3_PORT}"), seed);
+        let proxy = FaultProxy::start(&format!("127.0.0.1:{S3_PORT}"), seed);
         for (name, value) in &mut objects.environment {
             if name == "AWS_ENDPOINT" {
                 *value = format!("http://{}", proxy.address);
@@ -144,7 +144,7 @@ impl ObjectStore {
     }
 
     /// Runs `heddle` with the service's credentials.
-    pub fn heddle(&self, cluster: &Path, arguments: &[&str]) -> Said {
+    pub fn heddle(&self, cluster: &Path, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(crate::program());
         command.arg("--cluster").arg(cluster).args(arguments).envs(self.environment.iter().cloned());
         run(&mut command, b"")

@@ -133,7 +133,7 @@ pub enum Progress {
     /// The recording is complete.
     Sealed,
     /// The recording was truncated because its recorder was lost.
-    Cut,
+    Truncated,
 }
 
 /// The state of the model.
@@ -142,7 +142,7 @@ pub enum State {
     /// The recording was never opened.
     Absent,
     /// The recording exists.
-    There(Row),
+    Present(Row),
     /// The recording was deleted. It can be opened again like a new one.
     Deleted,
 }
@@ -185,7 +185,7 @@ impl Model for RecordingModel {
 impl State {
     /// Returns the state after the operation, and the expected response.
     fn apply(&self, input: &Input) -> (State, Output) {
-        let State::There(row) = self else {
+        let State::Present(row) = self else {
             return match input {
                 Input::Open { token, fence: false } => {
                     let row = Row {
@@ -195,7 +195,7 @@ impl State {
                         events: 0,
                         chunks: Arc::default(),
                     };
-                    (State::There(row), Output::Opened { epoch: 1, events: 0 })
+                    (State::Present(row), Output::Opened { epoch: 1, events: 0 })
                 }
                 Input::Get => (self.clone(), Output::Found(None)),
                 _ => (self.clone(), Output::Refused(Refusal::NotFound)),
@@ -212,7 +212,7 @@ impl State {
             Input::Delete => return (State::Deleted, Output::Done),
             Input::Get => Output::Found(Some((row.progress, row.events))),
         };
-        (State::There(row), output)
+        (State::Present(row), output)
     }
 }
 
@@ -268,7 +268,7 @@ impl Row {
             return Output::Refused(Refusal::Conflict);
         }
         if self.progress == Progress::Recording {
-            self.progress = if cut { Progress::Cut } else { Progress::Sealed };
+            self.progress = if cut { Progress::Truncated } else { Progress::Sealed };
         }
         Output::Committed { events }
     }
@@ -346,7 +346,7 @@ mod tests {
             (seal(2, 20, 2, true), committed(20)),
             // A second seal does not change the state that the first one set.
             (seal(2, 20, 2, false), committed(20)),
-            (Input::Get, Found(Some((Progress::Cut, 20)))),
+            (Input::Get, Found(Some((Progress::Truncated, 20)))),
             (append(2, 10, 2, 1), committed(20)),
             (append(2, 20, 3, 2), Refused(Sealed)),
             (open(2, false), opened(2, 20)),

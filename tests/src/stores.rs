@@ -43,11 +43,18 @@ impl Store {
     /// Starts replica `id` of a cluster that listens on `ports`. `before` is an optional wrapper program with
     /// its arguments, and `more` holds extra arguments for `heddle serve storage`.
     pub fn start(dir: &Path, id: usize, ports: &[u16], before: &[&str], more: &[&str]) -> Store {
-        Store::of(&program(), dir, id, ports, before, more)
+        Store::with_program(&program(), dir, id, ports, before, more)
     }
 
     /// Like [`Store::start`], but runs the given binary, such as an older release.
-    pub fn of(program: &Path, dir: &Path, id: usize, ports: &[u16], before: &[&str], more: &[&str]) -> Store {
+    pub fn with_program(
+        program: &Path,
+        dir: &Path,
+        id: usize,
+        ports: &[u16],
+        before: &[&str],
+        more: &[&str],
+    ) -> Store {
         let address = format!("127.0.0.1:{}", ports[id - 1]);
         let mut words: Vec<String> = before.iter().map(ToString::to_string).collect();
         words.push(program.display().to_string());
@@ -72,7 +79,7 @@ impl Store {
     }
 
     /// Returns the standard error output. Blocks until the process has exited.
-    pub fn said(&mut self) -> String {
+    pub fn stderr(&mut self) -> String {
         let mut text = String::new();
         std::io::Read::read_to_string(&mut self.child.stderr.take().unwrap(), &mut text).unwrap();
         text
@@ -102,15 +109,15 @@ impl Stores {
 
     /// Starts `count` replicas with extra arguments.
     pub fn with(count: usize, more: &[&str]) -> Stores {
-        Stores::of(&program(), count, more)
+        Stores::with_program(&program(), count, more)
     }
 
     /// Starts `count` replicas of the given binary, such as an older release.
-    pub fn of(program: &Path, count: usize, more: &[&str]) -> Stores {
+    pub fn with_program(program: &Path, count: usize, more: &[&str]) -> Stores {
         let ports = (0..count).map(|_| free_port()).collect();
         let mut stores = Stores { dir: TempDir::new().unwrap(), ports, running: vec![] };
         stores.running.resize_with(count, || None);
-        (1..=count).for_each(|id| stores.start_of(program, id, more));
+        (1..=count).for_each(|id| stores.start_with_program(program, id, more));
         stores
     }
 
@@ -121,23 +128,23 @@ impl Stores {
 
     /// Starts a replica with extra arguments.
     pub fn start(&mut self, id: usize, more: &[&str]) {
-        self.start_of(&program(), id, more);
+        self.start_with_program(&program(), id, more);
     }
 
     /// Like [`Stores::start`], but runs the given binary, such as an older release.
-    pub fn start_of(&mut self, program: &Path, id: usize, more: &[&str]) {
-        self.running[id - 1] = Some(Store::of(program, &self.dir(id), id, &self.ports, &[], more));
+    pub fn start_with_program(&mut self, program: &Path, id: usize, more: &[&str]) {
+        self.running[id - 1] = Some(Store::with_program(program, &self.dir(id), id, &self.ports, &[], more));
     }
 
     /// Returns a running replica.
-    pub fn one(&mut self, id: usize) -> &mut Store {
+    pub fn replica(&mut self, id: usize) -> &mut Store {
         self.running[id - 1].as_mut().unwrap()
     }
 
     /// Stops a replica gracefully and asserts that it exits successfully.
     pub async fn stop(&mut self, id: usize) {
-        let status = self.one(id).stop().await;
-        assert!(status.success(), "{status}: {}", self.one(id).said());
+        let status = self.replica(id).stop().await;
+        assert!(status.success(), "{status}: {}", self.replica(id).stderr());
         self.running[id - 1] = None;
     }
 

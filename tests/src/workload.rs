@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const MANIFEST: &[u8] = b"{}";
 
 /// A running workload on one recording.
-pub struct Watched {
+pub struct Workload {
     /// The id of the recording.
     pub id: RecordingId,
     shared: Arc<Shared>,
@@ -44,9 +44,9 @@ struct Shared {
     lost: AtomicU64,
 }
 
-impl Watched {
+impl Workload {
     /// Starts the clients. Each client opens its own connections to the replicas at `addresses`.
-    pub fn start(id: RecordingId, addresses: &[String], random: &mut StdRng) -> Watched {
+    pub fn start(id: RecordingId, addresses: &[String], random: &mut StdRng) -> Workload {
         let (shared, started) = (Arc::<Shared>::default(), Instant::now());
         let client = |number: u64| Client {
             id,
@@ -62,7 +62,7 @@ impl Watched {
         };
         let clients: Vec<Client> = (0..CLIENTS).map(client).collect();
         let clients = clients.into_iter().map(|client| tokio::spawn(client.run())).collect();
-        Watched { id, shared, clients }
+        Workload { id, shared, clients }
     }
 
     /// Returns the number of acknowledged chunks.
@@ -77,7 +77,7 @@ impl Watched {
 
     /// Stops the clients, seals the recording, and returns the acknowledged chunks. Panics if the history is
     /// not linearizable.
-    pub async fn end(self) -> Vec<Chunk> {
+    pub async fn finish(self) -> Vec<Chunk> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         let mut clients = vec![];
         for client in self.clients {
@@ -256,7 +256,7 @@ fn progress(state: &str) -> Progress {
     match state {
         "recording" => Progress::Recording,
         "sealed" => Progress::Sealed,
-        "cut" => Progress::Cut,
+        "cut" => Progress::Truncated,
         other => panic!("a recording is {other}"),
     }
 }

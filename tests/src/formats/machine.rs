@@ -103,7 +103,7 @@ pub(super) fn device_tree_seeds() -> Vec<Vec<u8>> {
 
 /// The base that a snapshot is relative to.
 #[derive(Clone, Copy)]
-pub(super) enum Over {
+pub(super) enum SnapshotBase {
     /// No base: the snapshot contains all of RAM.
     Nothing,
     /// The loaded images: the snapshot contains only the pages written since power-on.
@@ -111,12 +111,12 @@ pub(super) enum Over {
 }
 
 /// Runs a few instructions and returns a snapshot and its blocks, root first.
-pub(super) fn snapshot_of(harts: u32, over: Over) -> (Snapshot, Vec<Vec<u8>>) {
+pub(super) fn snapshot_of(harts: u32, over: SnapshotBase) -> (Snapshot, Vec<Vec<u8>>) {
     let mut machine = machine(harts);
     let rest = ControlState { warp: Warp::default(), is_started: false };
     let mut tree = match over {
-        Over::Loaded => StateTree::new(&mut machine),
-        Over::Nothing => {
+        SnapshotBase::Loaded => StateTree::new(&mut machine),
+        SnapshotBase::Nothing => {
             let ram = Ram::new(machine.ram().len());
             StateTree::new(&mut Machine::new(ram, Hart::new(RAM_BASE), 0, vec![]))
         }
@@ -148,7 +148,7 @@ pub(super) fn check_snapshot(bytes: &[u8]) -> bool {
 
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     let over = |over| HARTS.map(|harts| snapshot_of(harts, over).1);
-    let blocks = [over(Over::Nothing), over(Over::Loaded)].concat();
+    let blocks = [over(SnapshotBase::Nothing), over(SnapshotBase::Loaded)].concat();
     blocks.iter().map(|blocks| join(blocks.iter().map(Vec::as_slice))).collect()
 }
 

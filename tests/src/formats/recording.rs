@@ -1,6 +1,6 @@
 //! Fuzz checks for chunks, blocks, manifests, results and jobs, and for the files that carry recordings.
 
-use super::machine::{Over, image_of, snapshot_of};
+use super::machine::{SnapshotBase, image_of, snapshot_of};
 use bytes::Bytes;
 use heddle_coordinator::work::hunt;
 use heddle_coordinator::work::job::{Job, JobKind, JobState, Span, Task, TaskState, Work};
@@ -377,7 +377,7 @@ fn try_container(bytes: &[u8]) -> bool {
 }
 
 pub(super) fn container_seeds() -> Vec<Vec<u8>> {
-    let (snapshot, blocks) = snapshot_of(1, Over::Nothing);
+    let (snapshot, blocks) = snapshot_of(1, SnapshotBase::Nothing);
     let icount = snapshot.position.icount;
     let entry = SnapshotPlace { icount, event: 0, root: snapshot.root, digest: snapshot.digest };
     let plain = container(&manifest(builtin()), vec![], image_of("", guest::LOOM_ELF).1);

@@ -28,7 +28,7 @@ const BATCH: u8 = 0xfe;
 const SEGMENT: u8 = 0xff;
 
 /// The bit rot state of a run. It has its own random number generator.
-pub(super) struct Rot {
+pub(super) struct BitRot {
     rng: ChaCha8Rng,
     victim: usize,
     /// Whether to corrupt only the data of entry and bulk frames, which can usually be repaired.
@@ -38,12 +38,12 @@ pub(super) struct Rot {
     pub(super) replacement: Option<u64>,
 }
 
-impl Rot {
+impl BitRot {
     /// Returns the bit rot state for a seed, or `None` if the seed injects no bit rot.
-    pub(super) fn for_seed(seed: u64) -> Option<Rot> {
+    pub(super) fn for_seed(seed: u64) -> Option<BitRot> {
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
         let (victim, is_data_only) = (rng.gen_range(0..3), rng.gen_bool(0.5));
-        (seed % SEEDS == SEEDS - 1).then_some(Rot {
+        (seed % SEEDS == SEEDS - 1).then_some(BitRot {
             rng,
             victim,
             is_data_only,
@@ -55,7 +55,7 @@ impl Rot {
 
 impl World {
     /// Returns whether bit rot has corrupted this replica's disk.
-    pub(super) fn is_struck(&self, index: usize) -> bool {
+    pub(super) fn has_bit_rot(&self, index: usize) -> bool {
         self.rot.as_ref().is_some_and(|rot| rot.has_started && rot.victim == index)
     }
 
@@ -74,7 +74,7 @@ impl World {
         if self.now < UNTIL && self.replicas.iter().all(is_healthy) {
             self.corrupt_random_part();
         }
-        if is_scrubbed || self.is_peace {
+        if is_scrubbed || self.is_quiet {
             self.scrub();
         }
         delay
@@ -98,9 +98,9 @@ impl World {
         let Some(parts) = kinds.into_values().nth(nth) else { return };
         let part = &parts[rot.rng.gen_range(0..parts.len())];
         let at = rot.rng.gen_range(part.from..part.to);
-        disk.rot(&part.file, at, &mut rot.rng);
+        disk.corrupt(&part.file, at, &mut rot.rng);
         rot.has_started = true;
-        self.see("bit rot injections");
+        self.count_event("bit rot injections");
     }
 
     /// Reads all data that the victim's rows refer to and repairs any damage, like the real scrub.
@@ -134,7 +134,7 @@ impl World {
     }
 
     fn repair(&mut self, index: usize, key: &[u8], at: Location) -> Option<Bytes> {
-        let is_cut = |from, to| self.cut.contains(&(from, to));
+        let is_cut = |from, to| self.partitions.contains(&(from, to));
         let is_reached = |peer: &usize| *peer != index && !is_cut(index, *peer) && !is_cut(*peer, index);
         let found = (0..self.replicas.len()).filter(is_reached).find_map(|peer| {
             let running = self.replicas[peer].running.as_ref()?;
@@ -155,7 +155,7 @@ impl World {
                 return None;
             }
         }
-        self.see("repairs");
+        self.count_event("repairs");
         Some(bytes)
     }
 }

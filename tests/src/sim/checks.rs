@@ -51,7 +51,7 @@ fn state_of(core: &Core, group: u32) -> Hash {
 impl Checks {
     /// Checks an outgoing message: a replica must vote for only one candidate per term, even after a crash.
     /// Returns the violation, if any.
-    pub fn hear(&mut self, id: u64, group: u32, message: &Message) -> Option<String> {
+    pub fn check_vote(&mut self, id: u64, group: u32, message: &Message) -> Option<String> {
         let candidate = match message.get_msg_type() {
             MessageType::MsgRequestVote => id,
             MessageType::MsgRequestVoteResponse if !message.reject => message.to,
@@ -65,7 +65,7 @@ impl Checks {
     }
 
     /// Checks the invariants of a replica after it has taken a step.
-    pub fn look(&mut self, world: &mut World, index: usize) {
+    pub fn check_replica(&mut self, world: &mut World, index: usize) {
         self.check_count += 1;
         let mut found = vec![];
         let replica = &world.replicas[index];
@@ -82,14 +82,14 @@ impl Checks {
                 }
             }
             // A real replica would exit in this state.
-            if group.has_lost_entries && world.planted == InjectedFault::None {
+            if group.has_lost_entries && world.injected_fault == InjectedFault::None {
                 found.push(format!(
                     "replica {} believes that it was restored from an older copy in group {}",
                     replica.id, group.id
                 ));
             }
             let commit = raft.raft_log.committed;
-            let key = (replica.id, replica.life, group.id);
+            let key = (replica.id, replica.run_number, group.id);
             let before = self.commit.insert(key, commit).unwrap_or(group.node.store().before().0);
             for entry in before + 1..=commit {
                 let Ok(term) = group.node.store().term(entry) else { continue };
@@ -104,9 +104,11 @@ impl Checks {
             let log = &raft.raft_log;
             let durable = [log.persisted.min(commit), log.persisted];
             let durable = durable.map(|index| (index, log.term(index).unwrap_or(0)));
-            let (run_number, old) =
-                self.durable.insert((replica.id, group.id), (replica.life, durable)).unwrap_or_default();
-            if run_number > 0 && run_number != replica.life {
+            let (run_number, old) = self
+                .durable
+                .insert((replica.id, group.id), (replica.run_number, durable))
+                .unwrap_or_default();
+            if run_number > 0 && run_number != replica.run_number {
                 let store = group.node.store();
                 let is_gone = |(index, term): &(u64, u64)| {
                     self.committed.get(&(group.id, *index)) == Some(term)
@@ -267,7 +269,7 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
                 let name = format!("{:016x}.seg", at.segment);
                 let bytes = replica.disk.durable(&name, at.offset as usize, at.bytes as usize);
                 // An entry that bit rot damaged later was intact when the replica acknowledged it.
-                let is_rotten = replica.disk.is_rotten(&name, at.offset as usize, at.bytes as usize);
+                let is_rotten = replica.disk.is_corrupt(&name, at.offset as usize, at.bytes as usize);
                 is_rotten || bytes.is_some_and(|bytes| crc32c::crc32c(&bytes) == at.crc)
             });
         holders += u32::from(is_held);

@@ -139,7 +139,7 @@ impl SimClient {
 
     /// Returns whether the client is in the middle of a deletion, which it must finish so that the blocks are
     /// freed.
-    pub fn must_go_on(&self) -> bool {
+    pub fn is_deleting(&self) -> bool {
         matches!(self.step, Step::DropOwner(_) | Step::Forget)
     }
 
@@ -186,7 +186,7 @@ impl SimClient {
                         let blocks = vec![(hash, bulk.len() as u32, bytes.len() as u32)];
                         let command = match is_pack {
                             true => {
-                                world.see("packs");
+                                world.count_event("packs");
                                 let hints = vec![[*number as u8; 8], [0; 8]];
                                 Command::PutPack { owner: recording, pack: hash, hints }
                             }
@@ -245,7 +245,7 @@ impl SimClient {
         }
         let leader = leaders[rng.gen_range(0..leaders.len())];
         let (sender, answer) = oneshot::channel();
-        let since = world.tell_time();
+        let since = world.next_timestamp();
         let input = Input::Propose(shard, Proposal { command, bulk }, sender);
         self.waiting = Some((Waiting::Answer(answer), request, since, shard));
         world.input(leader, input);
@@ -258,8 +258,8 @@ impl SimClient {
             return;
         }
         let (sender, answer) = oneshot::channel();
-        let since = world.tell_time();
-        let life = world.replicas[index].life;
+        let since = world.next_timestamp();
+        let life = world.replicas[index].run_number;
         self.waiting = Some((Waiting::Read(answer, index, life), Request::Get, since, home));
         world.input(index, Input::ReadIndex(home, sender));
     }
@@ -291,7 +291,8 @@ impl SimClient {
             Waiting::Read(mut answer, index, life) => match answer.try_recv() {
                 Ok(Ok(())) => {
                     let replica = &world.replicas[index];
-                    let Some(running) = replica.running.as_ref().filter(|_| replica.life == life) else {
+                    let Some(running) = replica.running.as_ref().filter(|_| replica.run_number == life)
+                    else {
                         return;
                     };
                     let row = running.core.catalog().get::<RecordingRow>(&Key::recording(shard, self.id));
@@ -324,7 +325,9 @@ impl SimClient {
         let read = row.map(|(key, at)| world.read(index, &key, at));
         match read {
             Some(Ok(bytes)) if bytes == chunk.bytes => {}
-            Some(Err(_)) if world.is_struck(index) => world.see("reads that failed because of bit rot"),
+            Some(Err(_)) if world.has_bit_rot(index) => {
+                world.count_event("reads that failed because of bit rot")
+            }
             other => {
                 let result = other.map(|read| read.map(|bytes| bytes.len()).map_err(|e| e.to_string()));
                 let id = self.id;
@@ -337,7 +340,7 @@ impl SimClient {
     }
 
     fn record_op(&mut self, world: &mut World, input: Request, called: u64, output: Option<Response>) {
-        let returned = output.is_some().then(|| world.tell_time());
+        let returned = output.is_some().then(|| world.next_timestamp());
         let op = Op { input, output: output.unwrap_or(Response::Unknown), called, returned };
         world.promised.history.entry(self.id).or_default().push(op);
     }
@@ -422,6 +425,6 @@ fn progress(state: RecordingState) -> Progress {
     match state {
         RecordingState::Recording => Progress::Recording,
         RecordingState::Sealed => Progress::Sealed,
-        RecordingState::Truncated | RecordingState::Deleted => Progress::Cut,
+        RecordingState::Truncated | RecordingState::Deleted => Progress::Truncated,
     }
 }

@@ -46,7 +46,7 @@ impl Default for SimDisk {
 
 impl SimDisk {
     /// Simulates a power loss. Each unsynced sector is randomly kept or lost.
-    pub fn cut(&self, rng: &mut ChaCha8Rng) {
+    pub fn power_loss(&self, rng: &mut ChaCha8Rng) {
         let mut state = self.0.lock();
         state.life += 1;
         state.fails = false;
@@ -102,7 +102,7 @@ impl SimDisk {
     }
 
     /// Corrupts durable data at offset `at` by flipping a bit, changing a byte, or zeroing the sector.
-    pub fn rot(&self, name: &str, at: usize, rng: &mut ChaCha8Rng) {
+    pub fn corrupt(&self, name: &str, at: usize, rng: &mut ChaCha8Rng) {
         let state = self.0.lock();
         let Some(file) = state.files.get(name) else { return };
         let mut file = file.lock();
@@ -121,7 +121,7 @@ impl SimDisk {
     }
 
     /// Returns whether any byte in the range is corrupted.
-    pub fn is_rotten(&self, name: &str, at: usize, len: usize) -> bool {
+    pub fn is_corrupt(&self, name: &str, at: usize, len: usize) -> bool {
         let state = self.0.lock();
         state.files.get(name).is_some_and(|file| file.lock().rotten.range(at..at + len).next().is_some())
     }

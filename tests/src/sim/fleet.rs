@@ -36,7 +36,7 @@ pub struct Plan {
     /// The percentage of nodes that crash per hour.
     pub lost_percent: f64,
     /// Whether to also inject lost heartbeats, slow nodes, wrong results and coordinator failovers.
-    pub is_rough: bool,
+    pub injects_faults: bool,
 }
 
 /// The results of a simulation.
@@ -47,7 +47,7 @@ pub struct Outcomes {
     /// A lower bound on the makespan of any schedule without faults.
     pub bound_ms: u64,
     /// The number of duplicate or stale reports that the scheduler ignored.
-    pub twice: u64,
+    pub duplicate_reports: u64,
     /// The number of coordinator failovers.
     pub replaced: u32,
 }
@@ -93,7 +93,7 @@ struct Fleet {
     /// The result rows that were written to the store.
     results: BTreeMap<String, Vec<u8>>,
     ended: Option<v1::BatchRow>,
-    twice: u64,
+    duplicate_reports: u64,
     replaced: u32,
 }
 
@@ -159,14 +159,14 @@ pub fn run(plan: Plan) -> Outcomes {
         batch_request,
         results: BTreeMap::new(),
         ended: None,
-        twice: 0,
+        duplicate_reports: 0,
         replaced: 0,
         rng,
     };
     let makespan_ms = fleet.run();
     fleet.check();
     let bound_ms = (work / plan.nodes as u64).max(longest);
-    Outcomes { makespan_ms, bound_ms, twice: fleet.twice, replaced: fleet.replaced }
+    Outcomes { makespan_ms, bound_ms, duplicate_reports: fleet.duplicate_reports, replaced: fleet.replaced }
 }
 
 impl Fleet {
@@ -180,10 +180,10 @@ impl Fleet {
             self.schedule(0, Event::Heartbeat(node, 0));
             self.schedule(1, Event::RequestWork(node));
             self.schedule_crash(node);
-            self.nodes[node].is_faulty = self.plan.is_rough && self.rng.gen_ratio(1, 50);
+            self.nodes[node].is_faulty = self.plan.injects_faults && self.rng.gen_ratio(1, 50);
         }
         self.schedule(0, Event::ExpireLeases);
-        if self.plan.is_rough {
+        if self.plan.injects_faults {
             let first = self.rng.gen_range(1000..200_000);
             self.schedule(first, Event::Replace);
         }
@@ -234,7 +234,7 @@ impl Fleet {
                 self.change(|scheduler| scheduler.expire(now));
                 // Occasionally delay the next check by two lease periods, as if the coordinator's host were
                 // suspended.
-                let jumps = self.plan.is_rough && self.rng.gen_ratio(1, 200);
+                let jumps = self.plan.injects_faults && self.rng.gen_ratio(1, 200);
                 self.schedule(LEASE_MS / 8 + if jumps { LEASE_MS * 2 } else { 0 }, Event::ExpireLeases);
             }
             Event::Replace => {
@@ -280,7 +280,7 @@ impl Fleet {
         };
         let now = self.now;
         // Drop some heartbeats.
-        if !self.plan.is_rough || !self.rng.gen_ratio(1, 10) {
+        if !self.plan.injects_faults || !self.rng.gen_ratio(1, 10) {
             let cancelled = self.change(|scheduler| scheduler.handle_heartbeat(&request, now));
             self.nodes[node].tasks.retain(|task| !cancelled.contains(&key(task)));
         }
@@ -305,7 +305,7 @@ impl Fleet {
         };
         let mut duration_ms = tasks.iter().map(|task| instructions(task) / SPEED).sum::<u64>() + OVERHEAD_MS;
         // Some tasks run slowly, as on an overloaded host.
-        if self.plan.is_rough && self.rng.gen_ratio(1, 20) {
+        if self.plan.injects_faults && self.rng.gen_ratio(1, 20) {
             duration_ms *= self.rng.gen_range(2..20);
         }
         self.nodes[node].tasks = tasks;
@@ -328,7 +328,7 @@ impl Fleet {
                 ..Default::default()
             };
             if !self.change(|scheduler| scheduler.handle_report(&report)) {
-                self.twice += 1;
+                self.duplicate_reports += 1;
             }
         }
         self.schedule(0, Event::RequestWork(node));

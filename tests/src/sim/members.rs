@@ -16,7 +16,7 @@ impl World {
     pub(super) fn change_members(&mut self, rng: &mut ChaCha8Rng) {
         let Some(leader) = self.leader_of_members() else { return };
         let (id, desired) = if self.replicas.len() == 3 {
-            self.see("replicas added");
+            self.count_event("replicas added");
             self.add_replica(rng);
             (4, DesiredState::Member)
         } else if rng.gen_bool(0.5) {
@@ -29,14 +29,14 @@ impl World {
             (2, DesiredState::Removed)
         };
         if desired == DesiredState::Removed {
-            self.see("replicas removed");
+            self.count_event("replicas removed");
         }
         self.propose_member(leader, id, desired, rng);
     }
 
     /// Marks a replica as permanently lost after it has stopped because of corruption.
     pub(super) fn lose(&mut self, index: usize) {
-        self.see("replicas stopped by bit rot");
+        self.count_event("replicas stopped by bit rot");
         self.replicas[index].running = None;
         self.removed.push(index as u64 + 1);
     }
@@ -47,7 +47,7 @@ impl World {
         let Some(leader) = self.leader_of_members() else { return };
         let known = self.rot.as_ref().and_then(|rot| rot.replacement);
         let new = known.unwrap_or_else(|| {
-            self.see("replicas replaced");
+            self.count_event("replicas replaced");
             self.add_replica(rng)
         });
         if let Some(rot) = &mut self.rot {
@@ -80,6 +80,6 @@ impl World {
         let command = Command::Member { id, address: format!("http://replica-{id}"), desired_state: desired };
         let (reply, _) = oneshot::channel();
         self.input(leader, Input::Propose(0, Proposal { command, bulk: Bytes::new() }, reply));
-        self.after(leader, rng);
+        self.process_outputs(leader, rng);
     }
 }

@@ -29,7 +29,7 @@ pub struct Running {
     /// Whether a step of the writer is scheduled.
     pub is_write_due: bool,
     /// Whether a maintenance step is scheduled.
-    pub is_keep_due: bool,
+    pub is_maintenance_due: bool,
 }
 
 /// A simulated replica, running or stopped.
@@ -44,7 +44,7 @@ pub struct SimReplica {
     /// The in-memory state, or `None` while the replica is stopped.
     pub running: Option<Running>,
     /// The number of times that the replica has started. Messages for an earlier run are dropped.
-    pub life: u64,
+    pub run_number: u64,
     /// The feature level that the replica supports.
     pub level: u32,
     voters: Vec<u64>,
@@ -69,21 +69,21 @@ impl SimReplica {
             rows: Arc::default(),
             old_rows: None,
             running: None,
-            life: 0,
+            run_number: 0,
             level: LEVEL,
             voters,
         }
     }
 
     /// Makes the replica act as an older release during its first run. A restart upgrades it.
-    pub fn of_an_old_release(mut self) -> SimReplica {
+    pub fn with_old_release(mut self) -> SimReplica {
         self.level = 0;
         self
     }
 
     /// Starts the replica and recovers its state from its disk.
     pub fn start(&mut self, rng: &mut ChaCha8Rng, groups: u32, fault: InjectedFault) -> Result<(), Error> {
-        self.life += 1;
+        self.run_number += 1;
         // Sometimes lose the catalog, or replace it with an older copy.
         match rng.gen_range(0..12) {
             0 => self.rows = Arc::default(),
@@ -95,7 +95,7 @@ impl SimReplica {
             2 => self.old_rows = Some(Arc::new(self.rows.copy())),
             _ => {}
         }
-        if self.life > 1 {
+        if self.run_number > 1 {
             self.level = LEVEL;
         }
         let config = CoreConfig {
@@ -117,15 +117,15 @@ impl SimReplica {
             writer: Writer::new(journal),
             jobs: VecDeque::new(),
             is_write_due: false,
-            is_keep_due: false,
+            is_maintenance_due: false,
         });
         Ok(())
     }
 
     /// Simulates a power loss.
-    pub fn cut(&mut self, rng: &mut ChaCha8Rng) {
+    pub fn power_loss(&mut self, rng: &mut ChaCha8Rng) {
         self.running = None;
-        self.disk.cut(rng);
+        self.disk.power_loss(rng);
         if rng.gen_bool(0.5) {
             self.rows.simulate_power_loss();
         }
@@ -155,18 +155,18 @@ impl SimReplica {
 
     /// Performs one group commit, unless the replica has restarted since the given run.
     pub fn write_if(&mut self, life: u64) -> Result<bool, Error> {
-        if self.life == life { self.write() } else { Ok(false) }
+        if self.run_number == life { self.write() } else { Ok(false) }
     }
 
     /// Runs one maintenance job, unless the replica has restarted since the given run.
-    pub fn keep_if(&mut self, life: u64) -> Result<bool, Error> {
-        if self.life == life { self.keep() } else { Ok(false) }
+    pub fn maintain_if(&mut self, life: u64) -> Result<bool, Error> {
+        if self.run_number == life { self.maintain() } else { Ok(false) }
     }
 
     /// Runs one maintenance job. Returns `true` if the disk is full and the job must be retried.
-    pub fn keep(&mut self) -> Result<bool, Error> {
+    pub fn maintain(&mut self) -> Result<bool, Error> {
         let Some(running) = &mut self.running else { return Ok(false) };
-        running.is_keep_due = false;
+        running.is_maintenance_due = false;
         let Some(job) = running.jobs.front() else { return Ok(false) };
         let catalog = running.core.catalog().clone();
         let segments = running.writer.journal.segments();

@@ -1,6 +1,6 @@
 //! The event loop of the simulation: replicas, the network, time and fault injection, all driven by one seed.
 
-use super::bit_rot::Rot;
+use super::bit_rot::BitRot;
 use super::checks::Checks;
 use super::client::{Promised, SimClient};
 use super::replica::SimReplica;
@@ -55,20 +55,20 @@ pub struct World {
     /// The responses that clients have received.
     pub promised: Promised,
     pub(super) seen: BTreeMap<&'static str, u64>,
-    pub(super) planted: InjectedFault,
+    pub(super) injected_fault: InjectedFault,
     violation: Option<String>,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     clock: u64,
     trace: DefaultHasher,
     /// The partitioned links, as `(from, to)` replica indices.
-    pub(super) cut: Vec<(usize, usize)>,
+    pub(super) partitions: Vec<(usize, usize)>,
     loss: f64,
-    pub(super) is_peace: bool,
+    pub(super) is_quiet: bool,
     checks: Checks,
     /// The ids of the permanently lost replicas.
     pub(super) removed: Vec<u64>,
-    pub(super) rot: Option<Rot>,
+    pub(super) rot: Option<BitRot>,
 }
 
 /// Runs the simulation for one seed, with an optional bug injected into the store.
@@ -93,25 +93,25 @@ impl World {
         let old = if rng.gen_bool(0.3) { rng.gen_range(1..=3) } else { 0 };
         let replica = |id| SimReplica::new(id, voters.clone());
         let replicas =
-            (1..=3).map(|id| if id <= old { replica(id).of_an_old_release() } else { replica(id) }).collect();
+            (1..=3).map(|id| if id <= old { replica(id).with_old_release() } else { replica(id) }).collect();
         let mut world = World {
             replicas,
             groups: rng.gen_range(2..5),
             now: 0,
             promised: Promised::default(),
             seen: BTreeMap::new(),
-            planted,
+            injected_fault: planted,
             violation: None,
             events: BTreeMap::new(),
             next_event: 0,
             clock: 0,
             trace: DefaultHasher::new(),
-            cut: vec![],
+            partitions: vec![],
             loss: [0.0, 0.01, 0.1][rng.gen_range(0..3)],
-            is_peace: false,
+            is_quiet: false,
             checks: Checks::default(),
             removed: vec![],
-            rot: Rot::for_seed(seed),
+            rot: BitRot::for_seed(seed),
         };
         for index in 0..3 {
             world.start(index, rng);
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Returns a unique, strictly increasing timestamp for the operation history.
-    pub fn tell_time(&mut self) -> u64 {
+    pub fn next_timestamp(&mut self) -> u64 {
         self.clock = (self.clock + 1).max(self.now << 12);
         self.clock
     }
@@ -138,7 +138,7 @@ impl World {
         self.violation.get_or_insert_with(|| format!("at {now}: {message}"));
     }
 
-    pub(super) fn see(&mut self, message: &'static str) {
+    pub(super) fn count_event(&mut self, message: &'static str) {
         *self.seen.entry(message).or_default() += 1;
     }
 
@@ -148,17 +148,17 @@ impl World {
     }
 
     pub(super) fn start(&mut self, index: usize, rng: &mut ChaCha8Rng) {
-        let (groups, planted) = (self.groups, self.planted);
+        let (groups, planted) = (self.groups, self.injected_fault);
         match self.replicas[index].start(rng, groups, planted) {
             Ok(()) => {
                 self.exchange_levels(index);
-                let life = self.replicas[index].life;
+                let life = self.replicas[index].run_number;
                 self.at(rng.gen_range(1..TICK), Event::Tick(index, life));
-                self.after(index, rng);
+                self.process_outputs(index, rng);
             }
             Err(Error::Io { .. } | Error::Full { .. }) => {
                 // The disk failed or is full. Simulate an operator who fixes it and restarts the replica.
-                self.replicas[index].cut(rng);
+                self.replicas[index].power_loss(rng);
                 self.replicas[index].disk.set_free(u64::MAX);
                 self.at(100, Event::Restart(index));
             }
@@ -185,7 +185,7 @@ impl World {
 
     /// Handles a replica's fatal error. The error is a violation unless bit rot caused it.
     fn stopped(&mut self, index: usize, error: Error) {
-        if self.is_struck(index) && matches!(error, Error::Corrupt { .. } | Error::Version { .. }) {
+        if self.has_bit_rot(index) && matches!(error, Error::Corrupt { .. } | Error::Version { .. }) {
             self.lose(index);
         } else {
             self.violation(format!("replica {} has stopped: {error}", index + 1));
@@ -194,8 +194,8 @@ impl World {
 
     fn crash(&mut self, index: usize, rng: &mut ChaCha8Rng) {
         if self.replicas[index].running.is_some() {
-            self.see("crashes");
-            self.replicas[index].cut(rng);
+            self.count_event("crashes");
+            self.replicas[index].power_loss(rng);
             let delay = [20, 200, 2000][rng.gen_range(0..3)];
             self.at(delay, Event::Restart(index));
         }
@@ -211,7 +211,7 @@ impl World {
     }
 
     /// Processes a replica's outputs, schedules its disk work, and checks the invariants.
-    pub(super) fn after(&mut self, index: usize, rng: &mut ChaCha8Rng) {
+    pub(super) fn process_outputs(&mut self, index: usize, rng: &mut ChaCha8Rng) {
         let outputs = match self.replicas[index].work() {
             Ok(outputs) => outputs,
             Err(error) => return self.stopped(index, error),
@@ -222,7 +222,7 @@ impl World {
                 Output::Serve(serve) => {
                     let Some(running) = &self.replicas[index].running else { continue };
                     let segments = running.writer.journal.segments();
-                    let is_struck = self.is_struck(index);
+                    let is_struck = self.has_bit_rot(index);
                     // Only a replica with bit rot needs reads that repair.
                     let part = |key: &[u8], at| {
                         if is_struck { self.read(index, key, at) } else { segments.read(at) }
@@ -231,7 +231,7 @@ impl World {
                         Ok(page) => self.send(index, serve.to, Envelope::Page(page), rng),
                         // No reachable peer has the bytes. The follower will request the page again.
                         Err(Error::Corrupt { .. } | Error::Stopped) if is_struck => {
-                            self.see("snapshot pages delayed by bit rot");
+                            self.count_event("snapshot pages delayed by bit rot");
                         }
                         Err(error) => self.violation(format!("cannot read a snapshot page: {error}")),
                     }
@@ -239,13 +239,13 @@ impl World {
                 Output::Write(..) | Output::Maintain(_) => {}
             }
         }
-        let life = self.replicas[index].life;
+        let life = self.replicas[index].run_number;
         let is_full = self.replicas[index].disk.is_full();
         let Some(running) = &mut self.replicas[index].running else { return };
         let writes = !running.writer.is_idle() && !running.is_write_due;
-        let maintains = !running.jobs.is_empty() && !running.is_keep_due;
+        let maintains = !running.jobs.is_empty() && !running.is_maintenance_due;
         running.is_write_due |= writes;
-        running.is_keep_due |= maintains;
+        running.is_maintenance_due |= maintains;
         if writes {
             // The disk is occasionally slow. A full disk is retried after a longer delay.
             let slow = if is_full {
@@ -261,24 +261,24 @@ impl World {
             self.at(rng.gen_range(1..60), Event::Maintain(index, life));
         }
         let mut checks = std::mem::take(&mut self.checks);
-        checks.look(self, index);
+        checks.check_replica(self, index);
         self.checks = checks;
     }
 
     fn send(&mut self, from: usize, to: u64, envelope: Envelope, rng: &mut ChaCha8Rng) {
         if let Envelope::Raft { group, message } = &envelope
-            && let Some(message) = self.checks.hear(from as u64 + 1, *group, message)
+            && let Some(message) = self.checks.check_vote(from as u64 + 1, *group, message)
         {
             self.violation(message);
         }
         let to = to as usize - 1;
-        let is_cut = self.cut.contains(&(from, to));
-        if to >= self.replicas.len() || (!self.is_peace && (is_cut || rng.gen_bool(self.loss))) {
+        let is_cut = self.partitions.contains(&(from, to));
+        if to >= self.replicas.len() || (!self.is_quiet && (is_cut || rng.gen_bool(self.loss))) {
             return;
         }
-        let late = if !self.is_peace && rng.gen_bool(0.03) { 600 } else { 15 };
-        let life = self.replicas[to].life;
-        if !self.is_peace && rng.gen_bool(0.02) {
+        let late = if !self.is_quiet && rng.gen_bool(0.03) { 600 } else { 15 };
+        let life = self.replicas[to].run_number;
+        if !self.is_quiet && rng.gen_bool(0.02) {
             let again = Event::Deliver(to, life, from as u64 + 1, envelope.clone());
             self.at(rng.gen_range(1..900), again);
         }
@@ -291,17 +291,17 @@ impl World {
             let Some(((time, number), event)) = self.events.pop_first() else { break };
             self.now = time;
             (time, number).hash(&mut self.trace);
-            if time >= FAULT_PERIOD && !self.is_peace {
+            if time >= FAULT_PERIOD && !self.is_quiet {
                 self.stop_faults(rng);
             }
             match event {
                 Event::Deliver(to, life, from, envelope) => {
-                    if self.replicas[to].life == life && !self.removed.contains(&from) {
+                    if self.replicas[to].run_number == life && !self.removed.contains(&from) {
                         if let Envelope::Raft { message, group } = &envelope {
                             (to, *group, message.index, message.term).hash(&mut self.trace);
                         }
                         self.input(to, Input::Message(from, envelope));
-                        self.after(to, rng);
+                        self.process_outputs(to, rng);
                     }
                 }
                 Event::Tick(index, life) => self.tick(index, life, rng),
@@ -310,7 +310,7 @@ impl World {
                     self.done(index, done, rng);
                 }
                 Event::Maintain(index, life) => {
-                    let done = self.replicas[index].keep_if(life);
+                    let done = self.replicas[index].maintain_if(life);
                     self.done(index, done, rng);
                 }
                 Event::Restart(index) => {
@@ -331,11 +331,11 @@ impl World {
                         }
                         *client = if rng.gen_bool(0.3) { client.rival(rng) } else { SimClient::new(rng) };
                     }
-                    if !late || clients[slot].must_go_on() {
+                    if !late || clients[slot].is_deleting() {
                         self.at(rng.gen_range(5..40), Event::Client(slot));
                     }
                     for index in 0..self.replicas.len() {
-                        self.after(index, rng);
+                        self.process_outputs(index, rng);
                     }
                 }
                 Event::Fault => self.inject_fault(&clients, rng),
@@ -355,10 +355,10 @@ impl World {
 
     fn done(&mut self, index: usize, done: Result<bool, Error>, rng: &mut ChaCha8Rng) {
         match done {
-            Ok(_) => self.after(index, rng),
+            Ok(_) => self.process_outputs(index, rng),
             // After a disk error, the replica crashes and loses its unsynced writes.
             Err(Error::Io { .. } | Error::Stopped) => {
-                self.see("failed disks");
+                self.count_event("failed disks");
                 self.crash(index, rng);
             }
             Err(error) => self.stopped(index, error),
@@ -366,7 +366,7 @@ impl World {
     }
 
     fn tick(&mut self, index: usize, life: u64, rng: &mut ChaCha8Rng) {
-        if self.replicas[index].life != life || self.replicas[index].running.is_none() {
+        if self.replicas[index].run_number != life || self.replicas[index].running.is_none() {
             return;
         }
         self.input(index, Input::Tick);
@@ -379,19 +379,19 @@ impl World {
             // An idle writer appends a sync marker after its last batch.
             let _ = self.replicas[index].write();
         }
-        self.after(index, rng);
+        self.process_outputs(index, rng);
         // Occasionally the clock stalls or runs fast.
         let next = match rng.gen_range(0..200) {
-            0 if !self.is_peace => 20 * TICK,
-            1 if !self.is_peace => 1,
+            0 if !self.is_quiet => 20 * TICK,
+            1 if !self.is_quiet => 1,
             _ => TICK,
         };
         self.at(next, Event::Tick(index, life));
     }
 
     fn stop_faults(&mut self, rng: &mut ChaCha8Rng) {
-        self.is_peace = true;
-        self.cut.clear();
+        self.is_quiet = true;
+        self.partitions.clear();
         for index in 0..self.replicas.len() {
             self.replicas[index].disk.set_free(u64::MAX);
             // A replica that had nothing to write has not noticed its failed disk, so no crash has cleared
@@ -404,7 +404,7 @@ impl World {
     }
 
     fn inject_fault(&mut self, clients: &[SimClient], rng: &mut ChaCha8Rng) {
-        if self.is_peace {
+        if self.is_quiet {
             return;
         }
         let index = rng.gen_range(0..self.replicas.len());
@@ -416,18 +416,18 @@ impl World {
                 }
             }
             4 | 5 => {
-                self.see("partitions");
+                self.count_event("partitions");
                 let n = self.replicas.len();
                 for other in (0..n).filter(|other| *other != index) {
-                    self.cut.push((index, other));
+                    self.partitions.push((index, other));
                     if rng.gen_bool(0.7) {
-                        self.cut.push((other, index));
+                        self.partitions.push((other, index));
                     }
                 }
             }
-            6..=8 => self.cut.clear(),
+            6..=8 => self.partitions.clear(),
             9 => {
-                self.see("full disks");
+                self.count_event("full disks");
                 self.replicas[index].disk.set_free(0);
             }
             10 | 11 => self.replicas.iter().for_each(|replica| replica.disk.set_free(u64::MAX)),

@@ -1,7 +1,7 @@
 //! Tests that archived recordings replay from the object store and outlive their cluster.
 
 use heddle_archive::Bucket;
-use heddle_tests::http::{Hang, Weather};
+use heddle_tests::http::{FaultMode, Hang};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::{Embedded, Processes, boot_sector, count, leave_out, root, run, skip};
 use serde_json::Value;
@@ -14,7 +14,7 @@ async fn with_recording(objects: &ObjectStore, name: &str) -> Processes {
     p
 }
 
-async fn archive(p: &Processes, objects: &ObjectStore, arguments: &[&str]) -> heddle_tests::Said {
+async fn archive(p: &Processes, objects: &ObjectStore, arguments: &[&str]) -> heddle_tests::CommandOutput {
     let arguments = [&["archive"], arguments].concat();
     tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &arguments))
 }
@@ -115,12 +115,12 @@ async fn round_trip_through_google_cloud_storage() {
 /// corrupt data.
 #[tokio::test(flavor = "multi_thread")]
 async fn object_store_faults_do_not_damage_recordings() {
-    let Some((objects, proxy)) = ObjectStore::s3_behind(heddle_tests::seed()).await else {
+    let Some((objects, proxy)) = ObjectStore::s3_with_proxy(heddle_tests::seed()).await else {
         return skip("SeaweedFS is not installed");
     };
     let p = with_recording(&objects, "loom").await;
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
-    proxy.set(Weather::Rough);
+    proxy.set(FaultMode::Flaky);
     archive(&p, &objects, &["push", "loom"]).await.expect(0);
     archive(&p, &objects, &["compact"]).await.expect(0);
     for _ in 0..3 {
@@ -128,7 +128,7 @@ async fn object_store_faults_do_not_damage_recordings() {
         archive(&p, &objects, &["pull", "loom"]).await.expect(0);
         archive(&p, &objects, &["push", "loom"]).await.expect(0);
     }
-    let faults = proxy.set(Weather::Fine);
+    let faults = proxy.set(FaultMode::Healthy);
     assert!(faults > 5, "only {faults} faults were injected");
     archive(&p, &objects, &["verify", "loom"]).await.expect(0);
 
@@ -139,7 +139,7 @@ async fn object_store_faults_do_not_damage_recordings() {
         ("404 Not Found", "NoSuchBucket"),
         ("403 Forbidden", "QuotaExceeded"),
     ] {
-        proxy.set(Weather::Refusing(status, code));
+        proxy.set(FaultMode::Refusing(status, code));
         let refused = archive(&p, &objects, &["push", "weft"]).await;
         let output = format!("{} {}", refused.out, refused.err);
         assert!(refused.code != 0 && output.contains(code), "{code}: exit {}: {output}", refused.code);
@@ -152,16 +152,16 @@ async fn object_store_faults_do_not_damage_recordings() {
 
     // The server rejects the upload of an existing object without reading the body, and the resulting
     // connection reset can destroy the response on every retry.
-    let faults = proxy.set(Weather::Mute);
+    let faults = proxy.set(FaultMode::DropUploadResponses);
     archive(&p, &objects, &["push", "weft"]).await.expect(0);
-    assert!(proxy.set(Weather::Fine) > faults);
+    assert!(proxy.set(FaultMode::Healthy) > faults);
     p.heddle(&["replay", "weft"]).await.expect(0);
     p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_request_is_retried() {
-    let Some((mut objects, proxy)) = ObjectStore::s3_behind(0).await else {
+    let Some((mut objects, proxy)) = ObjectStore::s3_with_proxy(0).await else {
         return skip("SeaweedFS is not installed");
     };
     // With a timeout of 3 s, an upload hangs for longer than the client keeps retrying errors.
@@ -177,10 +177,10 @@ async fn hung_request_is_retried() {
         ("GET", Hang::Halfway, "archive verify loom"),
     ];
     for (hangs, (method, hang, line)) in (1..).zip(steps) {
-        proxy.set(Weather::Hanging(method, hang));
+        proxy.set(FaultMode::Hanging(method, hang));
         let arguments: Vec<&str> = line.split(' ').collect();
         tokio::task::block_in_place(|| objects.heddle(p.cluster.dir(), &arguments)).expect(0);
-        assert_eq!(proxy.set(Weather::Fine), hangs, "{line}");
+        assert_eq!(proxy.set(FaultMode::Healthy), hangs, "{line}");
     }
     p.cluster.stop().await;
 }
@@ -331,7 +331,7 @@ fn check_replay_without_installed_qemu(qemu: &str) {
     run(record.current_dir(dir.path()).args(line.split_whitespace()), b"").expect(0);
     let url = format!("file:{}", dir.path().join("archive").display());
     old.heddle(&["archive", "set", &url]).expect(0);
-    run(old.finding(qemu.as_ref()).args(["archive", "push", "guest"]), b"").expect(0);
+    run(old.command_with_qemu(qemu.as_ref()).args(["archive", "push", "guest"]), b"").expect(0);
     old.heddle(&["archive", "compact", "--level", "1"]).expect(0);
     drop(old);
     let mut bare = Command::new("unshare");

@@ -5,7 +5,7 @@ use heddle_cli::args::Args;
 use heddle_cli::certificates::issue;
 use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
 use heddle_link::access::Role;
-use heddle_tests::{Embedded, Said, page, program, run, three_replicas, until};
+use heddle_tests::{CommandOutput, Embedded, page, program, run, three_replicas, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -97,7 +97,7 @@ impl Users<'_> {
         command
     }
 
-    fn run(&self, user: &str, line: &str) -> Said {
+    fn run(&self, user: &str, line: &str) -> CommandOutput {
         let mut command = self.command(user, line);
         if !line.starts_with("debug") {
             return run(&mut command, b"");
@@ -109,7 +109,7 @@ impl Users<'_> {
         stdout.read_line(&mut out).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        Said { code: i32::from(!out.contains("icount")), out, err: String::new() }
+        CommandOutput { code: i32::from(!out.contains("icount")), out, err: String::new() }
     }
 
     /// Runs a batch, and returns its name.

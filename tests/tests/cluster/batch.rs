@@ -1,19 +1,19 @@
 //! Tests selecting, replaying, reporting and cancelling batches, and recording one guest repeatedly.
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_tests::{Said, program, run, three_replicas, until};
+use heddle_tests::{CommandOutput, program, run, three_replicas, until};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-async fn heddle(cluster: &Path, args: &[&str]) -> Said {
+async fn heddle(cluster: &Path, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(program());
     command.arg("--cluster").arg(cluster).args(args);
     tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()
 }
 
-fn lines(output: &Said) -> Vec<Value> {
+fn lines(output: &CommandOutput) -> Vec<Value> {
     output.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -27,7 +27,7 @@ async fn a_selection_is_replayed_as_one_batch() {
         let label = format!("suite={suite}");
         heddle(&["record", "builtin", "--name", name, "--label", &label]).await.expect(0);
     }
-    let names = |output: Said| -> Vec<String> { output.out.lines().map(String::from).collect() };
+    let names = |output: CommandOutput| -> Vec<String> { output.out.lines().map(String::from).collect() };
     let selected =
         heddle(&["get", "recordings", "-o", "name", "-l", "suite=nightly,name notin (b),age<1h"]).await;
     assert_eq!(names(selected.expect(0)), ["a", "c"]);

@@ -13,7 +13,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use tonic::Code;
 
-async fn heddle(args: &[&str]) -> heddle_tests::Said {
+async fn heddle(args: &[&str]) -> heddle_tests::CommandOutput {
     let mut command = Command::new(program());
     command.args(args);
     tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()

@@ -3,7 +3,7 @@
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::stores::free_port;
-use heddle_tests::{Said, leave_out, page, program, root, run, three_replicas, until};
+use heddle_tests::{CommandOutput, leave_out, page, program, root, run, three_replicas, until};
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::{
     MetricsService, MetricsServiceServer,
 };
@@ -26,7 +26,7 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
-async fn heddle(environment: &[(String, String)], args: &[&str]) -> Said {
+async fn heddle(environment: &[(String, String)], args: &[&str]) -> CommandOutput {
     let mut command = Command::new(program());
     command.args(args).envs(environment.iter().cloned());
     tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()

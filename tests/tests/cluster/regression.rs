@@ -13,7 +13,7 @@ use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::wire::JobKind;
 use heddle_proto::{Manifest, RecordingId};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Processes, Said, count, root, run, skip, three_replicas, until};
+use heddle_tests::{CommandOutput, Processes, count, root, run, skip, three_replicas, until};
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -38,11 +38,11 @@ fn countdown(steps: u32) -> Vec<u8> {
     code.iter().flat_map(|word| word.to_le_bytes()).collect()
 }
 
-fn lines(output: &Said) -> Vec<Value> {
+fn lines(output: &CommandOutput) -> Vec<Value> {
     output.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-async fn heddle(cluster: &Path, args: &[&str]) -> Said {
+async fn heddle(cluster: &Path, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(heddle_tests::program());
     command.arg("--cluster").arg(cluster).args(args);
     tokio::task::spawn_blocking(move || run(&mut command, b"")).await.unwrap()

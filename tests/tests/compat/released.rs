@@ -154,7 +154,7 @@ fn qemu_recording_of_0_4_0_replays_with_added_firmware() {
     std::fs::create_dir(&links).unwrap();
     std::os::unix::fs::symlink(dir.path().join("qemu"), links.join("qemu-system-x86_64")).unwrap();
     heddle.heddle(&["import", sample("0.4.0/seabios.heddle").to_str().unwrap()]).expect(0);
-    let with_qemu = |heddle: &Embedded| heddle.finding(&links.join("qemu-system-x86_64"));
+    let with_qemu = |heddle: &Embedded| heddle.command_with_qemu(&links.join("qemu-system-x86_64"));
     let replays = |heddle: &Embedded| {
         let output = run(with_qemu(heddle).args(["replay", "seabios", "-o", "json"]), b"").expect(0).json();
         assert_eq!(output["verdict"], "match", "{output}");

@@ -83,7 +83,7 @@ async fn replica_fails_if_its_port_is_in_use() {
     let _first = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
     wait_until_listening(port).await;
     let mut second = Store::start(&dir.path().join("2"), 1, &[port], &[], &[]);
-    let (status, output) = (second.ended().await, second.said());
+    let (status, output) = (second.ended().await, second.stderr());
     assert!(
         !status.success() && output.contains("in use") && output.contains(&port.to_string()),
         "{status}: {output}"
@@ -117,7 +117,7 @@ async fn replica_reports_and_survives_file_descriptor_exhaustion() {
     drop(idle);
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
     assert!(store.stop().await.success());
-    let output = store.said();
+    let output = store.stderr();
     assert!(output.contains("Too many open files") && !output.contains("disk space"), "{output}");
 }
 
@@ -222,7 +222,7 @@ async fn replica_warns_that_the_shard_count_is_fixed() {
         let mut store = Store::start(dir.path(), 1, &[port], &[], &["--shards", shards]);
         StoreClient::new(vec![format!("http://127.0.0.1:{port}")]).list().await.unwrap();
         store.stop().await;
-        assert_eq!(store.said().contains("keeps its 2 shards"), is_warned, "--shards {shards}");
+        assert_eq!(store.stderr().contains("keeps its 2 shards"), is_warned, "--shards {shards}");
     }
 }
 

@@ -84,7 +84,7 @@ async fn replicas_upgrade_one_by_one_from_0_5_0() {
 /// Upgrades three replicas in turn. Each can be downgraded again until the feature level rises.
 async fn upgrade_replicas(release: &Release) {
     let Some(old) = old_release(release) else { return };
-    let mut stores = Stores::of(&old, 3, &[]);
+    let mut stores = Stores::with_program(&old, 3, &[]);
     let client = stores.client();
     let mut all = vec![store(&client, 1).await];
     // Upgrade replicas 1 and 2, then downgrade replica 1 and upgrade it again.
@@ -92,7 +92,7 @@ async fn upgrade_replicas(release: &Release) {
         [(1, program()), (2, program()), (1, old.clone()), (1, program())].into_iter().enumerate()
     {
         stores.stop(id).await;
-        stores.start_of(&program, id, &[]);
+        stores.start_with_program(&program, id, &[]);
         all.push(store(&client, 2 + number as u8).await);
         check(&stores, &all).await;
         assert_eq!(
@@ -107,13 +107,13 @@ async fn upgrade_replicas(release: &Release) {
     all.push(store(&client, 9).await);
     check(&stores, &all).await;
     stores.stop(2).await;
-    stores.start_of(&old, 2, &[]);
+    stores.start_with_program(&old, 2, &[]);
     if release.level == LEVEL {
         all.push(store(&client, 10).await);
     } else {
         // The old release refuses a directory that it cannot read, and the other replicas continue.
-        let ended = stores.one(2).ended().await;
-        let output = stores.one(2).said();
+        let ended = stores.replica(2).ended().await;
+        let output = stores.replica(2).stderr();
         assert!(!ended.success() && output.contains("has version"), "{ended}: {output}");
         all.push(store(&client, 10).await);
         stores.start(2, &[]);
@@ -152,7 +152,7 @@ async fn mix_components(release: &Release) {
     let Some(old) = old_release(release) else { return };
     let new = program();
     for (storage, coordinator, node) in [(&new, &old, &old), (&old, &new, &new), (&new, &new, &old)] {
-        let stores = Stores::of(storage, 1, &[]);
+        let stores = Stores::with_program(storage, 1, &[]);
         let replica = format!("http://127.0.0.1:{}", stores.ports[0]);
         let address = format!("127.0.0.1:{}", free_port());
         let cluster = format!("http://{address}");

@@ -165,7 +165,7 @@ fn linux_replays_network_entropy_and_virtio_console() {
     }
     let neighbour = Neighbour::new(peer);
     let recorded = run(&mut record, TYPED_AT_HVC0.as_bytes()).expect(0);
-    let frames = neighbour.leave();
+    let frames = neighbour.stop();
     assert!(!nic_socket.exists(), "the NIC's socket must be removed when recording ends");
     for text in ["/dev/hvc0", "3 packets received", "reboot: Power down"] {
         assert!(recorded.out.contains(text), "{text:?} is not on the console:\n{}", recorded.out);

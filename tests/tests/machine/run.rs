@@ -4,7 +4,7 @@ mod linked;
 
 use heddle_replay_engine::machine::fdt::rng_seed;
 use heddle_tests::assembler::Assembler;
-use heddle_tests::{Embedded, Said, run};
+use heddle_tests::{CommandOutput, Embedded, run};
 use std::path::Path;
 use tempfile::TempDir;
 
@@ -32,7 +32,7 @@ const PUT: &str = "
         ret
 ";
 
-fn heddle(elf: &Path, more: &[&str], typed: &[u8]) -> Said {
+fn heddle(elf: &Path, more: &[&str], typed: &[u8]) -> CommandOutput {
     run(Embedded::default().command().arg("run").arg(elf).args(more), typed)
 }
 

@@ -60,7 +60,10 @@ fn linux_dir(name: &str) -> PathBuf {
 /// Determines how well the recording `guest` replays.
 fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
     let heddle = |line: &str| {
-        run(embedded.finding(qemu).args(line.split(' ')).args(["--timeout", "400", "-o", "json"]), b"")
+        run(
+            embedded.command_with_qemu(qemu).args(line.split(' ')).args(["--timeout", "400", "-o", "json"]),
+            b"",
+        )
     };
     let whole = heddle("replay guest");
     if whole.code != 0 {
@@ -68,7 +71,7 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
         return No;
     }
     if whole.json()["spans"][0]["digest"].is_null() {
-        let output = run(embedded.finding(qemu).args(["replay", "guest"]), b"").expect(0).out;
+        let output = run(embedded.command_with_qemu(qemu).args(["replay", "guest"]), b"").expect(0).out;
         assert!(output.contains("only events were compared"), "{output}");
         return Events;
     }
@@ -92,7 +95,7 @@ fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
     let (qemu, guest) = (qemu_program(arch, line, true)?, linux_dir(name));
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
-    let mut record = heddle.finding(&qemu);
+    let mut record = heddle.command_with_qemu(&qemu);
     record.current_dir(dir.path()).args([
         "record",
         "qemu",
@@ -120,7 +123,7 @@ fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
 /// Steps gdb forwards from icount `at` of the recording `guest`, and checks that stepping back visits the
 /// same addresses.
 fn check_reverse_steps(heddle: &Embedded, qemu: &Path, at: u64) {
-    let session = Session::start(heddle.finding(qemu), "guest", at, &[]);
+    let session = Session::start(heddle.command_with_qemu(qemu), "guest", at, &[]);
     let (on, back) = (["stepi", "p/x $pc"].repeat(STEPS), ["reverse-stepi", "p/x $pc"].repeat(STEPS));
     let (output, pc) = (session.gdb_after(&[], &[vec!["p/x $pc"], on, back].concat()), session.pc());
     let pcs = values(&output);

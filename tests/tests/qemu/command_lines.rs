@@ -3,7 +3,7 @@
 use heddle_replay_engine::guest;
 use heddle_tests::gdb::{Session, values};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Embedded, Said, multiboot, run, skip, until};
+use heddle_tests::{CommandOutput, Embedded, multiboot, run, skip, until};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -33,7 +33,7 @@ impl Guests {
     }
 
     /// Runs a `heddle` command line in the directory of the guest files.
-    fn run(&self, line: &str) -> Said {
+    fn run(&self, line: &str) -> CommandOutput {
         let mut command = self.heddle.command();
         run(command.current_dir(self.dir.path()).args(line.split_whitespace()), b"")
     }
@@ -62,7 +62,7 @@ impl Guests {
     }
 
     /// Records a guest, checks that its replay matches, and returns the recorder's output.
-    fn check(&self, name: &str, options: &str, line: &str) -> Said {
+    fn check(&self, name: &str, options: &str, line: &str) -> CommandOutput {
         let output = self.run(&format!("record qemu --name {name} {options} -- {line}")).expect(0);
         self.run(&format!("replay {name} --timeout 60")).expect(0);
         output

@@ -11,7 +11,7 @@ use heddle_proto::{Body, CheckpointKind, ClockKind, EmulatorSpec, Event, Manifes
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::{infer_role, is_pinned};
 use heddle_replay_engine::guest;
-use heddle_tests::{Embedded, Processes, Said, copy, count, leave_out, root, run, surface, until};
+use heddle_tests::{CommandOutput, Embedded, Processes, copy, count, leave_out, root, run, surface, until};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -64,7 +64,13 @@ fn recorder(p: &Processes, name: &str, options: &[&str], line: &[String]) -> Com
     command
 }
 
-async fn record(p: &Processes, name: &str, options: &[&str], line: &[String], typed: &'static [u8]) -> Said {
+async fn record(
+    p: &Processes,
+    name: &str,
+    options: &[&str],
+    line: &[String],
+    typed: &'static [u8],
+) -> CommandOutput {
     let mut command = recorder(p, name, options, line);
     tokio::task::spawn_blocking(move || run(&mut command, typed)).await.unwrap()
 }
@@ -278,7 +284,7 @@ async fn check_newer_qemu(version: u32) {
         return leave_out("HEDDLE_FULL is not set");
     }
     let program = root().join(format!("target/qemu{version}")).join(X86);
-    let (p, files) = (Processes::offering(2, 10_000, vec![program.clone()]).await, Files::new());
+    let (p, files) = (Processes::with_qemu(2, 10_000, vec![program.clone()]).await, Files::new());
     let mut line = linux(&files, "quiet");
     line[0] = program.display().to_string();
     let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
@@ -311,7 +317,7 @@ async fn roles_can_be_inferred_without_the_tap() {
     std::fs::copy(format!("/usr/bin/{RISCV}"), &program).unwrap();
     std::os::unix::fs::chown(&program, None, Some(1)).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o2755)).unwrap();
-    let p = Processes::offering(1, 10_000, vec![program.clone()]).await;
+    let p = Processes::with_qemu(1, 10_000, vec![program.clone()]).await;
     let line = format!(
         "{} -M virt -m 16 -nographic -bios none -kernel {}",
         program.display(),

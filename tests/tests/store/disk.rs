@@ -179,7 +179,7 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     heddle(&format!("delete recording {}", old["id"].as_str().unwrap())).expect(0);
     assert_eq!(store.list().await.unwrap().len(), 1);
     assert!(replica.stop().await.success());
-    assert!(replica.said().contains("no disk space for the catalog"));
+    assert!(replica.stderr().contains("no disk space for the catalog"));
 }
 
 /// On btrfs, overwriting a file needs new space unless the file disables copy-on-write.
@@ -209,7 +209,7 @@ async fn preallocated_segment_stays_writable_on_full_btrfs() {
         key += 1;
         let row = v1::MetaRow { key: format!("{key:0100}"), value: vec![7].into() };
         let _may_be_refused = store.meta_write(epoch, vec![row], vec![]).await;
-        assert!(replica.child.try_wait().unwrap().is_none(), "{}", replica.said());
+        assert!(replica.child.try_wait().unwrap().is_none(), "{}", replica.stderr());
         has_reexecuted(&replica)
     })
     .await;
@@ -311,14 +311,14 @@ async fn failed_catalog_is_rebuilt() {
     until("the replica to restart itself", async || has_reexecuted(&replica)).await;
     recording.append(&store).await.unwrap();
     assert!(replica.stop().await.success());
-    assert!(replica.said().contains("keeping it in memory until the next start"));
+    assert!(replica.stderr().contains("keeping it in memory until the next start"));
     replica = start();
     // If the catalog fails this soon after startup, the replica assumes that the disk is faulty and exits.
     for kind in ["write", "range", "sync"] {
         recording.append(&store).await.unwrap();
         fail(kind).await;
         assert!(!replica.ended().await.success() && !old.exists(), "{kind}");
-        let log = replica.said();
+        let log = replica.stderr();
         assert!(log.contains("Input/output error"), "{kind}: {log}");
         replica = start();
         recording.check(&store).await;

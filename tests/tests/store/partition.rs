@@ -7,7 +7,7 @@ use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role, v1
 use heddle_store::placement::placement;
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::network::Network;
-use heddle_tests::workload::Watched;
+use heddle_tests::workload::Workload;
 use heddle_tests::{append_once, count, new_id, pages, program, seed, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -62,8 +62,8 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
         }
         // Write a recording on each shard, so that every shard must find a leader among the remaining
         // replicas.
-        let start = |shard| Watched::start(new_id_on(shard), &addresses, &mut random);
-        let watched: Vec<Watched> = (1..=DEFAULT_SHARDS).map(start).collect();
+        let start = |shard| Workload::start(new_id_on(shard), &addresses, &mut random);
+        let watched: Vec<Workload> = (1..=DEFAULT_SHARDS).map(start).collect();
         more_acked(&watched, 3).await;
         let leader = *leaders(&store).await.get(&random.gen_range(0..=DEFAULT_SHARDS)).unwrap();
         let follower = *others(leader).choose(&mut random).unwrap();
@@ -83,7 +83,7 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
         more_acked(&watched, 3).await;
         let ids: Vec<RecordingId> = watched.iter().map(|watched| watched.id).collect();
         for watched in watched {
-            acked.insert(watched.id, watched.end().await);
+            acked.insert(watched.id, watched.finish().await);
         }
         for address in &addresses {
             let direct = StoreClient::new(vec![address.clone()]);
@@ -124,8 +124,8 @@ async fn check_everywhere(addresses: &[String], acked: &BTreeMap<RecordingId, Ve
 
 /// Waits until `more` further chunks of each recording are acknowledged. If `more` exceeds the number of
 /// requests in flight, some of those chunks were sent after this call.
-async fn more_acked(watched: &[Watched], more: u64) {
-    let before: Vec<u64> = watched.iter().map(Watched::acked).collect();
+async fn more_acked(watched: &[Workload], more: u64) {
+    let before: Vec<u64> = watched.iter().map(Workload::acked).collect();
     until("chunks to be acknowledged", async || {
         watched.iter().zip(&before).all(|(watched, before)| watched.acked() >= before + more).then_some(())
     })
@@ -133,16 +133,16 @@ async fn more_acked(watched: &[Watched], more: u64) {
 }
 
 /// Checks that nothing is acknowledged without a majority. It first waits for the requests in flight to fail.
-async fn none_acked(watched: &[Watched]) {
+async fn none_acked(watched: &[Workload]) {
     let more_lost = async || {
-        let before: Vec<u64> = watched.iter().map(Watched::lost).collect();
+        let before: Vec<u64> = watched.iter().map(Workload::lost).collect();
         until("requests to go unanswered", async || {
             watched.iter().zip(&before).all(|(watched, before)| watched.lost() >= before + 5).then_some(())
         })
         .await;
     };
     more_lost().await;
-    let acked = || watched.iter().map(Watched::acked).collect::<Vec<u64>>();
+    let acked = || watched.iter().map(Workload::acked).collect::<Vec<u64>>();
     let before = acked();
     more_lost().await;
     assert_eq!(acked(), before, "a chunk was acknowledged without a majority");
@@ -186,16 +186,20 @@ impl Partition {
 
     fn apply(self, network: &Network) {
         match self {
-            Partition::Alone(replica) => network.cut(replica),
-            Partition::Between(a, b) => network.cut_between(a, b),
-            Partition::OneWay(from, to) => network.cut_one_way(from, to),
-            Partition::Mute(from) => others(from).into_iter().for_each(|to| network.cut_one_way(from, to)),
-            Partition::Deaf(to) => others(to).into_iter().for_each(|from| network.cut_one_way(from, to)),
+            Partition::Alone(replica) => network.isolate(replica),
+            Partition::Between(a, b) => network.partition(a, b),
+            Partition::OneWay(from, to) => network.partition_one_way(from, to),
+            Partition::Mute(from) => {
+                others(from).into_iter().for_each(|to| network.partition_one_way(from, to))
+            }
+            Partition::Deaf(to) => {
+                others(to).into_iter().for_each(|from| network.partition_one_way(from, to))
+            }
             Partition::Apart => {
-                [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| network.cut_between(a, b))
+                [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| network.partition(a, b))
             }
             Partition::Ring => {
-                [(1, 2), (2, 3), (3, 1)].into_iter().for_each(|(a, b)| network.cut_one_way(a, b))
+                [(1, 2), (2, 3), (3, 1)].into_iter().for_each(|(a, b)| network.partition_one_way(a, b))
             }
         }
     }
@@ -248,7 +252,7 @@ async fn without_followers(cluster: &Cluster) {
     let leader = 1 + u64::from(SHARD) % 3;
     until("the preferred replica to lead", async || (leaders(&store).await[&SHARD] == leader).then_some(()))
         .await;
-    others(leader).into_iter().for_each(|follower| cluster.network.cut_between(leader, follower));
+    others(leader).into_iter().for_each(|follower| cluster.network.partition(leader, follower));
 
     let direct = StoreClient::new(vec![at(leader)]).with_patience(Duration::from_secs(1));
     let (lost, kept) = (chunk(id, Some(&first), 2), chunk(id, Some(&first), 3));
@@ -303,7 +307,7 @@ async fn with_unresponsive_leader(cluster: &Cluster) {
     for shard in [1, 2] {
         others.open(new_id_on(shard), b"before", MANIFEST, false).await.unwrap();
     }
-    cluster.network.cut(unresponsive);
+    cluster.network.isolate(unresponsive);
     let reached = until("new leaders", async || {
         let leaders = leaders(&others).await;
         leaders.values().all(|leader| *leader != unresponsive).then_some(leaders)

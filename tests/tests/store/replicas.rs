@@ -83,8 +83,8 @@ async fn older_copy_of_a_directory_is_refused_and_can_be_replaced() {
     Stores::copy(&copy, &stores.dir(1));
     stores.start(1, &[]);
     stores.start(3, &[]);
-    let status = stores.one(1).ended().await;
-    let log = stores.one(1).said();
+    let status = stores.replica(1).ended().await;
+    let log = stores.replica(1).stderr();
     assert!(!status.success() && log.contains("older copy") && log.contains("--replace"), "{log}");
     // Restart replica 2, the only one that has all the data.
     stores.start(2, &[]);
@@ -142,8 +142,8 @@ async fn older_copy_is_refused_when_restored_in_place() {
         let over = Command::new("cp").arg("-aT").arg(copy.join(subdir)).arg(dir.join(subdir)).status();
         assert!(over.unwrap().success());
         stores.start(1, &[]);
-        let status = stores.one(1).ended().await;
-        let log = stores.one(1).said();
+        let status = stores.replica(1).ended().await;
+        let log = stores.replica(1).stderr();
         assert!(!status.success() && log.contains("older copy") && log.contains("--replace"), "{log}");
         assert_eq!(log.contains("this directory is a copy"), subdir == ".", "{log}");
         assert!(has(&client, second, 700).await);
@@ -200,8 +200,8 @@ async fn moved_replica_is_found_and_removed_replica_exits() {
     })
     .await;
     client.set_member(3, "", DesiredState::Removed).await.unwrap();
-    assert!(stores.one(3).ended().await.success());
-    assert!(stores.one(3).said().contains("removed from the cluster"));
+    assert!(stores.replica(3).ended().await.success());
+    assert!(stores.replica(3).stderr().contains("removed from the cluster"));
     until("replica 3 to leave the member list", async || (client.replicas().await.len() == 2).then_some(()))
         .await;
 }
@@ -242,7 +242,7 @@ async fn clients_do_not_wait_for_a_frozen_replica() {
     let client = stores.client();
     let id = store(&client, "a", 100).await;
     let leading = until("leaders of all shards", async || leaders(&client).await).await;
-    let pid = stores.one(leading[0] as usize).child.id().to_string();
+    let pid = stores.replica(leading[0] as usize).child.id().to_string();
     let signal = |name: &str| assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
     signal("-STOP");
     // A new client tries the first address in its list first, so test each order.
@@ -425,7 +425,7 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
 
     // A supervisor restarts the replica before the operator has added the flag.
     stores.start(2, &[]);
-    assert!(!stores.one(2).ended().await.success());
+    assert!(!stores.replica(2).ended().await.success());
     std::fs::write(dir.join("notes.txt"), "the operator's").unwrap();
     stores.start(2, &["--replace"]);
     catches_up().await;
@@ -446,7 +446,7 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     stores.stop(2).await;
     Stores::copy(&old, &dir);
     stores.start(2, &["--replace"]);
-    stores.one(2).ended().await;
+    stores.replica(2).ended().await;
     assert_eq!(
         std::fs::read(dir.join("identity.json")).unwrap(),
         std::fs::read(old.join("identity.json")).unwrap()

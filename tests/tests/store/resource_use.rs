@@ -44,7 +44,7 @@ async fn restart_uses_little_memory_and_reads_little_after_a_clean_stop() {
     let restart = async |stores: &mut Stores| {
         stores.start(1, &[]);
         stores.client().get(id).await.unwrap();
-        let child = &stores.one(1).child;
+        let child = &stores.replica(1).child;
         let cost = (read_bytes(child), peak_bytes(child).unwrap());
         stores.client().reading(id).get_blocks(&[hashes[0], hashes[hashes.len() - 1]]).await.unwrap();
         println!("a restart has read {} MiB and held {} MiB", cost.0 / MIB, cost.1 / MIB);
@@ -64,7 +64,7 @@ async fn block_reads_are_spread_over_the_replicas() {
     const STORED: u64 = 4 * MIB;
     let mut stores = Stores::new(3);
     let (id, hashes) = fill(&stores.client(), STORED).await;
-    let read = |stores: &mut Stores| [1, 2, 3].map(|id| read_bytes(&stores.one(id).child));
+    let read = |stores: &mut Stores| [1, 2, 3].map(|id| read_bytes(&stores.replica(id).child));
     let before = read(&mut stores);
     // Each client picks a replica at random. A replica gets fewer than three clients once in 20 million runs.
     for _ in 0..60 {

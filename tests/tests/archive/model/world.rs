@@ -7,7 +7,7 @@ use heddle_proto::v1;
 use heddle_tests::google::{Crash, Google};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
-use heddle_tests::{Embedded, Said, program, run, three_replicas, until};
+use heddle_tests::{CommandOutput, Embedded, program, run, three_replicas, until};
 use rustix::process::Pid;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -75,7 +75,7 @@ impl World {
     }
 
     /// Runs a command. Returns `None` if it crashed.
-    pub async fn heddle(&mut self, arguments: &[&str]) -> Option<Said> {
+    pub async fn heddle(&mut self, arguments: &[&str]) -> Option<CommandOutput> {
         let Some(requests_left) = self.crash_after.take() else {
             return Some(self.heddle_without_crash(arguments));
         };
@@ -101,7 +101,7 @@ impl World {
         let mut state = self.google.state();
         if state.crash.take().unwrap().requests_left > 0 {
             let text = |bytes| String::from_utf8(bytes).unwrap();
-            return Some(Said {
+            return Some(CommandOutput {
                 code: output.status.code().unwrap(),
                 out: text(output.stdout),
                 err: text(output.stderr),
@@ -113,19 +113,19 @@ impl World {
         None
     }
 
-    pub fn heddle_without_crash(&mut self, arguments: &[&str]) -> Said {
+    pub fn heddle_without_crash(&mut self, arguments: &[&str]) -> CommandOutput {
         self.run(self.command(arguments), arguments)
     }
 
     /// Runs a command in another cluster.
-    pub fn heddle_in(&mut self, other: &Embedded, arguments: &[&str]) -> Said {
+    pub fn heddle_in(&mut self, other: &Embedded, arguments: &[&str]) -> CommandOutput {
         let mut command = other.command();
         command.args(arguments).envs(self.objects.environment.iter().cloned());
         self.log.push("  in another cluster:".into());
         self.run(command, arguments)
     }
 
-    fn run(&mut self, mut command: Command, arguments: &[&str]) -> Said {
+    fn run(&mut self, mut command: Command, arguments: &[&str]) -> CommandOutput {
         let result = tokio::task::block_in_place(|| run(&mut command, b""));
         let output = format!("{}{}", result.out, result.err).replace('\n', "\n      ");
         self.log.push(format!(

@@ -1,6 +1,6 @@
 //! The fixture of the archive's operations tests.
 
-use heddle_tests::{Embedded, Said, run};
+use heddle_tests::{CommandOutput, Embedded, run};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,11 +35,11 @@ impl Site {
     }
 
     /// Runs a command line in which `DIR` stands for the site's directory.
-    pub fn heddle(&self, line: &str) -> Said {
+    pub fn heddle(&self, line: &str) -> CommandOutput {
         self.heddle_in(&self.cluster, line)
     }
 
-    pub fn heddle_in(&self, cluster: &Embedded, line: &str) -> Said {
+    pub fn heddle_in(&self, cluster: &Embedded, line: &str) -> CommandOutput {
         let line = line.replace("DIR", self.dir.path().to_str().unwrap());
         run(cluster.command().args(line.split(' ')).envs(self.environment.iter().cloned()), b"")
     }
@@ -75,7 +75,7 @@ pub fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[track_caller]
-pub fn assert_prints(output: Said, code: i32, text: &str) {
+pub fn assert_prints(output: CommandOutput, code: i32, text: &str) {
     let output = output.expect(code);
     assert!(
         output.out.contains(text) || output.err.contains(text),

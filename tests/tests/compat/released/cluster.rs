@@ -1,7 +1,7 @@
 //! The data directories, archives and backups that release 0.5.0 wrote.
 
 use super::{large, sample, unpack};
-use heddle_tests::{Embedded, Said, leave_out, program, run};
+use heddle_tests::{CommandOutput, Embedded, leave_out, program, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -36,7 +36,7 @@ impl Sample {
     }
 
     /// Runs `heddle` with the words of `line`.
-    pub fn heddle(&self, line: &str) -> Said {
+    pub fn heddle(&self, line: &str) -> CommandOutput {
         run(self.command().args(line.split(' ')), b"")
     }
 }

@@ -117,7 +117,7 @@ fn record_and_classify(
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let [arch, board, ..] = name.split(' ').collect::<Vec<_>>()[..] else { panic!("{name} has no board") };
     let qemu = qemu_program(arch, board, matches!(guest, Linux(..)))?;
-    let mut record = heddle.finding(&qemu);
+    let mut record = heddle.command_with_qemu(&qemu);
     record.current_dir(dir.path()).args(["record", "qemu", "--name", "guest", "--"]).arg(&qemu);
     let stop_text = match guest {
         Linux(debian, console) => {
@@ -190,7 +190,7 @@ fn upstream_command_lines_replay_as_documented() {
 fn upstream_command_lines_step_backwards() {
     check(BACKWARDS.map(|case| {
         let classify = |heddle: &Embedded, qemu: &Path| {
-            run(heddle.finding(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
+            run(heddle.command_with_qemu(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
             // Like QEMU's tests, step only within the first instructions.
             check_reverse_steps(heddle, qemu, 300);
             Whole
