@@ -84,8 +84,8 @@ fn run_blocking(command: &Run) -> Result<u8> {
 
 /// Returns an error if the guest is stuck in a trap loop or has reached the instruction limit.
 fn stop_reason(machine: &Machine, limit: u64) -> Option<anyhow::Error> {
-    if let Some(astray) = machine.trap_loop() {
-        return Some(coded(UNEXPECTED, format!("the guest is stuck in a trap loop: {astray}")));
+    if let Some(trap_loop) = machine.trap_loop() {
+        return Some(coded(UNEXPECTED, format!("the guest is stuck in a trap loop: {trap_loop}")));
     }
     let is_at_limit = machine.icount() >= limit;
     is_at_limit.then(|| {
