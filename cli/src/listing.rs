@@ -24,18 +24,6 @@ use std::collections::{BTreeSet, HashMap};
 /// The maximum number of recordings to look up one by one. For more recordings, one request fetches all of them.
 const LOOKUPS_MAX: usize = 32;
 
-/// The selector keys of recording fields that [`RecordingView::FIELDS`] does not list.
-const OTHER_FIELDS: [&str; 9] = [
-    "bytes_stored",
-    "bytes_raw",
-    "committed_icount",
-    "committed_events",
-    "chunks",
-    "snapshots",
-    "epoch",
-    "harts",
-    "created_unix_ms",
-];
 /// The selector keys of the fields that [`add_replay_results`] sets.
 const RESULT_FIELDS: [&str; 4] = [RecordingView::RESULT, "proved_by", "proved_unix_ms", "proved_seconds"];
 
@@ -110,12 +98,6 @@ pub fn recording_view(recording: &Recording) -> RecordingView {
     RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row))
 }
 
-/// Returns every selector key that can refer to a field of a recording. The store filters only by labels, so terms
-/// with these keys must be evaluated in this process, where a label takes precedence over a field with the same name.
-pub fn recording_fields() -> Vec<&'static str> {
-    [&RecordingView::FIELDS[..], &OTHER_FIELDS, &RESULT_FIELDS].concat()
-}
-
 /// Returns whether `selector` can be evaluated only after [`add_replay_results`].
 pub fn needs_replay_results(selector: &Selector) -> bool {
     RESULT_FIELDS.iter().any(|key| selector.is_about(key))
@@ -130,12 +112,12 @@ pub async fn recordings(
     wants_results: bool,
 ) -> Result<Vec<RecordingView>> {
     let Query { name, selector, sort, limit } = *query;
-    let fields = recording_fields();
     // The store can apply the limit only if this process does not sort or filter the list afterwards.
-    let store_can_limit = sort.is_none() && selector.is_none_or(|selector| selector.is_of_labels(&fields));
+    let store_can_limit =
+        sort.is_none() && selector.is_none_or(|selector| selector.is_of_labels(&RecordingView::FIELDS));
     let request = v1::ListRequest {
         name: name.unwrap_or_default().into(),
-        labels: selector.map(|selector| selector.labels(&fields)).unwrap_or_default(),
+        labels: selector.map(|selector| selector.labels(&RecordingView::FIELDS)).unwrap_or_default(),
         newest: limit.filter(|_| store_can_limit).unwrap_or_default(),
         ..Default::default()
     };
@@ -344,13 +326,6 @@ mod tests {
             .apply(nodes)
             .map(|nodes| nodes.iter().map(|node| node.slots).collect())
             .map_err(|error| exit_code(&error))
-    }
-
-    #[test]
-    fn store_receives_no_term_that_can_refer_to_a_field() {
-        let selector: Selector =
-            "chunks=3,harts=2,proved_by=builtin-2,name=boot,suite=nightly".parse().unwrap();
-        assert_eq!(selector.labels(&recording_fields()), HashMap::from([("suite".into(), "nightly".into())]));
     }
 
     #[test]

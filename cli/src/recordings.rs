@@ -3,7 +3,7 @@
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
-use crate::listing::{add_replay_results, needs_replay_results, recording_fields, recording_view};
+use crate::listing::{add_replay_results, needs_replay_results, recording_view};
 use crate::output::{self, counted, plain};
 use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
@@ -47,18 +47,7 @@ fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
 
 /// Returns the finished recordings that match a selector, oldest first. Fails if there are none.
 pub async fn selected(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
-    select(cluster, selector, &recording_fields()).await
-}
-
-/// Like [`selected`], but a term such as `epoch=1` or `harts=2` matches only a label, unless its key is in
-/// [`RecordingView::FIELDS`]. A script that deletes by such a label must never delete recordings that lack the label.
-pub async fn selected_for_deletion(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
-    select(cluster, selector, &RecordingView::FIELDS).await
-}
-
-/// Evaluates a selector. A `KEY=VALUE` term can match a field only if its key is in `fields`.
-async fn select(cluster: &Cluster, selector: &Selector, fields: &[&str]) -> Result<Vec<Recording>> {
-    let request = v1::ListRequest { labels: selector.labels(fields), ..Default::default() };
+    let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
     let mut list = all(&cluster.store, request).await?;
     list.retain(|recording| recording.row.state != RecordingState::Recording);
     let mut views: Vec<_> = list.iter().map(recording_view).collect();

@@ -109,7 +109,7 @@ async fn without_lost_labels(
 
 /// Returns the recordings to archive and the recordings to delete.
 async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
-    let selected = match recordings::selected_for_deletion(cluster, &command.selector).await {
+    let selected = match recordings::selected(cluster, &command.selector).await {
         Err(error) if exit_code(&error) == NOTHING => {
             output::eprint_line(format_args!("heddle: {error:#}"));
             vec![]

@@ -3,7 +3,7 @@
 use crate::args::{Delete, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded};
-use crate::recordings::{find_in, name_and_id, print_dry_run, selected_for_deletion};
+use crate::recordings::{find_in, name_and_id, print_dry_run, selected};
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_store::StoreClient;
@@ -17,7 +17,7 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
         delete_named(&cluster.store, &command.name.unwrap_or_default()).await?;
         return Ok(OK);
     };
-    let selected = selected_for_deletion(cluster, selector).await?;
+    let selected = selected(cluster, selector).await?;
     if command.dry_run {
         return print_dry_run(&selected, "deleted", format);
     }
