@@ -20,8 +20,13 @@ pub(super) fn in_scope(scope: &Scope, recording: RecordingId) -> bool {
 /// Fails unless the caller's role and label scope allow it to submit this batch.
 pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) -> Result<(), Status> {
     let plan = requests.first().and_then(|part| part.plan.as_ref());
-    let guest =
-        plan.and_then(|plan| serde_json::from_slice::<GuestPlan>(&plan.guest).ok()).unwrap_or_default();
+    // A guest that cannot be parsed must be refused, because its labels could not be checked.
+    let guest = match plan.filter(|plan| plan.kind == JobKind::Record && !plan.guest.is_empty()) {
+        Some(plan) => serde_json::from_slice(&plan.guest).map_err(|error| {
+            Status::invalid_argument(format!("the batch has an invalid guest plan: {error}"))
+        })?,
+        None => GuestPlan::default(),
+    };
     let needed: &[Role] = match plan {
         Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
         // A rerun of existing recordings.
@@ -43,7 +48,7 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
     if let Some(key) = reserved.filter(|_| !caller.has(Role::Recorder)) {
         return Err(Status::permission_denied(format!("the label {key} needs the role {}", Role::Recorder)));
     }
-    let is_within = |(key, value)| guest.labels.get(key).is_none_or(|handoff| handoff == value);
+    let is_within = |(key, value)| guest.labels.get(key).is_none_or(|given| given == value);
     match caller.only().into_iter().flatten().all(is_within) {
         true => Ok(()),
         false => Err(Status::permission_denied(
@@ -56,4 +61,23 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
 /// scope includes all of the caller's labels.
 pub(super) fn may_see_batch(caller: &Caller, row: &v1::BatchRow) -> bool {
     caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refuses_a_guest_plan_whose_labels_cannot_be_checked() {
+        let authorize = |guest: String| {
+            let plan =
+                v1::BatchPlan { kind: JobKind::Record.into(), guest: guest.into(), ..Default::default() };
+            let request = v1::BatchRequest { plan: Some(plan), ..Default::default() };
+            authorize_batch(&Caller::default(), &[request]).map_err(|status| status.code())
+        };
+        let valid = serde_json::to_string(&GuestPlan::default()).unwrap();
+        let with_repeated_key = valid.replacen('{', r#"{"keep":"fail","keep":"fail","#, 1);
+        assert_eq!(authorize(valid), Ok(()));
+        assert_eq!(authorize(with_repeated_key), Err(tonic::Code::InvalidArgument));
+    }
 }
