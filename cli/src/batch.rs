@@ -154,6 +154,7 @@ async fn report_results(
         recordings.into_iter().map(|recording| (recording.id(), recording)).collect();
     let mut follower = Follower::batch(&cluster.coordinator, id);
     let (mut progress, mut results, mut batch) = (None, Vec::<FinishedJob>::new(), v1::BatchRow::default());
+    let mut has_cancelled_job = false;
     let has_timed_out = loop {
         let Ok(next) = tokio::time::timeout_at(deadline, follower.next()).await else { break true };
         let Some(Update { ended: jobs, batch: row, .. }) = next? else { break false };
@@ -167,7 +168,9 @@ async fn report_results(
             }
             let ended = FinishedJob::new(&job, recordings.get(&recording));
             // A job that was cancelled, for example by `--fail-fast`, counts as neither a success nor a failure.
-            if !ended.is_cancelled() {
+            if ended.is_cancelled() {
+                has_cancelled_job = true;
+            } else {
                 ended.print(format)?;
                 results.push(ended);
             }
@@ -226,8 +229,10 @@ async fn report_results(
     }
     print_summary(id, &batch, &results, &findings, started.elapsed().as_secs_f64(), format)?;
     let code = combined_exit_code(&results);
-    let is_cancelled =
-        batch.state == BatchState::Cancelled && batch.plan.is_some_and(|plan| plan.failures == 0);
+    // A cancelled batch is still `running` while it stores its findings, and this command may not have waited for that.
+    let is_cancelled = (batch.state == BatchState::Cancelled
+        || (batch.state == BatchState::Running && has_cancelled_job))
+        && batch.plan.is_some_and(|plan| plan.failures == 0);
     Ok(match code {
         OK if has_timed_out => TIMEOUT,
         OK if is_cancelled => UNEXPECTED,
@@ -263,9 +268,7 @@ async fn read_findings(
         return findings::legacy::findings(&cluster.coordinator, id, results, hunts, deadline).await;
     };
     if findings.ignores_accepted {
-        output::eprint_line(
-            "heddle: accepted findings are not applied, because your access is limited to some labels",
-        );
+        output::eprint_line("heddle: accepted findings are not applied, because your access is label-scoped");
     }
     if !findings.is_final {
         output::eprint_line(format_args!(

@@ -51,8 +51,11 @@ pub async fn accept(coordinator: &Connection, batch: &str, undo: bool) -> Result
 }
 
 /// Returns whether the coordinator does not know the method. With roles enabled, release 0.5.0 reserves unknown
-/// methods for the cluster's own components instead of answering `Unimplemented`.
+/// methods for the cluster's own components instead of answering `Unimplemented`. It has a separate message for
+/// label-scoped callers.
 fn is_unknown_method(status: &Status) -> bool {
-    status.code() == Code::Unimplemented
-        || (status.code() == Code::PermissionDenied && status.message().contains("needs the role part"))
+    let is_refusal_of_0_5_0 = ["needs the role part", "this is of all recordings"]
+        .iter()
+        .any(|text| status.message().contains(text));
+    status.code() == Code::Unimplemented || (status.code() == Code::PermissionDenied && is_refusal_of_0_5_0)
 }

@@ -69,6 +69,7 @@ impl Coordinator {
                 );
                 break;
             }
+            tracing::debug!(batch = id, error = status.message(), "retrying the last phase of the batch");
             backoff.wait().await;
         }
         self.apply_and_wake(|scheduler| scheduler.finish_hunting(&id));
@@ -202,21 +203,26 @@ impl Coordinator {
         Ok(analysis.findings())
     }
 
+    /// Returns the value of the row with exactly this key.
+    async fn read_row(&self, key: &str) -> Result<Option<Vec<u8>>, Status> {
+        let (rows, _) = self.store.meta_page(key, "").await.map_err(store_unavailable)?;
+        Ok(rows.first().filter(|row| row.key == key).map(|row| row.value.to_vec()))
+    }
+
     /// Returns the findings of a batch as the caller may see them, and whether the batch has ended.
     async fn findings_for(&self, caller: &Caller, batch: &str) -> Result<(Vec<Finding>, bool), Status> {
         let row = self.batch_row(batch).await?.filter(|row| may_see_batch(caller, row));
         let is_final = row.as_ref().is_none_or(|row| row.state != BatchState::Running);
         // The note can outlive the batch's row. A label-scoped caller must not read the note, because it may name
         // recordings that have left the caller's scope.
-        if is_final && caller.only().is_none() {
-            let key = row_key(&notes::findings(batch));
-            let rows = self.store.meta_page(&key, "").await.map_err(store_unavailable)?.0;
-            if let Some(note) = rows.first().filter(|note| note.key == key) {
-                let findings = serde_json::from_slice(&note.value).map_err(|error| {
-                    Status::data_loss(format!("cannot parse the findings of {batch}: {error}"))
-                })?;
-                return Ok((findings, true));
-            }
+        if is_final
+            && caller.only().is_none()
+            && let Some(note) = self.read_row(&row_key(&notes::findings(batch))).await?
+        {
+            let findings = serde_json::from_slice(&note).map_err(|error| {
+                Status::data_loss(format!("cannot parse the findings of {batch}: {error}"))
+            })?;
+            return Ok((findings, true));
         }
         let row = row.ok_or_else(|| {
             Status::not_found(format!("no batch {batch:?}; `heddle get batches` lists them"))
@@ -251,14 +257,20 @@ impl Coordinator {
             return Err(out_of_scope(caller));
         }
         let batch = &request.batch;
+        let key = row_key(&notes::accepted(batch));
+        // An acceptance can outlive both the batch and its findings, so withdrawing it must not depend on them.
+        if request.undo
+            && let Some(note) = self.read_row(&key).await?
+        {
+            self.put_row(key, None).await?;
+            let findings = serde_json::from_slice::<Vec<Finding>>(&note).map_or(0, |findings| findings.len());
+            return Ok(v1::AcceptFindingsReply { findings: findings as u32 });
+        }
         let (findings, is_final) = self.findings_for(caller, batch).await?;
         if !is_final {
             return Err(Status::failed_precondition(format!("{batch} has not ended: heddle wait {batch}")));
         }
-        let key = row_key(&notes::accepted(batch));
-        if request.undo {
-            self.put_row(key, None).await?;
-        } else if !findings.is_empty() {
+        if !request.undo && !findings.is_empty() {
             let note = to_note(&findings).ok_or_else(|| {
                 Status::invalid_argument(format!(
                     "cannot accept the findings of {batch}: they exceed {NOTE_BYTES_MAX} bytes; replay fewer recordings"

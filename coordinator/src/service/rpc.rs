@@ -359,7 +359,8 @@ impl Service for Coordinator {
         if is_whole_batch {
             self.wait_until_ended(&batch).await;
         }
-        Ok(Response::new(v1::CancelReply { cancelled }))
+        // A batch may have no running job between two hunts. Clients take 0 to mean that nothing was running.
+        Ok(Response::new(v1::CancelReply { cancelled: cancelled.max(is_whole_batch.into()) }))
     }
 
     async fn findings(

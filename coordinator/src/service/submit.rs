@@ -46,6 +46,7 @@ impl Coordinator {
     ) -> Result<(v1::RecordingRow, Manifest), Status> {
         let row = self.store.get(id).await.map_err(|error| match error {
             StoreError::NotFound(what) => Status::not_found(what),
+            error @ StoreError::Corrupt(_) => Status::data_loss(error.to_string()),
             other => Status::unavailable(other.to_string()),
         })?;
         let manifest = Manifest::decode(&row.manifest).map_err(|e| Status::data_loss(e.to_string()))?;
