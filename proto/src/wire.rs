@@ -215,6 +215,5 @@ words! {
     }
 }
 
-/// The former name of [`DesiredState`].
-#[deprecated = "use `DesiredState`"]
+/// The deprecated former name of [`DesiredState`]. It is a re-export so that `use Wish::*` keeps working.
 pub use DesiredState as Wish;

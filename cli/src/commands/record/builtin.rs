@@ -315,7 +315,7 @@ mod tests {
         // The file is sparse, so it uses no disk space.
         std::fs::File::create(&path)?.set_len(IMAGE_BYTES_MAX + 1)?;
         let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
-        let text = format!("read {}: a guest's file may have at most 4 GiB", path.display());
+        let text = format!("cannot read {}: a guest file may be at most 4 GiB", path.display());
         assert_eq!(error, Err((USAGE, text)));
         Ok(())
     }
