@@ -13,7 +13,8 @@ pub enum Error {
         what: &'static str,
         /// The file or directory that the operation accessed.
         path: PathBuf,
-        /// The operating system's error. The message includes it, so it is not also the `source`.
+        /// The operating system's error. It is not marked as the error's `source`, because the message
+        /// already includes it.
         cause: std::io::Error,
     },
     /// There is not enough disk space for the next segment. Nothing was written, so the write can be retried.
@@ -26,7 +27,7 @@ pub enum Error {
         /// The number of bytes that must be free.
         needed: u64,
     },
-    /// Data that had been synced to disk has changed.
+    /// A file is corrupt: data that had been synced to disk no longer reads back as it was written.
     #[error(
         "{path} is corrupt at byte {offset}: {what}. The other replicas continue without this one; to replace it, run `heddle replica remove`, then `heddle replica add` with an empty directory"
     )]

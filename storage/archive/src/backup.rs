@@ -48,7 +48,8 @@ pub struct BackupResult {
 }
 
 impl<'a> Backup<'a> {
-    /// Reads the entries and checks that their objects exist and are long enough. With `verifies`, also reads the data.
+    /// Opens the backup: reads its entries, and checks that their objects exist and are long enough. With
+    /// `verifies`, also reads the data.
     pub async fn open(catalog: &'a Catalog, archive: &'a Archive, verifies: bool) -> Result<Backup<'a>> {
         let (bucket, lock) = (&archive.bucket, Lock::take(archive).await?);
         let (names, log) = (entries::newest(bucket).await?, DeletionLog::read(bucket).await?);
@@ -72,7 +73,7 @@ impl<'a> Backup<'a> {
         let bucket = &self.archive.bucket;
         let mut lengths = HashMap::new();
         lengths.extend(bucket.list(DATA).await?.iter().map(|object| (object.name.object(), object.bytes)));
-        // The length of a compacted object cannot be compared with offsets in its plain form.
+        // Skip the length check for compacted objects, because entries give offsets in the uncompacted form.
         lengths.extend(bucket.list(DENSE).await?.iter().map(|object| (object.name.object(), u64::MAX)));
         let check_length = |object: &str, from: u32, bytes: u32| {
             let length = lengths.get(&object_number(object));
@@ -124,13 +125,16 @@ impl<'a> Backup<'a> {
         if let Some(RecordingCopy { entry, is_ours, .. }) = self.copies.get(&id) {
             ensure!(
                 !entry.exceeds(row),
-                "the cluster has only part of it, and the backup has all of it; run `heddle restore {}`",
+                "the cluster has only part of it, but the backup has the complete recording; run `heddle restore {}`",
                 self.archive.settings.url
             );
-            // A cluster deletes only its own entries, so an entry of a previous owner must be written again.
+            // Rewrite an entry that another cluster wrote before this cluster took over the backup. A cluster
+            // deletes only its own entries, so it could otherwise never delete this recording from the
+            // backup.
             is_current &= *is_ours;
-            // A recording that was deleted and restored needs an entry that is newer than the deletion. The same goes for
-            // a hold that was removed and set again.
+            // If the recording was deleted and then restored, write an entry that is newer than the deletion
+            // record, or a sweep would delete the copy. Do the same if its legal hold was removed and set
+            // again.
             if is_current && let Some(deletion) = self.catalog.deletion(id).await? {
                 is_current = deletion.at_unix_ms < entry.archived_unix_ms;
             }

@@ -1,4 +1,5 @@
-//! Finds the bases (the objects that a compacted object is compressed against) by reading only object heads.
+//! Finds the bases of compacted objects, which are the objects that they are compressed against. Reads only
+//! each object's head (its table of contents).
 
 use crate::bucket::{Bucket, READS};
 use crate::compacted::{FRONT, Head};
@@ -8,7 +9,7 @@ use anyhow::Result;
 use std::collections::{HashMap, HashSet};
 use tokio::task::JoinSet;
 
-/// The number of heads that are read concurrently.
+/// The number of object heads (tables of contents) that are read concurrently.
 const READERS: usize = 16;
 
 /// The dependencies and length of a compacted object, according to its head.

@@ -18,7 +18,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// The number of reads after which wrong bytes count as corruption in the archive rather than in transit.
+/// How many times an object is read before a wrong result is blamed on the stored object rather than on the
+/// transfer.
 pub(crate) const READS: u32 = 4;
 
 /// The objects below one URL. Clones share connections.

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 pub struct Catalog {
     /// The store, which has the recordings.
     pub store: StoreClient,
-    /// The coordinator, which has the notes.
+    /// The coordinator, which stores the notes (key-value metadata).
     pub coordinator: CoordinatorClient<Channel>,
 }
 
@@ -60,24 +60,24 @@ impl Catalog {
         Ok(release.map_or(0, |release| release.at_unix_ms))
     }
 
-    /// Reads a note that holds JSON.
+    /// Reads a coordinator note (a key-value pair) and parses its value as JSON.
     pub async fn note<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
         self.notes(key).await?.iter().find(|note| note.key == key).map(parse).transpose()
     }
 
-    /// Writes a note that holds JSON.
+    /// Writes `value` as JSON to a coordinator note (a key-value pair).
     pub async fn set_note(&self, key: &str, value: &impl Serialize) -> Result<()> {
         self.set_raw_note(key.into(), serde_json::to_vec(value)?).await
     }
 
-    /// Writes a note.
+    /// Writes raw bytes to a coordinator note (a key-value pair).
     #[boxed]
     pub async fn set_raw_note(&self, key: String, value: Vec<u8>) -> Result<()> {
         self.coordinator.clone().note(v1::NoteRequest { key, value: value.into() }).await?;
         Ok(())
     }
 
-    /// Returns all notes whose keys start with `prefix`.
+    /// Returns all coordinator notes (key-value pairs) whose keys start with `prefix`.
     pub async fn notes(&self, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
         read_notes(&self.coordinator, prefix).await
     }

@@ -27,8 +27,9 @@ use std::sync::Arc;
 
 /// The default zstd level for compaction.
 pub const DEFAULT_LEVEL: i32 = 9;
-/// A pack is a base for its own recording only below this depth. The remaining depth is reserved for
-/// recordings that use this recording as their reference.
+/// A pack serves as a compression base for other packs of its own recording only if its chain of bases is
+/// shorter than this. The rest of the allowed chain length is left for later recordings that are compressed
+/// against this one.
 const OWN_DEPTH_MAX: u8 = 2;
 
 /// The progress or result of a compaction.
@@ -48,12 +49,13 @@ pub struct CompactionProgress {
     pub offline: Vec<String>,
 }
 
-/// A plain object that is about to be compacted.
+/// An uncompacted object that is about to be compacted.
 struct Plain<'a> {
     object: u64,
     /// The packs that the archive's entries expect in this object.
     parts: &'a HashSet<PackPart>,
-    /// Whether the object also exists in compacted form, after an interrupted compaction or an undelete.
+    /// Whether the object also exists in compacted form, because a compaction was interrupted or an operator
+    /// recovered the deleted plain form.
     has_compacted: bool,
     /// Whether compacted objects are compressed against this object.
     is_base: bool,
@@ -138,8 +140,8 @@ async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, H
     Ok((all.into_values().collect(), parts))
 }
 
-/// Pairs each recording with its reference. Recordings with the same reference are adjacent and come after
-/// it.
+/// Pairs each recording with its reference, the earlier recording that it is compressed against. In the
+/// result, recordings with the same reference are adjacent and follow that reference.
 fn with_references(recordings: &[Recording]) -> impl Iterator<Item = (Option<&Recording>, &Recording)> {
     let (mut first, mut order) = (HashMap::new(), vec![]);
     for (number, recording) in recordings.iter().enumerate() {
@@ -154,7 +156,8 @@ fn with_references(recordings: &[Recording]) -> impl Iterator<Item = (Option<&Re
     order.into_iter().map(|(reference, number)| (reference.map(|at| &recordings[at]), &recordings[number]))
 }
 
-/// Indexes the packs of compacted objects whose depth is below `depth_max`. Unreadable packs are skipped.
+/// Builds a similarity index of the compacted packs whose chain of bases is shorter than `depth_max`.
+/// Unreadable packs are skipped.
 async fn index_of(objects: &Objects, compacted: impl Iterator<Item = &u64>, depth_max: u8) -> Index {
     let mut index = Index::default();
     for &object in compacted {
@@ -197,8 +200,9 @@ async fn replace(
     if !plain.parts.iter().all(has_part) {
         return Ok(None);
     }
-    // An object that others depend on gets no bases. It can then neither depend on its own dependents nor become
-    // deeper than they are. `own` stays empty if the rewrite fails, because it must list only packs that exist.
+    // If other objects are compressed against this one, compress it without bases. That rules out dependency
+    // cycles, and keeps their chains of bases from growing. `own` stays empty if the rewrite fails, because
+    // it must list only packs that exist.
     let indexes = (!plain.is_base).then(|| (reference.clone(), std::mem::take(own)));
     let rewriting = tokio::task::spawn_blocking(move || rewrite(object, &bytes, indexes, level));
     let Some((bytes, index)) =
@@ -207,7 +211,8 @@ async fn replace(
         return Ok(None);
     };
     if plain.has_compacted {
-        // The compacted form is corrupt, and the plain form was just found to be intact.
+        // Delete the existing compacted form, which is corrupt. This is safe because the plain form was just
+        // found to be intact.
         delete_replaced(lock, Name::Compacted(object)).await?;
     }
     bucket.create(&Name::Compacted(object), bytes).await?;
@@ -247,8 +252,9 @@ async fn delete_replaced(lock: &Lock<'_>, name: Name) -> Result<()> {
     }
 }
 
-/// Returns the compacted form of an object and the extended index of its recording, or `None` if the object
-/// is corrupt. Without `indexes`, every pack is stored without bases.
+/// Returns the compacted form of an object, and its recording's similarity index with the object's packs
+/// added. Returns `None` if the object is corrupt. Without `indexes`, no pack is compressed against other
+/// packs.
 fn rewrite(
     object: u64,
     bytes: &Bytes,

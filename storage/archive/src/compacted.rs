@@ -31,9 +31,10 @@ const HEAD_BYTES_MAX: usize = 64 << 20;
 pub(crate) const CONTENTS_BYTES_MAX: usize = 16 << 20;
 /// The base-2 logarithm of the zstd window size. The window covers both the prefix and the contents.
 const WINDOW_LOG: u32 = 25;
-/// The maximum length of a chain of bases. Reading a pack requires reading its whole chain.
+/// The maximum length of a chain of packs in which each is compressed against the next. Reading a pack
+/// requires reading its whole chain.
 pub(crate) const DEPTH_MAX: u8 = 4;
-/// The maximum number of direct bases of a pack.
+/// The maximum number of packs (bases) that one pack is directly compressed against.
 pub(crate) const BASES_MAX: usize = 12;
 /// The size of the flag and length that precede each block in the contents.
 const BLOCK_HEAD: usize = 5;
@@ -175,7 +176,7 @@ impl SplitPack {
     }
 }
 
-/// A range of a base's blocks that is part of the zstd prefix.
+/// A range of blocks in a base pack that is used as part of the zstd dictionary (the prefix).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockRange {
     /// The index of the base in the pack's list of bases.
@@ -270,7 +271,7 @@ impl Contents {
         let bytes = zstd_safe::get_frame_content_size(body).ok().flatten();
         let bytes = bytes
             .filter(|bytes| *bytes <= CONTENTS_BYTES_MAX as u64)
-            .context("the compacted pack declares no valid length")?;
+            .context("the compacted pack has a missing or invalid decompressed length")?;
         let (mut context, mut all) = (DCtx::create(), Vec::with_capacity(bytes as usize));
         context.ref_prefix(&prefix).map_err(zstd_error)?;
         context.decompress(&mut all, body).map_err(zstd_error)?;

@@ -46,8 +46,8 @@ pub(crate) struct Outcome {
 
 /// Deletes entries, data objects and records of the deletion log, in the given order.
 ///
-/// If `store` is given, objects that its rows refer to are skipped: a push may have started to use them after the
-/// caller made its decision.
+/// If `store` is given, objects that its rows refer to are skipped, because a recording that is being
+/// archived may have started to use them after the caller chose them for deletion.
 pub(crate) async fn data(
     lock: &Lock<'_>,
     store: Option<&StoreClient>,
@@ -58,7 +58,8 @@ pub(crate) async fn data(
     let mut rest = unneeded;
     while !rest.is_empty() {
         let batch = &rest[..rest.len().min(OBJECTS_PER_LEASE)];
-        // The module `fence` explains why the lease must be created before the checks.
+        // Create the deletion lease before the checks, so that a process that claims these objects after the
+        // checks waits for this deletion (see the module `fence`).
         let (lease, deadline) = (rand::random(), Instant::now() + LEASE_DURATION);
         bucket.create(&Name::Lease(lease), lock.archive.settings.owner.clone().into()).await?;
         let in_use = match check(lock, store, batch).await {
@@ -83,7 +84,8 @@ pub(crate) async fn data(
                 Err(error) if failure_of(&error) == Some(Failure::Refused) => {
                     outcome.refusal.get_or_insert_with(|| format!("{error:#}"));
                 }
-                // The request may still take effect, so leave the lease in place until it times out.
+                // The failed delete request may still take effect, so leave the deletion lease in place until
+                // it times out.
                 Err(error) => return Err(error),
             }
         }
@@ -105,7 +107,8 @@ async fn check(lock: &Lock<'_>, store: Option<&StoreClient>, batch: &[(Name, Evi
     }
 }
 
-/// Deletes old notes after their replacement was written and checked. Stops quietly if the bucket refuses.
+/// Deletes old objects in `notes/` after their replacement was written and checked. Stops without an error if
+/// the bucket refuses a deletion.
 pub(crate) async fn replaced_notes(archive: &Archive, names: &[Name]) -> Result<()> {
     archive.ensure_ours().await?;
     for name in names {
@@ -117,7 +120,8 @@ pub(crate) async fn replaced_notes(archive: &Archive, names: &[Name]) -> Result<
     Ok(())
 }
 
-/// Deletes a lock or a probe. Returns false if the bucket refuses.
+/// Deletes an object that holds no data: a lock, a deletion lease, a lease's end marker or a permission
+/// probe. Returns false if the bucket refuses.
 pub(crate) async fn marker(bucket: &Bucket, name: &Name) -> Result<bool> {
     let is_marker = matches!(name, Name::Lock(_) | Name::Lease(_) | Name::EndedLease(_) | Name::Probe(_));
     assert!(is_marker, "{name} is not a marker");

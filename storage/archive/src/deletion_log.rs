@@ -55,7 +55,7 @@ impl DeletionLog {
         Ok(DeletionLog { records })
     }
 
-    /// Returns whether this entry is the last one of a deleted recording.
+    /// Returns whether the deletion log lists this archive entry as the last entry of a deleted recording.
     pub fn has_entry(&self, name: &EntryName, archived_unix_ms: u64) -> bool {
         let name = name.to_string();
         self.records.iter().any(|(_, record)| record.entries.get(&name) == Some(&archived_unix_ms))

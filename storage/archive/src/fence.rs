@@ -23,13 +23,14 @@ use tokio::time::Instant;
 
 /// The duration of a deletion lease. Its holder starts no deletion after this time.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(20);
-/// The time after which other processes end a lease. By then its holder is dead, and its last request has
-/// arrived.
+/// The time after which other processes end a deletion lease that is still open. They assume that its holder
+/// has died, and that all of its requests have reached the object store.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(40);
 const ENDED: &str = "ended";
 const POLL: Duration = Duration::from_millis(100);
 
-/// The lock that a sweep, compaction or backup needs to delete. Taking it revokes it from the previous holder.
+/// The lock that a sweep, compaction or backup must hold to delete objects. Acquiring the lock revokes it
+/// from the previous holder.
 pub(crate) struct Lock<'a> {
     pub archive: &'a Archive,
     number: u64,

@@ -118,8 +118,8 @@ impl Entry {
         row.archived.as_ref().is_some_and(|archived| archived.unix_ms == self.archived_unix_ms)
     }
 
-    /// Returns whether this entry was written after the last one that the store knows of, by this cluster before a
-    /// rollback or by another cluster.
+    /// Returns whether this entry is newer than the last entry that the store knows of. That happens if
+    /// another cluster wrote it, or if this cluster was restored from an older copy after writing it.
     pub fn is_newer_than(&self, row: &v1::RecordingRow) -> bool {
         row.archived.as_ref().is_none_or(|archived| archived.unix_ms < self.archived_unix_ms)
     }
@@ -188,7 +188,7 @@ impl ManifestSummary {
     }
 }
 
-/// Returns a chunk with the same events that follows the chunk `previous`.
+/// Returns a copy of `chunk` whose header names `previous` as its predecessor in the hash chain.
 pub fn rechained(chunk: &Chunk, previous: Hash) -> Result<Chunk> {
     let header = ChunkHeader { previous, ..chunk.header.clone() };
     Ok(Chunk::parse([&header.encode()[..], &chunk.bytes[HEADER_BYTES..]].concat().into())?)

@@ -1,4 +1,5 @@
-//! All entries of one recording, for decisions that must not depend on a single one being intact.
+//! Reads all archive entries of one recording, so that decisions about the recording still work if one entry
+//! is damaged.
 
 use crate::bucket::Bucket;
 use crate::entries;
@@ -53,10 +54,11 @@ impl History {
         }
     }
 
-    /// Returns an entry whose legal hold no later entry removes.
+    /// Returns the recording's latest archive entry if that entry has a legal hold.
     ///
-    /// Generations and times can disagree: a recording that was deleted and archived again may restart at generation 1,
-    /// and its old entries may be undeleted. A hold that is the latest by either order counts.
+    /// The entry with the highest generation and the entry with the latest time both count as the latest.
+    /// They can differ, because a recording that was deleted and archived again may restart at generation 1,
+    /// and an operator may recover its old entries.
     pub fn held(&self) -> Option<&Entry> {
         let latest = self.intact().max_by_key(|(_, entry)| entry.archived_unix_ms);
         latest.into_iter().chain(self.current()).map(|(_, entry)| entry).find(|entry| entry.hold().is_some())

@@ -10,7 +10,7 @@ use anyhow::Result;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::v1;
 
-/// Sets the legal hold that `entry` has and `row` has lost, if any.
+/// Sets the recording's legal hold again if the archive `entry` has a hold that the store's `row` has lost.
 pub async fn reinstate(catalog: &Catalog, row: &v1::RecordingRow, entry: &Entry) -> Result<()> {
     let Some(hold) = lost_hold(catalog, row, entry).await? else { return Ok(()) };
     let set = [(HOLD.to_string(), hold)].into();
@@ -22,16 +22,18 @@ pub async fn reinstate(catalog: &Catalog, row: &v1::RecordingRow, entry: &Entry)
     Ok(())
 }
 
-/// Calls [`reinstate`] with the held entry of a history, if there is one.
+/// Calls [`reinstate`] with the recording's latest archive entry, if that entry has a legal hold.
 pub async fn reinstate_from(catalog: &Catalog, history: &History) -> Result<()> {
     let Some(entry) = history.held() else { return Ok(()) };
     reinstate(catalog, &catalog.store.get(entry.recording).await?, entry).await
 }
 
-/// Returns the value of the legal hold that `entry` has and `row` has lost.
+/// Returns the value of the legal hold label if the archive `entry` has a hold that the store's `row` has
+/// lost.
 pub async fn lost_hold(catalog: &Catalog, row: &v1::RecordingRow, entry: &Entry) -> Result<Option<String>> {
     let Some(hold) = entry.hold() else { return Ok(None) };
-    // If the store knows of this entry, then the hold was removed after the entry was written.
+    // If the store knows of this entry, the store's row is at least as new, so a missing hold was removed on
+    // purpose.
     let is_lost = !entry.is_known_to(row)
         && !labels_of(&row.manifest).contains_key(HOLD)
         && catalog.hold_released_unix_ms(entry.recording).await? < entry.archived_unix_ms;

@@ -32,9 +32,10 @@ pub enum Name {
     Data(u64),
     /// The compacted form of the `Data` object with the same number.
     Compacted(u64),
-    /// The owner of an epoch.
+    /// The object that names the cluster that owns the archive in the given epoch.
     Owner(u64),
-    /// Results and accepted findings. The highest number is the newest.
+    /// A copy of the coordinator's notes: replay results and accepted findings. The copy with the highest
+    /// number is the newest.
     Notes {
         /// A sequence number that orders the objects in this folder.
         number: u64,
@@ -117,7 +118,7 @@ fn number_and_owner(text: &str) -> Option<(u64, String)> {
     is_owner.then_some((counter(number)?, owner.into()))
 }
 
-/// Generates the name under which a cluster owns an archive or its backups.
+/// Generates a random name that identifies a cluster as the owner of an archive or of its backups.
 pub fn new_owner() -> String {
     format!("{:012x}", rand::random::<u64>() >> 16)
 }

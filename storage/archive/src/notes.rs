@@ -12,7 +12,7 @@ use heddle_link::clock::unix_ms;
 /// The key and value of one note.
 pub type Note = (String, Vec<u8>);
 
-/// Returns the number and the writer of the current notes.
+/// Returns the sequence number of the newest object in `notes/`, and the name of the cluster that wrote it.
 pub async fn current(bucket: &Bucket) -> Result<Option<(u64, String)>> {
     Ok(match bucket.list(NOTES).await?.pop().map(|listed| listed.name) {
         Some(Name::Notes { number, owner }) => Some((number, owner)),
@@ -20,7 +20,8 @@ pub async fn current(bucket: &Bucket) -> Result<Option<(u64, String)>> {
     })
 }
 
-/// Reads the newest notes that are intact. The second value describes the damage of newer ones, if there are any.
+/// Reads the newest intact object in `notes/`. Also returns a description of the damage if newer objects had
+/// to be skipped.
 pub async fn read(bucket: &Bucket) -> Result<(Vec<Note>, Option<String>)> {
     let mut damage = None;
     for ListedObject { name, .. } in bucket.list(NOTES).await?.iter().rev() {
@@ -37,12 +38,14 @@ pub async fn read(bucket: &Bucket) -> Result<(Vec<Note>, Option<String>)> {
     Ok((vec![], damage))
 }
 
-/// Returns the number for new notes. It is higher than the current one even if the clock was set back.
+/// Returns the sequence number for a new object in `notes/`. It is higher than the current number even if the
+/// clock was set back.
 pub async fn next_number(archive: &Archive) -> Result<u64> {
     Ok(unix_ms().max(current(&archive.bucket).await?.map_or(0, |(number, _)| number + 1)))
 }
 
-/// Replaces the notes. The last notes of each previous owner are kept.
+/// Writes a new object to `notes/` and deletes the older ones, except the last one from each cluster that
+/// owned the archive before.
 pub async fn write(archive: &Archive, number: u64, notes: &[Note]) -> Result<()> {
     archive.ensure_ours().await?;
     let name = Name::Notes { number, owner: archive.settings.owner.clone() };

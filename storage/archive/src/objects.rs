@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 /// The size of a region, the unit that is fetched and cached. A region holds several packs.
 const REGION: u64 = 4 << 20;
-/// The number of objects for which the reader remembers which form it last read.
+/// The number of objects for which the reader remembers whether it last read the plain or the compacted form.
 const FORMS: NonZeroUsize = NonZeroUsize::new(4096).expect("the capacity is not zero");
 
 /// A caching reader for the objects of an archive.
@@ -111,14 +111,16 @@ impl Objects {
                     }
                     return Ok(bytes);
                 }
-                // The other form would fail in the same way, after the same timeouts.
+                // Do not try the object's other form (plain or compacted), because that would only repeat the
+                // same timeouts.
                 Err(error) if failure_of(&error) == Some(Failure::Other) => return Err(error),
                 Err(error) => errors.push(error),
             }
         }
         // A cached head may belong to a compacted object that has been replaced since.
         self.clear(object);
-        // The absence of one form is normal. Any other error, such as a missing base, explains more.
+        // It is normal for either the plain or the compacted form to be absent, so prefer to report any other
+        // error, such as a missing base.
         let is_absent =
             |error: &anyhow::Error| failure_of(error) == Some(Failure::Missing) && error.chain().count() <= 2;
         let error = errors.into_iter().min_by_key(is_absent);
@@ -130,8 +132,8 @@ impl Objects {
         let piece = opened.head.at(from)?;
         let (start, end) = (from - u64::from(piece.from), from + bytes - u64::from(piece.from));
         ensure!(end <= u64::from(piece.bytes), "byte {end} is past the end of pack {}", piece.pack.short());
-        // Read a directory without rebuilding its pack, because finding one block reads all of a recording's
-        // directories.
+        // If only the pack's directory is requested, do not rebuild the whole pack. Finding one block reads
+        // the directories of all of a recording's packs.
         let whole = match end <= u64::from(piece.directory.1) {
             true => self.read_after_head(&opened, object, piece.directory).await?,
             false => {
@@ -347,7 +349,10 @@ impl Log<'_> {
             chunks.push(chunk);
         }
         let has_last_chunk = chunks.last().is_some_and(|last| last.id() == self.entry.last_chunk);
-        ensure!(self.parts.len() > 0 || has_last_chunk, "the last chunk is not the one that the entry names");
+        ensure!(
+            self.parts.len() > 0 || has_last_chunk,
+            "the log's last chunk does not have the id that the archive entry lists"
+        );
         Ok(chunks)
     }
 }

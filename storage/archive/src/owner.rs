@@ -1,7 +1,8 @@
 //! Decides which cluster owns an archive. Only the owner writes to it and deletes from it.
 //!
-//! The object with the highest epoch in `owners/` names the owner. It is the oldest object of most archives, so a
-//! lifecycle rule expires it first. A cluster restores it if the other objects show that it was the last writer.
+//! The *owner object* with the highest epoch in `owners/` names the owner. It is the oldest object of most
+//! archives, so a bucket's lifecycle rule would expire it first. A cluster recreates a lost owner object if
+//! the other objects show that this cluster was the last writer.
 
 use crate::bucket::Bucket;
 use crate::fence::{claim, highest};
@@ -35,7 +36,8 @@ pub struct Owner {
     pub owner: String,
     /// Whether the owner uses the location as a backup and not as its archive.
     pub is_backup: Option<bool>,
-    /// The number of the notes that were current when the epoch started, or zero.
+    /// The sequence number of the newest object in `notes/` when this epoch started, or zero if there was
+    /// none.
     pub notes: Option<u64>,
 }
 
@@ -65,7 +67,8 @@ impl Archive {
         let newest = newest(&self.bucket).await?;
         if let Some(Owner { epoch, owner, notes, .. }) = &newest {
             if *owner == self.settings.owner {
-                // Later notes of another cluster reveal a takeover whose owner object was lost.
+                // If another cluster has written to `notes/` since this epoch started, it has taken the
+                // archive over, and its owner object was lost.
                 let started = notes.unwrap_or(if *epoch == 1 { 0 } else { u64::MAX });
                 let current = notes::current(&self.bucket).await?;
                 let is_taken = current.is_some_and(|(number, writer)| writer != *owner && number > started);
@@ -115,9 +118,11 @@ impl Archive {
         }
     }
 
-    /// Returns whether this cluster wrote last, or `None` if there are no entries and no notes.
+    /// Returns whether this cluster was the last to write to the archive, or `None` if the archive has no
+    /// entries and no notes.
     ///
-    /// A takeover writes new notes and then a newer entry for each recording, so either reveals it.
+    /// A cluster that takes over writes new notes and then a newer entry for each recording, so this checks
+    /// both for another writer.
     async fn was_last_writer(&self) -> Result<Option<bool>> {
         let ours = &self.settings.owner;
         let notes_are_ours = notes::current(&self.bucket).await?.map(|(_, owner)| owner == *ours);

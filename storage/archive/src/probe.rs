@@ -27,7 +27,7 @@ pub async fn permissions(bucket: &Bucket) -> Result<bool> {
     read.map(|()| can_delete)
 }
 
-/// Reads the first byte of an object. Data may be in either form.
+/// Reads the first byte of an object. A data object may be either plain or compacted.
 pub async fn read_first_byte(bucket: &Bucket, name: &Name) -> Result<()> {
     match (bucket.get_range(name, 0, 1).await, name) {
         (Err(error), Name::Data(object)) if failure_of(&error) == Some(Failure::Missing) => {

@@ -22,8 +22,8 @@ use std::num::NonZeroUsize;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// The packs that this process recently wrote or verified. Runs of one guest share packs, so one check serves
-/// a batch.
+/// The packs that this process recently wrote or verified. Recordings of the same guest share packs, so this
+/// avoids verifying a pack again for each recording of a batch.
 static SEEN: LazyLock<Mutex<LruCache<PackPart, Instant>>> =
     LazyLock::new(|| Mutex::new(LruCache::new(SEEN_MAX)));
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("the capacity is not zero");
@@ -42,19 +42,23 @@ pub async fn push(
     let history = History::read(&archive.bucket, id).await?;
     holds::reinstate_from(catalog, &history).await?;
     let mut row = store.get(id).await?;
-    // After a rollback, an entry that the store does not know of can hide the row's hold from a restore.
+    // If the cluster was restored from an older copy, the archive's newest entry may disagree with the store
+    // about the legal hold. Write a new entry in that case, because a restore takes the hold from the newest
+    // entry.
     let hold = labels_of(&row.manifest).remove(HOLD);
     let mut has_wrong_hold = history.current().is_some_and(|(_, entry)| entry.hold() != hold);
-    // A copy that was uploaded earlier may have been damaged since, and it is about to become the only one.
+    // Verify a previously archived copy before evicting the local data, because it may have been damaged
+    // since and is about to become the only copy.
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
     let (mut moved_bytes, mut mended) = (0, 0);
     if row.archived.is_some() && !history.intact().any(|(_, entry)| entry.is_known_to(&row)) {
-        // The entry that the row refers to is lost or was swept, and so may be its log. A repair writes a new
-        // entry.
+        // The archive entry that the store refers to is lost or was swept, and the archived log may be gone
+        // too. `verify` repairs the copy and writes a new entry.
         mended = verify(catalog, archive, &[], id).await?.mended;
         (row, needs_check, has_wrong_hold) = (store.get(id).await?, false, false);
     }
-    // This repeats if the labels change during the upload, so that a new legal hold cannot miss the archive.
+    // Write another entry if the labels change during the upload, so that a newly added legal hold always
+    // reaches the archive.
     let mut done = loop {
         if !std::mem::take(&mut has_wrong_hold)
             && let Some(current) = row.archived.as_ref().filter(|_| is_current(&row))
@@ -73,7 +77,8 @@ pub async fn push(
         needs_check = needs_check || !shared_packs_are_intact(archive, &entry, &before).await;
         row = store.get(id).await?;
     };
-    // A sweep may have deleted an object before the store referred to it.
+    // Wait for running deletions before checking that the objects exist, because a sweep may have chosen one
+    // of them before the store referred to it.
     wait_for_leases(&archive.bucket).await?;
     let mut names = existing_objects(archive, id, done.generation).await?;
     if needs_check || names.is_none() {
@@ -81,8 +86,10 @@ pub async fn push(
         names = existing_objects(archive, id, done.generation).await?;
     }
     if !keeps_here {
-        let mut names = names.context("its objects disappeared from the archive during the push")?;
-        // The entry is new, so it shows that a replica sees this archive. One data object shows that it may read data.
+        let mut names = names
+            .context("the recording's objects disappeared from the archive while it was being archived")?;
+        // Have the replicas read only the entry and one data object. The newly written entry proves that they
+        // see this archive, and the data object proves that they have permission to read data.
         names.truncate(2);
         probe::replicas_can_read(store, &names)
             .await
@@ -101,7 +108,8 @@ async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -
     };
     let mut names = vec![name.into()];
     for object in entry.objects() {
-        // In this order, because a compaction creates the compacted form before it deletes the plain one.
+        // Check the plain form first. A concurrent compaction creates the compacted form before it deletes
+        // the plain form, so this order cannot miss both.
         if !bucket.has(&Name::Data(object)).await? && !bucket.has(&Name::Compacted(object)).await? {
             return Ok(None);
         }

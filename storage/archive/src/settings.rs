@@ -5,10 +5,10 @@ use crate::names::{DATA, DENSE, RECORDINGS};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The key of the note with the archive's settings.
+/// The key of the coordinator note (a key-value pair) that holds the archive's settings.
 pub const NOTE: &str = "archive/settings";
 
-/// The prefix of the notes with the settings of backups.
+/// The key prefix of the coordinator notes that hold the settings of backups.
 pub const BACKUP_NOTES: &str = "archive/backup/";
 
 /// The configuration of a cluster's archive or of one of its backups.

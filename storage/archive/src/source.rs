@@ -68,7 +68,8 @@ impl Source<'_> {
     /// Copies the log into new objects, and returns its new locations.
     pub(crate) async fn copy_log(&self, to: &Bucket, row: &v1::RecordingRow) -> Result<Vec<LogPart>> {
         for (objects, entry) in self.copies {
-            // The first pass only reads, so that a copy that turns out to be damaged leaves no objects behind.
+            // Read the whole log once before uploading it, so that a source that turns out to be damaged
+            // leaves no partial objects behind.
             if entry.events == row.committed_events && copy_log_of(objects, entry, row, None).await.is_ok() {
                 return copy_log_of(objects, entry, row, Some(to)).await;
             }
@@ -90,9 +91,11 @@ impl Source<'_> {
     }
 }
 
-/// Reads the log of `entry` as the log of `row`, and uploads it if `to` is given.
+/// Reads the archived log of `entry`, checks that it equals the log of `row`, and uploads it if `to` is
+/// given.
 ///
-/// A restore starts a log's hash chain at zero, so two copies of one log can differ in their chunk headers.
+/// The chunk headers are relinked to match the hash chain of `row`. Two copies of one log can differ in these
+/// headers, because a restore restarts the chain at zero.
 async fn copy_log_of(
     objects: &Objects,
     entry: &Entry,
@@ -110,7 +113,10 @@ async fn copy_log_of(
             upload.add_chunks(&chunks, &mut parts).await?;
         }
     }
-    ensure!(previous.0[..] == row.last_chunk[..], "the copy has a different log");
+    ensure!(
+        previous.0[..] == row.last_chunk[..],
+        "the archived copy's event log differs from the log in the store"
+    );
     if let Some(upload) = upload {
         upload.close().await?;
     }

@@ -35,7 +35,8 @@ pub struct Options {
     pub is_dry_run: bool,
 }
 
-/// The kind of location that is swept. The store's rows refer to the objects of the archive only.
+/// The kind of location that is swept. It matters because the store's rows can refer to objects in the
+/// archive, but never in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     Archive,
@@ -94,8 +95,8 @@ impl Sweep<'_> {
     /// Runs the sweep. Without a lock, this is a dry run.
     pub(crate) async fn run(&self, lock: Option<&Lock<'_>>) -> Result<SweepReport> {
         let (bucket, mut swept) = (&self.archive.bucket, SweepReport::default());
-        // List objects before entries, and entries before rows. A concurrent push can then only make more
-        // objects look needed.
+        // List the objects first, then the entries, then the store's rows. A recording that is archived
+        // concurrently can then only make more objects look needed, never fewer.
         let mut temporary = vec![];
         let mut scan = async |folder| {
             let listing = bucket.scan(folder).await?;
@@ -196,7 +197,8 @@ impl Sweep<'_> {
             }
         }
 
-        // An object that stays keeps its bases, even if nothing refers to it: its entry may yet be undeleted.
+        // Keep the compression bases of every object that is kept, even an unreferenced object, because an
+        // operator may still recover the deleted entry that refers to it.
         let staying = swept.unreferenced_objects.iter().chain(new).filter_map(|object| object.name.object());
         let bases: HashSet<u64> =
             all_bases(&layouts(bucket, &compacted, &staying.collect()).await?).collect();
@@ -207,7 +209,7 @@ impl Sweep<'_> {
             unneeded.retain(|name, _| name.object().is_none_or(|number| !compacted.contains(&number)));
             swept.damage.push(format!(
                 "object {object:016x} is missing or corrupt; no compacted data is deleted, because this object may be \
-                 stored against any of it"
+                 compressed against any other compacted object"
             ));
         }
         Ok(unneeded.into_iter().collect())
@@ -242,7 +244,7 @@ impl Sweep<'_> {
     }
 }
 
-/// Builds the deletion log record for the entries that this sweep retires, omitting items that are already
+/// Builds the deletion log record for the entries that this sweep deletes, omitting items that are already
 /// logged.
 fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
     let logged: HashSet<u64> = log.records.iter().flat_map(|(_, record)| record.object_numbers()).collect();
@@ -253,7 +255,8 @@ fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
         }
     }
     for object in entries.retired.iter().flat_map(|(entry, _)| entry.objects()) {
-        // An object that a kept entry refers to gets its record when that entry is retired.
+        // Skip an object that a remaining entry refers to. The sweep that deletes that entry will log the
+        // object.
         if !logged.contains(&object) && !entries.kept_objects.contains(&object) {
             record.add_object(object);
         }

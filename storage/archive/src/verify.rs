@@ -43,7 +43,7 @@ async fn check_and_repair(
     always_writes: bool,
 ) -> Result<Archived> {
     let (store, bucket) = (&catalog.store, &archive.bucket);
-    let archived = store.get(id).await?.archived.context("it is not in the archive")?;
+    let archived = store.get(id).await?.archived.context("the recording is not in the archive")?;
     let (objects, mut damage, mut faults) = (Objects::new(bucket.clone()), Damage::default(), vec![]);
     let read_entry = async {
         let entry = entries::read_one(bucket, &own_entry(archive, id, archived.generation)).await?;
@@ -57,7 +57,8 @@ async fn check_and_repair(
             vec![]
         }
     };
-    // Replays read where the store's rows point, and restores read where the entry points. Both must agree.
+    // Replays use the locations in the store's rows, and restores use the locations in the archive entry, so
+    // the two must agree.
     let mut parts = HashSet::new();
     let (mut packs, _) = store.packs(id).await?;
     packs.sort_by_key(|pack| (pack.object, pack.from));
@@ -72,7 +73,8 @@ async fn check_and_repair(
     let (generation, bytes) = (archived.generation, archived.bytes);
     let mut done = Archived { generation, bytes, ..Archived::default() };
     if always_writes || !faults.is_empty() || !entry_packs.iter().all(|part| parts.contains(part)) {
-        // An unmounted disk looks like total damage.
+        // If the location is empty, fail instead of repairing, because an unmounted disk looks as if every
+        // object were lost.
         if archive.ownership().await? == Ownership::Empty {
             archive.check_ours().await?;
         }

@@ -41,22 +41,24 @@ pub(crate) async fn write(
 ) -> Result<(Archived, Entry)> {
     let (store, id) = (source.store, source.id);
     archive.ensure_ours().await?;
-    // The listing comes before the row. If another writer adds an entry for a newer row in between, both choose the
-    // same generation and this one fails. So an older row never supersedes a newer one.
+    // Read the existing entries before the store's row, so that an entry for an older row never supersedes
+    // one for a newer row. If another writer adds an entry in between, both writers choose the same
+    // generation, and this write fails.
     let history = History::read(&archive.bucket, id).await?;
     let read_unix_ms = unix_ms();
     let row = store.get(id).await?;
-    ensure!(row.state != RecordingState::Recording, "it is still being recorded; end the recording first");
+    ensure!(row.state != RecordingState::Recording, "the recording is still in progress; end it first");
     ensure!(
         !history.intact().any(|(_, entry)| row.archived.is_none() && entry.exceeds(&row)),
-        "the cluster has only part of it, and the archive has all of it; run `heddle archive restore {}`",
+        "the cluster has only part of it, but the archive has the complete recording; run `heddle archive restore {}`",
         archive.settings.url
     );
     let ((packs, pack_bytes), (log, log_bytes)) =
         tokio::try_join!(write_packs(source, archive, damage), write_log(source, archive, damage, &row))?;
     let known = match &row.archived {
         Some(archived) => archived.generation,
-        // If the recording was deleted and imported again, its old entries must not outrank the new ones after an undelete.
+        // If the recording was deleted and imported again, continue from its last generation. Its old entries
+        // then cannot outrank the new ones if an operator recovers them.
         None => catalog.deletion(id).await?.map_or(0, |deletion| deletion.generation),
     };
     let generation = known.max(history.newest_name().map_or(0, |name| name.generation)) + 1;
@@ -109,8 +111,8 @@ async fn write_packs(
             return Ok((packs.iter().map(to_pack_part).collect::<Result<_>>()?, sent));
         }
         let mut written = source.copy_packs(&archive.bucket, step).await?;
-        // Another recording that shares some of these packs may be archived concurrently. The first reported
-        // location wins.
+        // Read the pack locations back from the store, which keeps the first location reported for each pack.
+        // Another recording that shares some of these packs may have been archived concurrently.
         let (packs, _) = store.packs(id).await?;
         let lacking: HashSet<_> = packs.iter().filter(lacks).map(|pack| &pack.pack[..]).collect();
         written.retain(|pack| lacking.contains(&pack.pack[..]));

@@ -37,8 +37,9 @@ pub const FULL_PATIENCE: Duration = Duration::from_secs(3);
 const BLOCKS_BYTES: usize = 1 << 20;
 /// The maximum number of concurrent block uploads.
 const UPLOADS: usize = 4;
-/// The maximum number of concurrent block uploads of a background client. It is lower because each upload
-/// needs fresh memory, and faulting that in takes longer than filling it.
+/// The maximum number of concurrent block uploads of a background client. It is lower than `UPLOADS` because
+/// each concurrent upload needs a new buffer, and the page faults for that buffer take longer than filling
+/// it.
 const BACKGROUND_UPLOADS: usize = 2;
 
 /// An error of a store request. The variant tells the caller how to react.
@@ -63,7 +64,7 @@ pub enum StoreError {
     #[error("the store rejected the request: {0}")]
     Invalid(String),
     /// Stored data is corrupt.
-    #[error("stored bytes are damaged: {0}")]
+    #[error("stored data is corrupt: {0}")]
     Corrupt(String),
     /// Evicted data cannot be read from the archive.
     #[error("{0}")]
@@ -335,8 +336,8 @@ impl StoreClient {
         self.find(v1::ListRequest::default()).await
     }
 
-    /// Returns the recordings that match a filter. An older store ignores the filter, so the caller must
-    /// apply it again.
+    /// Returns the recordings that match a filter. A store from an older release ignores the filter, so the
+    /// caller must also filter the result.
     #[boxed]
     pub async fn find(&self, filter: v1::ListRequest) -> Result<Vec<v1::RecordingRow>, StoreError> {
         paged(|last: Option<&v1::RecordingRow>| {

@@ -9,7 +9,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// The metadata key that names the leader's address.
 pub const LEADER_KEY: &str = "heddle-leader";
-/// The metadata key of a replica's leadership stamp: in a `Replicas` reply, and in the refusal of a stale attempt.
+/// The gRPC metadata key of a replica's leadership stamp, a value that changes with every Raft term. The
+/// stamp is sent in a `Replicas` reply and when a stale write is refused.
 pub const STAMP_KEY: &str = "heddle-stamp";
 /// The metadata key of an [`Attempt`].
 const ATTEMPT_KEY: &str = "heddle-attempt-bin";
@@ -29,7 +30,7 @@ pub const BULK_BYTES_MAX: usize = 8 << 20;
 pub struct Attempt {
     /// A random number that identifies the client.
     pub client: u64,
-    /// Increases whenever the client abandons an attempt.
+    /// A counter that increases whenever the client abandons an attempt.
     pub generation: u64,
     /// The leadership stamp of the replica that the attempt is sent to.
     pub stamp: u64,

@@ -1,5 +1,5 @@
-//! Detects copy-on-write file systems. Overwriting a file needs new space on them, so a zero-filled segment
-//! does not reserve any.
+//! Detects copy-on-write file systems. On these, overwriting a file allocates new space, so filling a segment
+//! file with zeros does not reserve disk space for later writes.
 
 use rustix::fs::{FsWord, IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 use std::fs::File;

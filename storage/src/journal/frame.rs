@@ -23,7 +23,8 @@ pub const FRAME_BYTES: usize = 48;
 pub const BATCH_BYTES: usize = 40;
 /// The maximum size of a frame's data, in bytes. A header with a larger size is invalid.
 pub const DATA_BYTES_MAX: usize = 16 << 20;
-/// The highest valid log sequence number. No real journal reaches it, and additions to it cannot overflow.
+/// The highest valid log sequence number. It is far above any real value, and low enough that adding to it
+/// cannot overflow.
 const LSN_MAX: u64 = u64::MAX >> 1;
 const VERSION: u32 = 2;
 const SEGMENT_MAGIC: u32 = u32::from_le_bytes(*b"HDLJ");
@@ -78,7 +79,8 @@ pub struct Frame {
     pub group: u32,
     /// The Raft term.
     pub term: u64,
-    /// The Raft index. Hard states store the vote here, and `ScanFrom` frames a segment number.
+    /// The index of the Raft entry. A `HardState` frame stores the vote in this field instead, and a
+    /// `ScanFrom` frame stores a segment number.
     pub index: u64,
     /// The frame's payload.
     pub data: Bytes,

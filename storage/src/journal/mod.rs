@@ -53,8 +53,9 @@ const FIRST_SEGMENT_BYTES: u64 = 16 << 20;
 /// How many times opening a segment is retried when the process has run out of file descriptors.
 const OPEN_TRIES: u32 = 20;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// On a copy-on-write file system, an append must leave this many bytes free. The disk is reported as full at
-/// `SPARE_APPENDS` times this amount, which leaves space for deletions.
+/// On a copy-on-write file system, an append must leave this many bytes free. The disk is already reported as
+/// full when the free space drops below `SPARE_APPENDS` times this amount, so that deletions can still be
+/// written.
 const SPARE_BYTES: u64 = 4 << 20;
 const SPARE_APPENDS: u64 = 8;
 /// The maximum number of recycled files that are kept for reuse. Any others are removed.
@@ -237,12 +238,13 @@ impl Segments {
         self.prepare_sized(number, self.regular_length(number), self.reserve_bytes())
     }
 
-    /// Like [`Segments::prepare`]. A new file has `bytes` bytes, and must leave `reserve_bytes` free.
+    /// Like [`Segments::prepare`], but if a new file must be created, it is `bytes` long and must leave
+    /// `reserve_bytes` of the disk free.
     fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
         let name = segment_name(number);
         let mut pool = self.pool.lock();
-        // A pooled file that already has this name must be taken first, or the pool would list a live
-        // segment.
+        // Prefer a recycled file that already has the new segment's name. Renaming another file over it would
+        // leave the name of a live segment in the pool of recycled files.
         let same = pool.iter().position(|old| *old == name).map(|at| pool.swap_remove(at));
         let recycled = same.or_else(|| pool.pop());
         drop(pool);
@@ -356,8 +358,9 @@ impl Journal {
         Ok(locations)
     }
 
-    /// Writes an empty batch which records that the previous batch was synced. Without it, recovery could not
-    /// distinguish damage to an idle journal's last batch from a torn tail. The marker itself is not synced.
+    /// Writes a sync marker, which is an empty batch that records that the previous batch was synced. Without
+    /// a marker, recovery could not distinguish damage to an idle journal's last batch from an interrupted
+    /// write. The marker itself is not synced.
     pub fn write_sync_marker(&mut self) -> Result<(), Error> {
         self.measure();
         if self.lacks_free_space(SPARE_BYTES)? {
@@ -386,7 +389,8 @@ impl Journal {
         match &self.next {
             NextSegment::Ready(_) => self.next_failed = false,
             NextSegment::Preparing(_) => {}
-            // Wait until the segment is half used, so that a small store does not zero-fill a second one.
+            // Do not prepare the next segment until the current one is half used, so that a small store never
+            // pays for zero-filling a second segment.
             NextSegment::None
                 if self.remaining_capacity() > self.capacity / 2 && !self.next_failed && !is_short => {}
             NextSegment::None if self.config.in_background => self.start_preparing_next(),
@@ -490,7 +494,8 @@ impl Journal {
             let bytes = frame.data.len() as u32;
             locations.push(Location { segment: self.number, offset: at as u32, bytes, crc });
             at += frame.data.len();
-            // Update this now, so that the next segment's opening frame does not store an older value.
+            // Record the new starting segment for recovery right away, so that the next segment's opening
+            // frame does not store an outdated value.
             if frame.kind == FrameKind::ScanFrom {
                 self.segments.set_scan_from(frame.index);
             }
@@ -512,7 +517,8 @@ impl Journal {
     }
 
     fn sync(&mut self) -> Result<(), Error> {
-        // Sync markers must be synced too, because the next segment will record where this one ends.
+        // Sync even if only a sync marker is pending, because the next segment will record that this
+        // segment's valid data includes the marker.
         if self.is_dirty {
             self.file.sync().at("sync", &self.segments.disk.path(&segment_name(self.number)))?;
             self.synced_lsn = self.next_lsn - 1;

@@ -74,8 +74,8 @@ pub(super) fn open(
         } else if window.find(2 * BLOCK, follows_sync)?.is_some() {
             return Err(corrupt(&*disk, number, BLOCK, "the segment's first frame is damaged".into()));
         } else {
-            // The segment's first write was never synced. Remove the file, because its stale batches would
-            // look valid when this segment number is used again.
+            // The segment's first write was never synced. Remove the file, because any batches left in it
+            // would look valid when this segment number is used again.
             disk.remove(&segment_name(number))?;
         }
     }
@@ -160,7 +160,8 @@ pub(super) fn open(
     })
 }
 
-/// Creates an empty journal. This also happens if the first batch of a journal never became durable.
+/// Creates an empty journal, either for a new replica or because the existing journal's first batch never
+/// became durable.
 fn create_empty(config: JournalConfig, segments: Segments) -> Result<Journal, Error> {
     // Segment numbers restart at 1, and a recycled file may contain stale batches with those same numbers.
     for name in segments.pool.lock().drain(..) {
@@ -197,8 +198,8 @@ pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String)
     Error::Corrupt { path: disk.path(&segment_name(number)), offset: offset as u64, what }
 }
 
-/// Returns the segment at which recovery starts: the highest of `first`, which comes from the opening frame,
-/// and the values of all `ScanFrom` frames in the newest segment.
+/// Returns the segment at which recovery starts. This is the maximum of `first`, which the newest segment's
+/// opening frame stores, and the values of that segment's `ScanFrom` frames.
 fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
     let (mut at, mut found) = (BLOCK, first);
     while let Some(head) = newest.head(at)?.filter(|head| head.end(at) <= newest.len)
@@ -280,7 +281,8 @@ fn scan_newest(
             );
             return Err(corrupt(disk, number, at, what));
         }
-        // If stale batches follow, close the segment, so that new batches cannot make them look valid.
+        // If leftover batches follow the valid data, stop writing to this segment. New batches could
+        // otherwise fill the gap and make the leftovers look valid.
         end.is_torn = head.is_some() || newest.find(at + BLOCK, |_| true)?.is_some();
         break;
     }
@@ -290,8 +292,8 @@ fn scan_newest(
     Ok(end)
 }
 
-/// Returns whether a batch belongs to the journal rather than to a torn tail. A batch with damaged frame data
-/// belongs to the journal only if a later batch proves that it was synced.
+/// Returns whether a batch is part of the journal, rather than the remains of a write that a crash
+/// interrupted. A batch with damaged frame data counts only if a later batch proves that it was synced.
 fn is_sound(frames: &[Scanned], head: &BatchHeader, newest: &mut Window, at: usize) -> Result<bool, Error> {
     Ok(frames.iter().all(|frame| frame.is_intact)
         || batch_that_saw_synced(newest, at, head.first_lsn + u64::from(head.frames) - 1)?.is_some())

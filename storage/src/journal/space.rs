@@ -1,8 +1,9 @@
 //! How the journal uses the file system's free space.
 //!
-//! A full-size segment is created only if the *reserve* stays free; otherwise the disk counts as full. The writes that
-//! a full replica still accepts, which are those needed to free space, continue in *short segments* taken from the
-//! reserve. These are reclaimed like any other, so a replica can stay full indefinitely and still make progress.
+//! The *reserve* is disk space that is held back for a full disk. A full-size segment is created only if the
+//! reserve stays free; otherwise the disk counts as full. A full replica still accepts the writes that are
+//! needed to free space. They go to *short segments*, which are allocated from the reserve and reclaimed like
+//! other segments. A replica can therefore stay full indefinitely and still make progress.
 
 use super::frame::BLOCK;
 use super::{FIRST_SEGMENT_BYTES, Journal, NextSegment, Segments, files::lock};
@@ -10,20 +11,21 @@ use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The reserve grows by this many checkpoints: one is being written, and rows may double when they are archived.
+/// The reserved disk space includes this multiple of the last checkpoint's size. One checkpoint may be in
+/// progress, and the next may be twice as large, because archiving adds catalog rows.
 const RESERVED_CHECKPOINTS: u64 = 3;
-/// Short segments leave this fraction of the configured reserve to the catalog.
+/// Short segments must leave 1/N of the reserved disk space free for the catalog.
 const CATALOG_FRACTION: u64 = 4;
 
-/// The state that the journal's writer shares with the core.
+/// The free space accounting that the journal's writer thread shares with the Raft thread.
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    /// The configured reserve.
+    /// The configured amount of disk space to reserve, in bytes.
     reserve_bytes: u64,
     checkpoint_bytes: AtomicU64,
-    /// The capacity of the short segments that could be created, as last measured.
+    /// The total size of the short segments that would fit in the free disk space, as last measured.
     short_bytes: AtomicU64,
-    /// The segment to close early, or 0.
+    /// The number of the segment that the writer should close before it is full, or 0 for none.
     to_close: AtomicU64,
 }
 
@@ -44,7 +46,8 @@ impl Segments {
         self.remaining_capacity().saturating_add(self.space.short_bytes.load(Ordering::Relaxed))
     }
 
-    /// Sets the size of the last checkpoint. The reserve keeps space for the next one.
+    /// Records the size of the last checkpoint, so that enough disk space is reserved for the next
+    /// checkpoint.
     pub fn set_checkpoint_bytes(&self, bytes: u64) {
         self.space.checkpoint_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -59,10 +62,12 @@ impl Segments {
         self.pool.try_lock().is_some_and(|pool| !pool.is_empty())
     }
 
-    /// Returns recycled files to the file system. The last one stays if the journal could not create it again.
+    /// Deletes the recycled segment files to free disk space. Keeps one file if the disk is too full to
+    /// create a new segment later.
     pub fn release_pool(&self) -> Result<(), Error> {
         loop {
-            // The lock is held during the removal, because the next segment may have the same name.
+            // Hold the pool's lock while deleting the file, because the writer may be about to create a
+            // segment with the same name.
             let mut pool = self.pool.lock();
             let Some(name) = pool.last() else { return Ok(()) };
             if pool.len() == 1 && self.disk.free_bytes()? < self.reserve_bytes() {
@@ -76,8 +81,8 @@ impl Segments {
         }
     }
 
-    /// Returns the length of segment `number` when there is space. The first ones are shorter, so that a small store
-    /// is created quickly.
+    /// Returns the length of segment `number` if the disk is not full. A store's first segments are shorter,
+    /// so that a small store is created quickly.
     pub(super) fn regular_length(&self, number: u64) -> u64 {
         (FIRST_SEGMENT_BYTES << number.saturating_sub(1).min(16)).min(self.segment_bytes)
     }
@@ -103,16 +108,18 @@ impl Journal {
         self.measured_in = self.number;
     }
 
-    /// Prepares the next segment for frames of `bytes` bytes, from the reserve if necessary.
+    /// Prepares the next segment for frames of `bytes` bytes. Uses the reserved disk space if the disk is
+    /// full.
     pub(super) fn prepare_next(&mut self, bytes: usize) -> Result<(), Error> {
         match self.join_next() {
             Ok(()) if matches!(self.next, NextSegment::Ready(_)) => return Ok(()),
-            // The background attempt may have failed before space was freed.
+            // The background thread found the disk full or prepared nothing. Try again here, because space
+            // may have been freed since.
             Ok(()) | Err(Error::Full { .. }) => {}
             Err(error) => return Err(error),
         }
         let (length, floor) = self.segments.short_segment();
-        // An eighth is left for the segment's header and first frame.
+        // Allow an eighth of the segment for its header and its opening frame.
         let fits = (bytes + BLOCK) as u64 <= length - length / 8;
         let regular = self.segments.prepare(self.number + 1);
         self.next_failed = matches!(regular, Err(Error::Full { .. }));

@@ -358,7 +358,7 @@ fn copy_on_write_disk_rejects_append_before_writing() {
     let mut journal = Journal::open(disk, config, |_| {}).unwrap();
     journal.append(&[entry(1, vec![1; 100])]).unwrap();
     assert!(!journal.is_full());
-    // Other programs fill the disk, leaving only enough space for deletions.
+    // Simulate other programs filling the disk until only enough space for deletions is left.
     free.store(SPARE_BYTES * 2, Ordering::Relaxed);
     assert!(journal.is_full());
     journal.append(&[entry(2, vec![2; 100])]).unwrap();

@@ -20,7 +20,8 @@ const CLIENTS_MAX: usize = 16 << 10;
 /// The highest generation of each client that has abandoned an attempt.
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    /// A value that differs between runs of the replica, and changes when `generations` is cleared.
+    /// A value that is mixed into the leadership stamp. It changes when the replica restarts and when
+    /// `generations` is cleared.
     salt: u64,
     generations: BTreeMap<u64, u64>,
 }
@@ -30,12 +31,14 @@ impl Attempts {
         Attempts { salt, generations: BTreeMap::new() }
     }
 
-    /// Returns the leadership stamp, given the sum of the terms of all groups.
+    /// Returns the leadership stamp, a value that changes whenever any group's Raft term does. `terms` is the
+    /// sum of the terms of all groups.
     fn stamp(&self, terms: u64) -> u64 {
         self.salt.wrapping_add(terms)
     }
 
-    /// Records an attempt, and returns whether it may be proposed.
+    /// Records a client's write attempt. Returns false if the attempt must be rejected because the client may
+    /// have abandoned it.
     fn admit(&mut self, attempt: Attempt, terms: u64) -> bool {
         if self.generations.len() >= CLIENTS_MAX {
             *self = Attempts::new(self.salt.wrapping_add(1));
@@ -49,12 +52,13 @@ impl Attempts {
 }
 
 impl Core {
-    /// Returns the stamp that attempts must carry now.
+    /// Returns the current leadership stamp. Write attempts that carry a different stamp are rejected.
     pub(crate) fn stamp(&self) -> u64 {
         self.attempts.stamp(self.terms())
     }
 
-    /// Records an attempt, and returns whether it may be proposed.
+    /// Records a client's write attempt. Returns false if the attempt must be rejected because the client may
+    /// have abandoned it.
     pub(crate) fn admit(&mut self, attempt: Attempt) -> bool {
         self.attempts.admit(attempt, self.terms())
     }

@@ -20,7 +20,8 @@ const LAST_CHECKPOINT_RATIO: u64 = 4;
 
 /// The interval, in ticks, between checks for space that can be reclaimed.
 const RECLAIM_TICKS: u64 = 100;
-/// The interval on a full disk. It is shorter, because recorders give up after a few seconds.
+/// The interval, in ticks, between checks for reclaimable space while the disk is full. It is short, because
+/// recorders give up after waiting a few seconds for space.
 const RECLAIM_TICKS_WHEN_FULL: u64 = 10;
 
 /// The state that is kept between checks for reclaimable space.
@@ -34,8 +35,8 @@ pub(crate) struct Reclaiming {
     /// replica removes its recycled files. A busy one keeps them, because reuse is cheaper than zero-filling
     /// new files.
     is_quiet: bool,
-    /// The live bytes of each victim segment before it was compacted. Corrupt data cannot be moved, so a
-    /// victim whose live bytes have not changed does not trigger another pass.
+    /// The live bytes that each compacted segment had before its compaction. Corrupt data cannot be moved, so
+    /// a segment whose live bytes have not changed since then does not trigger another compaction.
     moved: BTreeMap<u64, u64>,
 }
 
@@ -58,7 +59,8 @@ impl Core {
         let is_last = self.wants_last_checkpoint();
         let (mut reclaims, mut releases_pool) = (false, false);
         if self.now >= self.reclaiming.next_check {
-            // Reclaiming would delay a rolling restart.
+            // Do not reclaim space while handing over leadership for a shutdown, because that would delay a
+            // rolling restart.
             let hands_over = self.leaving.as_ref().is_some_and(|leaving| leaving.hands_over);
             reclaims = !hands_over && self.should_reclaim();
             self.reclaiming.is_quiet = self.reclaiming.current_segment == self.newest_segment
@@ -86,7 +88,8 @@ impl Core {
         let snapshots = snapshots.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
         let mut job = Job { changes, snapshots, victims: BTreeSet::new(), checkpoint: None, releases_pool };
         if is_checkpoint {
-            // Truncating only affects memory. Doing it first lets this checkpoint free the logs' segments too.
+            // Truncate the Raft logs before the checkpoint, so that it can also free the segments that hold
+            // their applied entries. This is safe because truncation changes only memory.
             if reclaims {
                 for id in 0..self.groups.len() {
                     self.truncate_log(id as u32, self.groups[id].applied.0);
@@ -142,8 +145,8 @@ impl Core {
         if budget.is_worthwhile(&budget.plan(&usage)) {
             return true;
         }
-        // Close the current segment only after older ones are reclaimed, so that the next segment need not
-        // come from the reserve.
+        // Close the current segment only once no older segments are worth reclaiming. Reclaiming those first
+        // frees space, so the next segment need not use the reserved disk space.
         if let Some(current) = current
             && self.reclaiming.current_segment == self.newest_segment
             && budget.should_close(current, current.length.saturating_sub(self.segments.remaining_capacity()))
@@ -153,8 +156,8 @@ impl Core {
         false
     }
 
-    /// Returns whether the catalog holds all references to segments. A snapshot that is being fetched is not
-    /// in the catalog yet, and a snapshot that is being sent has its own copy of the rows.
+    /// Returns whether segments may be recycled, which requires that only the catalog points into them. A
+    /// Raft snapshot that is being fetched or sent has rows of its own outside the catalog.
     fn may_recycle(&self) -> bool {
         self.snapshots.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
     }
@@ -186,12 +189,13 @@ impl Core {
 
     /// Returns the index up to which a group's log can be dropped, given a checkpoint at index `applied`.
     fn truncation_index(&self, group: &Group, applied: u64) -> u64 {
-        // Keep the entries that lagging followers need, unless they are too large. Then they get a snapshot.
+        // Keep the entries that lagging followers need, up to a size limit. A follower that lags further gets
+        // a snapshot instead.
         let mut to = applied.min(slowest_follower(group));
         if group.node.store().bytes_after(to) > self.config.retain_bytes / self.groups.len() as u64 {
             to = applied;
         }
-        // A follower that is being sent a snapshot continues from its index.
+        // Keep the entries after a snapshot that is being sent, because the follower needs them next.
         self.snapshots.get(&group.id).map_or(to, |view| to.min(view.index))
     }
 
@@ -227,7 +231,8 @@ impl Core {
         if let Some(groups) = result.checkpoint {
             self.checkpoint_size = result.bytes;
             self.segments.set_checkpoint_bytes(result.bytes);
-            // On a full disk, start the next pass immediately, because recorders are waiting for space.
+            // On a full disk, check for more reclaimable space immediately, because recorders are waiting for
+            // space.
             if self.is_full {
                 self.reclaiming.check_now();
             }
@@ -239,7 +244,8 @@ impl Core {
     }
 }
 
-/// Returns the highest index that all recently active followers have, or `u64::MAX` on a follower.
+/// Returns the highest log index that all recently active followers have, or `u64::MAX` if this replica is
+/// not the leader.
 fn slowest_follower(group: &Group) -> u64 {
     if !group.is_leader() {
         return u64::MAX;

@@ -92,10 +92,11 @@ pub struct Core {
     pub(crate) since_checkpoint: u64,
     pub(crate) checkpoint_size: u64,
     pub(crate) checkpoint_number: u64,
-    /// Whether the victim segments have been compacted, so that the next job is the checkpoint.
+    /// Whether live data has been moved out of the segments chosen for compaction, so that the next
+    /// maintenance job writes the checkpoint.
     pub(crate) is_compacted: bool,
     pub(crate) reclaiming: Reclaiming,
-    /// The number of write tokens whose frames are not durable yet.
+    /// The number of journal writes that were requested but are not durable yet.
     unwritten: usize,
     pub(crate) leaving: Option<ShutdownRequest>,
     /// The feature level that each peer has announced.
@@ -172,7 +173,8 @@ impl Core {
             Input::Propose(group, proposal, reply) => {
                 let is_refused = self.is_full && !self.fits_when_full(&proposal);
                 let Some(group) = self.touch(group) else { return Ok(()) };
-                // A full follower still redirects the client, because the leader may have space.
+                // Only a leader rejects a write because its own disk is full. A follower redirects
+                // the client, because the leader may have space.
                 if is_refused && group.is_leader() {
                     let _ = reply.send(Err(RequestError::Full));
                 } else {
@@ -219,7 +221,8 @@ impl Core {
             Input::Status(sender) => drop(sender.send(self.status())),
             Input::Refused(why) => return Err(Error::Refused(why)),
             Input::Leave(leaving) => {
-                // An embedded cluster usually stops right after a deletion, before the next check.
+                // Check for reclaimable space now, because an embedded cluster usually stops right after a
+                // deletion and would miss the next periodic check.
                 self.reclaiming.check_now();
                 self.leaving = Some(leaving);
             }
@@ -261,7 +264,8 @@ impl Core {
             }
             Envelope::Pull { group, index, from: first } => match self.snapshots.get_mut(&group) {
                 Some(view) if view.index == index => {
-                    // Only progress keeps the snapshot alive, so repeated requests cannot pin it forever.
+                    // Only a request for a new page extends the snapshot's lifetime, so a follower that keeps
+                    // repeating one request cannot keep the snapshot in memory forever.
                     if first >= view.pulled {
                         (view.used, view.pulled) = (self.now, first + 1);
                     }
@@ -419,7 +423,8 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
-        // The journal also advances through maintenance writes, and when a segment is closed early.
+        // Read the current segment from the journal, because maintenance writes and early closes start new
+        // segments without notifying the core.
         if self.unwritten == 0 {
             self.newest_segment = self.segments.current();
         }

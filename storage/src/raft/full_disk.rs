@@ -6,17 +6,17 @@
 use crate::raft::Core;
 use crate::state::command::{Command, Proposal};
 
-/// A follower always accepts entries up to this fraction of a segment.
+/// A follower with a full disk always accepts entries whose size is at most 1/N of a segment.
 const SMALL_ENTRY_FRACTION: u64 = 256;
 /// Metadata writes below this many bytes may use more of the reserved disk space than larger ones.
 const SMALL_ROW_BYTES: u64 = 64 << 10;
-/// The space that each kind of write must leave, in eighths of a segment.
+/// The disk space that must remain free after each kind of write, in eighths of a segment.
 const LEFT_BY_SMALL_ROWS: u64 = 1;
 const LEFT_BY_LARGE_ROWS: u64 = 4;
 const LEFT_BY_RECORDED_DATA: u64 = 6;
 
 impl Core {
-    /// Returns whether a full leader accepts a proposal.
+    /// Returns whether a leader whose disk is full accepts a proposal.
     pub(crate) fn fits_when_full(&self, proposal: &Proposal) -> bool {
         let bytes = proposal.bulk.len() as u64;
         match proposal.command {
@@ -30,14 +30,16 @@ impl Core {
         }
     }
 
-    /// Returns whether a full follower accepts entries of `bytes` bytes. It takes some recorded data, because its
-    /// leader may become full slightly later, and an uncommitted entry would block the deletions after it.
+    /// Returns whether a follower whose disk is full accepts entries of `bytes` bytes. The follower accepts
+    /// some recording data, because the leader's disk may fill up slightly later. Rejecting those last
+    /// entries would leave them uncommitted, which would block the deletions that follow them in the log.
     pub(crate) fn follows_when_full(&self, group: u32, bytes: u64) -> bool {
         let left = if group == 0 { LEFT_BY_SMALL_ROWS } else { LEFT_BY_RECORDED_DATA };
         bytes <= self.segments.segment_bytes() / SMALL_ENTRY_FRACTION || self.leaves(bytes, left)
     }
 
-    /// Returns whether writing `bytes` leaves `eighths` of a segment, besides the space for a checkpoint.
+    /// Returns whether, after writing `bytes`, the disk still has space for a checkpoint plus `eighths`
+    /// eighths of a segment.
     fn leaves(&self, bytes: u64, eighths: u64) -> bool {
         self.segments.writable_bytes() > bytes + self.eighths(eighths) + 2 * self.checkpoint_size
     }

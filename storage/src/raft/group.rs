@@ -28,7 +28,7 @@ pub struct Round {
     pub messages: Vec<Message>,
     /// The frames to write to the journal.
     pub frames: Vec<Frame>,
-    /// The write tokens in the order of `frames`, each with the number of frames that it covers.
+    /// The tokens that identify the writes in `frames`, in order. Each is paired with its number of frames.
     pub tokens: Vec<(WriteToken, usize)>,
 }
 
@@ -46,7 +46,8 @@ pub struct Group {
     pub led_since: Option<u64>,
     /// Whether a leadership transfer has started and the new leader has not announced itself yet.
     pub is_handed_over: bool,
-    /// Whether a leader has shown that this replica has lost entries that it once acknowledged.
+    /// Whether a message from a leader has revealed that this replica no longer has entries that it once
+    /// acknowledged.
     pub has_lost_entries: bool,
     pub(crate) upgrade: UpgradeProgress,
     proposals: Vec<(Proposal, Reply)>,
@@ -61,7 +62,8 @@ pub struct Group {
     /// The committed entries that cannot be applied until the commit of a membership change is durable.
     held: Vec<Entry>,
     durable_commit: u64,
-    /// The `Ready` number and the index of an installed snapshot, until that `Ready` is durable.
+    /// The `Ready` number and the log index of a newly installed snapshot. It is cleared once that `Ready` is
+    /// durable.
     adopted: Option<(u64, u64)>,
     injected_fault: InjectedFault,
     /// The highest feature level that this replica supports.
@@ -137,8 +139,8 @@ impl Group {
         GroupRow { applied: self.applied.0, term: self.applied.1, conf }
     }
 
-    /// Picks a new election timeout if the term or role has changed. This overrides the random timeout of
-    /// raft-rs, so that elections depend only on the seed.
+    /// Picks a new election timeout if the Raft term or role has changed. This overrides the random timeout
+    /// of raft-rs, so that elections depend only on the configured seed.
     fn reset_election_timeout(
         &mut self,
         before: (u64, StateRole),
@@ -157,7 +159,8 @@ impl Group {
     /// Advances Raft's clock by one tick, and fails the reads that have timed out.
     pub fn tick(&mut self, now: u64, random_timeout: &mut dyn FnMut() -> usize) {
         let before = self.phase();
-        // Avoid elections until a new snapshot is durable, because raft-rs would read entries before it.
+        // Do not tick until a newly installed snapshot is durable. A tick could start an election, for which
+        // raft-rs would read entries that the snapshot has replaced.
         if self.adopted.is_none() {
             self.node.tick();
         }
@@ -239,7 +242,8 @@ impl Group {
             return;
         }
         let proposals = std::mem::take(&mut self.proposals);
-        // This replica may have stepped down since queuing them, and raft-rs would then forward them.
+        // This replica may have lost leadership since the proposals were queued. Fail them here, because
+        // raft-rs would forward them to the new leader.
         if !self.is_leader() {
             let leader = self.node.raft.leader_id;
             proposals
@@ -365,7 +369,8 @@ impl Group {
                     self.durable(number);
                 }
             }
-            // Apply after advancing, because applying can make Raft append, which is not allowed earlier.
+            // Apply entries only after advancing the `Ready`. Applying can make Raft append entries, which
+            // raft-rs forbids while a `Ready` is outstanding.
             self.hold_or_apply(committed, catalog, round)?;
             self.take_reads(reads);
         }
@@ -533,9 +538,11 @@ impl Group {
     /// Replaces the group's state with a snapshot that has been fetched completely.
     fn adopt(&mut self, metadata: &raft::eraftpb::SnapshotMetadata, catalog: &Catalog) -> Result<(), Error> {
         let (index, term) = (metadata.index, metadata.term);
-        // Raft sees a snapshot only after its fetch is complete, and no other fetch starts until now.
+        // The completed fetch is still here, because Raft sees a snapshot only after it is fetched, and no
+        // other fetch starts before it is installed.
         let fetch = self.fetch.take().filter(|fetch| fetch.at() == (index, term)).ok_or(Error::Stopped)?;
-        // The snapshot already includes the entries that were held back.
+        // Drop the committed entries that were waiting to be applied, because the snapshot already includes
+        // them.
         self.held.clear();
         let log = self.node.mut_store();
         log.start_after(index, term);

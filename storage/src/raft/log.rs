@@ -27,7 +27,7 @@ pub struct RaftLog {
     applied: u64,
     /// The index, term and membership of the snapshot that is available for lagging followers.
     offer: Option<(u64, u64, ConfState)>,
-    /// Whether a follower needs a newer snapshot than `offer`.
+    /// Whether a follower needs a newer snapshot than the one in `offer`.
     needs_snapshot: Cell<bool>,
     /// The first error that occurred while reading an entry.
     failed: RefCell<Option<Error>>,
@@ -238,7 +238,8 @@ impl RaftLog {
         }
     }
 
-    /// Reads an entry. The outer error means that it is not in the log, and the inner that reading failed.
+    /// Reads an entry. The outer result is an error if the entry is not in the log. The inner result is an
+    /// error if reading the entry from disk fails.
     fn entry(&self, index: u64) -> raft::Result<Result<Entry, Error>> {
         let unavailable = || raft::Error::Store(StorageError::Unavailable);
         let slot = self.slot(index).ok_or_else(unavailable)?;
@@ -302,7 +303,8 @@ impl Storage for RaftLog {
         for index in low..high {
             let entry = match self.entry(index)? {
                 Ok(entry) => entry,
-                // The entry has been applied, so the follower can be sent a snapshot instead.
+                // The entry is corrupt but has already been applied, so the follower can be sent a snapshot
+                // instead.
                 Err(error @ Error::Corrupt { .. }) if context.can_async() && index <= self.applied => {
                     if !entries.is_empty() {
                         break;

@@ -48,7 +48,8 @@ impl RecoveredLog {
                     after_gap.set_hard_state(self.contiguous.hard_state().clone());
                     self.contiguous = after_gap;
                 }
-                // Keep the entries after the gap if a later checkpoint could still reach them.
+                // Keep the entries that were found after a gap, if a later checkpoint could still make them
+                // part of the log.
                 other => self.after_gap = other.filter(|after_gap| after_gap.before().0 > index),
             }
         }

@@ -13,8 +13,8 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// The interval between membership checks, in ticks. It is not a multiple of the election timeout, because
-/// Raft resets its record of active followers at the end of each timeout.
+/// The interval between membership checks, in ticks. Raft forgets which followers are active at the end of
+/// each election timeout, so a multiple of that timeout could make every check see them as inactive.
 const CHECK_TICKS: u64 = 23;
 /// A replica counts as caught up if it lags by at most this many entries.
 const MAX_LAG_ENTRIES: u64 = 64;
@@ -101,7 +101,7 @@ fn converge(
         return must_step_down;
     }
     let is_wanted = |id: &u64| members.get(id).is_some_and(|row| row.desired_state != DesiredState::Removed);
-    // A replica without a row is kept, because its row may not have been applied yet.
+    // Do not remove a replica just because it has no member row, as the row may not have been applied yet.
     let is_removed = |id: &u64| members.get(id).is_some_and(|row| row.desired_state == DesiredState::Removed);
     let is_known = |id: &u64| conf.voters.contains(id) || conf.learners.contains(id);
     let last = group.node.raft.raft_log.last_index();

@@ -48,7 +48,8 @@ pub enum Input {
     Unreachable(u64),
     /// A peer (first field) has announced the feature level that it supports (second field).
     PeerLevel(u64, u32),
-    /// The frames of earlier [`Output::Write`]s are durable, at the given locations.
+    /// The frames of earlier [`Output::Write`] requests are now durable. Each write's token is paired with
+    /// the locations of its frames.
     Written(Vec<(WriteToken, Vec<Location>)>),
     /// The disk has become full (true), or has free space again (false).
     Full(bool),
@@ -101,7 +102,7 @@ pub struct Status {
     pub is_full: bool,
     /// Whether groups below this release's feature level are expected to reach it shortly.
     pub expects_level: bool,
-    /// The leadership stamp that write attempts must carry.
+    /// The leadership stamp, which changes with every Raft term. Write attempts must carry the current value.
     pub stamp: u64,
 }
 
@@ -128,7 +129,8 @@ pub enum RequestError {
     NotLeader(u64),
     /// The leader changed, so the outcome is unknown. Retrying is safe.
     Retry,
-    /// The attempt may have been abandoned by its client. A new one must carry this leadership stamp.
+    /// The client may have abandoned this write attempt. The value is the current leadership stamp, which the
+    /// next attempt must carry.
     Stale(u64),
     /// The leader's disk is full.
     Full,

@@ -3,18 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One pass moves at most this many segments' worth of live bytes.
+/// One compaction pass moves at most this many segments' worth of live bytes.
 const MOVED_SEGMENTS: u64 = 4;
-/// A pass must free this many times the size of the checkpoint that it writes.
+/// A compaction pass is worthwhile only if it frees this many times the size of the checkpoint that it
+/// writes.
 const GAIN_RATIO: u64 = 4;
-/// The gain ratio on a full disk. It is above 1, because the previous checkpoint counts as freed space.
+/// The value that replaces `GAIN_RATIO` on a full disk. It must exceed 1, or freeing only the previous
+/// checkpoint could justify writing a new one.
 const GAIN_RATIO_WHEN_FULL: u64 = 2;
 
 /// How much of a segment is in use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     pub(crate) length: u64,
-    /// The bytes that rows point at.
+    /// The number of bytes in the segment that catalog rows point at.
     pub(crate) live: u64,
 }
 
@@ -25,21 +27,22 @@ pub(crate) struct Budget {
     pub(crate) segment_bytes: u64,
     /// The size of the last checkpoint.
     pub(crate) checkpoint_bytes: u64,
-    /// The bytes that can still be written, including the reserve.
+    /// The number of bytes that can still be written, including the reserved disk space.
     pub(crate) writable_bytes: u64,
 }
 
-/// One compaction pass. It moves the live bytes out of the victim segments, writes a checkpoint, and recycles
-/// the segments that have no live bytes.
+/// One compaction pass. It moves the live bytes out of the chosen segments (the victims), writes a
+/// checkpoint, and recycles the segments that have no live bytes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) victims: BTreeSet<u64>,
-    /// The bytes that the pass frees, less those that it moves.
+    /// The number of bytes that the pass frees, minus the number that it has to move.
     pub(crate) gain: u64,
 }
 
 impl Budget {
-    /// Plans a pass over the segments that no Raft log needs. The emptiest ones are moved first.
+    /// Plans a compaction pass over the segments that no Raft log needs. The emptiest segments are compacted
+    /// first.
     pub(crate) fn plan(&self, segments: &BTreeMap<u64, Usage>) -> Plan {
         // On a full disk, compact segments that are up to three quarters live, instead of half.
         let live_quarters = if self.is_full { 3 } else { 2 };
@@ -59,14 +62,15 @@ impl Budget {
         plan
     }
 
-    /// Returns whether a pass should run now, rather than wait for the next regular checkpoint.
+    /// Returns whether a compaction pass should run now, rather than wait for the next regular checkpoint.
     pub(crate) fn is_worthwhile(&self, plan: &Plan) -> bool {
         let ratio = if self.is_full { GAIN_RATIO_WHEN_FULL } else { GAIN_RATIO };
         plan.gain > ratio * self.checkpoint_bytes && self.fits_checkpoint()
     }
 
-    /// Returns whether the current segment, of which `written` bytes are used, should be closed to reclaim it.
-    /// Closing it before it is half used would free nothing, because the next segment does not exist yet.
+    /// Returns whether to close the current segment early so that it can be reclaimed. `written` is its used
+    /// size in bytes. Closing a segment that is less than half used would gain nothing, because a replacement
+    /// segment would have to be allocated first.
     pub(crate) fn should_close(&self, current: Usage, written: u64) -> bool {
         written >= current.length / 2
             && current.live < current.length / 3
@@ -78,7 +82,8 @@ impl Budget {
         self.writable_bytes > self.checkpoint_bytes
     }
 
-    /// Moved bytes must leave space for the checkpoint that frees their segments, and for concurrent writes.
+    /// Returns how many live bytes one compaction pass may move. The limit leaves disk space for the
+    /// checkpoint that follows, and for concurrent writes.
     fn movable_bytes(&self) -> u64 {
         let available = self.writable_bytes.saturating_sub(2 * self.checkpoint_bytes);
         (available / 3 * 2).min(MOVED_SEGMENTS * self.segment_bytes)
@@ -95,7 +100,8 @@ mod tests {
 
     #[test]
     fn plans_passes_that_fit_and_pay_off() {
-        // The budget, the live bytes of each segment, and the victims if the pass is worthwhile.
+        // Each case has the disk's state, the live bytes of each segment, and the segments that should be
+        // compacted (`None` if compaction is not worthwhile).
         let cases: [(Budget, &[u64], Option<&[u64]>); 9] = [
             (ROOMY, &[64, 40], None),
             (ROOMY, &[0, 64], Some(&[])),

@@ -26,7 +26,8 @@ use std::sync::Arc;
 /// The index and term after which every log of a new cluster starts. Because the log does not start at 1, a
 /// replica that joins later receives a snapshot, which contains the initial membership.
 pub(crate) const FIRST: (u64, u64) = (1, 1);
-/// The highest valid entry index. No real log reaches it, and additions to it cannot overflow.
+/// The highest valid entry index. It is far above any real value, and low enough that adding to it cannot
+/// overflow.
 const INDEX_MAX: u64 = u64::MAX >> 1;
 
 /// The state of one group that the journal scan has found so far.
@@ -184,7 +185,8 @@ fn take(
             let is_newer =
                 group.base.as_ref().is_none_or(|(base, _)| base.group.applied <= end.group.applied);
             if is_newer {
-                // If this is a fetched snapshot that the log does not lead to, the log is discarded.
+                // If this checkpoint is a snapshot from the leader and does not match the local log, this
+                // call discards the log.
                 group.log.start_after(end.group.applied, end.group.term);
                 group.base = Some((end, rows));
             }
@@ -216,7 +218,8 @@ fn bootstrap(
 
 /// Returns whether the stored catalog has this checkpoint's number and applied indexes within the logs.
 fn is_catalog_usable(catalog: &Catalog, found: &[ScannedGroup], number: u64) -> Result<bool, Error> {
-    // Unlike `Catalog::get`, this does not report a decoding error as a fault, because a rebuild fixes it.
+    // Reads a row. Unlike `Catalog::get`, this does not mark the catalog as failed on a decoding error,
+    // because the caller then rebuilds the catalog.
     fn row<T: DeserializeOwned>(catalog: &Catalog, key: &Key) -> Option<T> {
         decode(&key.0, &catalog.raw(&key.0).ok()??).ok()
     }

@@ -34,7 +34,7 @@ pub struct SnapshotSource {
     pub rows: Arc<Vec<Row>>,
     /// The last tick at which a follower requested a page that had not been requested before.
     pub used: u64,
-    /// The lowest row number at which a request counts as new.
+    /// The lowest row number from which no page has been requested yet. Requests below it are repeats.
     pub pulled: u64,
 }
 

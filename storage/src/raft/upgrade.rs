@@ -7,16 +7,17 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// The number of ticks after which a proposal to raise the level is repeated.
+/// The number of ticks after which a proposal to raise the feature level is repeated.
 const RETRY_TICKS: u64 = 50;
-/// The number of ticks that newly started replicas need to connect, elect leaders and raise the level.
+/// The number of ticks that newly started replicas need to connect, elect leaders and raise the feature
+/// level.
 const UPGRADE_TICKS: u64 = 80;
 
 /// A leader's progress in raising its group's feature level.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UpgradeProgress {
     is_done: bool,
-    /// The tick at which the level is checked next.
+    /// The tick at which the leader next checks whether the feature level can be raised.
     next: u64,
 }
 
@@ -28,14 +29,15 @@ impl Core {
         }
     }
 
-    /// Returns whether the level is likely to be raised soon: this replica has just started or heard from a
-    /// new peer, and no known peer supports only a lower level.
+    /// Returns whether the feature level is likely to be raised soon. This is the case if this replica has
+    /// just started or heard from a new peer, and no known peer is limited to a lower level.
     pub(crate) fn expects_level(&self) -> bool {
         self.now < self.levels_changed + UPGRADE_TICKS
             && self.levels.values().all(|supported| *supported >= self.config.level)
     }
 
-    /// Proposes raising a group's level, if this replica is the leader and all members support the new level.
+    /// Proposes raising a group's feature level, if this replica is the leader and all members support the
+    /// new level.
     pub(crate) fn raise_level(&mut self, id: u32) -> Result<(), Error> {
         let (now, supported) = (self.now, self.config.level);
         let group = &mut self.groups[id as usize];

@@ -160,7 +160,7 @@ mod tests {
             Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |_| {}).unwrap()
         };
         drop(open(0));
-        // This huge reserve prevents the creation of another segment.
+        // Reserve more disk space than exists, so that the journal cannot create another segment.
         let mut writer = Writer::new(open(u64::MAX >> 1));
         writer.push(vec![frame(150_000), frame(150_000)], Waiter::Other("checkpoint"));
         writer.push(vec![frame(1000)], core(1));

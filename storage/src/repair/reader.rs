@@ -30,7 +30,7 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
     /// Drops all cached data of an object, because a read from it failed its checksum.
     fn forget(&self, object: u64);
 
-    /// Answers a probe by reading from the archive, bypassing any cache.
+    /// Tests this replica's access to the archive by reading from it, bypassing any cache.
     fn probe<'a>(&'a self, settings: &'a [u8], request: &'a v1::ProbeArchiveRequest) -> Probing<'a>;
 }
 
@@ -128,7 +128,8 @@ impl Reader {
         }
     }
 
-    /// Repairs the data at `at` with an identical copy from a client, if no replica can provide it.
+    /// Repairs the data at `at` with an identical copy that a client has uploaded, if no replica has an
+    /// intact copy.
     pub(crate) async fn repair_with(&self, key: &[u8], at: Location, bytes: &Bytes) -> Result<(), Error> {
         let is_same =
             at.object().is_none() && bytes.len() == at.bytes as usize && crc32c::crc32c(bytes) == at.crc;
@@ -180,7 +181,8 @@ pub fn part_at(parts: Vec<Bytes>, at: Location) -> Option<Bytes> {
     parts.into_iter().find(|part| part.len() == at.bytes as usize && crc32c::crc32c(part) == at.crc)
 }
 
-/// Writes a good copy of the data at `at`, and returns the input that points the row `key` at the copy.
+/// Writes an intact copy of the data at `at` to the journal. Returns the input for the core that points the
+/// row `key` at the new copy.
 pub fn store(sink: &mut dyn Sink, key: Vec<u8>, at: Location, bytes: Bytes) -> Result<Input, Error> {
     let places = sink.write(vec![bulk_frame(Key::group_of(&key), bytes)])?;
     let moved: BTreeMap<_, _> = places.into_iter().map(|place| ((at.segment, at.offset), place)).collect();

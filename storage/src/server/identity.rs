@@ -24,8 +24,8 @@ pub(super) struct Identity {
     pub(super) version: u32,
     pub(super) cluster: u64,
     pub(super) replica: u64,
-    /// The initial voters of the cluster, or empty if this replica joined later. The groups hold later
-    /// changes.
+    /// The initial voters of the cluster, or empty if this replica joined later. Later membership changes are
+    /// stored in the Raft groups, not here.
     pub(super) voters: Vec<u64>,
     /// The number of shards, excluding shard 0. It is fixed when the cluster is created.
     pub(super) shards: u32,

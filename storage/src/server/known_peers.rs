@@ -1,4 +1,5 @@
-//! Durably remembers each peer's data directory (its *incarnation*) and its most recent run.
+//! Durably remembers the random id of each peer's data directory (its *incarnation*), and the peer's most
+//! recent *run*. Each start of a replica begins a new run.
 //!
 //! A peer that lost its directory, or was restored from an older copy, has forgotten votes and
 //! acknowledgements that it gave. Such a peer is rejected.
@@ -19,14 +20,14 @@ pub(crate) const RUNS: &str = "lives.json";
 const RECOVERY_ADVICE: &str =
     "restore its most recent directory, or start it once with an empty one and --replace";
 
-/// One run of a peer: its sequence number and its random id (`name`).
+/// One run (process start) of a peer: its sequence number and its random id (`name`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PeerRun {
     number: u64,
     name: u64,
 }
 
-/// The recorded incarnation and most recent run of each peer.
+/// The recorded directory id (incarnation) and most recent run of each peer.
 #[derive(Debug)]
 pub struct KnownPeers {
     dir: PathBuf,
@@ -37,8 +38,8 @@ pub struct KnownPeers {
 struct Known {
     incarnations: BTreeMap<u64, u64>,
     runs: BTreeMap<u64, PeerRun>,
-    /// The runs on copied directories that have greeted but not sent a message yet. They are not persisted,
-    /// because another peer may still reject the copy.
+    /// The runs of peers on copied directories that have called `Greet` but sent no Raft message yet. These
+    /// runs are not persisted, because another peer may still reject the copied directory.
     greeted: BTreeMap<u64, PeerRun>,
 }
 
@@ -50,12 +51,12 @@ impl KnownPeers {
         Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
     }
 
-    /// Rejects a message if the peer has a different directory than before, or if its current run has not
-    /// greeted.
+    /// Rejects a message if the peer has a different data directory than before, or if the peer has not
+    /// called `Greet` since it started.
     pub(crate) fn check(&self, peer: u64, incarnation: u64, life: u64) -> Result<(), Status> {
         let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
-        // Release 0.4.0 does not track runs, and sends 0.
+        // Release 0.4.0 has no run ids, and sends 0 instead.
         if life == 0 || known.runs.get(&peer).is_some_and(|seen| seen.name == life) {
             return Ok(());
         }
@@ -64,11 +65,12 @@ impl KnownPeers {
                 known.runs.insert(peer, seen);
                 self.write(RUNS, &known.runs)
             }
-            None => Err(Status::unavailable("the sending replica has not greeted since it started")),
+            None => Err(Status::unavailable("the sending replica has not called Greet since it started")),
         }
     }
 
-    /// Checks a peer's greeting and records its run. Rejects a run that does not follow the last one seen.
+    /// Handles a peer's `Greet` call, which announces that the peer has started, and records the new run.
+    /// Rejects a run that does not descend from the last run that this replica saw.
     pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
         let mut known = self.known.lock();
         self.check_incarnation(&mut known, peer, incarnation)?;
@@ -124,7 +126,8 @@ pub(crate) fn older_copy_message(replica: u64) -> String {
     )
 }
 
-/// Deletes the recorded runs of all peers. In a copied directory, these records may be outdated.
+/// Deletes the recorded runs of all peers. This is needed if this replica's directory is a copy, because the
+/// records may then be outdated.
 pub(crate) fn forget_peer_runs(dir: &Path) -> Result<(), Error> {
     let path = dir.join(RUNS);
     match std::fs::remove_file(&path) {
@@ -133,8 +136,8 @@ pub(crate) fn forget_peer_runs(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Returns whether the run `life` is a valid successor of the run `seen`. A run with id 0 never is, because
-/// it dates from when the replica had no peers.
+/// Returns whether a peer's current run `life` descends from the run `seen` that was recorded earlier. A run
+/// with id 0 never does, because it dates from when the peer ran alone.
 fn follows(life: &v1::Life, seen: PeerRun) -> bool {
     if life.name == 0 {
         return false;
@@ -142,7 +145,8 @@ fn follows(life: &v1::Life, seen: PeerRun) -> bool {
     match life.before.iter().rposition(|name| *name == seen.name) {
         // A copy taken during the run `seen` may lack data that was acknowledged later in that run.
         Some(at) => life.copied != "running" || at + 1 < life.before.len(),
-        // Accept the run only if `seen` is so old that it has dropped out of the history.
+        // `seen` is not in the peer's list of earlier runs. Accept that only if `seen` is too old to be
+        // listed.
         None => life.number.saturating_sub(seen.number) > life.before.len() as u64,
     }
 }
@@ -211,7 +215,7 @@ mod tests {
         let stopped = dir.copy();
         // A copy taken while the replica was running may lack data.
         assert!(!is_accepted(&open(), &in_use.start()));
-        // A copy taken after a clean shutdown is complete, so it can continue from the first run.
+        // A copy taken after a clean shutdown is complete, so a replica that starts from it is accepted.
         let moved = stopped.start();
         assert!(open().greet(PEER, 7, &moved.greeting()).is_ok());
         assert!(is_accepted(&open(), &first), "a greeting alone is not persisted");
@@ -261,7 +265,8 @@ mod tests {
         life.record_acceptance(3).unwrap();
         assert!(life.may_participate());
         assert!(copy.start().may_participate());
-        // A copy needs no acceptance if the replica has no peers, or if the operator trusts the copy.
+        // A copied directory can be used without the peers' acceptance if there are no peers, or if the
+        // operator trusts the copy.
         for (others, trusted) in [(BTreeSet::new(), false), (BTreeSet::from([1]), true)] {
             assert!(Run::start(dir.copy().0.path(), others, trusted).unwrap().may_participate());
         }

@@ -21,13 +21,14 @@ const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, RUNS, NO_SPACE];
 
 /// Fails if `dir` is not a replica's directory yet, and a replica would overwrite or delete something in it.
 pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
-    // Segments identify a replica that has lost its identity file.
+    // A directory with journal segments belongs to a replica even if its identity file is lost.
     if dir.join(IDENTITY).exists()
         || names(&dir.join(JOURNAL)).iter().any(|name| parse_segment_name(name).is_some())
     {
         return Ok(());
     }
-    // An empty directory may be a mount point.
+    // An empty subdirectory counts as unused, because it may be a mount point that was prepared for the
+    // replica.
     let is_used = |name: &&str| match dir.join(name) {
         path if path.is_dir() => !names(&path).is_empty(),
         path => path.exists(),
@@ -48,7 +49,8 @@ pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
     let sync = |path: &Path| fs::File::open(path).and_then(|dir| dir.sync_all()).at("sync", path);
     let (catalog, journal) = (dir.join(CATALOG), dir.join(JOURNAL));
     ignore_missing(fs::remove_dir_all(&catalog)).at("remove", &catalog)?;
-    // Newest first, because a journal with a gap does not open.
+    // Remove the newest segment first, so that a crash cannot leave a gap, which would keep the journal from
+    // opening.
     for name in names(&journal).iter().rev() {
         if parse_segment_name(name).is_some() || is_partial_segment(name) {
             remove(&journal.join(name))?;

@@ -59,7 +59,8 @@ pub struct ReplicaConfig {
     pub shards: u32,
     /// Whether the replica joins an existing cluster. It votes only after the cluster has added it.
     pub joins: bool,
-    /// Whether the operator guarantees that, if the directory is a copy, nothing was written after copying.
+    /// Whether to start from a copied data directory without the peers' acceptance. The operator guarantees
+    /// that the original was not written to after the copy was made.
     pub trusts_copy: bool,
     /// The reader for data that was evicted to the archive.
     pub archive: Option<Arc<dyn Archive>>,
@@ -224,7 +225,8 @@ impl Replica {
     }
 
     /// Prepares for a graceful shutdown. Writes a checkpoint if that speeds up the next start, and transfers
-    /// leadership if `hands_over` is set. Returns after `timeout` at the latest, which loses no data.
+    /// leadership if `hands_over` is set. Gives up after `timeout`; stopping without these steps loses no
+    /// data.
     #[boxed]
     pub async fn leave(&self, hands_over: bool, timeout: Duration) {
         let (ready, is_ready) = oneshot::channel();

@@ -49,13 +49,15 @@ pub(crate) async fn watch(
 
 fn unready_reason(status: &Status, may_participate: bool) -> Option<String> {
     if !may_participate {
-        return Some("its directory is a copy that not all members have accepted yet".into());
+        return Some(
+            "its data directory is a copy, and some other replicas have not accepted the copy yet".into(),
+        );
     }
     let without: Vec<u32> =
         status.groups.iter().filter(|group| group.leader == 0).map(|group| group.group).collect();
     match &without[..] {
         [] => None,
         [one] => Some(format!("shard {one} has no leader")),
-        [first, ..] => Some(format!("{} shards have no leader, the first is {first}", without.len())),
+        [first, ..] => Some(format!("{} shards have no leader, including shard {first}", without.len())),
     }
 }

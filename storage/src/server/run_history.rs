@@ -31,26 +31,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 pub(crate) const FILE: &str = "life.json";
-/// The maximum number of earlier runs that are listed.
+/// The maximum number of earlier run ids that `life.json` lists.
 const HISTORY_MAX: usize = 256;
-/// The period after a replica's first start in which an id mismatch is blamed on its own configuration.
+/// If a peer reports a wrong cluster or replica id within this time of a replica's first start, the replica
+/// assumes that its own configuration is wrong, and stops.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
-/// The interval at which the file is replaced. A more recent copy that is restored over the directory of a
-/// killed replica goes undetected.
+/// The interval at which `life.json` is replaced by a new file. If a replica is killed, and a copy made
+/// within the last interval is restored over its directory, the restore is not detected.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state that a replica was in when its directory was copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Copied {
-    /// The replica had shut down cleanly, so the copy contains everything from that run.
+    /// The replica had shut down cleanly, so the copy contains everything that the replica had written.
     Stopped,
-    /// The replica was running or had been killed, so the run may have continued after the copy.
+    /// The replica was running or had been killed, so it may have written more after the copy was made.
     Running,
 }
 
 impl Copied {
-    /// Returns the value that represents this state in a greeting.
+    /// Returns the string that represents this state in the `Greet` RPC.
     fn wire_name(copied: Option<Copied>) -> &'static str {
         match copied {
             None => "",
@@ -76,12 +77,13 @@ struct RunRecord {
     has_ended: bool,
     /// Set if the directory is a copy that the other members have not all accepted yet.
     copied: Option<Copied>,
-    /// Whether a peer has rejected this run because it saw a later one.
+    /// Whether a peer has rejected this run because the peer has seen a later run of this replica.
     is_refused: bool,
 }
 
 impl RunRecord {
-    /// Returns the record for the next run. A run that never participated is continued instead.
+    /// Returns the record to use after a restart. If the peers never accepted the previous run, that run is
+    /// continued instead of starting a new one.
     fn next(self) -> RunRecord {
         if self.copied.is_some() || self.is_refused {
             return RunRecord { has_ended: false, ..self };
@@ -124,7 +126,8 @@ impl Run {
     pub(crate) fn start(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<Run, Error> {
         let (path, journal) = (dir.join(FILE), dir.join("journal"));
         if others.is_empty() && !path.exists() {
-            // A replica without peers has made no promises that a copy could break.
+            // A replica without peers needs no run history, because no other replica relies on its votes or
+            // acknowledgements.
             return Ok(Run::new(dir, RunRecord { name: 0, ..RunRecord::first(0) }, BTreeSet::new()));
         }
         let place = inode_fingerprint(&journal)?;
@@ -153,7 +156,8 @@ impl Run {
             ..last.clone().map_or_else(|| RunRecord::first(place), RunRecord::next)
         };
         let stored = match (store(dir, &stored), last) {
-            // Continue the previous run on a full disk, so that reads and deletions still work.
+            // If the disk is too full to record a new run, continue the previous run, so that reads and
+            // deletions still work.
             (Err(error), Some(last)) if error.is_no_space() && copied.is_none() => last,
             (done, _) => done.map(|()| stored)?,
         };
@@ -202,7 +206,8 @@ impl Run {
         self.may_participate.load(Ordering::Acquire)
     }
 
-    /// Records that `peer` has accepted this run. The replica participates once all members have done so.
+    /// Records that `peer` has accepted this replica's copied directory. The replica starts voting once all
+    /// members have accepted it.
     pub(crate) fn record_acceptance(&self, peer: u64) -> Result<(), Error> {
         if self.may_participate() {
             return Ok(());
@@ -217,7 +222,7 @@ impl Run {
         Ok(())
     }
 
-    /// Records that a peer has rejected this run because it saw a later one.
+    /// Records that a peer has rejected this run because the peer has seen a later run of this replica.
     pub(crate) fn record_rejection(&self) {
         if let Err(error) = self.change(|stored| stored.is_refused = true) {
             tracing::debug!(%error, "cannot record that a peer rejected this run");

@@ -30,12 +30,14 @@ use std::time::{Duration, Instant};
 
 /// The maximum number of queued inputs that the core processes in one round.
 const INPUTS_MAX: usize = 2048;
-/// After this much idle time, the writer records that its last batch was synced.
+/// After being idle for this long, the journal writer appends a marker which records that its last batch was
+/// synced.
 const IDLE: Duration = Duration::from_secs(1);
 /// The interval between checks for free space while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// The name of the core's thread. The other threads exit when it does.
+/// The name of the thread that runs the replica's state machine. The other threads exit when this thread
+/// does.
 const CORE: &str = "raft";
 /// With fewer free bytes than this, the catalog is kept in memory, because sled cannot survive a failed
 /// write.
@@ -145,8 +147,9 @@ pub(crate) fn remove_catalog(dir: &Path) -> Result<(), Error> {
     fs::remove_dir_all(&catalog).at("remove", &catalog)
 }
 
-/// Makes the next start keep the catalog in memory. The checkpoint's rows alone might fit on the disk, but
-/// applying the later entries would fill it again.
+/// Creates a marker file that tells the next start to keep the catalog in memory. Without the marker, that
+/// start could rebuild the catalog on disk and then run out of space again while it applies the remaining log
+/// entries.
 pub(crate) fn record_no_space(dir: &Path) -> Result<(), Error> {
     let path = dir.join(NO_SPACE);
     fs::File::create(&path).map(drop).at("create", &path)
@@ -193,7 +196,8 @@ impl Opened {
                 // A panic in any thread stops the whole replica, so that it never runs partially.
                 let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
                 let end = match ended {
-                    // The other threads end only because of the core or of a failure that was reported.
+                    // A normal exit is reported only for the core's thread. The other threads exit normally
+                    // only after the core has stopped or a failure has already been reported.
                     Ok(Ok(())) => (name == CORE).then_some(StopReason::Requested),
                     Ok(Err(Error::Stopped)) => None,
                     Ok(Err(error)) => {

@@ -97,8 +97,8 @@ impl Outbound {
     pub fn update(&self) {
         let wanted = self.0.context.addresses.candidates();
         let mut streams = self.0.streams.lock();
-        // A removed replica may have nothing to send, and so would never be rejected. Reconnecting makes it
-        // greet its peers, which then reject it.
+        // Peers tell a replica that it was removed by rejecting its connection. A removed replica may have
+        // nothing to send, so force a reconnect to obtain that rejection.
         let is_out = self.0.context.addresses.is_removed(self.0.context.identity.me);
         streams.retain(|id, (addresses, _)| wanted.get(id) == Some(addresses) && !is_out);
         for (id, addresses) in wanted.into_iter().filter(|(id, _)| *id != self.0.context.identity.me) {
@@ -262,7 +262,8 @@ async fn exchange(
             life.record_rejection();
             return Ended::Refused(status.message().into());
         }
-        // At its first start, a replica probably has the wrong ids. Later, the peer may be misconfigured.
+        // The peer expected a different cluster or replica id. If this replica is new, its own configuration
+        // is probably wrong, so stop. Otherwise the peer may be the misconfigured one, so keep retrying.
         Err(status) if status.code() == Code::InvalidArgument && life.is_new() => {
             return Ended::Refused(status.message().into());
         }
@@ -374,7 +375,8 @@ impl RaftTransport for TransportService {
         while let Some(batch) = batches.next().await {
             let batch = batch?;
             self.check_recipient(batch.cluster, batch.to)?;
-            // Release 0.4.0 does not greet. Check every batch, because the level may have been raised.
+            // A sender that has not called `Greet` runs release 0.4.0, which supports only feature level 0.
+            // Check on every batch, because the cluster's level can be raised while the stream is open.
             if batch.life == 0 && !self.greeted().contains(&batch.from) {
                 let level = highest_level(&self.catalog, self.groups);
                 if level.map_err(|error| Status::internal(error.to_string()))? > 0 {
@@ -403,7 +405,8 @@ impl RaftTransport for TransportService {
         }
         let internal = |error: Error| Status::data_loss(error.to_string());
         let parts = reader::parts(&self.catalog, &self.segments, &request.key).map_err(internal)?;
-        let parts = parts.ok_or_else(|| Status::not_found("no such row"))?;
+        let parts =
+            parts.ok_or_else(|| Status::not_found("this replica does not have the requested catalog row"))?;
         Ok(Response::new(v1::FetchReply { parts }))
     }
 }
@@ -463,7 +466,7 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
         entry.data = data;
     }
     if decoded.from != from || decoded.to != to {
-        return Err(bad("the sender or recipient differs from that of the batch"));
+        return Err(bad("a message names a different sender or recipient than its batch"));
     }
     let known = |kind| {
         [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2].contains(&kind)
@@ -489,10 +492,10 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
     );
     let is_read = decoded.get_msg_type() == MessageType::MsgReadIndex;
     if is_read && decoded.entries.len() != 1 {
-        return Err(bad("a read index request must have exactly one entry"));
+        return Err(bad("a read index request does not have exactly one entry"));
     }
     if is_local {
-        return Err(bad("this message type is for local use only"));
+        return Err(bad("the message has a type that Raft never sends between replicas"));
     }
     Ok(Envelope::Raft { group, message: Box::new(decoded) })
 }

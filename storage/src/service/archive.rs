@@ -181,7 +181,8 @@ impl StoreService {
             return Err(Status::invalid_argument(format!("a probe can check at most {PROBED_MAX} objects")));
         }
         match request.recording.is_empty() || !request.objects.is_empty() {
-            // The archive as a whole has no labels, so this refuses label-scoped callers.
+            // Authorize against an empty set of labels. This refuses callers who are restricted to certain
+            // labels, because the request covers the whole archive.
             true => caller.may(&Default::default())?,
             false => self.authorize(caller, recording_id(&request.recording)?).await?,
         }
@@ -207,7 +208,8 @@ impl StoreService {
             let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
             let Some(row) = row.filter(|row| row.at.object().is_some()) else { continue };
             let bytes = self.reader.read(&key.0, row.at).await.map_err(internal)?;
-            // No hints are needed, because the pack kept its hint rows while it was evicted.
+            // Send no hints (the rows that map block hashes to this pack), because they were kept while the
+            // pack was evicted.
             self.propose(shard, Command::PutPack { owner, pack, hints: vec![] }, bytes).await?;
         }
         Ok(())
@@ -230,7 +232,8 @@ impl StoreService {
                     first_event = chunk.first_event;
                 }
                 bulk.extend_from_slice(&self.reader.read(&key, chunk.at).await.map_err(internal)?);
-                // Send the chunks collected so far at a gap, or once they are large enough.
+                // Send the collected chunks if the next chunk does not directly follow them, or if they have
+                // reached the size limit.
                 let follows = chunks.peek().is_some_and(|next| next.first_event == chunk.end_event());
                 if !follows || bulk.len() >= CHUNKS_BYTES {
                     let command = Command::PutChunks { recording, first_event };

@@ -1,4 +1,5 @@
-//! Deletes recordings. Deletions and removed legal holds are recorded, as evidence for sweeps and backups.
+//! Deletes recordings. Also records each deletion and each removal of a legal hold, because archive sweeps
+//! and backups delete their copy of a recording only if such a record exists.
 //!
 //! The records are metadata values, so they need no new kind of Raft entry. The store writes them itself,
 //! because a deletion by any client must leave one. A cluster without an archive or a backup keeps no
@@ -20,10 +21,11 @@ use tonic::{Code, Status};
 
 /// The cluster has an archive or a backup if a metadata key starts with one of these prefixes.
 const SETTINGS: [&str; 2] = [crate::repair::reader::SETTINGS, "note/archive/backup/"];
-/// The timeout for writing a record. It is shorter than a client's timeout for one attempt.
+/// The timeout for writing a record of a deletion or of a removed legal hold. It is shorter than a client's
+/// timeout for one attempt.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a deletion waits for its blocks to be released, which then continues in the background. It is
-/// shorter than a client's timeout for one attempt.
+/// How long a delete request waits for the recording's blocks to be released. After that, the release
+/// continues in the background. This is shorter than a client's timeout for one attempt.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl StoreService {
@@ -66,8 +68,8 @@ impl StoreService {
         let (at_unix_ms, extent) = (clock::unix_ms(), Extent::of_row(&row));
         let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
         match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
-            // Deletions must work on a full disk. Without the record, sweeps keep the archived copy and
-            // report it.
+            // Delete the recording even if the disk is too full for the deletion record. Archive sweeps then
+            // keep the archived copy and report it.
             Err(status) if status.code() == Code::ResourceExhausted => {
                 tracing::warn!("{}", status.message());
                 Ok(())
@@ -99,7 +101,8 @@ impl StoreService {
             Err(StoreError::Full(_)) => {
                 Err(Status::resource_exhausted(format!("the store is too full to write {note}")))
             }
-            // This also happens when the coordinator changes. The client retries.
+            // The write also fails if a new coordinator has just taken over. Return `UNAVAILABLE` so that the
+            // client retries.
             Err(error) => Err(Status::unavailable(format!("cannot write {note}: {error}"))),
         }
     }

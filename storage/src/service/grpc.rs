@@ -49,7 +49,8 @@ impl LogStore for StoreService {
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
         match service.propose(shard, command, request.manifest).await? {
             Outcome::Opened { epoch, events, last_chunk } => {
-                // Place the recording again, in case the cleanup of a deletion is about to remove its shard.
+                // Assign the recording to its shard again, because the delayed cleanup of a deleted recording
+                // with the same id could otherwise remove the assignment.
                 if is_new && events == 0 {
                     self.request_placement(recording).await?;
                 }
@@ -108,7 +109,8 @@ impl LogStore for StoreService {
         let (recording, root) = (recording_id(&r.recording)?, hash(&row.root)?);
         self.authorize(&caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
-        // A recording keeps its blocks until it is deleted, so this check stays valid until the commit.
+        // A recording keeps its blocks until it is deleted, so the root block cannot disappear between this
+        // check and the commit of the snapshot.
         if !self.owns(recording, root).await? {
             self.read_index_all().await?;
             if !self.owns(recording, root).await? {
@@ -277,7 +279,8 @@ impl LogStore for StoreService {
             if request.recording.is_empty() { None } else { Some(recording_id(&request.recording)?) };
         match recording {
             Some(id) => self.authorize(&caller, id).await?,
-            // Label-scoped callers must name a recording, or a known hash would expose others' blocks.
+            // A caller who is restricted to certain labels must name a recording. Otherwise the caller could
+            // read any recording's block by knowing its hash.
             None => caller.may(&BTreeMap::new())?,
         }
         self.blocks_stream(request, recording, caller.only().is_some()).map(Response::new)

@@ -75,7 +75,8 @@ impl StoreService {
         // A label-scoped caller must still have access to the recording with its new labels.
         self.authorize_manifest(caller, &manifest)?;
         self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
-        // The hold may be absent here and still be in a backup, so the record does not depend on the old labels.
+        // Record the removal even if the recording had no legal hold here, because a backup may still have
+        // the hold.
         let removes_hold = request.remove.iter().any(|key| key == HOLD) && !request.set.contains_key(HOLD);
         if removes_hold && caller.has(Role::Operator) {
             self.record_hold_release(recording).await?;

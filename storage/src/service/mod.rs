@@ -68,9 +68,11 @@ pub struct StoreService {
     pub(crate) name_index: NameIndex,
     /// The cached block indexes of recently used recordings.
     pub(crate) packs: PackIndexCache,
-    /// Held exclusively while labels change. A deletion shares it, so that it cannot miss a new legal hold.
+    /// A lock that label changes take exclusively. A deletion takes it in shared mode, so that no legal hold
+    /// can be added between the deletion's check and its commit.
     pub(crate) labelling: Arc<tokio::sync::RwLock<()>>,
-    /// The attempt that this copy of the service proposes for, if any.
+    /// The client's write attempt that this clone of the service handles, if any. It is attached to each
+    /// proposal.
     pub(crate) attempt: Option<Attempt>,
 }
 
@@ -149,7 +151,9 @@ impl StoreService {
             }
             RequestError::Retry => Status::unavailable("the leader is changing; retry the request"),
             RequestError::Stale(stamp) => {
-                let mut status = Status::unavailable("the request was sent before a retry or an election");
+                let mut status = Status::unavailable(
+                    "the request is stale: the client has since retried it, or an election has taken place",
+                );
                 status.metadata_mut().insert(STAMP_KEY, stamp.into());
                 status
             }

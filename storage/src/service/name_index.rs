@@ -151,7 +151,8 @@ impl Index {
             self.deleted.remove(&(id, shard));
         }
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
-            // The id may already have been reused on another shard, whose entry must stay.
+            // Remove the index entry only if it belongs to this shard, because a new recording on another
+            // shard may have reused the id.
             if self.all.get(&id).is_some_and(|entry| entry.shard == shard) {
                 self.forget(id);
             }

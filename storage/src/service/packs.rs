@@ -33,11 +33,11 @@ use tonic::Status;
 const INDEXED_MAX: usize = 1 << 20;
 /// The maximum number of recordings whose block index is cached.
 const INDEXES_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("4096 is not zero");
-/// The maximum number of packs of other recordings that one request examines.
+/// The maximum number of other recordings' packs that one block lookup considers for sharing.
 const CANDIDATES_MAX: usize = 2048;
-/// The maximum number of hint rows that one request reads.
+/// The maximum number of hints (rows that map a block hash to a pack) that one block lookup reads.
 const HINT_READS_MAX: usize = 128 << 10;
-/// How long a request waits for packs that its caller knows to be stored.
+/// How long a block lookup waits for this replica to apply the packs that the client has just uploaded.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A shared cache of the block indexes of recently used recordings.
@@ -85,7 +85,8 @@ fn hint(hash: &Hash) -> Hint {
     *hash.0.first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Returns the hints for a sorted sequence of hashes: the first hash, and about one in `every` others.
+/// Selects the block hashes that are indexed as hints for finding their pack. These are the first of the
+/// sorted hashes, and about one in `every` of the others.
 fn hints<'a>(every: u32, hashes: impl Iterator<Item = &'a Hash>) -> impl Iterator<Item = Hint> {
     let is_sampled = move |at: usize, hash: &Hash| at == 0 || u32::from(hash.0[31]) % every == 0;
     hashes.enumerate().filter(move |(at, hash)| is_sampled(*at, hash)).map(|(_, hash)| hint(hash))
@@ -260,7 +261,8 @@ impl StoreService {
                         continue;
                     };
                     let Some((_, row)) = self.pack_row(name)? else { continue };
-                    // Index the pack's owner, because the next requests are probably for the same recording.
+                    // Cache the block index of the recording that owns this pack, because the next requests
+                    // are probably for the same recording.
                     let index = self.packs.index(row.owner);
                     self.update(row.owner, &index, &mut *index.known.lock().await).await?;
                     return self.block_in(name, &row, *place).await;

@@ -58,7 +58,8 @@ impl StoreService {
     ) -> Result<v1::DropOwnerReply, Status> {
         let (shard, owner) = (self.shard(request.shard)?, recording_id(&request.owner)?);
         let until = self.applied(shard).await?;
-        // Check the committed state, because only a deleted recording may lose its references.
+        // Confirm against the committed state that the recording is deleted, because a live recording must
+        // keep its block references.
         let home = self.shard_of(owner, false).await?;
         self.read_index(home).await?;
         let row = self.catalog.get::<RecordingRow>(&Key::recording(home, owner)).map_err(internal)?;

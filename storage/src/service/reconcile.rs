@@ -15,7 +15,8 @@ use tonic::Status;
 
 /// The interval between checks for unfinished deletions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// The interval between checks for owners that were never opened. Each check reads all owner rows.
+/// The interval between searches for recordings that uploaded blocks but were never opened. Each search reads
+/// all owner rows.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// A recording that owns blocks is abandoned if it has not been opened after this long.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -29,7 +30,8 @@ impl StoreService {
         self.peers.forget(id).await.map_err(|e| Status::unavailable(e.to_string()))
     }
 
-    /// Periodically finishes deletions and abandons orphans in the shards that this replica leads.
+    /// Periodically finishes deletions, and cleans up after recordings that uploaded blocks but were never
+    /// opened, in the shards that this replica leads.
     pub(crate) async fn reconcile_all(self) {
         let mut orphans: HashMap<RecordingId, Instant> = HashMap::new();
         let mut owners_seen: HashMap<u32, Instant> = HashMap::new();
@@ -63,8 +65,8 @@ impl StoreService {
         Ok(())
     }
 
-    /// Abandons the owners that have been orphans for too long. An orphan is a recording that uploaded blocks
-    /// but was never opened.
+    /// Marks orphans as deleted once they are older than `ORPHAN_TIMEOUT`. An orphan is a recording that
+    /// uploaded blocks but was never opened.
     async fn abandon_orphans(
         &self,
         group: u32,

@@ -23,7 +23,8 @@ use tracing::Instrument;
 const CREDIT_BYTES: u64 = 16 << 20;
 /// The maximum number of requests that one append stream may have in flight.
 const IN_FLIGHT: usize = 1024;
-/// The maximum number of replies that a writer may leave unread. They do not count against the byte budget.
+/// The maximum number of append replies that a client may leave unread. A separate limit is needed because
+/// replies do not count against the limit on bytes in flight.
 const UNREAD_MAX: usize = 16 << 10;
 /// The maximum number of additional chunks in one append request.
 const MORE_MAX: usize = 4095;
@@ -34,14 +35,14 @@ const READ_AHEAD: usize = 4;
 /// The longest interval between checks for new chunks when a client follows a live recording.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An append in flight: its future answer, its permits from the stream's and the global budget, and its start
-/// time.
+/// An append in flight: the channel for its result, its permits from the per-stream and the global byte
+/// limit, and its start time.
 type Pending = (oneshot::Receiver<Answer>, [OwnedSemaphorePermit; 2], Instant);
 
 /// The state of one append stream.
 struct Writer {
     caller: Caller,
-    /// Enforces the stream's byte limit, even if the client ignores its credit.
+    /// Enforces the stream's limit on bytes in flight, even if the client ignores flow control.
     share: Arc<Semaphore>,
     /// The recording that the stream last wrote to, and that recording's shard.
     last_target: Option<(RecordingId, u32)>,
@@ -95,7 +96,7 @@ impl StoreService {
         let is_too_much = request.more.len() > MORE_MAX || bytes > MORE_BYTES_MAX || request.rewrites;
         if !request.more.is_empty() && is_too_much {
             let message = format!(
-                "a batched append is limited to {MORE_MAX} extra chunks and {MORE_BYTES_MAX} bytes, and cannot rewrite"
+                "the batched append has more than {MORE_MAX} extra chunks or {MORE_BYTES_MAX} bytes, or is part of a log rewrite"
             );
             return Err(Status::invalid_argument(message));
         }
@@ -212,7 +213,8 @@ impl StoreService {
             // Subscribe before checking, so that a change in between is not missed.
             let changed = self.catalog.changed().notified();
             let (key, chunks) = self.catalog.chunks_at(shard, id, from).map_err(internal)?;
-            // A rewrite can change the chunk boundaries between iterations.
+            // The log may have been rewritten into larger chunks since the last iteration, which changes the
+            // chunk boundaries.
             if chunks.is_empty() {
                 let row = self.recording_row(shard, id)?;
                 if !follows || row.state != RecordingState::Recording {

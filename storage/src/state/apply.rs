@@ -205,7 +205,8 @@ impl ApplyContext<'_, '_> {
             Some(row) if row.state == RecordingState::Deleted => {
                 return refused(if fence { Refusal::NotFound } else { Refusal::BeingDeleted });
             }
-            // A retry gets the same answer, even after the recording has ended.
+            // The same token means that the writer is retrying its request, so repeat the answer even if the
+            // recording has ended since.
             Some(row) if row.token == token => return Ok(opened(&row)),
             Some(row) if row.state != RecordingState::Recording => return refused(Refusal::Sealed),
             Some(row) if !fence => return refused(Refusal::Fenced { epoch: row.epoch }),
@@ -330,7 +331,7 @@ impl ApplyContext<'_, '_> {
             return Ok(match existing {
                 Some(chunk) if chunk.id == chunk_id => Outcome::Committed { events: row.chain.events },
                 _ => Outcome::Refused(Refusal::Conflict(format!(
-                    "another chunk is committed at event {}",
+                    "a different chunk is already committed at event {}",
                     header.first_event
                 ))),
             });
@@ -375,8 +376,9 @@ impl ApplyContext<'_, '_> {
         Ok(Outcome::Committed { events })
     }
 
-    /// Adds a snapshot row. The root block may be in another shard, so the service has already checked that
-    /// the recording owns it. That remains true until the recording is deleted, which is checked here.
+    /// Adds a snapshot row. The snapshot's root block may be in another shard, so it is the gRPC service that
+    /// checks that the recording owns the block. Only deleting the recording can invalidate that check, and
+    /// this function refuses a deleted recording.
     fn add_snapshot(&mut self, id: RecordingId, epoch: u64, row: SnapshotPlace) -> Result<Outcome, Error> {
         if let Err(refusal) = self.writable(id, epoch)? {
             return refused(refusal);

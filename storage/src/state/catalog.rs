@@ -256,7 +256,7 @@ impl Catalog {
         Ok(packs)
     }
 
-    /// Returns the pack in a group that `hint` points at.
+    /// Returns the pack that is indexed under `hint`, a prefix of the hash of one of its blocks.
     pub fn pack_for_hint(&self, group: u32, hint: Hint) -> Result<Option<Hash>, Error> {
         let name = self.raw(&Key::hint(group, hint).0)?;
         Ok(name.and_then(|name| Hash::from_slice(&name).ok()))
@@ -294,8 +294,8 @@ impl Catalog {
         (overlay.active.len(), overlay.bytes)
     }
 
-    /// Freezes the pending changes and returns them for writing. Returns `None` if the previously frozen
-    /// changes are still being written.
+    /// Sets the pending changes aside as an immutable (frozen) batch, and returns the batch for writing to
+    /// disk. Returns `None` if the previous batch is still being written.
     pub fn freeze(&self) -> Option<Arc<Changes>> {
         let mut overlay = self.overlay.write();
         if overlay.frozen.is_some() {
@@ -307,7 +307,7 @@ impl Catalog {
         Some(frozen)
     }
 
-    /// Drops the frozen changes from the overlay. Call this once they have been written.
+    /// Drops the batch that `freeze` returned from memory. Call this once the batch has been written to disk.
     pub fn thaw(&self) {
         self.overlay.write().frozen = None;
     }

@@ -143,7 +143,8 @@ pub enum Command {
     DropOwner {
         /// The deleted recording.
         owner: RecordingId,
-        /// An index of this group's log from before the caller saw that the recording was deleted.
+        /// An index in this group's log, which the caller read before it confirmed that the recording is
+        /// deleted.
         until: u64,
     },
     /// Removes the row of a deleted recording, after all of its blocks have been released.
@@ -151,7 +152,7 @@ pub enum Command {
         /// The deleted recording.
         recording: RecordingId,
     },
-    /// Marks a recording as deleted that owns blocks but was never opened.
+    /// Marks a recording as deleted because it uploaded blocks but was never opened.
     Abandon {
         /// The abandoned recording.
         recording: RecordingId,
@@ -163,12 +164,13 @@ pub enum Command {
         /// The proposed shard.
         shard: u32,
     },
-    /// Removes the shard assignment of a recording that no longer exists. Refused if an entry after `until`
-    /// placed the recording again.
+    /// Removes the shard assignment of a recording that no longer exists. Refused if a log entry after index
+    /// `until` assigned the recording to a shard again.
     Unplace {
         /// The recording whose assignment is removed.
         recording: RecordingId,
-        /// An index of group 0's log from before the caller saw that the recording no longer exists.
+        /// An index in group 0's log, which the caller read before it confirmed that the recording no longer
+        /// exists.
         until: u64,
     },
     /// Sets the address and desired state of a replica.
@@ -256,7 +258,8 @@ impl Command {
         }
     }
 
-    /// Returns the lowest entry version that can hold this command. Older releases reject that version.
+    /// Returns the lowest entry format version that can hold this command. Releases that do not know the
+    /// command reject entries of that version.
     fn version(&self) -> u8 {
         let level = if matches!(self, Command::Level { .. }) { 1 } else { self.level() };
         VERSION_OF_LEVEL_0 + level as u8

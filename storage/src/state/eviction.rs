@@ -79,7 +79,8 @@ impl ApplyContext<'_, '_> {
                 let location = Location::in_archive(object, at, chunk.at.bytes, chunk.at.crc);
                 ChunkRow { at: location, ..chunk }.encode(&mut archived_page);
                 self.rows.retain(location);
-                // An evicted chunk switches to its new archive location, because the old copy may be damaged.
+                // If the chunk is already evicted, point it at the newly archived copy, because the previous
+                // archived copy may be damaged.
                 let now = if chunk.at.object().is_some() { location } else { chunk.at };
                 self.rows.release(chunk.at);
                 self.rows.retain(now);
@@ -98,7 +99,8 @@ impl ApplyContext<'_, '_> {
 
     pub(crate) fn evict(&mut self, id: RecordingId) -> Result<Outcome, Error> {
         self.rows.put(&Key::evicted(self.group, id), &());
-        // Do this even if the recording is already evicted, because it may have gained packs since then.
+        // Evict the packs even if the recording is already marked as evicted, because it may have gained
+        // packs since then.
         for pack in self.packs_of(id)? {
             self.demote_owner(pack, id)?;
             self.evict_pack_if_unneeded(pack)?;
@@ -106,7 +108,8 @@ impl ApplyContext<'_, '_> {
         self.evict_log(id)
     }
 
-    /// Points the recording's chunks at the archive. Does nothing unless this is the recording's own shard.
+    /// Points the recording's chunks at the archive. Does nothing in shards other than the one that stores
+    /// the recording's log.
     fn evict_log(&mut self, id: RecordingId) -> Result<Outcome, Error> {
         let key = Key::archived(self.group, id);
         let Some(archived) = self.rows.get::<ArchivedRow>(&key)? else { return Ok(Outcome::Done) };
@@ -206,7 +209,8 @@ impl ApplyContext<'_, '_> {
         Ok(pages.iter().flat_map(|(_, page)| page.as_chunks().0.iter().copied().map(Hash)).collect())
     }
 
-    /// Returns the key and id of the next primary owner of a block or pack, preferring non-evicted owners.
+    /// Chooses the recording that becomes the next primary owner of a block or pack, preferring one that is
+    /// not evicted. Returns the key of its owner row and its id.
     pub(crate) fn next_owner(&self, hash: Hash) -> Result<Option<(Vec<u8>, RecordingId)>, Error> {
         for kind in [b'o', b'u'] {
             if let Some((key, _)) = self.rows.first(Key::span_of(self.group, kind, &hash.0))? {
@@ -217,7 +221,8 @@ impl ApplyContext<'_, '_> {
         Ok(None)
     }
 
-    /// Marks `owner` as an evicted owner of a pack. If it was primary, a non-evicted owner replaces it.
+    /// Records that the recording `owner` no longer needs a local copy of a pack. If it was the pack's
+    /// primary owner, an owner that is not evicted takes its place.
     fn demote_owner(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(()) };
@@ -237,7 +242,8 @@ impl ApplyContext<'_, '_> {
         Ok(())
     }
 
-    /// Marks `owner` as a non-evicted owner of a pack. It becomes primary if the primary owner is evicted.
+    /// Records that the recording `owner` needs a local copy of a pack. It becomes the pack's primary owner
+    /// if the current primary owner is evicted.
     fn promote_owner(&mut self, hash: Hash, owner: RecordingId) -> Result<(), Error> {
         let key = Key::block(self.group, hash);
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(()) };

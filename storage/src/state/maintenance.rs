@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 /// The number of rows that a scan reads at a time.
 const SCAN_ROWS: usize = 512;
-/// Compaction writes 1/N of a segment at a time, so that each write also fits in a short segment.
+/// Compaction writes 1/N of a segment at a time, so that each write also fits in the smaller segments that
+/// are used on a full disk.
 const MOVE_FRACTION: u64 = 16;
 /// Small ranges are combined into frames of about this many bytes when they are moved.
 const MOVE_FRAME_BYTES: usize = 256 << 10;
@@ -42,14 +43,14 @@ pub struct Checkpoint {
     pub below: u64,
     /// Whether segments may be recycled. This is false while a Raft snapshot points into the journal.
     pub may_recycle: bool,
-    /// The live bytes of each segment at the moment the rows were frozen.
+    /// The live bytes of each segment at the moment when the checkpoint's rows were captured.
     pub live: BTreeMap<u64, u64>,
 }
 
 /// One unit of maintenance work.
 #[derive(Debug)]
 pub struct Job {
-    /// The frozen row changes, which are written to disk first.
+    /// The batch of changed rows, which the job writes to disk first.
     pub changes: Arc<Changes>,
     /// The groups whose rows are copied for a Raft snapshot, each with its applied index and membership.
     pub snapshots: Vec<(u32, GroupRow)>,

@@ -21,7 +21,8 @@ impl ApplyContext<'_, '_> {
         if self.rows.has(&Key::evicted(self.group, owner))? {
             self.rows.put(&Key::evicted_owner(self.group, hash, owner), &());
         } else if self.rows.has(&Key::evicted(self.group, row.owner))? {
-            // The primary owner must be a non-evicted owner whenever there is one.
+            // Make the new owner the primary owner, because an evicted recording may be the primary owner
+            // only if all owners are evicted.
             self.rows.put(&Key::evicted_owner(self.group, hash, row.owner), &());
             self.rows.put(&Key::block(self.group, hash), &BlockRow { owner, ..*row });
         } else {
@@ -30,8 +31,8 @@ impl ApplyContext<'_, '_> {
         Ok(true)
     }
 
-    /// Records that this entry relies on the recording's blocks or shard assignment, which protects them from
-    /// a delayed cleanup of an earlier recording with the same id.
+    /// Records that the current log entry uses the recording's blocks or shard assignment. A delayed cleanup
+    /// of an earlier recording with the same id then leaves them alone.
     pub(crate) fn record_use(&mut self, id: RecordingId) {
         self.rows.put(&Key::last_use(self.group, id), &self.index);
     }
@@ -143,7 +144,8 @@ impl ApplyContext<'_, '_> {
                 self.rows.put(&key, &BlockRow { at, raw_bytes: at.bytes, owner });
                 self.rows.retain(at);
                 for hint in &hints {
-                    // The newest pack wins, because future recordings are most likely to resemble it.
+                    // Point the hint at this pack even if it pointed at an older one, because future
+                    // recordings are most likely to resemble the newest pack.
                     self.rows.put_raw(Key::hint(self.group, *hint).0, pack.to_vec());
                 }
                 self.rows.put_raw(Key::hints_of(self.group, pack).0, hints.into_flattened());
@@ -271,7 +273,7 @@ mod tests {
         assert_eq!(apply(&catalog, 1, 13, put(), b"block"), Outcome::Done);
         assert_eq!(apply(&catalog, 1, 14, drop_owner(10), b""), late());
         assert!(catalog.owns(1, hash, ID).unwrap());
-        // Pinning a block that the recording already owns also protects it.
+        // Pinning a block that the recording already owns also protects the block from the delayed cleanup.
         let pin = Command::Pin { owner: ID, hashes: vec![hash] };
         assert_eq!(apply(&catalog, 1, 15, pin, b""), Outcome::Missing(vec![false]));
         assert_eq!(apply(&catalog, 1, 16, drop_owner(14), b""), late());

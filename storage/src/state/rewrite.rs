@@ -60,7 +60,7 @@ impl ApplyContext<'_, '_> {
             Err(refusal) => return refused(refusal),
         };
         if row.chain.last_chunk == last && row.rewritten_from == old {
-            // This is a retry of an adoption that already succeeded.
+            // The chunks have already been replaced, so this command is a retry.
             return Ok(Outcome::Done);
         }
         let Some(new) = row.rewriting.take() else {

@@ -146,7 +146,7 @@ impl Rows for SledRows {
                 match is_flushed.recv_timeout(Duration::from_secs(1)) {
                     Ok(flushed) => return Ok(flushed?),
                     Err(RecvTimeoutError::Disconnected) => return Err(Error::Row("sled panicked".into())),
-                    // If the flush is waiting for a batch that has failed, only a second flush wakes it.
+                    // A flush that waits for a failed background write hangs until a second flush wakes it.
                     Err(_) if tree.context.global_error().is_err() => drop(tree.flush()),
                     Err(_) => {}
                 }

@@ -57,7 +57,8 @@ const PAGE_BYTES: u64 = 4 << 20;
 const PAGE_HASHES: usize = 120;
 /// A prefix of a block's hash, used to find packs that contain the block.
 pub type Hint = [u8; 8];
-/// The maximum number of hints for one pack, chosen so that they fit in one row.
+/// The maximum number of hints (indexed block hash prefixes) for one pack, chosen so that they fit in one
+/// row.
 pub const HINTS_MAX: usize = 256;
 /// The key kind of the pages that list an owner's blocks.
 pub const OWNED_BLOCKS: u8 = b'q';
@@ -221,7 +222,8 @@ pub fn chunks_of(page: &[u8]) -> impl DoubleEndedIterator<Item = ChunkRow> {
 
 /// Returns whether a page of chunks is full.
 pub fn is_page_full(page: &[u8]) -> bool {
-    // The data is limited too, because a page is sent to peers in one message with all of its chunks.
+    // Also limit the total size of the page's chunks, because a page is sent to peers in one message together
+    // with those chunks.
     let length = |chunk: &[u8]| u64::from(u32::from_le_bytes(chunk[12..16].try_into().expect("4 bytes")));
     let bytes: u64 = page.chunks_exact(CHUNK_BYTES).map(length).sum();
     page.len() >= CHUNK_BYTES * PAGE_CHUNKS || bytes >= PAGE_BYTES
@@ -238,7 +240,8 @@ pub fn is_owner_page_full(page: &[u8]) -> bool {
 pub struct BlockRow {
     pub at: Location,
     pub raw_bytes: u32,
-    /// The primary owner. Each additional owner has a separate row.
+    /// The primary owner, which is one of the recordings that refer to this block or pack. Each of the others
+    /// has a separate row.
     pub owner: RecordingId,
 }
 
@@ -422,7 +425,8 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// The kinds of rows that contain a [`Location`]. Scanning only these skips the hints, which are most rows.
+/// The kinds of rows that contain a [`Location`]. Scanning only these kinds is much faster, because most rows
+/// are hints, which contain no location.
 pub const KINDS_WITH_LOCATIONS: [u8; 7] = *b"bcgmrwy";
 
 /// Returns the locations that a row points at, in the journal or in the archive.

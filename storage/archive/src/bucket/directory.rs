@@ -112,7 +112,7 @@ impl Directory {
         fs::remove_file(&path)?;
         sync_parent(&path)?;
         if let Some((folder, _)) = name.rsplit_once('/').filter(|(folder, _)| is_recording_folder(folder)) {
-            // This fails unless the folder is empty.
+            // Remove the folder if it is now empty. The call fails harmlessly otherwise.
             let _ = fs::remove_dir(self.root.join(folder));
         }
         Ok(())
@@ -130,7 +130,8 @@ fn inherit(file: &File, root: &Metadata, mask: u32) {
         let _ = fchown(file, None, Some(root.gid()));
     }
     let has_group = file.metadata().is_ok_and(|own| own.gid() == root.gid());
-    // The root's group permissions were not meant for another group.
+    // If the file could not be given the root directory's group, drop the group permissions, because they
+    // would apply to a different group.
     let inherited = root.mode() & if has_group { 0o7777 } else { 0o707 };
     let _ = file.set_permissions(Permissions::from_mode((inherited | 0o700) & mask));
 }

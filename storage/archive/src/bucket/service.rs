@@ -17,8 +17,8 @@ use tokio_stream::StreamExt;
 /// The default time to wait for the next byte of a response.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const TIMEOUT_VARIABLE: &str = "HEDDLE_ARCHIVE_TIMEOUT";
-/// The timeout of a whole request, as a multiple of the read timeout. It allows for an object of about 16
-/// MiB.
+/// The timeout of a whole request, as a multiple of the read timeout. It is long enough to transfer an object
+/// of about 16 MiB.
 const TIMEOUTS_PER_REQUEST: u32 = 15;
 /// An upload above this size gets no read timeout, because the service sends nothing until it has the last
 /// byte.
@@ -37,7 +37,8 @@ impl Service {
     /// Connects to a bucket. Credentials and endpoints come from the environment, for example
     /// `AWS_ACCESS_KEY_ID`.
     pub(super) fn open(scheme: &str, bucket: &str, prefix: String) -> Result<Service> {
-        // This fails only if the process has already chosen a provider.
+        // Ignore the result, because this fails only if the process has already installed a TLS crypto
+        // provider.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
         let (url, read_timeout) = (format!("{scheme}://{bucket}"), timeout()?);
         let request_timeout = read_timeout * TIMEOUTS_PER_REQUEST;
@@ -63,8 +64,9 @@ impl Service {
             match client.put_opts(&path, bytes.clone().into(), options.clone()).await {
                 Ok(_) => Ok(true),
                 Err(Error::AlreadyExists { .. }) => Ok(false),
-                // A service may answer "already exists" and disconnect before it has read the upload. The client
-                // then loses that answer on every attempt.
+                // A service may answer "already exists" and disconnect before it has read the upload. The
+                // client then sees only a broken connection on every attempt, so check whether the object
+                // exists.
                 Err(error) if is_interrupted(&error) && self.client.head(&path).await.is_ok() => Ok(false),
                 Err(error) => Err(error),
             }

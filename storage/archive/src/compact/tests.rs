@@ -104,8 +104,8 @@ async fn detects_a_corrupt_compacted_object() {
     }
 }
 
-/// Whatever state its compacted form is in, an undeleted object must not be stored against objects that
-/// depend on it.
+/// If an operator recovers the deleted plain form of an object, compacting it again must not compress it
+/// against objects that depend on it. This holds even if its compacted form is missing or corrupt.
 #[tokio::test]
 async fn compacts_an_undeleted_base_without_losing_data() {
     for compacted_form in ["intact", "corrupt", "missing"] {

@@ -30,7 +30,7 @@ enum Contents {
 }
 
 impl Sweep<'_> {
-    /// Returns the orphans whose contents are all stored, intact, in other objects.
+    /// Returns the unreferenced objects whose contents are all stored, intact, in other objects.
     pub(super) async fn duplicates(
         &self,
         orphans: &[&ListedObject],
@@ -40,7 +40,7 @@ impl Sweep<'_> {
             orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
         let (bucket, mut examined) = (&self.archive.bucket, vec![]);
         for orphan in chosen {
-            // An object that cannot be read is simply not known to be a duplicate.
+            // Keep an object that cannot be read, because it cannot be shown to be a duplicate.
             if let Ok(Some(contents)) = self.contents(&orphan.name).await {
                 examined.push((&orphan.name, contents));
             }

@@ -64,7 +64,8 @@ impl Summary {
     fn is_covered_by(&self, deletion: &Deletion, hold_released_unix_ms: u64) -> bool {
         let is_held = self.is_held && hold_released_unix_ms < self.archived_unix_ms;
         let was_known = deletion.archived_unix_ms == self.archived_unix_ms;
-        // A later entry belongs to a recording that was imported or restored again.
+        // An entry that was written after the deletion belongs to a recording that has since been imported or
+        // restored, so the deletion does not apply.
         let is_later = !was_known && self.archived_unix_ms > deletion.at_unix_ms;
         !is_held && !is_later && !deletion.extent.is_part_of(self.extent)
     }
@@ -168,21 +169,24 @@ impl Sweep<'_> {
     ) -> Result<Option<Evidence>> {
         let Some(newest) = generations.last() else { return Ok(None) };
         let intact = generations.iter().filter_map(|entry| entry.summary.as_ref().ok());
-        // The evidence must cover the last entry by generation and by time; `History::held` explains why.
+        // The deletion must apply both to the entry with the highest generation and to the entry with the
+        // latest time, because these can differ (see `History::held`).
         let latest = intact.clone().max_by_key(|summary| summary.archived_unix_ms);
         let last: Vec<&Summary> = latest.into_iter().chain(intact.clone().next_back()).collect();
         let is_latest = latest.is_none_or(|latest| latest.archived_unix_ms == newest.archived_unix_ms());
         if is_latest && log.has_entry(&newest.name, newest.archived_unix_ms()) {
             return Ok(Some(Evidence::RecordedDeletion));
         }
-        // If another cluster wrote the entry, then a user of this one has only deleted a copy, as in a restore drill.
+        // Keep an entry that another cluster wrote. This cluster has then deleted only its own copy of the
+        // recording, for example after testing a restore.
         if newest.name.owner != self.archive.settings.owner {
             return Ok(None);
         }
         let (id, is_held) = (newest.name.recording, last.iter().any(|summary| summary.is_held));
         if let Some(deletion) = self.catalog.deletion(id).await? {
             let released = if is_held { self.catalog.hold_released_unix_ms(id).await? } else { 0 };
-            // A damaged entry may have a legal hold, unless the store knew of it.
+            // A damaged entry could contain a legal hold. Delete it only if the store knew of that entry when
+            // it deleted the recording, or if the operator passed `--remove-unreferenced`.
             let covers_damaged = newest.summary.is_ok()
                 || self.options.removes_unreferenced
                 || self.target == Target::Archive && deletion.generation >= newest.name.generation;
@@ -194,7 +198,7 @@ impl Sweep<'_> {
         Ok((self.options.removes_unreferenced && is_removable).then_some(Evidence::OperatorRequest))
     }
 
-    /// Reports the recordings that the store has archived and that have no entry.
+    /// Reports the recordings that the store lists as archived but that have no entry in the archive.
     async fn report_lost_entries(
         &self,
         rows: &HashMap<RecordingId, v1::RecordingRow>,
@@ -202,7 +206,7 @@ impl Sweep<'_> {
         swept: &mut SweepReport,
     ) -> Result<()> {
         for (id, row) in rows.iter().filter(|(id, row)| row.archived.is_some() && !listed.contains_key(id)) {
-            // A push may have finished after the listing.
+            // List this recording's entries again, because it may have been archived after the first listing.
             if entries::list_for_recording(&self.archive.bucket, *id).await?.is_empty() {
                 let name = ManifestSummary::from_manifest(&row.manifest).name;
                 swept
@@ -213,7 +217,8 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Returns how many of a recording's oldest entries are replaced by its current one.
+    /// Returns how many of a recording's oldest entries can be deleted because its current entry replaces
+    /// them.
     async fn count_replaced(
         &self,
         generations: &[Stored],
@@ -236,7 +241,8 @@ impl Sweep<'_> {
         if older.is_empty() || !current.objects.iter().all(|object| present.contains(object)) {
             return Ok(0);
         }
-        // Objects that all these entries share stay in any case. The others are read to verify the replacement.
+        // Before deleting the older entries, verify the objects that are new in the current entry. Objects
+        // that all the entries share need no check, because they are kept either way.
         let is_shared = |object: &u64| {
             older
                 .iter()

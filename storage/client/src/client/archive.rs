@@ -142,7 +142,8 @@ impl StoreClient {
             Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
             Ok(Err(status)) => match StoreError::from(status) {
                 StoreError::Unavailable(_) => Ok(None),
-                // Release 0.5.0 refuses a method that it does not know, in one of these two ways.
+                // Release 0.5.0 does not have this method, and refuses it with one of these two permission
+                // errors.
                 StoreError::Denied(why)
                     if why.contains("the role part") || why.contains("of all recordings") =>
                 {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// The wait for a response before the replica gets a health check, and also the timeout of that check. The
-/// check is needed because connections to a frozen or partitioned replica stay open.
+/// How long to wait for a response before checking the replica's health, and also the timeout of that health
+/// check. The check is needed because connections to a frozen or partitioned replica stay open.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(450);
 // A client must fail over to another replica within one second.
 const _: () = assert!(2 * HEALTH_CHECK_TIMEOUT.as_millis() <= 1000);

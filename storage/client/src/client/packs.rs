@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// The number of recent uploads to remember. The replica that serves the next lookup may not have applied
-/// them yet.
+/// The number of recently uploaded packs to remember. The next block lookup lists them, so that the replica
+/// that serves it can wait until it has applied those uploads.
 const RECENT_MAX: usize = 32;
 
 /// The most recently uploaded packs, each with its recording. Clones share the list.
@@ -38,8 +38,9 @@ impl RecentPacks {
         }
     }
 
-    /// Removes and returns the hashes of a recording's recent packs. A replica needs to wait for each pack
-    /// only once.
+    /// Returns the concatenated hashes of the packs that were recently uploaded for a recording, and forgets
+    /// them. The next block lookup sends these hashes, so that the replica waits until it has the packs.
+    /// Later lookups need not wait again.
     fn take(&self, owner: RecordingId) -> Vec<u8> {
         let mut all = self.all();
         let packs =
@@ -113,8 +114,8 @@ impl StoreClient {
         }
     }
 
-    /// Makes a recording refer to these packs. Returns the positions, counted from 1, of the packs that no
-    /// longer exist.
+    /// Adds references from a recording to these packs. Returns the 1-based positions in the list of the
+    /// packs that no longer exist.
     async fn refer(&self, owner: RecordingId, shards: u32, names: &[u8]) -> Result<HashSet<u32>, StoreError> {
         let mut by_shard: BTreeMap<u32, Vec<(u32, Hash)>> = BTreeMap::new();
         for (number, pack) in (1..).zip(names.as_chunks().0.iter().copied().map(Hash)) {
@@ -150,8 +151,8 @@ impl StoreClient {
         Ok((indices.len() as u64, bytes))
     }
 
-    /// Makes a recording refer to those of the packs that the store has. Returns whether each pack is
-    /// missing.
+    /// Adds references from a recording to each of these packs that the store has. Returns, for each pack,
+    /// whether it is missing.
     #[boxed]
     pub async fn pin_packs(&self, owner: RecordingId, packs: &[Hash]) -> Result<Vec<bool>, StoreError> {
         let names: Vec<u8> = packs.iter().flat_map(|name| name.0).collect();

@@ -16,9 +16,10 @@ use tonic::{Code, Request, Response, Status};
 /// The state that orders the writes of a client and its clones.
 pub(super) struct Session {
     id: u64,
-    /// Increases whenever an attempt is abandoned.
+    /// A counter that increases whenever the client abandons a write attempt.
     generation: AtomicU64,
-    /// The last known leadership stamp of each replica, by its index.
+    /// The last known leadership stamp of each replica, by replica index. A stamp changes with every Raft
+    /// term.
     stamps: Mutex<HashMap<usize, u64>>,
 }
 
@@ -31,17 +32,18 @@ impl Session {
         self.stamps.lock()
     }
 
-    /// Returns the leadership stamp of a replica, and asks for it on first use.
+    /// Returns a replica's leadership stamp, which write attempts must carry. Fetches the stamp from the
+    /// replica on first use.
     async fn stamp(&self, replica: usize, mut client: Client) -> Result<u64, Status> {
         let known = self.stamps().get(&replica).copied();
         if let Some(stamp) = known {
             return Ok(stamp);
         }
         let stamp = match client.replicas(v1::ReplicasRequest {}).await {
-            // Releases before 0.6.0 send no stamp and ignore ours.
+            // Releases before 0.6.0 send no leadership stamp, and ignore the one in a request.
             Ok(reply) => stamp_of(reply.metadata()).unwrap_or(0),
             Err(status) if is_transient(&status) => return Err(status),
-            // The write itself reports a refusal more precisely.
+            // Ignore the error, because the write that follows will fail with a more precise one.
             Err(_) => 0,
         };
         self.stamps().insert(replica, stamp);
@@ -49,7 +51,8 @@ impl Session {
     }
 }
 
-/// An attempt that was sent. Dropping it without an answer, as a timeout does, starts a new generation.
+/// A write attempt that awaits its answer. Dropping it unanswered, as a timeout does, increments the client's
+/// generation, so that the leader rejects the attempt if it arrives late.
 struct InFlight<'a> {
     session: &'a Session,
     generation: u64,
@@ -65,8 +68,8 @@ impl Drop for InFlight<'_> {
 }
 
 impl StoreClient {
-    /// Sends a write to the leader and retries it like [`StoreClient::call`]. After this or a later write of the
-    /// client has been applied in a shard, no abandoned attempt is applied there.
+    /// Sends a write to the leader and retries it like [`StoreClient::call`]. Once a shard has applied this
+    /// write or a later one from this client, the shard never applies an abandoned attempt of this write.
     pub(super) async fn write<M: Clone, T, Fut>(
         &self,
         route: impl Into<Route>,

@@ -128,7 +128,7 @@ impl Replica {
         answer.try_recv().unwrap()
     }
 
-    /// Stores block `number`, which has an owner of its own.
+    /// Stores block `number` for a recording that owns no other block.
     fn put(&mut self, number: u8) -> Answer {
         let blocks = vec![(Hash([number; 32]), BLOCK_BYTES as u32, BLOCK_BYTES as u32)];
         self.propose(
@@ -160,7 +160,7 @@ fn deleting_frees_disk_space_without_further_writes() {
     let mut replica = Replica::open(&dir);
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
     assert!(!replica.core.is_full && replica.disk.used_bytes() >= 7 * SEGMENT);
-    // Every segment keeps some live bytes.
+    // Release five of every six blocks, so that every segment still has some live bytes.
     (0..48).filter(|number| number % 6 != 0).for_each(|number| replica.delete(number));
     replica.wait_a_minute();
     assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
@@ -178,7 +178,7 @@ fn a_full_replica_keeps_accepting_small_rows_and_recovers_after_deletions() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(&dir);
     let count = replica.fill();
-    // Each heartbeat takes a disk block, so together they exceed the reserve.
+    // Each heartbeat write takes a whole disk block, so together they need more than the reserved disk space.
     for _ in 0..400 {
         let heartbeat =
             Command::MetaWrite { epoch: 0, puts: vec![("coordinator".into(), 8)], deletes: vec![] };
