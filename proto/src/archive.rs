@@ -4,8 +4,8 @@ use crate::wire::RecordingState;
 use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 
-/// The pseudo build name of archive tasks. A node that can access archives advertises it among its emulator
-/// builds.
+/// The name that archive tasks require in place of an emulator version. A node that can access archives
+/// advertises this name among its emulator versions.
 pub const ARCHIVER: &str = "archive";
 
 /// The operation that an archive task performs on a recording.
@@ -38,14 +38,18 @@ pub struct Archived {
     pub lacks_emulator: bool,
 }
 
-/// The prefix of the notes that hold a [`Deletion`]. The recording's id follows.
+/// The key prefix of the coordinator notes that hold a [`Deletion`]. The rest of the key is the recording's
+/// id.
 pub const DELETED_NOTES: &str = "archive/deleted/";
-/// The prefix of the notes that hold a [`HoldRelease`]. The recording's id follows.
+/// The key prefix of the coordinator notes that hold a [`HoldRelease`]. The rest of the key is the
+/// recording's id.
 pub const RELEASED_NOTES: &str = "archive/released/";
-/// The prefix of the notes that hold an [`AuditAttempt`]. The recording's id follows.
+/// The key prefix of the coordinator notes that hold an [`AuditAttempt`]. The rest of the key is the
+/// recording's id.
 pub const AUDITED_NOTES: &str = "audited/";
 
-/// The store's record that it deleted a recording. Sweeps and backups delete their copies only on this evidence.
+/// The store's record that it deleted a recording. Archive sweeps and backups delete their copy of a
+/// recording only if this record exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deletion {
     /// The deleted recording.
@@ -54,7 +58,7 @@ pub struct Deletion {
     pub at_unix_ms: u64,
     /// The generation of the recording's last entry that the store knew of, or zero if it was not archived.
     pub generation: u64,
-    /// The `archived_unix_ms` of that entry, or zero.
+    /// The `archived_unix_ms` of the recording's last archive entry, or zero if it was not archived.
     pub archived_unix_ms: u64,
     /// How much of the recording the store had.
     pub extent: Extent,
@@ -69,7 +73,7 @@ pub struct HoldRelease {
     pub at_unix_ms: u64,
 }
 
-/// The record that an audit chose a recording, whatever the result was.
+/// A record that an audit selected a recording for replay, regardless of the replay's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditAttempt {
     /// The recording.
@@ -78,7 +82,7 @@ pub struct AuditAttempt {
     pub at_unix_ms: u64,
 }
 
-/// How much of a recording one copy of it has.
+/// The size of one copy of a recording, used to detect that the copy is incomplete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The number of events in the log.

@@ -33,7 +33,8 @@ pub const EVENTS_MAX: usize = 1 << 20;
 const MAGIC: &[u8; 4] = b"HDLC";
 const VERSION: u16 = 2;
 const CODEC_ZSTD: u8 = 1;
-/// A fast level, because compressing a live log must not slow the guest. A sealed log may be recompressed.
+/// The zstd level for chunks. It is a fast level, because compressing a live log must not slow the guest. A
+/// sealed log may be recompressed.
 const ZSTD_LEVEL: i32 = 3;
 
 /// An error in decoding or validating a chunk.
@@ -254,7 +255,7 @@ impl Chunk {
         let (first_icount, last_icount) = (columns.first_icount, columns.last_icount);
         assert!(
             events > 0 && events as usize <= EVENTS_MAX,
-            "a chunk must have between 1 and EVENTS_MAX events"
+            "cannot encode a chunk with no events or more than EVENTS_MAX events"
         );
         let raw = columns.take();
         let payload = compress(&raw, ZSTD_LEVEL);
@@ -286,14 +287,20 @@ impl Chunk {
         let raw = decompress(&self.bytes[HEADER_BYTES..], raw_bytes)
             .ok_or(ChunkError::Malformed("cannot decompress the payload"))?;
         if raw.len() != raw_bytes {
-            return Err(ChunkError::Malformed("raw length differs from the header's"));
+            return Err(ChunkError::Malformed(
+                "the decompressed length differs from the length in the header",
+            ));
         }
         let events = columns::decode(&raw, &self.header)?;
         if events.first().map(|e| e.icount) != Some(self.header.first_icount) {
-            return Err(ChunkError::Malformed("first icount differs from the header's"));
+            return Err(ChunkError::Malformed(
+                "the first event's instruction count does not match the header",
+            ));
         }
         if events.last().map(|e| e.icount) != Some(self.header.last_icount) {
-            return Err(ChunkError::Malformed("last icount differs from the header's"));
+            return Err(ChunkError::Malformed(
+                "the last event's instruction count does not match the header",
+            ));
         }
         Ok(events)
     }

@@ -24,7 +24,7 @@ const LZ4: u8 = 4;
 /// The first byte of a page that is compressed with the word codec.
 const WORDS: u8 = 5;
 /// A page that the word codec cannot shrink below this size uses LZ4 instead. Such a page is text or code
-/// rather than kernel data. The limit is generous because the word codec takes a third of the time: the
+/// rather than kernel data. The limit is high because the word codec takes only a third of LZ4's time. The
 /// snapshots of a boot are only 1.3% larger than with a limit of half a page.
 const WORD_CODEC_BYTES_MAX: usize = PAGE * 7 / 8;
 /// The maximum input size of [`compress_small`].

@@ -15,7 +15,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Returns the opposite role.
+    /// Returns the other of the two thread roles.
     pub fn other(self) -> Role {
         match self {
             Role::Vcpu => Role::Iothread,
@@ -64,9 +64,11 @@ pub enum ClockKind {
 pub enum CheckpointKind {
     /// The start of the execution, before the first instruction.
     Init,
-    /// The call of `start_warp_timer`, when every vCPU is idle.
+    /// The emulator calls `start_warp_timer` because every vCPU is idle, to advance the virtual clock while
+    /// they sleep.
     ClockWarpStart,
-    /// The call of `account_warp_timer`, before guest code runs again.
+    /// The emulator calls `account_warp_timer` before guest code runs again, to add the idle time to the
+    /// virtual clock.
     ClockWarpAccount,
     /// Timers of the virtual clock are due.
     ClockVirtual,
@@ -145,7 +147,8 @@ pub enum Body {
     },
     /// Cheap running checksums, logged at fixed instruction counts to detect a divergence early.
     Check {
-        /// The checksum of the pc and registers at every event and check so far.
+        /// The running checksum of the pc and registers, sampled at every event so far, including check
+        /// events.
         value: u64,
         /// The checksum of all console output so far.
         output: u64,
@@ -154,8 +157,8 @@ pub enum Body {
     Digest {
         /// The root hash of the Merkle tree over the machine state.
         root: Hash,
-        /// `H(previous || events since || root)`. Once two executions differ, all their later history digests
-        /// differ.
+        /// The hash of the previous history digest, the events since that digest, and `root`. Once two
+        /// executions differ, all their later history digests differ.
         history: Hash,
     },
     /// The log is complete.

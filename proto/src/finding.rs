@@ -13,11 +13,13 @@ use serde::{Deserialize, Serialize};
 pub struct Cause {
     /// The kind of divergence, such as `state` or `wrong icount`.
     pub kind: String,
-    /// The last instruction before the states differed, disassembled. `None` unless a hunt found it.
+    /// The last instruction before the states differed, disassembled. `None` unless a hunt (a search for the
+    /// first differing instruction) found it.
     pub instruction: Option<String>,
     /// The names of the registers, pages or devices that differed, without their values.
     pub differs: Vec<String>,
-    /// The program counter at which the replay noticed the divergence. `None` if a hunt found the instruction.
+    /// The program counter at which the replay noticed the divergence. `None` if the exact instruction is
+    /// known from a hunt.
     pub pc: Option<u64>,
 }
 
@@ -40,7 +42,8 @@ pub enum Classification {
     /// A second replay gave a different result, so the cause may be nondeterminism or a faulty host.
     #[serde(rename = "unsure")]
     Flaky,
-    /// The emulator interprets logs differently from the emulator that recorded them, so it cannot verify them.
+    /// The replaying emulator interprets logs differently from the recording emulator, so it cannot verify
+    /// these recordings.
     #[serde(rename = "cantjudge")]
     Incompatible,
 }
@@ -61,8 +64,8 @@ pub struct Finding {
     pub recordings: Vec<String>,
     /// The instruction count of the divergence in the shortest recording.
     pub icount: u64,
-    /// The build that replayed the shortest recording, unless that build also made the recording. Stored findings
-    /// have `next` instead.
+    /// The emulator version that replayed the shortest recording, or `None` if the same version made the
+    /// recording. Stored findings omit this field and have `next` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub against: Option<String>,
     /// The command that investigates the finding. [`Finding::to_view`] sets it, so every stored finding has it.
@@ -79,7 +82,7 @@ impl Finding {
         self.occurrences.iter().any(|occurrence| occurrence.id == recording)
     }
 
-    /// Returns the command line that hunts the divergence in the shortest recording.
+    /// Returns the `heddle hunt` command line that locates the divergence in the shortest recording.
     pub fn next_step(&self) -> String {
         if let Some(next) = &self.next {
             return next.clone();
@@ -92,8 +95,8 @@ impl Finding {
         }
     }
 
-    /// Returns the finding in the form that notes store and JSON output shows, with `next` in place of `against`.
-    /// Clients of release 0.5.0 can read only this form.
+    /// Returns the finding in the form that the coordinator stores and JSON output shows, with `next` in
+    /// place of `against`. Clients of release 0.5.0 can read only this form.
     pub fn to_view(&self) -> Finding {
         Finding { against: None, next: Some(self.next_step()), ..self.clone() }
     }
@@ -103,7 +106,8 @@ impl Finding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplayOptions {
-    /// The maximum number of divergences that the coordinator hunts. It hunts the shortest recordings first.
+    /// The maximum number of divergences for which the coordinator searches for the first differing
+    /// instruction. It starts with the shortest recordings.
     pub hunts: usize,
 }
 

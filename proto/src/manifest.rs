@@ -53,7 +53,7 @@ pub enum EmulatorSpec {
     Builtin {
         /// The machine's configuration.
         machine: Box<MachineSpec>,
-        /// The instruction counts at which checks, digests and snapshots are taken.
+        /// The instruction counts at which state checksums, state digests and snapshots are taken.
         positions: Positions,
     },
     /// An external QEMU process.
@@ -143,13 +143,13 @@ pub struct Image {
     pub name: String,
 }
 
-/// The instruction counts at which checks, digests and snapshots are taken. Any two runs can be compared at
-/// them.
+/// The instruction counts at which state checksums (checks), state digests and snapshots are taken. Any two
+/// executions can be compared at these points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Positions {
-    /// The number of instructions between checks.
+    /// The number of instructions between state check events, which log cheap checksums.
     pub check_every: u64,
-    /// The number of instructions between digests. It must be a multiple of `check_every`.
+    /// The number of instructions between state digests. It must be a multiple of `check_every`.
     pub digest_every: u64,
     /// The number of instructions between snapshots, or zero for none. It must be a multiple of
     /// `digest_every`.
@@ -160,7 +160,8 @@ pub struct Positions {
 }
 
 impl Positions {
-    /// Returns the next instruction count after `icount` that has a check, digest or snapshot.
+    /// Returns the next instruction count after `icount` at which a state checksum, state digest or snapshot
+    /// is taken.
     pub fn next_after(&self, icount: u64) -> u64 {
         let fixed = (icount / self.check_every + 1).saturating_mul(self.check_every);
         let extra = self.snapshots_at.iter().copied().find(|at| *at > icount);
@@ -201,14 +202,15 @@ pub enum ManifestError {
 }
 
 impl Manifest {
-    /// Returns the snapshot at which a tail recording starts. Returns `None` for a recording that starts at
-    /// power-on or from a saved QEMU state.
+    /// Returns the snapshot at which the recording starts, if only the end of its execution was kept. Returns
+    /// `None` for a recording that starts at power-on or from a saved QEMU state.
     pub fn beginning<'s>(&self, snapshots: &'s [SnapshotRow]) -> Option<&'s SnapshotRow> {
         let first = || snapshots.iter().min_by_key(|snapshot| snapshot.event);
         self.is_tail.then(first).flatten()
     }
 
-    /// Returns the machine configuration and check positions, or `None` for a QEMU recording.
+    /// Returns the machine configuration and the instruction counts at which its state is checked, or `None`
+    /// for a QEMU recording.
     pub fn builtin(&self) -> Option<(&MachineSpec, &Positions)> {
         match &self.emulator {
             EmulatorSpec::Builtin { machine, positions } => Some((machine, positions)),

@@ -93,8 +93,9 @@ pub const BROUGHT: &str = "brought:";
 /// The prefix of the name of a QEMU version.
 pub const BUILD_PREFIX: &str = "qemu-";
 
-/// The replay cost of one event, in instructions. Measured, an event takes about 2.5 µs and an instruction 3
-/// ns. Snapshots are spaced, and replays are split into spans, by this cost.
+/// The time that replaying one event takes, expressed in instructions. In measurements, an event takes about
+/// 2.5 µs and an instruction 3 ns. This cost is used to space snapshots and to divide a replay into equal
+/// amounts of work.
 pub const EVENT_COST: u64 = 800;
 
 /// The names of QEMU's `ShutdownCause` values, indexed by value.

@@ -22,14 +22,14 @@ pub enum JobResult {
     Failed {
         /// The error message, usually from the task that failed.
         error: String,
-        /// Whether the job failed because no node has a suitable build or host, so that another cluster might
-        /// succeed.
+        /// Whether the job failed because no node has a suitable emulator version or host. The job might then
+        /// succeed on another cluster.
         #[serde(default)]
         incompatible: bool,
     },
-    /// The result of a hunt.
+    /// The result of a hunt, which searches for the first instruction at which a replay diverges.
     Hunt {
-        /// The number of spans that the hunt replayed in its first phase.
+        /// The number of spans (ranges between snapshots) that the hunt replayed in its first phase.
         spans: usize,
         /// The hunt's findings.
         #[serde(flatten)]
@@ -64,7 +64,7 @@ impl LastReplay {
     }
 }
 
-/// The findings of a hunt.
+/// The result of a hunt, which searches for the first instruction at which a replay diverges.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HuntResult {
     /// The first instruction after which the two machines differed.
@@ -73,7 +73,7 @@ pub struct HuntResult {
     pub inputs: Option<Vec<String>>,
     /// The index of the first span that diverged.
     pub bad_span: Option<usize>,
-    /// The two checks in the log between which the replay diverged.
+    /// The range between the last state check event that matched and the first that did not.
     pub interval: Option<Interval>,
     /// The instruction count of the snapshot at which the diverging span starts.
     pub last_good_snapshot: Option<u64>,
@@ -84,20 +84,20 @@ pub struct HuntResult {
     pub replayed_instructions: u64,
 }
 
-/// The range of a log between the last check that matched and the first check that failed.
+/// The range of a log between the last state check event that matched and the first that did not.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Interval {
-    /// The kind of mismatch at the failed check.
+    /// The kind of mismatch that ended the range.
     pub kind: DivergenceKind,
-    /// The position of the last check that matched.
+    /// The position of the last state check that matched.
     pub from: Position,
-    /// The position of the first check that failed.
+    /// The position of the first state check that failed.
     pub to: Position,
-    /// The event that the log has at the failed check.
+    /// The event that the log has at the failed state check.
     pub expected: Side,
     /// The event that the replay produced instead.
     pub found: Side,
-    /// The guest's program counter at the failed check.
+    /// The guest's program counter at the failed state check.
     pub pc: u64,
     /// The hart that `pc` belongs to, if the machine has several harts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -129,7 +129,7 @@ pub struct Repeated {
     pub same: bool,
 }
 
-/// The report on one span of a job.
+/// The report on one span of a job. A span is a range of the recording that one node replays.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SpanReport {
     /// The instruction count at which the span starts.
@@ -138,7 +138,7 @@ pub struct SpanReport {
     pub to: u64,
     /// The node that last worked on the span.
     pub node: String,
-    /// The number of the span's latest lease, counted from 1.
+    /// How many times the span has been leased to a node, including the current lease.
     pub attempt: u32,
     /// The name of a [`TaskState`]. It is a string, because a newer coordinator may send an unknown state.
     pub state: String,
@@ -228,7 +228,7 @@ pub struct ReplayReport {
     pub digest: Option<Hash>,
     /// A description of the machine state that the digests cover.
     pub coverage: Option<String>,
-    /// Whether the verdict comes from one continuous replay or from adjacent spans.
+    /// Whether the recording was replayed in one piece, or as separate spans between snapshots.
     pub proof: Proof,
     /// The elapsed time in seconds, including the time spent waiting for nodes.
     pub seconds: f64,
@@ -306,18 +306,18 @@ impl ReplayReport {
     }
 }
 
-/// The divergence report of a hunt.
+/// The report of a hunt, which locates the first instruction at which a replay diverges.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DivergenceReport {
     /// Whether the hunt found a divergence.
     pub outcome: JobOutcome,
-    /// The build that was compared with the build that made the recording.
+    /// The emulator version that was compared with the version that made the recording.
     pub against: String,
     /// The id of the hunt's job.
     pub job: String,
     /// The elapsed time in seconds, including the time spent waiting for nodes.
     pub seconds: f64,
-    /// The spans that the hunt replayed in its first phase.
+    /// The spans (ranges between snapshots) that the hunt replayed in its first phase.
     pub spans: Vec<SpanReport>,
     /// The hunt's findings.
     #[serde(flatten)]

@@ -49,8 +49,9 @@ impl Keep {
     /// Returns whether to keep a run that has just passed, given how many runs have failed so far and how many passing
     /// runs were already kept.
     ///
-    /// The decision is final, so that a long series never stores more than it keeps. A failure at the very end of a
-    /// series may therefore have no passing run of its own.
+    /// The decision is made once, right after each run, so that a long series never stores recordings that it
+    /// later deletes. If runs fail at the very end of a series, fewer passing runs than failed runs may
+    /// therefore be kept.
     pub fn keeps_passing_run(self, failed: u32, passing_kept: u32) -> bool {
         match self {
             Keep::Fail => passing_kept < failed.max(2),
@@ -154,8 +155,8 @@ pub fn failure_in<'a>(printed: &str, fail_on: &'a [String]) -> Option<&'a str> {
     }
 }
 
-/// Returns the id of the slot that a user means by `name`. The name is a slot id (`drive0`), a role
-/// (`kernel`, `initrd`), or the name of the file in the slot.
+/// Returns the id of the guest file (the [`Slot`]) that a user means by `name`. The name is a slot id
+/// (`drive0`), the file's purpose (`kernel`, `initrd`), or its file name.
 pub fn slot_of(manifest: &Manifest, name: &str) -> Option<String> {
     let slots = slots(manifest);
     let find =
@@ -192,7 +193,8 @@ pub fn slots(manifest: &Manifest) -> Vec<Slot> {
             files.chain(drives).collect()
         }
         EmulatorSpec::Qemu(spec) => {
-            // The option before a file gives the file's role: `-kernel {file:0}` makes file 0 the kernel.
+            // The QEMU option before a file gives the file's purpose: `-kernel {file:0}` makes file 0 the
+            // kernel.
             let role = |number: usize| {
                 let placeholder = format!("{{file:{number}}}");
                 let at = spec.arguments.iter().position(|argument| *argument == placeholder)?;

@@ -86,7 +86,7 @@ impl Slabs {
         // Search all slabs, because a long-lived string may pin the oldest slab.
         let free = self.slabs.iter_mut().position(|slab| slab.try_reclaim(SLAB_BYTES));
         let mut slab = free.and_then(|at| self.slabs.remove(at)).unwrap_or_default();
-        // This replaces a slab that is too small.
+        // If the slab is too small, this allocates a new one in its place.
         slab.reserve(bytes.max(SLAB_BYTES));
         self.slabs.push_back(slab);
         if self.slabs.len() > KEPT_MAX {

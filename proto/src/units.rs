@@ -79,16 +79,18 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A decimal number with an optional unit prefix. It keeps the digits as text to avoid floating-point rounding.
+/// A decimal number with an optional multiplier such as `k` or `m`. It keeps the digits as text to avoid
+/// floating-point rounding.
 struct Decimal {
     whole: String,
     fraction: String,
-    /// The power of the base that the prefix stands for: 0 without a prefix, 1 for `k`, and so on.
+    /// The exponent of the multiplier: 0 without a multiplier, 1 for `k`, 2 for `m`, and so on.
     exponent: u32,
 }
 
 impl Decimal {
-    /// Parses lower-case text. Underscores may separate digits, and a fraction requires a prefix.
+    /// Parses a lower-case number such as `20_000` or `1.5g`. Underscores may separate digits. A decimal
+    /// point is allowed only if a multiplier (`k`, `m`, `g` or `t`) follows the number.
     fn parse(text: &str) -> Option<Decimal> {
         let (number, exponent) = PREFIXES
             .into_iter()
@@ -105,7 +107,7 @@ impl Decimal {
         is_valid.then_some(Decimal { whole, fraction, exponent })
     }
 
-    /// Returns the value, rounded down, or `None` if it overflows. `base` is the value of the prefix `k`.
+    /// Returns the value, rounded down, or `None` if it overflows. `base` is the value of `k`: 1000 or 1024.
     fn value(&self, base: u128) -> Option<u64> {
         let scale = |digits: &str| digits.parse::<u128>().ok()?.checked_mul(base.pow(self.exponent));
         let fraction = scale(&self.fraction)? / 10u128.pow(self.fraction.len() as u32);

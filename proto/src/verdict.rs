@@ -21,18 +21,18 @@ pub struct Verdict {
     pub instructions: u64,
     /// The number of events consumed.
     pub events: u64,
-    /// The number of events whose recorded role was compared with the thread that replayed them.
+    /// The number of events whose recorded thread role was compared with the thread that replayed them.
     pub role_checked: u64,
     /// The number of those events that ran on the wrong thread.
     pub role_mismatches: u64,
-    /// The number of checkpoints that ran, by kind and then by role.
+    /// The number of checkpoints that ran, by kind and then by thread role.
     #[serde(default)]
     pub checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
     /// The digest of the final machine state.
     pub digest: Option<Hash>,
     /// A description of the parts of the machine state that the digests cover.
     pub coverage: String,
-    /// Whether the recording was replayed in one piece or in spans.
+    /// Whether the recording was replayed in one piece, or as separate spans between snapshots.
     pub proof: Proof,
 }
 
@@ -50,7 +50,7 @@ pub enum Proof {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// All events, roles and digests agreed, up to the end of the replay.
+    /// All events, thread roles and state digests agreed with the recording, up to the end of the replay.
     Match,
     /// The replay differed from the recording.
     Diverged(Box<Divergence>),
@@ -128,7 +128,7 @@ pub struct Divergence {
     pub expected: Side,
     /// The event or state in the replay.
     pub found: Side,
-    /// The last position at which a check or digest agreed.
+    /// The last position at which a state checksum or digest agreed with the recording.
     pub last_good: Position,
     /// The guest's program counter.
     pub pc: u64,
@@ -164,7 +164,7 @@ impl Verdict {
         self.outcome == Outcome::Match
     }
 
-    /// Merges this verdict with the verdict of the span directly `before` it.
+    /// Merges this verdict with `before`, the verdict of the directly preceding part of the recording.
     pub fn behind(mut self, before: &Verdict) -> Verdict {
         self.from = before.from;
         self.instructions = self.instructions.saturating_add(before.instructions);
@@ -210,8 +210,8 @@ pub struct Finding {
     pub masked: Option<Masked>,
     /// The number of instructions that this task replayed, summed over both executions.
     pub replayed_instructions: u64,
-    /// The inputs that were replaced in the candidate, and where they have spread. These differences are
-    /// expected and do not count as a divergence.
+    /// The inputs that were deliberately replaced in the candidate execution, and the parts of the machine
+    /// state that they have spread to. These differences are expected and do not count as a divergence.
     #[serde(default)]
     pub inputs: Vec<String>,
 }
@@ -249,7 +249,8 @@ pub enum TaskResult {
     Archived(Archived),
 }
 
-/// The inputs that a hunt overrides in the candidate execution ("side B"), apart from the emulator version.
+/// The inputs, other than the emulator version, that a hunt changes in the candidate execution before
+/// comparing it with the baseline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overrides {
     /// Replacements for files on the command line, by file index.

@@ -8,17 +8,20 @@ use std::str::FromStr;
 /// The key prefixes of notes, which are small values that the coordinator stores. [`crate::archive`] defines the
 /// prefixes that only the archive uses.
 pub mod notes {
-    /// The findings of a batch. The batch's id follows.
+    /// The key prefix for the findings of a batch. The rest of the key is the batch's id.
     pub const FINDINGS: &str = "findings/";
-    /// The findings of a batch that a user has accepted. The batch's id follows.
+    /// The key prefix for the findings that a user has accepted. The rest of the key is the batch's id.
     pub const ACCEPTED: &str = "accepted/";
-    /// The result of a recording's latest replay. The recording's id follows.
+    /// The key prefix for the result of a recording's latest replay. The rest of the key is the recording's
+    /// id.
     pub const LAST_REPLAY: &str = "judged/";
-    /// The result of a recording's latest replay that matched. The recording's id follows.
+    /// The key prefix for the result of a recording's latest matching replay. The rest of the key is the
+    /// recording's id.
     pub const LAST_MATCH: &str = "proved/";
-    /// The settings and state of the archive.
+    /// The key prefix for the settings and state of the archive.
     pub const ARCHIVE: &str = "archive/";
-    /// A row of a finished job or batch in a backup. The row's key follows.
+    /// The key prefix under which a backup stores the row of a finished job or batch. The rest of the key is
+    /// the row's key.
     pub const ENDED: &str = "ended/";
     /// The prefixes of the notes that archives and backups store together with the recordings.
     pub const BACKED_UP: [&str; 4] = [FINDINGS, ACCEPTED, LAST_REPLAY, LAST_MATCH];
@@ -126,7 +129,8 @@ words! {
     }
     /// The lifecycle state of a batch.
     BatchState ("batch state") {
-        /// The batch has unfinished jobs, or is hunting its divergences.
+        /// The batch has unfinished jobs, or is still searching for the first differing instruction of its
+        /// divergences.
         Running = "running",
         /// All jobs of the batch have ended.
         Done = "done",
@@ -148,13 +152,13 @@ words! {
     }
     /// The phase of a job. Each task also records the phase that it belongs to.
     Phase ("job phase") {
-        /// Nodes replay all spans in parallel.
+        /// Nodes replay all spans (ranges between snapshots) in parallel.
         Spans = "spans",
         /// A node creates snapshots.
         Index = "index",
         /// A node searches the first diverging span for the first instruction that differs.
         Narrowing = "narrowing",
-        /// No span diverged, so nodes compare the two builds after every instruction.
+        /// No span diverged, so nodes compare the two emulator versions after every instruction.
         Tracing = "tracing",
         /// The diverging span is replayed again, on another node if possible.
         Repeat = "repeat",
@@ -167,11 +171,11 @@ words! {
     }
     /// The operation that a node performs for a task.
     TaskKind ("task kind") {
-        /// Replays a span.
+        /// Replays a span, which is a range of a recording between snapshots.
         Replay = "replay",
-        /// Runs two builds in lockstep over a span and compares their states.
+        /// Runs two emulator versions in lockstep over a range of a recording, and compares their states.
         Lockstep = "lockstep",
-        /// Creates snapshots within a span.
+        /// Creates snapshots within a range of a recording.
         Index = "index",
         /// Runs the recording's guest again and records that run.
         Record = "record",

@@ -150,7 +150,8 @@ pub fn needed(path: &str) -> &'static [Role] {
         }
         ("Coordinator", "Findings") | ("Node", "Status") => &[Role::Reader],
         ("LogStore", "Open" | "Append" | "Seal" | "Adopt" | "AddSnapshot" | "Label") => &[Role::Recorder],
-        // A replayer uploads the replacement files for a hunt.
+        // Replayers may upload blocks too, because a hunt (a search for the first divergence) can replace the
+        // guest's files.
         ("LogStore", "PinBlocks" | "PutBlocks" | "FindBlocks" | "PutPack") => {
             &[Role::Recorder, Role::Replayer]
         }

@@ -45,10 +45,11 @@ pub(crate) fn should_log(peer: &Peer, path: &str, is_admitted: bool) -> bool {
     let is_component = matches!(peer, Peer::Known { roles, .. } if roles.contains(&Role::Part));
     let is_internal = match needed(path) {
         [] => true,
-        // A component whose certificate has no role may call these methods. Only a refused call comes from a
-        // user.
+        // Only components may call these methods, so an admitted call comes from a component even if its
+        // certificate has no role. A refused call comes from a user, and is logged.
         [Role::Part] => is_admitted,
-        // The coordinator polls `MetaScan`, and the coordinator's certificate may have no role.
+        // Do not log `MetaScan` for admitted callers without a role, because the coordinator polls this
+        // method and its certificate may have no role.
         _ if path.ends_with("/MetaScan") => {
             is_admitted && !matches!(peer, Peer::Known { roles, .. } if !roles.is_empty())
         }

@@ -137,7 +137,8 @@ async fn find_leader(targets: &[(String, Target)]) -> io::Result<&Target> {
             _ => {}
         }
     }
-    // Connecting to a coordinator that refuses this client gives the caller the reason.
+    // No leader was found. If a coordinator refused this client, connect to that one, so that the caller's
+    // request fails with the reason for the refusal.
     if let Some(target) = refusal {
         return Ok(target);
     }
@@ -161,7 +162,8 @@ fn check_leadership(address: String) -> Pin<Box<dyn Future<Output = Leadership> 
         let check = health.check(HealthCheckRequest { service });
         match tokio::time::timeout(LEADER_CHECK_TIMEOUT, check).await {
             Ok(Ok(reply)) if reply.get_ref().status() == ServingStatus::Serving => Leadership::Yes,
-            // A coordinator that runs without standbys does not report this service's health.
+            // A coordinator that runs without standbys does not register this health service, and is always
+            // the leader.
             Ok(Err(status)) if status.code() == Code::NotFound => Leadership::Yes,
             Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Leadership::Refused,
             _ => Leadership::No,

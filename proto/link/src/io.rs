@@ -21,7 +21,8 @@ pub(crate) enum Io {
     Unix(UnixStream),
     Tls {
         stream: Box<TlsStream<TcpStream>>,
-        /// The number of written bytes still to discard, because the handshake has already sent the preface.
+        /// The number of written bytes still to discard, because the TLS handshake code has already sent the
+        /// HTTP/2 preface.
         preface_left: usize,
         /// Fails reads once the peer's certificate is no longer valid, which closes the connection.
         monitor: Option<PeerMonitor>,
@@ -43,7 +44,8 @@ impl Io {
         Io::Tcp(stream)
     }
 
-    /// Discards up to `len` written bytes that repeat the preface, and returns their number.
+    /// Discards up to `len` written bytes that repeat the already sent HTTP/2 preface, and returns their
+    /// number.
     fn skip_preface(&mut self, len: usize) -> Option<usize> {
         let Io::Tls { preface_left: left @ 1.., .. } = self else { return None };
         let skipped = len.min(*left);

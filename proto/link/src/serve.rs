@@ -42,7 +42,8 @@ const FRAME_BYTES: u32 = 1 << 20;
 const BACKLOG_MAX: usize = 64;
 /// The delay before retrying a failed `accept`, for example after running out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The time after which a standby closes a connection.
+/// The time after which a standby coordinator closes a connection, so that the client reconnects and may
+/// reach the leader.
 const STANDBY_CONNECTION_AGE: Duration = Duration::from_secs(1);
 /// The timeout for a client to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,8 +69,8 @@ pub async fn serve_when_ready(
 }
 
 /// Like [`serve_when_ready`], for a standby that gets its routes when it becomes ready. Until then, calls
-/// fail with the reason, and connections are closed after a second. A client behind a load balancer then
-/// reconnects and can reach the leader.
+/// fail with the error in `ready`, and connections are closed after a second. A client behind a load balancer
+/// then reconnects and can reach the leader.
 #[boxed]
 pub async fn serve_standing_by(
     listener: Listener,

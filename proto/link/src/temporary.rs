@@ -45,8 +45,9 @@ impl Temporary {
     }
 }
 
-/// Returns the path of the empty file that proves that Heddle created `dir`. A prefix is not proof: users also give
-/// directories names such as `heddle-run-results`. The file is named after the directory, so a copy does not match.
+/// Returns the path of the empty marker file that proves that Heddle created `dir`. The directory's name is
+/// not proof, because users also choose names such as `heddle-run-results`. The marker is named after the
+/// directory, so a copy of the directory under another name is not mistaken for Heddle's.
 fn marker(dir: &Path) -> PathBuf {
     dir.join(format!(".{}", dir.file_name().unwrap_or_default().to_string_lossy()))
 }

@@ -153,7 +153,7 @@ impl Credentials {
     /// Returns the holder of a token, or the reason why the token is invalid. An unknown token triggers an
     /// early reload, so that a newly created token works at once.
     pub(crate) fn identify_token(&self, token: &str) -> Result<Peer, String> {
-        // Signatures are verified without the lock.
+        // Clone the token list, so that the lock is not held while a signature is verified.
         let tokens = |age| self.as_of(age).tokens.clone();
         tokens(RELOAD_INTERVAL).peer(token).or_else(|_| tokens(UNKNOWN_TOKEN_RELOAD_INTERVAL).peer(token))
     }
@@ -165,7 +165,8 @@ impl Credentials {
 }
 
 impl Loaded {
-    /// Reads each file separately, so that an invalid one cannot keep a revocation in another from taking effect.
+    /// Reloads each file separately, so that one invalid file cannot keep a revocation in another file from
+    /// taking effect.
     fn reload(&mut self, dir: &Path) {
         let mut errors = self.files.reload(dir);
         errors.extend(self.files.configs(dir).map(|configs| self.configs = configs).err());

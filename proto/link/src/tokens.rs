@@ -44,7 +44,8 @@ pub(crate) struct Tokens {
 pub(crate) struct Problems {
     /// Invalid files or lines. They prevent a process from starting.
     pub files: Vec<LinkError>,
-    /// Invalid grants. They admit no token, and do not prevent a process from starting.
+    /// The errors in grants (the rules that give roles to JWTs). An invalid grant admits no token, but does
+    /// not prevent the process from starting.
     pub grants: Vec<LinkError>,
 }
 
@@ -56,8 +57,8 @@ struct IssuerEntry {
     audience: String,
     /// The file with the issuer's public keys (a JWK set), relative to the directory.
     keys: String,
-    /// The issuer's grants. Each is parsed separately, so that an invalid grant does not invalidate the
-    /// others.
+    /// The rules that give roles to this issuer's tokens. Each grant is parsed separately, so that an invalid
+    /// grant does not invalidate the others.
     grants: Vec<Value>,
 }
 
@@ -83,14 +84,15 @@ struct Issuer {
     audience: String,
     keys_file: String,
     keys: Vec<Jwk>,
-    /// The first grant that matches a token applies.
+    /// The rules that give roles to tokens. The first grant that matches a token applies.
     grants: Vec<Grant>,
 }
 
 struct Grant {
     /// The claims that a token must have.
     claims: Map<String, Value>,
-    /// Empty if the grant is invalid. Such a grant refuses its tokens, because a later one may be broader.
+    /// The roles to give, or empty if the grant is invalid. An invalid grant refuses the tokens that it
+    /// matches, because a later grant might give them more access.
     roles: BTreeSet<Role>,
     only: LabelScope,
 }
@@ -131,7 +133,8 @@ impl Tokens {
         }
         let unknown = || "the token is not known to this cluster".to_string();
         let header = decode_header(token).map_err(|_| unknown())?;
-        // An old token often outlives the key that signed it, and its holder needs a new one either way.
+        // Report an expired token as expired even if no key verifies it. The issuer has often rotated its key
+        // since, and the holder needs a new token either way.
         let mut reason = if claims_past_expiry(token) { EXPIRED.into() } else { unknown() };
         for issuer in self.issuers.iter().filter(|_| ALGORITHMS.contains(&header.alg)) {
             let mut rules = Validation::new(header.alg);
@@ -200,7 +203,8 @@ impl Issuer {
                         .to_string()
                 }
                 Err(what) => {
-                    // Without readable claims, the grant may have been meant for any token.
+                    // If the invalid grant's claims cannot be read, make it match and refuse every token,
+                    // because it may have been meant for any of them.
                     let claims = entry["claims"].as_object().cloned().unwrap_or_default();
                     grants.push(Grant { claims, roles: BTreeSet::new(), only: LabelScope::new() });
                     format!("{what}; tokens that it may be meant for are refused")
@@ -342,7 +346,7 @@ mod tests {
             ),
             (json!({ "any_subject": true, "roles": ["admin"] }), 0, Some(Role::Admin)),
             (json!({ "claims": other, "roles": ["boss"] }), 1, Some(Role::Reader)),
-            // A token must not fall through to a later grant because of a typo in its own.
+            // A typo in the grant that matches a token must not let the token fall through to a later grant.
             (json!({ "claims": ours, "roles": ["boss"] }), 1, None),
             (json!({ "claims": ours, "roles": [] }), 1, None),
             (json!({ "claims": ours, "roles": ["admin"], "olny": {} }), 1, None),

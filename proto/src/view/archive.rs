@@ -9,7 +9,8 @@ use serde::Serialize;
 pub struct ArchiveView {
     /// The archive's URL.
     pub name: String,
-    /// The result of a replica's check of the archive: `ok`, `fenced`, `missing`, `unreachable` or `unknown`.
+    /// The archive's state as a replica sees it: `ok`, `fenced` (another cluster owns it), `missing`,
+    /// `unreachable` or `unknown`.
     pub state: String,
     /// The reason why the replica could not read the archive.
     pub error: Option<String>,

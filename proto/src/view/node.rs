@@ -13,7 +13,7 @@ pub struct NodeView {
     pub state: String,
     /// The number of tasks that the node can run at the same time.
     pub slots: u32,
-    /// The number of slots in use.
+    /// The number of tasks that the node is running.
     pub busy: u32,
     /// The number of tasks that the node has finished.
     pub done: u64,

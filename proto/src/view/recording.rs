@@ -88,8 +88,8 @@ impl RecordingView {
 
     /// Creates the view from a recording's row and decoded manifest, without replay results.
     ///
-    /// `is_archive_current` is true if the archived copy has the recording's current labels and snapshots. Selectors do
-    /// not depend on it.
+    /// `is_archive_current` is true if the archived copy has the recording's current labels and snapshots. No
+    /// selector key depends on this argument.
     pub fn new(row: &v1::RecordingRow, manifest: &Manifest, is_archive_current: bool) -> RecordingView {
         RecordingView {
             name: manifest.name.clone(),

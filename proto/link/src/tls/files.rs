@@ -92,7 +92,8 @@ impl Files {
             .with_crls(self.revocations.clone())
             // A CA need not publish a CRL.
             .allow_unknown_revocation_status()
-            // Probes and token holders have no certificate. `access` decides what they may do.
+            // Health probes and clients with a token have no certificate. The module `access` decides what
+            // they may do.
             .allow_unauthenticated()
             .build()
             .map_err(|error| invalid(dir, REVOKED, error))?;
@@ -128,7 +129,8 @@ impl Files {
             .with_client_cert_verifier(clients)
             .with_cert_resolver(resolver.clone());
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // A resumed session skips verification, so it would outlive the certificates on both sides.
+        // Disable session resumption. A resumed session skips verification, so it would keep working after
+        // either side's certificate became invalid.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         Ok(Configs {
@@ -170,7 +172,8 @@ fn read_authorities(dir: &Path) -> Result<Arc<RootCertStore>, LinkError> {
 }
 
 fn read_identity(dir: &Path) -> Result<Identity, LinkError> {
-    // A certificate takes precedence, because the variable may be meant for another cluster.
+    // A certificate takes precedence over `HEDDLE_TOKEN`, because that variable may be meant for another
+    // cluster.
     if dir.join(CERTIFICATE).exists() {
         return read_certificate(dir);
     }

@@ -40,7 +40,8 @@ impl Credentials {
             // library would report the server's alert as a closed connection. Send the preface here and wait
             // for the reply, which is either the server's settings or the alert.
             let sent = async { stream.write_all(HTTP2_PREFACE).await.and(stream.flush().await) }.await;
-            // The alert is more informative than a write error that it caused.
+            // Read before checking the result of the write, because the server's TLS alert explains a failure
+            // better than the write error does.
             stream.fill_buf().await?;
             let monitor =
                 PeerMonitor::new(self, stream.get_ref().1.peer_certificates(), Some(name), peer.clone());
@@ -79,7 +80,7 @@ impl Credentials {
             Error::InvalidCertificate(error) => format!("the certificate of {peer} {}", describe(error)),
             Error::AlertReceived(alert) => {
                 let fault = match alert {
-                    // One alert covers both ends of the validity period.
+                    // TLS uses this alert both for an expired certificate and for one that is not valid yet.
                     AlertDescription::CertificateExpired => self.certificate_fault().unwrap_or_else(|| {
                         "has expired or is not valid yet according to the peer's clock".into()
                     }),

@@ -69,7 +69,7 @@ fn load(dir: &TempDir) -> Credentials {
     Credentials::load(dir.path()).unwrap()
 }
 
-/// Connects the two, and returns the errors of the client and of the server. An empty string means success.
+/// Connects a client to a server, and returns the error of each side. An empty string means success.
 async fn handshake(client: &Credentials, server: &Credentials) -> [String; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -201,7 +201,7 @@ async fn uses_the_highest_crl_number_of_each_issuer() {
     let (a, b) = (Authority::new("a"), Authority::new("b"));
     let server = a.issue(1, VALID);
     write(&server, AUTHORITY, &(a.0.pem() + &b.0.pem()));
-    // Certificate 2 was on hold, and the newer CRL releases it.
+    // The older CRL suspends certificate 2, and the newer CRL no longer lists it.
     let mut lists = [a.crl(9, &[2]), b.crl(1, &[]), a.crl(256, &[3]), b.crl(2, &[4])];
     for _ in 0..2 {
         write(&server, REVOKED, &lists.concat());
