@@ -1,7 +1,7 @@
 //! Emulator builds of the built-in machine.
 //!
-//! A build is a machine version, optionally with an injected fault. Tests and the `hunt` demo use faults to
-//! provoke a divergence.
+//! A build is a machine version, optionally with an injected fault. Tests and the demo of `heddle hunt` use
+//! injected faults to provoke a divergence.
 
 use crate::machine::MachineVersion;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,8 @@ use std::str::FromStr;
 /// An injected fault that flips one bit of one register at a given icount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// The first icount at which the state differs.
+    /// The icount at which the bit is flipped, which is the first icount at which the state differs from the
+    /// recording.
     pub icount: u64,
     /// The number of the integer register, from 1 to 31.
     pub register: u8,

@@ -1,4 +1,5 @@
-//! The running checksum and the history digest.
+//! The two values that detect a divergence: a running checksum of the registers, and a history digest that
+//! chains all state digests and events.
 //!
 //! Both depend on the whole execution so far, so they reveal a divergence even if the machine states become
 //! equal again later.
@@ -10,11 +11,11 @@ use serde::{Deserialize, Serialize};
 /// Checksums that accumulate over an execution.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checks {
-    /// A checksum of the pc and registers, updated at every event and every check position.
+    /// A checksum of the pc and registers, updated at every event and at each periodic state check.
     pub running: u64,
-    /// The history digest at the last digest position.
+    /// A hash of all state digests and events up to the most recent digest event.
     pub history: Hash,
-    /// A hash chain of the events since the last digest position.
+    /// A hash chain of the events since the most recent digest event.
     pub recent_events: Hash,
 }
 
@@ -40,7 +41,7 @@ impl Checks {
                 | QemuEvent::CharRead { data, .. }
                 | QemuEvent::Random { data, .. },
             ) => bytes.extend_from_slice(data),
-            // The built-in machine never produces QEMU's other events.
+            // The remaining QEMU events never occur on the built-in machine.
             Body::Qemu(_) | Body::Checkpoint(_) | Body::Check { .. } | Body::Digest { .. } | Body::End => {}
         }
         self.recent_events = Hash::of(&bytes);

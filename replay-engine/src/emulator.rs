@@ -1,9 +1,9 @@
 //! The emulator: a machine, its event log, and the checkpoints that recording and replay share.
 //!
-//! The vCPU role and the iothread role step the same emulator, one at a time. They run either on two threads
-//! that share a lock, or on one thread under a seeded schedule. Both roles do the same work in a recording
-//! and in a replay. The difference is that a recording takes its input from the host, and a replay takes it
-//! from the log.
+//! Two thread roles, the vCPU and the iothread, take turns at stepping one emulator. They run either on two
+//! threads that share a lock, or on one thread under a seeded schedule. Both roles do the same work in a
+//! recording and in a replay. The difference is that a recording takes its input from the host, and a replay
+//! takes it from the log.
 
 use crate::builds::{Build, Fault};
 use crate::checks::Checks;
@@ -39,14 +39,14 @@ pub trait World {
 pub enum Step {
     /// The step made progress, and the caller should step again.
     Continue,
-    /// This role has nothing to do until the other role runs or new input arrives.
+    /// This thread role (vCPU or iothread) has nothing to do until the other one runs or new input arrives.
     Wait,
     /// The execution has ended.
     Ended,
 }
 
 /// The event log, which is either being written or being read.
-#[expect(clippy::large_enum_variant, reason = "one per emulator, never moved around")]
+#[expect(clippy::large_enum_variant, reason = "each emulator has one log, which is not moved")]
 pub enum Log {
     /// Writes events as they happen.
     Recorder(Recorder),
@@ -125,8 +125,8 @@ impl Emulator {
         self.control = restored.control;
         self.checks = restored.checks;
         self.from = restored.position;
-        // A fault at or before the snapshot's icount is never injected, because the snapshot holds the
-        // recorded state.
+        // Drop an injected fault that was due at or before the snapshot, because the restored state is the
+        // recorded one.
         self.fault = self.fault.filter(|fault| fault.icount > restored.position.icount);
         Ok(restored.position)
     }
@@ -137,8 +137,8 @@ impl Emulator {
         self.capture_at = icounts;
     }
 
-    /// Makes the replay take a snapshot at the next check position and end there, so that another node can
-    /// continue it.
+    /// Makes the replay take a snapshot at the next periodic state check and end there, so that another node
+    /// can continue the replay.
     pub fn request_handoff(&mut self) {
         let every = self.positions.check_every.max(1);
         self.capture_at = vec![(self.machine.icount / every + 1).saturating_mul(every)];
@@ -171,7 +171,7 @@ impl Emulator {
         self.tree.leaf_hashes(&self.machine, &self.control)
     }
 
-    /// Returns the name and value of each state component except RAM and disks: harts, devices and timers.
+    /// Returns the name and value of each hart, device and timer list. RAM and disks are omitted.
     pub fn leaf_values(&self) -> Vec<(String, Value)> {
         leaf_values(&self.machine, &self.control)
     }
@@ -246,8 +246,8 @@ impl Emulator {
         self.has_ended = true;
     }
 
-    /// Ends the replay at its current position with a match. Used when the replay has reached the position
-    /// that was requested.
+    /// Ends the replay at its current position with the verdict "match". Used when the replay has reached the
+    /// position that the caller requested.
     pub fn end_with_match(&mut self) {
         if let Log::Replayer(replayer) = &mut self.log {
             replayer.finish(ReplayEnd::Match);
@@ -260,7 +260,7 @@ impl Emulator {
         let (to, from) = (self.position(), self.from);
         let digest = self.final_digest.unwrap_or_else(|| self.digest());
         let Log::Replayer(replayer) = &self.log else {
-            return Err("a recording has no verdict".into());
+            return Err("cannot get a verdict: the emulator is recording, not replaying".into());
         };
         let outcome = match replayer.outcome() {
             Some(ReplayEnd::Match) => Outcome::Match,
@@ -270,7 +270,7 @@ impl Emulator {
                 Outcome::Diverged(Box::new(Divergence { hart, ..(**divergence).clone() }))
             }
             Some(ReplayEnd::Failed(error)) => return Err(error.clone()),
-            None => return Err("the replay has not ended".into()),
+            None => return Err("cannot get a verdict: the replay has not ended".into()),
         };
         Ok(Verdict {
             outcome,
@@ -300,7 +300,7 @@ impl Emulator {
         self.checks.event(event, &self.machine.hart);
     }
 
-    /// Records or consumes a checkpoint event, and then runs the pending async events on the current role.
+    /// Records or consumes a checkpoint event, and then runs the pending async events on the calling thread.
     pub(crate) fn pass_checkpoint(&mut self, kind: CheckpointKind, world: &mut dyn World) {
         let icount = self.machine.icount;
         let event = match &mut self.log {
@@ -324,7 +324,7 @@ impl Emulator {
             } else {
                 let pc = self.pc();
                 match &mut self.log {
-                    // The event completes a request that a device reset has discarded.
+                    // Ignore the event, because it completes a request that a device reset has discarded.
                     Log::Recorder(_) => {}
                     Log::Replayer(replayer) => return replayer.diverge_on_unmatched_async(&event, pc),
                 }
@@ -332,7 +332,7 @@ impl Emulator {
         }
     }
 
-    /// Supplies the random bytes that a bottom half has requested, immediately and on the same role.
+    /// Immediately supplies the random bytes that the entropy device has requested, on the calling thread.
     fn feed_entropy(&mut self, world: &mut dyn World) {
         while let Some(bytes) = self.machine.entropy_wanted() {
             let (icount, pc) = (self.machine.icount, self.pc());
@@ -376,7 +376,7 @@ impl Emulator {
     }
 
     /// Reads `clock` and records the value, or replays the recorded value. The event has the vCPU's icount,
-    /// whichever role reads the clock.
+    /// whichever thread reads the clock.
     fn read_clock(&mut self, clock: ClockKind, world: &mut dyn World) -> i64 {
         let icount = self.machine.icount;
         let mut clocks = LoggedClocks { log: &mut self.log, checks: &mut self.checks, world };
@@ -389,8 +389,8 @@ impl Emulator {
         self.control.is_started = true;
     }
 
-    /// Starts a clock warp by reading VirtualRt and arming the warp timer. Called on the iothread when all
-    /// vCPUs are idle.
+    /// Starts a clock warp (an idle period) by reading the VirtualRt clock and arming the warp timer. Called
+    /// on the iothread when all vCPUs are idle.
     pub(crate) fn start_warp_timer(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockWarpStart, world);
         if !self.machine.is_idle() {
@@ -440,8 +440,8 @@ impl Emulator {
     pub(crate) fn run_virtual_timers(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockVirtual, world);
         self.machine.run_virtual_timers();
-        // This checkpoint starts a new time slice, so a guest with a periodic timer needs no extra
-        // checkpoints.
+        // The timer checkpoint also starts a new time slice, so a guest with a periodic timer needs no extra
+        // checkpoints to end its slices.
         self.slice_start = self.machine.icount;
     }
 
@@ -485,8 +485,8 @@ impl Emulator {
         deadline.is_some_and(|deadline| deadline <= self.machine.virtual_now())
     }
 
-    /// Runs the guest to icount `until`. Stops earlier at the next check or snapshot position, injected fault
-    /// or timer deadline.
+    /// Runs the guest to icount `until`. Stops earlier if a state check, a snapshot, an injected fault or a
+    /// timer is due.
     pub(crate) fn run_guest(&mut self, until: u64, world: &mut dyn World) {
         self.run_guest_with_soft_limit(until, until, world);
     }
@@ -517,8 +517,8 @@ impl Emulator {
         }
     }
 
-    /// Handles the icount that the vCPU has just reached. In this order, it injects the fault, emits check
-    /// and digest events, and takes a snapshot, if each is due.
+    /// Performs the actions that are due at the vCPU's current icount, in this order: injects a fault, emits
+    /// state check and digest events, and takes a snapshot.
     fn handle_reached_icount(&mut self) {
         let icount = self.machine.icount;
         if let Some(fault) = self.fault.filter(|fault| fault.icount == icount) {

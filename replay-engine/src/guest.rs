@@ -34,7 +34,8 @@ pub fn images() -> Images {
     Images { kernel: Some(Bytes::from(LOOM_ELF)), drives: vec![Bytes::from(disk())], ..Images::default() }
 }
 
-/// Returns the default guest's machine configuration. Its images have names and hashes, but no block indexes.
+/// Returns the default guest's machine configuration. Each image has a name and a hash, but no index of
+/// stored blocks.
 pub fn spec() -> MachineSpec {
     let image = |name: &str, bytes: &[u8]| Image {
         hash: Hash::of(bytes),

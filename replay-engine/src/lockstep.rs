@@ -11,18 +11,19 @@ use heddle_proto::verdict::{Finding, Masked};
 /// The number of instructions between two comparisons, for each pass from coarse to fine. Each pass restarts
 /// both replays and runs straight to the last icount at which they were equal.
 const STRIDES: [u64; 3] = [1 << 20, 1 << 12, 1];
-/// The strides used when the registers are checksummed before every instruction.
+/// The number of instructions between two comparisons in each pass, if the registers are also checksummed
+/// before every instruction.
 const TRACED_STRIDES: [u64; 2] = [1 << 16, 1];
-/// After a difference, the two states are compared at every instruction for this many instructions, and then
-/// only at multiples of this value. So the reported end of a masked difference may be later than its true
-/// end.
+/// Controls the search for the point where two differing states become equal again. The states are compared
+/// after each of this many instructions, and then only at multiples of this value. So the reported end of a
+/// temporary difference may be later than its true end.
 const MASK_COMPARE_INTERVAL: u64 = 1024;
 
 /// Two replays of the same log on different emulator builds.
 pub struct Pair {
-    /// The replay on the build that made the recording.
+    /// The replay on the emulator version that made the recording.
     pub a: Emulator,
-    /// The replay on the candidate build.
+    /// The replay on the candidate, the emulator version under test.
     pub b: Emulator,
 }
 
@@ -67,7 +68,7 @@ impl Pair {
             && self.a.digest() == self.b.digest()
     }
 
-    /// Lists the current differences: first registers with both values, then pages and state leaves.
+    /// Lists the current differences: first registers with both values, then memory pages and devices.
     fn differences(&mut self) -> Vec<String> {
         let harts = [self.a.machine().current_hart(), self.b.machine().current_hart()];
         let mut out = match harts {
@@ -167,8 +168,8 @@ fn scan(
         let registers_suffice = (stride == 1 || pair.is_traced()) && both_ran;
         let is_equal = if registers_suffice { pair.registers_equal() } else { pair.is_equal() };
         if !is_equal {
-            // The hart that is current now executed the instruction. The scheduler may have switched to that
-            // hart just before it.
+            // The instruction was executed by the hart that is current after the step, because the scheduler
+            // may have switched harts just before the instruction.
             let pc = pcs[pair.a.machine().current_hart()];
             let instruction =
                 if stride == 1 { pair.a.machine_mut().instruction_at(pc) } else { String::new() };

@@ -50,8 +50,8 @@ pub fn hashes_in(memory: &[[u8; PAGE]], pages: impl IntoIterator<Item = u32>) ->
 #[derive(Clone, Copy)]
 struct Page<'a> {
     bytes: &'a [u8; PAGE],
-    /// Whether another page of the same allocation follows, which makes it safe to read slightly past the
-    /// end.
+    /// Whether the page is followed by another page of the same allocation, which makes it safe to read
+    /// slightly past this page's end.
     is_followed: bool,
 }
 
@@ -182,7 +182,7 @@ mod tests {
         }
     }
 
-    /// Every range includes the last page, which has no memory after it.
+    /// Every tested range of pages includes the last page, which has no memory after it.
     #[test]
     fn hashes_by_page_number_match_single_page_hashes() {
         let mut random = SeededRng::new(3);

@@ -12,7 +12,8 @@
 
 use crate::machine::ram::{PAGE, Ram};
 
-/// The number of pages in a group. When one page changes, all patches of its group are stored again.
+/// The number of pages whose patches are stored together in one block. When one page changes, the whole block
+/// is stored again.
 pub const GROUP: u32 = 32;
 
 const WORD: usize = 8;
@@ -22,8 +23,8 @@ const WORDS_PER_MASK: usize = 64;
 const WORDS_PER_LINE: usize = 8;
 const MASKS: usize = PAGE / WORD / WORDS_PER_MASK;
 const HEADER_BYTES: usize = 1 + MASKS * WORD;
-/// A page with more changed words than this is stored whole. Its patch would save less than half, and a whole
-/// page can be deduplicated.
+/// The maximum number of changed words in a patch. A page with more changes is stored whole, because its
+/// patch would save less than half the space, and because whole pages can be deduplicated.
 const WORDS_MAX: u32 = (PAGE / WORD / 2) as u32;
 
 /// Appends the patch for `page` to `patches`. Returns false and appends nothing if no file was loaded into
@@ -63,8 +64,8 @@ pub fn add(ram: &Ram, page: u32, patches: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Copies the patches in `old` for pages before `page` to `patches`, and returns the patches in `old` for
-/// pages after `page`.
+/// Splits the existing patches `old` around `page`. Appends those for earlier pages to `patches`, and returns
+/// those for later pages.
 pub fn copy_before<'a>(old: &'a [u8], page: u32, patches: &mut Vec<u8>) -> &'a [u8] {
     let mut rest = old;
     let after = loop {
@@ -141,19 +142,20 @@ mod tests {
 
     const WORDS: usize = PAGE / WORD;
 
-    /// Returns RAM whose first group holds a loaded file of ascending words, followed by one untouched page.
+    /// Returns RAM whose first group of pages holds a loaded file of ascending words, followed by one
+    /// untouched page.
     fn loaded() -> Ram {
         let mut ram = Ram::new((GROUP as usize + 1) * PAGE);
         let file: Vec<u8> =
             (0..GROUP as usize * WORDS).flat_map(|word| (word as u64).to_le_bytes()).collect();
-        ram.write(0, &file).expect("the file fits in RAM");
+        ram.write(0, &file).expect("the file does not fit in RAM");
         ram.keep_loaded_image(0, Bytes::from(file));
         ram
     }
 
     fn change(ram: &mut Ram, page: usize, words: impl IntoIterator<Item = usize>) {
         words.into_iter().for_each(|word| {
-            ram.write((page * PAGE + word * WORD) as u64, &[0xff; WORD]).expect("the word is inside RAM")
+            ram.write((page * PAGE + word * WORD) as u64, &[0xff; WORD]).expect("the word is outside RAM")
         });
     }
 
@@ -181,7 +183,7 @@ mod tests {
             assert!(patches.starts_with(&kept[1..]) && patches.ends_with(rest));
         }
         let mut other = loaded();
-        let pages = apply(&mut other, 0, &patches).expect("the patches are valid");
+        let pages = apply(&mut other, 0, &patches).expect("cannot apply the patches");
         assert_eq!(pages, Vec::from_iter((0..GROUP).filter(|page| *page != 5)));
         assert!(pages.iter().all(|page| other.page(*page) == ram.page(*page)));
         assert!(other.page(5) == loaded().page(5));
@@ -195,8 +197,8 @@ mod tests {
         assert!(add(&ram, 1, &mut good) && apply(&mut loaded(), 0, &good).is_ok());
         let truncated = |bytes: usize| good[..good.len() - bytes].to_vec();
         let for_page = |page: u8| [&[page], &good[1..]].concat();
-        // Truncated patches, a duplicate page and pages outside the group. The last assertion patches a page
-        // without a loaded file.
+        // These inputs are invalid: truncated patches, a duplicate page and pages outside the group. The last
+        // assertion patches a page into which no file was loaded.
         for bad in [
             truncated(1),
             truncated(WORD),

@@ -2,9 +2,9 @@
 //! as blocks of a snapshot.
 //!
 //! A node's block is the concatenated hashes of its children, of which there are at most 128. A page of zeros
-//! has the hash [`Hash::ZERO`] and no block, and so does a node with only such pages below it. In a tree of
-//! differences from a base image, [`Hash::ZERO`] means an unchanged page instead, and a page of zeros has its
-//! ordinary hash.
+//! has the hash [`Hash::ZERO`] and no block. The same is true of a node with only zero pages below it. In a
+//! tree of differences from a base image, [`Hash::ZERO`] means an unchanged page instead, and a page of zeros
+//! has its ordinary hash.
 
 use crate::page_hash::page_hashes;
 use bytes::Bytes;
@@ -135,7 +135,8 @@ impl PageTree {
 
     /// Returns the hashes of all node and page blocks in the tree with the given root.
     ///
-    /// `pages` may be untrusted, because time and memory are bounded by the blocks that actually exist.
+    /// The page count `pages` may be untrusted, because the time and memory used depend only on the blocks
+    /// that actually exist.
     pub fn blocks(pages: usize, root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>, String> {
         // The maximum number of pages below one node of the current level. A tree over a single page has no
         // nodes, and its root is the page's hash.
@@ -214,7 +215,10 @@ fn parse_node(block: &[u8], count: usize) -> Result<Vec<Hash>, String> {
     if block.len() != count * 32 {
         return Err(format!("a page tree node has {} bytes, expected {}", block.len(), count * 32));
     }
-    Ok(block.chunks_exact(32).map(|hash| Hash(hash.try_into().expect("chunks of 32 bytes"))).collect())
+    Ok(block
+        .chunks_exact(32)
+        .map(|hash| Hash(hash.try_into().expect("a hash is not 32 bytes long")))
+        .collect())
 }
 
 fn concat(hashes: &[Hash]) -> Vec<u8> {

@@ -5,12 +5,12 @@ use crate::timer::TimerClock;
 use heddle_proto::ClockKind;
 
 /// The longest virtual time, in nanoseconds, that a busy guest runs between two checkpoints. The guest
-/// reaches a checkpoint sooner if it is kicked because input has arrived.
+/// reaches a checkpoint sooner if the iothread interrupts it to deliver input.
 const SLICE_NS: u64 = 10_000_000;
 
 impl Emulator {
-    /// Runs one iteration of the vCPU thread's loop. Guest code stops at the latest at the end of the first
-    /// basic block that reaches a total of `instructions` instructions.
+    /// Runs one iteration of the vCPU thread's loop. The guest executes about `instructions` instructions at
+    /// most, and may exceed that number only to finish a basic block.
     pub fn record_vcpu(&mut self, world: &mut dyn World, instructions: u64) -> Step {
         if self.has_ended {
             return Step::Ended;

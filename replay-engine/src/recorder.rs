@@ -14,12 +14,13 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// A recorder at the beginning of a log.
+    /// Creates a recorder at the beginning of a log.
     pub fn new(queue: AsyncQueue) -> Recorder {
         Recorder { events: vec![], count: 0, queue }
     }
 
-    /// Appends an event with the calling thread's current role, and returns a copy.
+    /// Appends an event that is tagged with the current thread role (vCPU or iothread), and returns a copy of
+    /// the event.
     pub fn event(&mut self, icount: u64, body: Body) -> Event {
         let event = Event { icount, role: role::current(), body };
         self.events.push(event.clone());

@@ -56,16 +56,17 @@ impl Emulator {
         if self.has_ended {
             return Step::Ended;
         }
-        // The vCPU cannot advance before the first checkpoint. Until then both roles must offer their
-        // checkpoints, so that a wrong first event is detected.
+        // Before the log's first checkpoint, the vCPU cannot execute instructions, so do not wait for it.
+        // Both threads must report the checkpoints that they can run, so that a wrong first event is
+        // detected.
         if self.control.is_started && self.machine.icount < next.icount {
             return Step::Wait;
         }
         self.offer(&self.runnable_checkpoints(Role::Iothread))
     }
 
-    /// Returns the checkpoints that `role` can run now. If roles are not pinned, this includes the other
-    /// role's checkpoints.
+    /// Returns the checkpoints that the thread role `role` can run now. If checkpoints are not tied to their
+    /// recorded thread, this includes those of the other role.
     fn runnable_checkpoints(&self, role: Role) -> Vec<CheckpointKind> {
         let is_pinned = match &self.log {
             Log::Replayer(replayer) => replayer.is_pinned(),
@@ -91,7 +92,8 @@ impl Emulator {
         .collect()
     }
 
-    /// Runs the log's next event if it is one of the `offered` checkpoints.
+    /// Runs the log's next event if it is among `offered`, the checkpoints that the calling thread can run
+    /// now.
     fn offer(&mut self, offered: &[CheckpointKind]) -> Step {
         let (icount, pc) = (self.machine.icount, self.pc());
         let Log::Replayer(replayer) = &mut self.log else { return Step::Ended };
@@ -115,7 +117,7 @@ impl Emulator {
             CheckpointKind::ClockVirtual => self.run_virtual_timers(world),
             CheckpointKind::ClockVirtualRt => self.run_virtual_rt_timers(world),
             CheckpointKind::ClockHost => self.run_host_timers(world),
-            // These checkpoints exist only in QEMU, and the built-in machine never offers them.
+            // These checkpoints exist only in QEMU, and the built-in machine never runs them.
             CheckpointKind::ResetRequested | CheckpointKind::SuspendRequested | CheckpointKind::Reset => {}
             CheckpointKind::Shutdown => {
                 self.pass_checkpoint(kind, world);
@@ -169,7 +171,8 @@ impl Emulator {
         if let Some(found) = self.blocked_reason() {
             return self.diverge(DivergenceKind::WrongKind, found);
         }
-        // A pending wake-up can take several attempts before the instruction executes.
+        // If the hart is waking up, the machine can return several times before it executes the instruction,
+        // so retry.
         for _ in 0..4 {
             self.run_guest(before.icount + 1, &mut NoWorld);
             if self.position() != before || self.has_ended {

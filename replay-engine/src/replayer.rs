@@ -1,7 +1,8 @@
 //! The replayer, which makes the emulator follow the log.
 //!
-//! A checkpoint runs only when it is the log's next event, on its recorded role, and with the vCPU at its
-//! recorded icount. Any mismatch between the emulator and the log is reported as a divergence.
+//! A checkpoint runs only when it is the log's next event, on its recorded thread role (vCPU or iothread),
+//! and with the vCPU at its recorded icount. Any mismatch between the emulator and the log is reported as a
+//! divergence.
 
 use crate::role;
 use heddle_proto::verdict::Side;
@@ -31,7 +32,7 @@ pub enum LogEnd {
     Complete,
     /// The log is truncated at its last committed event, because the recording node was lost.
     Truncated,
-    /// The replay covers one span, which ends before the event with this index.
+    /// The replay covers only a span (a part of the recording), which ends before the event with this index.
     Before(u64),
 }
 
@@ -52,18 +53,19 @@ pub struct Replayer {
     buffer: VecDeque<Event>,
     index: u64,
     end: LogEnd,
-    /// Whether checkpoints run only on their recorded role. This is turned off only to demonstrate why
-    /// pinning is needed.
+    /// Whether each checkpoint runs only on the thread (vCPU or iothread) that recorded it. This is turned
+    /// off only to demonstrate that replays diverge without this rule.
     is_pinned: bool,
-    /// For each role, the checkpoints that it has offered to run since the replay last made progress.
+    /// For the vCPU thread and the iothread, the checkpoints that the thread has reported it can run since
+    /// the replay last made progress.
     offers: [Option<Vec<CheckpointKind>>; 2],
     outcome: Option<ReplayEnd>,
     last_good: Position,
-    /// The number of events whose recorded role was compared with the thread that ran them.
+    /// The number of events for which the replaying thread was compared with the recorded thread role.
     pub role_checked: u64,
-    /// The number of compared events that ran on the wrong role.
+    /// The number of events that ran on a different thread than in the recording.
     pub role_mismatches: u64,
-    /// The number of checkpoints run, indexed by kind and role.
+    /// The number of checkpoints that have run, indexed by checkpoint kind and thread role.
     checkpoints: [[u64; 2]; CheckpointKind::ALL.len()],
 }
 
@@ -85,7 +87,8 @@ impl Replayer {
         }
     }
 
-    /// Allows either role to run any checkpoint, to demonstrate why role pinning is needed.
+    /// Allows either thread to run any checkpoint, to demonstrate why a checkpoint must run on the thread
+    /// that recorded it.
     pub fn unpin(&mut self) {
         self.is_pinned = false;
     }
@@ -100,7 +103,7 @@ impl Replayer {
         self.index
     }
 
-    /// Returns the last position at which a check or digest event matched.
+    /// Returns the last position at which a state check or digest matched the recording.
     pub fn last_good(&self) -> Position {
         self.last_good
     }
@@ -138,12 +141,12 @@ impl Replayer {
         self.buffer.front()
     }
 
-    /// Returns whether the replay runs to the end of the log, and not only to the end of a span.
+    /// Returns whether the replay runs to the end of the log, and not only to the end of one span of it.
     pub fn covers_end_of_log(&self) -> bool {
         !matches!(self.end, LogEnd::Before(_))
     }
 
-    /// Returns whether checkpoints run only on their recorded role.
+    /// Returns whether each checkpoint runs only on the thread (vCPU or iothread) that recorded it.
     pub fn is_pinned(&self) -> bool {
         self.is_pinned
     }
@@ -160,10 +163,11 @@ impl Replayer {
     fn take(&mut self) -> Event {
         self.index += 1;
         self.progress();
-        self.buffer.pop_front().expect("peek() has returned an event")
+        self.buffer.pop_front().expect("the event that peek() returned is no longer buffered")
     }
 
-    /// Records that the replay has made progress, which invalidates the checkpoints offered so far.
+    /// Records that the replay has made progress, and forgets which checkpoints each thread could run before
+    /// that.
     pub fn progress(&mut self) {
         self.offers = [None, None];
     }
@@ -191,9 +195,9 @@ impl Replayer {
         self.diverge(kind, icount, expected, found, pc);
     }
 
-    /// Returns the log's next checkpoint if the current role may run it now. `offered` lists all checkpoints
-    /// that the role is able to run. If neither role can run the next event, the replay ends with a
-    /// divergence.
+    /// Returns the log's next checkpoint if the calling thread may run it now. `offered` lists all
+    /// checkpoints that this thread is able to run. If neither the vCPU thread nor the iothread can run the
+    /// next event, the replay ends with a divergence.
     pub fn checkpoint(&mut self, offered: &[CheckpointKind], icount: u64, pc: u64) -> Option<CheckpointKind> {
         let is_pinned = self.is_pinned;
         let role = role::current();
@@ -210,7 +214,8 @@ impl Replayer {
         None
     }
 
-    /// Ends the replay with a divergence if both roles have made offers and neither can run the next event.
+    /// Ends the replay with a divergence if both threads have reported the checkpoints that they can run, and
+    /// neither can run the log's next event.
     fn diverge_if_blocked(&mut self, icount: u64, pc: u64) {
         let [Some(_), Some(_)] = &self.offers else { return };
         let Some(next) = self.peek() else { return };
@@ -227,8 +232,8 @@ impl Replayer {
         {
             return self.diverge_from_next(DivergenceKind::WrongRole, side(kind, other), pc);
         }
-        // Prefer to report an offer from the expected role. Skip `Shutdown`, because the iothread always
-        // offers it.
+        // In the divergence, prefer to name a checkpoint that the expected thread could run. Skip `Shutdown`,
+        // which is uninformative because the iothread can always run it.
         let found = [expected_role, other].into_iter().find_map(|role| {
             let own = offers[role as usize].iter().find(|k| **k != CheckpointKind::Shutdown);
             own.map(|kind| side(*kind, role))
@@ -247,7 +252,8 @@ impl Replayer {
         event
     }
 
-    /// Returns the number of checkpoints run, keyed by kind and then by the role that ran them.
+    /// Returns the number of checkpoints that have run, keyed by kind and then by the thread role that ran
+    /// them.
     pub fn checkpoints(&self) -> BTreeMap<String, BTreeMap<String, u64>> {
         let mut out: BTreeMap<String, BTreeMap<String, u64>> = BTreeMap::new();
         for kind in CheckpointKind::ALL {
@@ -349,8 +355,8 @@ impl Replayer {
         self.index = index;
     }
 
-    /// Compares a check, digest, shutdown or end event with the log's next event. Consumes and returns the
-    /// log's event if they match, and reports a divergence otherwise.
+    /// Compares `body` (a state check, digest, shutdown or end event) with the log's next event. Consumes and
+    /// returns the log's event if they match, and reports a divergence otherwise.
     pub fn expect(&mut self, icount: u64, body: &Body, pc: u64) -> Option<Event> {
         let role = role::current();
         let next = self.peek()?;

@@ -10,12 +10,12 @@ thread_local! {
     static CURRENT: Cell<Role> = const { Cell::new(Role::Vcpu) };
 }
 
-/// Returns the calling thread's current role.
+/// Returns whether the calling thread currently acts as the vCPU thread or as the iothread.
 pub fn current() -> Role {
     CURRENT.get()
 }
 
-/// Runs `f` as `role`, and then restores the previous role.
+/// Runs `f` with the thread role set to `role`, and then restores the previous role.
 pub fn enter<T>(role: Role, f: impl FnOnce() -> T) -> T {
     struct RestoreRole(Role);
     impl Drop for RestoreRole {

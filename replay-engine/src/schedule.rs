@@ -41,7 +41,7 @@ pub struct ScheduledWorld {
 
 impl World for ScheduledWorld {
     fn now(&mut self, clock: ClockKind) -> i64 {
-        // Time passes between any two reads.
+        // Advance the simulated clocks by a random amount before every read.
         self.advance_below(2000);
         match clock {
             ClockKind::Host => self.host,
@@ -125,7 +125,8 @@ pub fn replay(emulator: &mut Emulator, seed: u64) {
         } else {
             role::enter(Role::Iothread, || emulator.replay_iothread())
         };
-        // The schedule is fair, so both roles have run many times after 1000 consecutive waits.
+        // Each step picks a thread at random, so after 1000 consecutive waits both threads have tried many
+        // times and the replay is stuck.
         waits = if step == Step::Wait { waits + 1 } else { 0 };
         if waits > 1000 {
             emulator.stall("neither role makes progress");
@@ -133,8 +134,8 @@ pub fn replay(emulator: &mut Emulator, seed: u64) {
     }
 }
 
-/// Replays to icount `until` on the calling thread, alternating between the two roles. Returns false once the
-/// replay has ended. The resulting state is the same as under any other schedule.
+/// Replays to icount `until` on the calling thread, alternating between the vCPU and iothread steps. Returns
+/// false once the replay has ended. The resulting state is the same as under any other schedule.
 pub fn advance(emulator: &mut Emulator, until: u64) -> bool {
     while !emulator.has_ended() && emulator.machine().icount() < until {
         let run = until - emulator.machine().icount();

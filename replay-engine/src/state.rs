@@ -28,14 +28,16 @@ use std::sync::Arc;
 pub const COVERAGE: &str = "ram, disk overlays, harts (registers, floating point, csrs, tlb, reservation) and \
      their turn, clint, plic, uart, rtc, virtio queues and requests in flight, timers, bottom halves, clock, warp";
 /// The current format version of [`SnapshotRoot`]. The two preceding versions can also be read, and all
-/// others are rejected. The format of the leaves depends on the machine version instead.
+/// others are rejected. The encoding of hart and device state depends on the machine version instead.
 const SNAPSHOT_VERSION: u32 = 7;
 /// The snapshot version that lacks [`SnapshotRoot::patches`] and stores every changed page whole.
 const VERSION_WITHOUT_PATCHES: u32 = 6;
-/// The snapshot version that also lacks [`SnapshotRoot::loaded`] and stores all of RAM.
+/// The snapshot version that lacks both [`SnapshotRoot::patches`] and [`SnapshotRoot::loaded`], and stores
+/// all of RAM.
 const VERSION_WITH_FULL_RAM: u32 = 5;
 
-/// The page trees of RAM and disks, which are updated incrementally for each digest and snapshot.
+/// The Merkle trees over the pages of RAM and disks, which are updated incrementally for each digest and
+/// snapshot.
 #[derive(Debug)]
 pub struct StateTree {
     ram: PageTree,
@@ -44,8 +46,8 @@ pub struct StateTree {
     /// The trees for [`SnapshotRoot::ram`] and [`SnapshotRoot::patches`], as of the last snapshot.
     stored: PageTree,
     patches: PageTree,
-    /// The current patch block of each group. Usually only a few pages of a group change, and the other
-    /// pages' patches are reused.
+    /// The current block of patches for each group of pages. It is kept because usually only a few pages of a
+    /// group change, so the other pages' patches can be reused.
     patch_blocks: BTreeMap<u32, Bytes>,
     disks: Vec<PageTree>,
     /// The allocator for the compressed pages of snapshots.
@@ -65,9 +67,9 @@ pub struct Snapshot {
     pub position: Position,
     /// The digest of the saved state.
     pub digest: Hash,
-    /// The hash of the root block.
+    /// The hash of the snapshot's root block, through which all its other blocks are found.
     pub root: Hash,
-    /// The new blocks. The root block comes last.
+    /// The blocks that are new since the previous snapshot. The root block comes last.
     pub blocks: Vec<(Hash, Block)>,
 }
 
@@ -79,10 +81,10 @@ impl Snapshot {
             return self;
         }
         self.position.event = event;
-        let (_, root) = self.blocks.pop().expect("the root block is the last");
-        let root = root.plain().expect("the root block is not compressed");
+        let (_, root) = self.blocks.pop().expect("the snapshot has no blocks, not even a root block");
+        let root = root.plain().expect("the snapshot's root block is unexpectedly compressed");
         let mut root: SnapshotRoot =
-            decode("snapshot root", &root).expect("this module encoded the root block");
+            decode("snapshot root", &root).expect("cannot decode the root block of a new snapshot");
         root.position.event = event;
         let bytes = encode(&root);
         self.root = Hash::of(&bytes);
@@ -101,12 +103,13 @@ struct SnapshotRoot {
     digest: Hash,
     ram_pages: u64,
     /// The root of a tree over the pages that are stored whole. Unchanged and patched pages have
-    /// [`Hash::ZERO`], and are restored from the recording's files, like the base image of a disk. A loaded
-    /// page that the guest has zeroed therefore has an ordinary hash and a block.
+    /// [`Hash::ZERO`], and are restored from the recording's files, like the base image of a disk. Because
+    /// [`Hash::ZERO`] has this meaning, a loaded page that the guest has zeroed gets an ordinary hash and a
+    /// block.
     ram: Hash,
     disks: Vec<(u64, Hash)>,
     leaves: Vec<(String, Vec<u8>)>,
-    /// The root hash of RAM just after loading. The blocks of this tree are not stored.
+    /// The root hash of RAM just after the guest's files were loaded. The blocks of this tree are not stored.
     loaded: Hash,
     /// The root of a tree over groups of slightly changed pages. Each block holds the patches of one group
     /// against the loaded files (see [`page_patch`]).
@@ -139,24 +142,21 @@ fn read_root(root: Hash, source: &mut dyn BlockSource) -> Result<SnapshotRoot, S
 pub fn snapshot_blocks(root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>, String> {
     let snapshot = read_root(root, source)?;
     if snapshot.disks.len() > DISKS_MAX {
-        return Err(format!(
-            "the snapshot claims {} disks, but the limit is {DISKS_MAX}",
-            snapshot.disks.len()
-        ));
+        return Err(format!("the snapshot has {} disks, but the limit is {DISKS_MAX}", snapshot.disks.len()));
     }
     let mut blocks = vec![root];
     let patches = (groups(snapshot.ram_pages.min(PAGES_MAX) as usize) as u64, snapshot.patches);
     let trees = [(snapshot.ram_pages, snapshot.ram), patches].into_iter().chain(snapshot.disks);
     for (pages, tree) in trees {
         if pages > PAGES_MAX {
-            return Err(format!("the snapshot claims {pages} pages, but the limit is {PAGES_MAX}"));
+            return Err(format!("the snapshot specifies {pages} pages, but the limit is {PAGES_MAX}"));
         }
         blocks.extend(PageTree::blocks(pages as usize, tree, source)?);
     }
     Ok(blocks)
 }
 
-/// The part of the emulator's state that does not belong to the machine.
+/// The emulator's own state, which is saved in snapshots together with the machine's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ControlState {
     /// The state of the current clock warp.
@@ -220,8 +220,8 @@ impl StateTree {
         Hash(*hasher.finalize().as_bytes())
     }
 
-    /// Returns the name and hash of each component of the digest: RAM, the disk overlays and the leaves. The
-    /// RAM and disk hashes are those of the last digest or snapshot.
+    /// Returns the name and hash of each component of the digest: RAM, the disk overlays and each hart and
+    /// device. The RAM and disk hashes are those of the last digest or snapshot.
     pub fn leaf_hashes(&self, machine: &Machine, control: &ControlState) -> Vec<(String, Hash)> {
         let disks = self.disks.iter().enumerate().map(|(i, disk)| (format!("disk-{i}"), disk.root()));
         let named =
@@ -260,7 +260,7 @@ impl StateTree {
         for (tree, drive) in self.disks.iter_mut().zip(&machine.drives) {
             let (pages, nodes) = tree.take_changed();
             let bytes = pages.iter().map(|page| {
-                drive.disk.overlay_block(*page).expect("the overlay contains every changed block")
+                drive.disk.overlay_block(*page).expect("a changed block is missing from the overlay")
             });
             let packed = Block::compressed(bytes, &mut self.memory);
             blocks.extend(pages.iter().map(|page| tree.page(*page)).zip(packed));
@@ -289,7 +289,8 @@ impl StateTree {
         Snapshot { position, digest, root, blocks }
     }
 
-    /// Updates the trees of whole pages and of patches, and returns the patch blocks that changed.
+    /// Updates the two trees that a snapshot stores, one for whole pages and one for page patches. Returns
+    /// the patch blocks that changed.
     fn update_stored(&mut self, ram: &Ram) -> Vec<(Hash, Bytes)> {
         let zeros = Hash::of(&[0; PAGE]);
         let (mut stored, mut groups, mut blocks) = (vec![], vec![], vec![]);
@@ -326,9 +327,9 @@ impl StateTree {
         blocks
     }
 
-    /// Restores a snapshot into `machine`, which must be freshly loaded from the snapshot's manifest and be
-    /// the machine that this tree was built for. After an error, the caller must discard both the machine and
-    /// the tree.
+    /// Restores a snapshot into `machine`. The machine must be freshly loaded from the recording's manifest,
+    /// and this tree must have been built for it. After an error, the caller must discard both the machine
+    /// and the tree.
     pub fn restore(
         &mut self,
         machine: &mut Machine,
@@ -380,8 +381,8 @@ impl StateTree {
         self.ram.update(whole.chain(patched));
         self.ram.clear_changed();
         machine.take_dirty();
-        // The restore's writes are not stores by the guest, so discard the code invalidations that they
-        // caused.
+        // Restoring wrote to RAM, but those writes are not stores by the guest. Discard the notifications of
+        // overwritten code that they caused.
         machine.ram.take_stale_code();
         let mut disks = vec![];
         for ((blocks, root), drive) in snapshot.disks.iter().zip(&mut machine.drives) {
@@ -400,7 +401,8 @@ impl StateTree {
         }
         let control = leaves::restore(machine, &snapshot.leaves)?;
         let halves_agree = machine.bottom_halves.iter().all(|half| machine.has_queue(half));
-        // Only the current hart may have a pending kick, because no other hart would ever consume one.
+        // Only the current hart may have a pending kick from the iothread, because the other harts never
+        // handle kicks.
         let parked_kicks = machine.all_harts().filter(|hart| hart.kick_pending).count();
         let fits = machine.clock.shift == shift
             && machine.icount == snapshot.position.icount
@@ -409,7 +411,9 @@ impl StateTree {
             && parked_kicks == usize::from(machine.hart.kick_pending)
             && halves_agree;
         if !fits {
-            return Err("the snapshot's device state does not fit the manifest's machine".into());
+            return Err(
+                "the snapshot's device state does not match the machine in the recording's manifest".into()
+            );
         }
         machine.rebuild_derived_state();
         self.disks = disks;
@@ -424,7 +428,7 @@ impl StateTree {
         })
     }
 
-    /// Lists the RAM pages, disk blocks and leaves that differ between two states.
+    /// Lists the RAM pages, disk blocks, harts and devices that differ between two states.
     pub fn differences(
         &self,
         other: &StateTree,
@@ -480,7 +484,7 @@ pub struct Restored {
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("encoding to a Vec cannot fail")
+    postcard::to_stdvec(value).expect("cannot encode a value into memory")
 }
 
 fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, String> {

@@ -44,7 +44,7 @@ pub(crate) fn decode<T: Stored>(name: &str, machine: MachineVersion, mut bytes: 
 
 /// Appends the plain postcard encoding of `value`, for types that are the same in every machine version.
 pub(crate) fn put_whole<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("encoding to a Vec cannot fail");
+    *out = postcard::to_extend(value, std::mem::take(out)).expect("cannot encode a value into memory");
 }
 
 /// Decodes a value written by [`put_whole`], and advances `bytes` past it.
@@ -167,7 +167,7 @@ impl<A: Stored, B: Stored> Stored for (A, B) {
 mod tests {
     use super::*;
 
-    /// A device with the derived encoding that release 0.4.0 used.
+    /// A test device that uses serde's derived encoding, as devices did in release 0.4.0.
     #[derive(Serialize)]
     struct Before {
         a: u32,
@@ -176,7 +176,7 @@ mod tests {
         d: [u16; 2],
     }
 
-    /// The same device after its fields were reordered and new ones were added.
+    /// The test device `Before` with its fields reordered and new fields added.
     #[derive(Debug, PartialEq, Default)]
     struct Device {
         d: [u16; 2],

@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize, Serializer};
 /// A clock on which timers can be armed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerClock {
-    /// The guest's clock, computed from icount plus the warp bias.
+    /// The guest's clock, computed from the icount plus the time during which the guest was idle.
     Virtual,
     /// The host's wall clock.
     Host,
-    /// Elapsed real time, which is used only for clock warps.
+    /// Elapsed real time, which is used only to measure how long the guest is idle (clock warps).
     VirtualRt,
 }
 
-/// Identifies a timer by its owner.
+/// Identifies a timer by the device or function that uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TimerId {
     /// The CLINT's `mtimecmp` register for the given hart.

@@ -11,7 +11,7 @@
 use crate::stored::stored;
 use serde::Serialize;
 
-/// The state of the current clock warp.
+/// The state of the current clock warp, which advances the virtual clock while the guest is idle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Warp {
     /// The VirtualRt time at which the idle period started. With `sleep=off`, this is the virtual time
@@ -19,8 +19,8 @@ pub struct Warp {
     pub start: Option<i64>,
     /// With `sleep=off`, the timer deadline that the virtual clock will jump to.
     pub jump: Option<i64>,
-    /// Whether the vCPU must wake up and account for the warp, because the warp timer has fired or a jump is
-    /// pending.
+    /// Whether the vCPU must wake up and add the idle time to the virtual clock, because the warp timer has
+    /// fired or `jump` is set.
     pub wake: bool,
 }
 

@@ -146,7 +146,7 @@ pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
     if networks != filtered || networks.windows(2).any(|pair| pair[0] == pair[1]) {
         refuse(
             "-netdev".into(),
-            "each network needs exactly one filter-replay, which isolates it from the host's network",
+            "a network does not have exactly one filter-replay object to isolate it from the host",
         );
     }
     refused
@@ -164,7 +164,7 @@ pub fn check_icount(icount: &str) -> Result<(), Refused> {
         None => Ok(()),
         Some((key, value)) => refuse(
             format!("-icount {key}={value}"),
-            "a recording allows only shift=auto, shift=0 to 10, sleep=on and align=off",
+            "unsupported setting; the supported ones are shift=auto or 0 to 10, sleep=on and align=off",
         ),
     }
 }
@@ -218,7 +218,8 @@ fn is_allowed(name: &str, value: &str) -> bool {
         "drive" => is_drive(&properties),
         "device" => properties[0].1.is_empty() && is_device(kind, rest),
         "machine" => properties.iter().all(|(key, value)| {
-            // The kernel command line is passed to the guest, so it may contain any text.
+            // The value of `append` is the kernel command line, which only the guest reads, so it may contain
+            // any text.
             let is_valid = if key == "append" { is_text(value) } else { is_word_or_empty(value) };
             // The machine type must be given without a key, and a recording cannot choose the accelerator.
             let is_allowed_key =
@@ -279,8 +280,8 @@ fn is_device(kind: &str, properties: &[(String, String)]) -> bool {
     is_known && has_one_file(properties) && properties.iter().all(|(key, value)| is_property(key, value))
 }
 
-/// Returns whether `file` and `romfile` each appear at most once. Only the first value is stored with the
-/// recording, so a second one could name a host file.
+/// Returns whether `file` and `romfile` each appear at most once. Only the first value of each is replaced by
+/// a file stored with the recording, so a second value could name a host file.
 fn has_one_file(properties: &[(String, String)]) -> bool {
     let count = |name: &str| properties.iter().filter(|(key, _)| key == name).count();
     count("file") <= 1 && count("romfile") <= 1

@@ -1,8 +1,9 @@
 //! Reconstructs the guest's virtual clock from QEMU's log.
 //!
-//! With `shift=auto`, QEMU keeps the virtual clock close to VirtualRt, whose values are in the log. With a
-//! fixed shift, the virtual clock is the time taken by instructions plus the duration of all clock warps. A
-//! warp appears in the log in one of two ways:
+//! With `shift=auto`, QEMU keeps the virtual clock close to VirtualRt (elapsed real time), whose values are
+//! in the log. With a fixed shift, the virtual clock is the time taken by instructions plus the duration of
+//! all clock warps, which advance the clock while the guest is idle. A warp appears in the log in one of two
+//! ways:
 //!
 //! ```text
 //! ended by a wake-up:  WarpStart, VirtualRt (start) ... WarpAccount, VirtualRt (end)
@@ -18,11 +19,13 @@ pub struct GuestClock {
     shift: Option<u32>,
     /// The icount of the last event.
     icount: u64,
-    /// The total duration of all completed warps, in nanoseconds.
+    /// The total duration of all completed clock warps (idle periods), in nanoseconds.
     idle: i64,
-    /// The VirtualRt times at which the current warp started and at which its timer was last checked.
+    /// Two VirtualRt times of the current clock warp: when the warp started, and when its timer was last
+    /// checked.
     warp: Option<(i64, Option<i64>)>,
-    /// The last checkpoint, and the number of VirtualRt reads since then.
+    /// The kind of the last checkpoint event, and the number of reads of the VirtualRt clock since that
+    /// event.
     last_checkpoint: Option<(CheckpointKind, u32)>,
 }
 
@@ -31,7 +34,7 @@ impl GuestClock {
     pub fn new(icount: &str) -> GuestClock {
         let shift = pairs(icount).into_iter().find(|(key, _)| key == "shift");
         let shift = shift.and_then(|(_, shift)| shift.parse().ok()).filter(|shift| *shift < u64::BITS);
-        // With a fixed shift, QEMU starts in the middle of a warp.
+        // With a fixed icount shift, a clock warp is already in progress when QEMU starts.
         GuestClock { shift, icount: 0, idle: 0, warp: Some((0, None)), last_checkpoint: None }
     }
 
@@ -40,8 +43,8 @@ impl GuestClock {
         self.shift.is_some()
     }
 
-    /// Processes the next event. If the clock has reached `target_ns` by then, returns the icount at which it
-    /// did.
+    /// Processes the next event of the log. If the guest's clock has reached `target_ns` by that event,
+    /// returns the icount at which the clock reached that time.
     pub fn reaches(&mut self, event: &Event, target_ns: i64) -> Option<u64> {
         let read = match event.body {
             Body::Clock { clock: ClockKind::VirtualRt, value } => Some(value),
@@ -49,7 +52,8 @@ impl GuestClock {
         };
         let Some(shift) = self.shift else { return (read? >= target_ns).then_some(event.icount) };
         self.track_warp(event, read);
-        // A warp that has just ended took place at the previous event's icount.
+        // No instructions run during a clock warp, so a warp that has just ended has the previous event's
+        // icount.
         let before = std::mem::replace(&mut self.icount, event.icount);
         let left = u64::try_from(target_ns.saturating_sub(self.idle)).unwrap_or(0);
         Some(left.div_ceil(1 << shift).max(before)).filter(|icount| *icount <= event.icount)
@@ -59,7 +63,8 @@ impl GuestClock {
         use CheckpointKind::{ClockVirtualRt, ClockWarpAccount, ClockWarpStart};
         match (self.last_checkpoint, read) {
             (Some((ClockWarpAccount, 0)), Some(now)) if event.role == Role::Vcpu => self.end_warp(Some(now)),
-            // The vCPU did not read the clock, so any warp has already been ended by its timer.
+            // The vCPU did not read the clock after this checkpoint. If a clock warp was in progress, the
+            // warp's timer has therefore already ended it.
             (Some((ClockWarpAccount, 0)), _) => self.end_warp(None),
             (Some((ClockWarpStart, 0)), Some(now)) => drop(self.warp.get_or_insert((now, None))),
             (Some((ClockVirtualRt, 0 | 1)), Some(now)) => {

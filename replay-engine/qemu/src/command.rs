@@ -73,10 +73,10 @@ pub enum StateSource {
     Command(String),
 }
 
-/// A command line that has been parsed and prepared for recording.
+/// The user's QEMU command line, parsed and prepared for recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The arguments to store in the manifest.
+    /// The arguments to store in the recording's manifest.
     pub arguments: Vec<String>,
     /// The read-only input files, in the order of their `{file:N}` placeholders.
     pub files: Vec<PathBuf>,
@@ -92,7 +92,7 @@ pub struct Plan {
     pub memory_bytes: u64,
     /// Messages that tell the user which options were added or changed.
     pub notes: Vec<String>,
-    /// The host-only arguments, which apply only to the QEMU process that records.
+    /// The host-only arguments, such as forwarded ports. They apply while recording, but not in a replay.
     pub live: Vec<HostArgument>,
 }
 
@@ -106,7 +106,7 @@ pub enum HostArgument {
 }
 
 impl Plan {
-    /// Returns the arguments for the QEMU process that records, including the host-only ones.
+    /// Returns the arguments with which QEMU is started for recording, including the host-only arguments.
     pub fn live_arguments(&self) -> Vec<String> {
         let mut arguments = self.arguments.clone();
         for live in &self.live {
@@ -121,14 +121,14 @@ impl Plan {
     }
 }
 
-/// The QEMU for which a command line is planned.
+/// The QEMU version and architecture for which a command line is prepared.
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a> {
     /// The guest architecture, such as `x86_64` or `riscv64`.
     pub arch: &'a str,
     /// The log format of this QEMU version.
     pub dialect: Dialect,
-    /// The handling of options that cannot be recorded as given.
+    /// How to handle options that cannot be recorded as given.
     pub mode: PlanMode,
 }
 
@@ -140,8 +140,8 @@ pub enum PlanMode {
     Adaptive,
     /// Reject such options.
     Strict,
-    /// The command line has already produced a log, so the machine must stay exactly as it is. Only options
-    /// that the guest cannot observe are dropped.
+    /// QEMU has already recorded a log with this command line, so the machine must stay exactly as it is.
+    /// Only options that the guest cannot observe are dropped.
     ExistingLog,
 }
 
@@ -166,10 +166,10 @@ pub(super) fn pairs(value: &str) -> Vec<(String, String)> {
         match c {
             ',' if chars.peek() == Some(&',') => {
                 chars.next();
-                parts.last_mut().expect("never empty").push(',');
+                parts.last_mut().expect("the list of parts is empty").push(',');
             }
             ',' => parts.push(String::new()),
-            c => parts.last_mut().expect("never empty").push(c),
+            c => parts.last_mut().expect("the list of parts is empty").push(c),
         }
     }
     parts
@@ -257,7 +257,8 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     refused.extend(planner.join_legacy_networks().err());
     match planner.finish() {
         Ok(plan) => {
-            // Apply the node's allowlist now, so that a rejection comes before anything is stored.
+            // Check the allowlist now, although the worker node checks it too, so that the user sees a
+            // rejection before anything is stored.
             refused.extend(refusals(&plan.arguments));
             if refused.is_empty() {
                 return Ok(plan);
@@ -282,8 +283,8 @@ fn is_known(name: &str) -> bool {
     tables.iter().any(|table| table.contains(&name))
 }
 
-/// Finds the machine type ahead of the main pass, because it determines the default bus of drives that
-/// precede `-machine`.
+/// Finds the machine type before the other options are processed. The type determines a drive's default bus,
+/// and a drive may come before `-machine` on the command line.
 fn machine_type(arguments: &[String]) -> String {
     let mut machine = String::new();
     for pair in arguments.windows(2) {
@@ -316,8 +317,9 @@ struct Planner<'a> {
     has_saved_state: bool,
     /// The IDE drive indexes that are in use.
     ide_taken: Vec<u32>,
-    /// The arguments for network cards and virtio disks. QEMU creates the former before the `-device` options
-    /// and the latter after them, and the order determines their bus addresses.
+    /// The arguments for network cards and for virtio disks. They are collected separately because QEMU
+    /// creates network cards before the `-device` options and virtio disks after them, and the order
+    /// determines bus addresses.
     cards: Vec<String>,
     virtio_disks: Vec<String>,
 }
@@ -340,7 +342,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns whether the machine must exactly match an existing log or saved state.
+    /// Returns whether the emulated machine must not be changed, because it has to match an existing log or
+    /// saved state.
     fn is_machine_fixed(&self) -> bool {
         self.has_saved_state || self.target.mode == PlanMode::ExistingLog
     }
@@ -350,7 +353,7 @@ impl<'a> Planner<'a> {
         self.plan.arguments.push(value.into());
     }
 
-    /// Adds an option that is stored with `value`, but uses the value `live` while recording.
+    /// Adds an option with two values: `value` is stored for replays, and `live` is used while recording.
     fn push_live(&mut self, name: &str, value: impl Into<String>, live: impl Into<String>) {
         self.push(name, value);
         self.plan.live.push(HostArgument::Replace(self.plan.arguments.len() - 1, live.into()));
@@ -412,16 +415,16 @@ impl<'a> Planner<'a> {
                 Ok(())
             }
             "action" if value.contains("shutdown") => {
-                refuse(option_text(), "heddle sets the shutdown action itself")
+                refuse(option_text(), "heddle sets QEMU's shutdown action itself; remove shutdown=")
             }
             "global" if value.contains('/') => {
                 refuse(option_text(), "a host file named in a property cannot be stored with the recording")
             }
             "audiodev" if !value.starts_with("none") => {
-                refuse(option_text(), "only -audiodev none is known to replay")
+                refuse(option_text(), "only -audiodev none is known to replay correctly")
             }
             "audio" if value != "none" && !value.starts_with("none,") => {
-                refuse(option_text(), "only -audio none is known to replay")
+                refuse(option_text(), "only -audio none is known to replay correctly")
             }
             _ if PLAIN.contains(&name) || FILES.contains(&name) => {
                 self.push(name, value);
@@ -445,7 +448,7 @@ impl<'a> Planner<'a> {
             }
             "smp" => self.report_changed(
                 option_text(),
-                "QEMU can record only one CPU, so the guest gets one and races between CPUs are not recorded",
+                "QEMU can record only one CPU, so the guest runs on a single CPU and races between CPUs cannot occur",
             ),
             "icount" => self.icount(value),
             "loadvm" => {
@@ -540,7 +543,7 @@ impl<'a> Planner<'a> {
         if !self.has_net && !has(&self.plan, "-nodefaults") {
             self.default_network()?;
         }
-        // Without one of these options, QEMU would open a window or a VNC port.
+        // Unless a display option is given, QEMU opens a window or a VNC port.
         if !has(&self.plan, "-nographic") && !has(&self.plan, "-display") {
             self.push("display", "none");
         }
@@ -566,7 +569,7 @@ const INCOMING: &str =
     "save the state to a file with migrate \"exec:cat >FILE\", and start with -incoming \"exec:cat FILE\"";
 const MIPS_TIMER: &str =
     "this QEMU version can hang in the MIPS timer when icount is enabled; use QEMU 10 to avoid this";
-const TCG: &str = "only TCG supports icount, so the guest runs under TCG, which is slower";
+const TCG: &str = "QEMU records only with software emulation (TCG), so the guest runs slower";
 
 #[cfg(test)]
 mod tests;

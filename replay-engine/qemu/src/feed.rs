@@ -15,19 +15,19 @@
 use super::log::{Dialect, EncodeError, HEADER_BYTES, encode_body, encode_instructions};
 use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
 
-/// The byte range of an event in the feed.
+/// The byte range of an event in the feed (the log file that QEMU replays).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventRange {
     /// The event's index in the recording.
     pub event: u64,
-    /// The offset of the event's kind byte. When QEMU reads it, all preceding instructions have been
-    /// executed.
+    /// The offset of the event's first byte, which gives its kind. When QEMU reads this byte, the guest has
+    /// executed all instructions before the event.
     pub start: u64,
-    /// The offset just past the event's last byte. When QEMU reads there, the event has been handled.
+    /// The offset just past the event's last byte. When QEMU reads at this offset, it has handled the event.
     pub end: u64,
 }
 
-/// A range of the log, encoded for QEMU to replay.
+/// A range of a recording's events, encoded as a log file for QEMU to replay.
 #[derive(Clone, Debug, Default)]
 pub struct Feed {
     /// The offset in the log file at which `bytes` must be written.
@@ -36,9 +36,10 @@ pub struct Feed {
     pub bytes: Vec<u8>,
     /// The byte range of each event, in feed order.
     pub event_ranges: Vec<EventRange>,
-    /// The size of the clock reads after the last event, which QEMU consumes when it saves the final state.
+    /// The size in bytes of the clock-read events that follow the last event. QEMU consumes them when it
+    /// saves the final state.
     pub reads_bytes: u64,
-    /// The ranges in which QEMU's main loop has no work.
+    /// The ranges of offsets in which QEMU's main loop has no events to handle.
     pub vcpu_only: Vec<VcpuOnly>,
 }
 
@@ -49,23 +50,23 @@ pub struct VcpuOnly {
     pub from: u64,
     /// The end of the range, inclusive.
     pub to: u64,
-    /// Whether the range may contain a shutdown, which an active main loop would act on too early. This is
-    /// always true for the vCPU's last events, because not every shutdown is in the log: with `-no-reboot`, a
-    /// reset also shuts down.
+    /// Whether the range may contain a shutdown, which QEMU's main loop would act on too early if it were
+    /// awake. This is always true for the range with the vCPU's last events, because a shutdown can be
+    /// missing from the log: with `-no-reboot`, a reset also shuts down.
     pub has_shutdown: bool,
 }
 
-/// The start and end of a feed.
+/// The start and end of a feed (the range of the log that QEMU replays).
 #[derive(Clone, Copy, Debug)]
 pub struct FeedBounds {
-    /// The offset in the log file at which the feed starts: either a snapshot's offset or the end of the
-    /// header.
+    /// The offset in the log file at which the feed starts. This is the offset saved in the starting
+    /// snapshot, or the end of the header for a replay from power-on.
     pub offset: u64,
     /// The icount at the start of the feed.
     pub icount: u64,
-    /// The index of the first event in the recording.
+    /// The index, within the whole recording, of the feed's first event.
     pub first_event: u64,
-    /// The icount at which QEMU must be parked.
+    /// The icount at which QEMU must stop executing and wait.
     pub to_icount: u64,
 }
 
@@ -84,28 +85,29 @@ pub fn with_second_reset(first: &[Event]) -> Vec<Event> {
 
 /// Counts the clock reads at index `at` of `events` that were caused by saving a snapshot at `icount`.
 ///
-/// Devices that track the host's time read the clock when they are saved, and equally often when they are
-/// loaded. A replay that runs past the snapshot does neither, so its feed must omit these reads.
+/// Devices that track the host's time read the clock when they are saved, and the same number of times when
+/// they are loaded. A replay that runs past the snapshot neither saves nor loads it, so its feed must omit
+/// these reads.
 pub fn saving_reads(events: &[Event], at: usize, icount: u64) -> usize {
     let rest = events.get(at..).unwrap_or_default();
     rest.iter().take_while(|event| event.icount == icount && matches!(event.body, Body::Clock { .. })).count()
 }
 
-/// While a timer is armed on the host clock, each read of that clock by the main loop is within this many
-/// events of a `ClockHost` checkpoint.
+/// The maximum distance, in events, between a `ClockHost` checkpoint and a read of the host clock that QEMU's
+/// main loop makes for an armed timer.
 const HOST_TIMER_WINDOW: usize = 64;
 
 /// Returns the indexes of clock reads left by snapshot attempts that did not complete, because saving failed
 /// or the recorder was killed.
 ///
-/// The main loop reads the host clock only for timers, async events and resets, so a replay would wait
-/// forever at any other read. `events` must start at `from_icount` and have observed roles, not inferred
-/// ones.
+/// During a replay, QEMU's main loop reads the host clock only for timers, async events and resets. No thread
+/// would consume any other recorded read, so the replay would hang there. `events` must start at
+/// `from_icount`, and their thread roles must have been observed while recording, not inferred.
 pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
     use CheckpointKind::{ClockHost, ClockVirtualRt, ClockWarpStart, ResetRequested};
     let mut stray = vec![];
-    // The icounts of the last event that could make the main loop read the clock, and of the last reset
-    // request.
+    // `cause` is the icount of the last event that could make QEMU's main loop read the clock. `reset` is the
+    // icount of the last reset request.
     let (mut cause, mut reset) = (Some(from_icount), None);
     for (at, event) in events.iter().enumerate() {
         match (&event.body, event.role) {
@@ -127,7 +129,7 @@ pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
     stray
 }
 
-/// The shortest run of vCPU events for which it is worth putting the main loop to sleep.
+/// The minimum number of consecutive vCPU events for which it is worth putting QEMU's main loop to sleep.
 const RUN_EVENTS_MIN: usize = 12;
 
 /// Returns the log header for a feed in `dialect`.
@@ -137,7 +139,7 @@ pub fn header(dialect: Dialect) -> [u8; HEADER_BYTES as usize] {
     header
 }
 
-/// Encodes `events` so that QEMU handles them all and parks at `bounds.to_icount`.
+/// Encodes `events` so that QEMU handles them all and then waits at `bounds.to_icount`.
 ///
 /// Omits the events for whose index `skipped` returns true (see [`saving_reads`]). Appends `reads`, the clock
 /// reads that QEMU needs to save its state at the end of the feed.
@@ -212,8 +214,9 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
     order.into_iter().map(|at| (at, &events[at]))
 }
 
-/// Returns whether the vCPU thread can handle `event` while the main loop sleeps. An active main loop might
-/// even consume the vCPU's clock reads. I/O completions and input do need the main loop, which delivers them.
+/// Returns whether the vCPU thread can handle `event` while QEMU's main loop sleeps. This includes the vCPU's
+/// clock reads, which the main loop might wrongly consume if it were awake. It excludes I/O completions and
+/// input, because the main loop delivers them.
 fn is_vcpu_only_event(event: &Event) -> bool {
     use heddle_proto::CheckpointKind::{ClockVirtual, ClockWarpAccount};
     event.role == Role::Vcpu
@@ -252,9 +255,9 @@ fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
     ranges
 }
 
-/// Returns the offset range for the feed's events `from..to`, or `None` if the run is too short and has no
-/// shutdown. The range extends to the neighbouring events, because the vCPU thread also executes the
-/// instructions in between.
+/// Returns the offset range for the feed's events `from..to`, or `None` if there are fewer than
+/// [`RUN_EVENTS_MIN`] of them and no shutdown is possible. The range extends to the neighbouring events,
+/// because the vCPU thread also executes the instructions in between.
 fn range<'e>(
     feed: &Feed,
     from: usize,
@@ -308,9 +311,10 @@ mod tests {
         assert_eq!(places, [(7, 106), (8, 112), (9, 113)]);
         assert_eq!(fed.end_offset(), 118);
         assert_eq!([fed.handled(106), fed.handled(107), fed.handled(119)], [0, 1, 3]);
-        // The main loop sleeps from its last event before the shutdown until its next event.
+        // QEMU's main loop sleeps from its last event before the shutdown until its first event after the
+        // shutdown.
         assert_eq!(fed.vcpu_only, [VcpuOnly { from: 106, to: 112, has_shutdown: true }]);
-        // A shutdown that is the last event also comes after all instructions.
+        // Even if the shutdown is the last event, the feed puts it after all instructions.
         let fed = feed(&events[..2], FeedBounds { to_icount: 8, ..bounds }, &|_| false, &[]).unwrap();
         assert_eq!(fed.bytes, [0, 0, 0, 0, 5, 0x25, 0, 0, 0, 0, 3, 0x10, 0x27]);
     }
@@ -339,7 +343,7 @@ mod tests {
         }
         assert!(
             stray_reads(&[main(read)], 5).is_empty(),
-            "a clock read caused by loading the snapshot is not stray"
+            "a clock read caused by loading the snapshot was reported as stray"
         );
     }
 
@@ -374,6 +378,10 @@ mod tests {
                 .collect()
         };
         assert_eq!(places(&events), [101, 102, 100, 103]);
-        assert_eq!(places(&events[..3]), [100, 101, 102], "the order must not change when no reset follows");
+        assert_eq!(
+            places(&events[..3]),
+            [100, 101, 102],
+            "the events were reordered although no reset follows"
+        );
     }
 }

@@ -22,16 +22,18 @@
 
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, QemuEvent};
 
-/// The position of a [`QemuEvent::AudioIn`] whose record has no position field.
+/// The placeholder for the ring buffer position of a [`QemuEvent::AudioIn`], if its record has no position
+/// field.
 const NO_POSITION: u64 = u64::MAX;
 /// The size of the header, which is also the offset of the first record.
 pub const HEADER_BYTES: u64 = 12;
 /// The kind byte of the record that ends the log.
 pub const END: u8 = 0x27;
-/// The maximum length of an array. It exceeds any packet, pasted text or entropy request, but is small enough
-/// that an event always fits in a chunk.
+/// The maximum length of an array in a record, in bytes. It exceeds any packet, pasted text or entropy
+/// request, but is small enough that an event always fits in one stored chunk of the log.
 const ARRAY_BYTES_MAX: usize = 2 << 20;
-/// The size of the events into which raw bytes are split.
+/// The maximum size of a raw event in bytes. The part of a log that cannot be parsed is split into such
+/// events.
 const RAW_BYTES: usize = 64 << 10;
 const CHECKPOINTS: [CheckpointKind; 9] = [
     CheckpointKind::ClockWarpStart,
@@ -74,7 +76,8 @@ impl Dialect {
         let numbers: Vec<u32> = version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?;
         let is_release = numbers.get(2).is_none_or(|micro| *micro < FIRST_DEVELOPMENT_MICRO);
         match (numbers.first()?, numbers.get(1)?) {
-            // A development build may use the next release's format, or one that is never released.
+            // Reject development builds of QEMU, which may use the next release's log format or a format that
+            // is never released.
             _ if !is_release => None,
             (7, _) | (8, 0) => Some(Dialect::Qemu7),
             (8..=10, _) => Some(Dialect::Qemu10),
@@ -142,7 +145,8 @@ pub struct Decoder {
     /// The offset of `buffer[at]` in the log.
     offset: u64,
     icount: u64,
-    /// The count of the last INSTRUCTION record, until the event that follows it is decoded.
+    /// The instruction count from the last INSTRUCTION record. It is kept until the event that follows the
+    /// record is decoded.
     instructions: u32,
     is_raw: bool,
 }
@@ -248,11 +252,11 @@ impl Decoder {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_be_bytes(bytes.get(at..at + 4)?.try_into().expect("4 bytes")))
+    Some(u32::from_be_bytes(bytes.get(at..at + 4)?.try_into().expect("the slice is not 4 bytes long")))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_be_bytes(bytes.get(at..at + 8)?.try_into().expect("8 bytes")))
+    Some(u64::from_be_bytes(bytes.get(at..at + 8)?.try_into().expect("the slice is not 8 bytes long")))
 }
 
 fn parse(bytes: &[u8], dialect: Dialect) -> Parsed {
@@ -281,7 +285,7 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
         };
     }
     match kind {
-        // QEMU never writes a count of zero or one that exceeds `i32::MAX`.
+        // QEMU never writes an instruction count that is zero or exceeds `i32::MAX`.
         0x00 => match u32_at(bytes, 1)? {
             count @ 1..=0x7fff_ffff => Some(Parsed::Instructions(count)),
             _ => Some(Parsed::Unknown),
@@ -342,7 +346,7 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EncodeError {
     /// The event kind exists only on the built-in machine.
-    #[error("{0} does not exist in a QEMU log")]
+    #[error("cannot encode {0}: QEMU's log format has no such event")]
     Kind(String),
     /// The instruction count is too large for one INSTRUCTION record.
     #[error(

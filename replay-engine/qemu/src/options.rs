@@ -1,6 +1,6 @@
 //! Tables of the QEMU options and devices that are recorded unchanged, dropped or rejected.
 
-/// Options without a value that affect only the guest.
+/// Flags (options without a value) that affect only the guest, and are recorded unchanged.
 pub(super) const FLAGS: [&str; 9] = [
     "nographic",
     "no-reboot",
@@ -27,8 +27,11 @@ pub(super) const FILES: [&str; 5] = ["kernel", "initrd", "bios", "dtb", "option-
 pub(super) const DRIVE_LETTERS: [&str; 4] = ["hda", "hdb", "hdc", "hdd"];
 /// Options without a value that are dropped, each with the reason shown to the user.
 pub(super) const DROPPED: [(&str, &str); 4] = [
-    ("snapshot", "not needed, because every disk gets its own overlay"),
-    ("enable-kvm", "only TCG supports icount, so the guest runs under TCG, which is slower"),
+    (
+        "snapshot",
+        "not needed, because heddle sends all disk writes to an overlay and never changes the image",
+    ),
+    ("enable-kvm", "QEMU records only with software emulation (TCG), so the guest runs slower"),
     ("no-shutdown", "not needed, because heddle always sets this option"),
     ("no-kvm", "not needed, because recordings never use KVM"),
 ];
@@ -37,37 +40,41 @@ pub(super) const HOST_ONLY: [&str; 8] = ["d", "D", "pidfile", "qmp", "qmp-pretty
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
 pub(super) const REFUSED: [(&str, bool, &str); 17] = [
     ("daemonize", false, "heddle manages the QEMU process; remove this option"),
-    ("S", false, "heddle starts the guest as soon as the recording is open; remove this option"),
+    ("S", false, "heddle starts the guest as soon as recording begins; remove this option"),
     ("s", false, "use heddle debug to attach a debugger to a replay"),
     ("gdb", true, "use heddle debug to attach a debugger to a replay"),
     ("blockdev", true, "specify the disk with -drive file=FILE,if=none,id=ID"),
-    ("virtfs", true, "9p has no replay hooks; put the files on a disk: -drive file=fat:DIR"),
-    ("fsdev", true, "9p has no replay hooks; put the files on a disk: -drive file=fat:DIR"),
-    ("semihosting", false, "host calls are not recorded"),
-    ("semihosting-config", true, "host calls are not recorded"),
+    ("virtfs", true, "QEMU cannot replay 9p file sharing; put the files on a disk: -drive file=fat:DIR"),
+    ("fsdev", true, "QEMU cannot replay 9p file sharing; put the files on a disk: -drive file=fat:DIR"),
+    ("semihosting", false, "QEMU does not record the guest's semihosting calls to the host"),
+    ("semihosting-config", true, "QEMU does not record the guest's semihosting calls to the host"),
     ("spice", true, "use -vnc to see the guest's display while recording"),
-    ("usbdevice", true, "host USB has no replay hooks; use an emulated device such as -device usb-kbd"),
+    (
+        "usbdevice",
+        true,
+        "QEMU cannot replay host USB devices; use an emulated device such as -device usb-kbd",
+    ),
     ("readconfig", true, "pass the options on the command line, so that heddle can check them"),
     ("sandbox", true, "heddle always sets this option; remove it"),
-    ("runas", true, "run heddle as that user"),
-    ("chroot", true, "run heddle inside the chroot"),
+    ("runas", true, "run heddle itself as the desired user instead"),
+    ("chroot", true, "run heddle itself inside the chroot instead"),
     ("L", true, "specify the firmware with -bios, so that it is stored with the recording"),
     ("smbios", true, "heddle cannot store SMBIOS files with a recording yet"),
 ];
 /// Devices that cannot be recorded, each as a name prefix and the reason shown to the user.
 pub(super) const REFUSED_DEVICES: [(&str, &str); 12] = [
-    ("vfio", "host devices have no replay hooks"),
+    ("vfio", "QEMU cannot replay devices passed through from the host"),
     ("vhost", "vhost runs outside QEMU; use the virtio device without vhost"),
-    ("usb-host", "host USB has no replay hooks"),
-    ("usb-redir", "host USB has no replay hooks"),
+    ("usb-host", "QEMU cannot replay host USB devices"),
+    ("usb-redir", "QEMU cannot replay host USB devices"),
     ("usb-mtp", "the device exposes a host directory; put the files on a disk"),
-    ("u2f-", "host security keys have no replay hooks"),
-    ("ccid-card", "the host's certificates have no replay hooks"),
-    ("virtio-input-host", "the host's input devices have no replay hooks"),
-    ("virtio-9p", "9p has no replay hooks; put the files on a disk"),
-    ("pvpanic-host", "the device is not known to replay"),
-    ("virtio-gpu-gl", "3D rendering has no replay hooks; use virtio-gpu"),
-    ("ivshmem", "shared memory has no replay hooks"),
+    ("u2f-", "QEMU cannot replay the host's security keys"),
+    ("ccid-card", "QEMU cannot replay smart cards that use the host's certificates"),
+    ("virtio-input-host", "QEMU cannot replay the host's input devices"),
+    ("virtio-9p", "QEMU cannot replay 9p file sharing; put the files on a disk"),
+    ("pvpanic-host", "the device is not known to replay correctly"),
+    ("virtio-gpu-gl", "QEMU cannot replay 3D rendering; use virtio-gpu"),
+    ("ivshmem", "QEMU cannot replay memory that is shared with the host"),
 ];
 
 /// Returns the reason why the device `name` cannot be recorded, or `None` if it can be.

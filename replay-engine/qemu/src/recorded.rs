@@ -30,7 +30,7 @@ fn fill(
                 paths.get(number)
             });
             let (Some(end), Some(path)) = (end, path) else {
-                return refuse(argument, "it names a file that the recording does not have");
+                return refuse(argument, "the argument names a file that the recording does not have");
             };
             out.replace_range(at..=end, &path.display().to_string());
         }
@@ -38,8 +38,8 @@ fn fill(
     Ok(out)
 }
 
-/// Sets `restrict=on` on every network, for a replay. The log supplies all incoming packets, and this keeps a
-/// device from reaching the host's network even if it bypasses the replay filter.
+/// Sets `restrict=on` on every network, for a replay. The log supplies all incoming packets, and
+/// `restrict=on` keeps a device from reaching the host's network even if it bypasses the replay filter.
 pub fn isolated(mut arguments: Vec<String>) -> Vec<String> {
     for at in 1..arguments.len() {
         if arguments[at - 1] == "-netdev" {

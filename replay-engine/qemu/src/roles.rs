@@ -1,14 +1,14 @@
 //! Determines which QEMU thread wrote or handled each event.
 //!
-//! The tap observes the thread directly. For a log recorded without the tap, the role is inferred from the
-//! sequence of events.
+//! The tap (a library preloaded into QEMU) observes the thread directly. For a log recorded without the tap,
+//! the thread role is inferred from the sequence of events.
 
 use heddle_proto::{Body, CheckpointKind, Event, QemuEvent, Role};
 
-/// A QEMU thread, as identified by the tap.
+/// A QEMU thread, as identified by the tap (the library preloaded into QEMU).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Thread {
-    /// The thread that runs TCG.
+    /// The thread that executes guest code.
     Vcpu,
     /// The thread that called `main` and runs the main loop.
     Iothread,
@@ -17,7 +17,7 @@ pub enum Thread {
 }
 
 impl Thread {
-    /// Converts the tap's numeric thread code.
+    /// Returns the thread for a numeric code reported by the tap library.
     pub fn from_code(code: u8) -> Thread {
         match code {
             0 => Thread::Vcpu,
@@ -26,7 +26,7 @@ impl Thread {
         }
     }
 
-    /// Returns the thread's role, or `None` for [`Thread::Other`].
+    /// Returns the thread role (vCPU or iothread), or `None` for [`Thread::Other`].
     pub fn role(self) -> Option<Role> {
         match self {
             Thread::Vcpu => Some(Role::Vcpu),
@@ -36,16 +36,15 @@ impl Thread {
     }
 }
 
-/// The log offsets at which a different thread started to access the log. The offsets ascend unless QEMU
-/// seeks.
+/// The log offsets at which the thread that accesses the log changes. The offsets ascend unless QEMU seeks.
 #[derive(Clone, Debug, Default)]
 pub struct ThreadOffsets {
     entries: std::collections::VecDeque<(u64, Thread)>,
 }
 
 impl ThreadOffsets {
-    /// Records that `thread` accessed the log from `offset` onwards. An earlier offset means that QEMU has
-    /// seeked backwards, so the entries from that offset onwards are discarded.
+    /// Records that `thread` accessed the log from `offset` onwards. If QEMU has seeked backwards, the
+    /// existing entries from `offset` onwards are discarded.
     pub fn push(&mut self, offset: u64, thread: Thread) {
         while self.entries.back().is_some_and(|(last, _)| *last >= offset) {
             self.entries.pop_back();
@@ -63,9 +62,9 @@ impl ThreadOffsets {
     }
 }
 
-/// Returns whether a replay must handle the event on its recorded role. Instruction records are exempt
-/// because the next thread that logs an event flushes them, and shutdowns because any thread can consume
-/// them.
+/// Returns whether a replay must handle the event on the same thread (vCPU or iothread) as the recording did.
+/// Instruction records are exempt because they are written by whichever thread logs the next event. Shutdowns
+/// are exempt because any thread can consume them.
 pub fn is_pinned(body: &Body) -> bool {
     !matches!(
         body,
@@ -77,13 +76,13 @@ pub fn is_pinned(body: &Body) -> bool {
     )
 }
 
-/// Infers the role of an event from its kind and from the preceding event. Either thread can read a clock, so
-/// a clock read inherits the role of the preceding event.
+/// Infers which thread (vCPU or iothread) logged an event, from its kind and from the preceding event. Either
+/// thread can read a clock, so a clock read is attributed to the thread of the preceding event.
 pub fn infer_role(before: Option<&Event>, body: &Body) -> Role {
     let last = before.map_or(Role::Iothread, |event| event.role);
     match body {
         Body::Checkpoint(CheckpointKind::ClockWarpAccount | CheckpointKind::ClockVirtual) => Role::Vcpu,
-        // In QEMU 7.2, setting a virtual timer while the vCPU is halted also starts a warp.
+        // In QEMU 7.2, setting a virtual timer while the vCPU is halted also starts a clock warp.
         Body::Checkpoint(CheckpointKind::ClockWarpStart)
             if matches!(before.map(|b| &b.body), Some(Body::Checkpoint(CheckpointKind::ClockVirtual))) =>
         {

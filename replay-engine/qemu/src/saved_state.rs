@@ -14,13 +14,14 @@ const MAGIC: &[u8] = b"QEVM\0\0\0\x03";
 const TIMER: &[u8] = b"\x05timer\0\0\0\0\0\0\0\x02";
 const ICOUNT: &[u8] = b"\x05\x0ctimer/icount\0\0\0\x01";
 const SHIFT: &[u8] = b"\x05\x12timer/icount/shift";
-/// The size of the shift subsection after its name: the version, the shift and the last clock drift.
+/// The size in bytes of the `timer/icount/shift` subsection without its name. It holds the version, the shift
+/// and the last clock drift.
 const SHIFT_BYTES: usize = 14;
 /// The longest time, in nanoseconds, by which a timer can be overdue in a stopped guest.
 const OVERDUE: i64 = 50_000_000;
 const REPLAY: &[u8] = b"\x06replay\0\0\0\0";
-/// The section of the vAPIC device. Recordings omit this device, because it can deadlock a replay from a
-/// snapshot.
+/// The name and instance of the vAPIC device's section. Recordings omit this device, because it can deadlock
+/// a replay from a snapshot.
 const VAPIC: &[u8] = b"\x0bkvm-tpr-opt\0\0\0\0";
 /// The sizes of the fixed fields of the timer section and of its icount subsection.
 const TIMER_BYTES: usize = 24;
@@ -36,13 +37,15 @@ pub enum SavedStateError {
     #[error("the data is not a complete VM state saved by QEMU")]
     Invalid,
     /// The state contains a position in the log of another recording.
-    #[error("the state was saved while QEMU was recording or replaying; save it from a QEMU without rr=")]
+    #[error(
+        "the state was saved while QEMU was recording or replaying; save it from a QEMU that runs without -icount rr="
+    )]
     FromRecording,
 }
 
 fn number(state: &[u8], at: usize) -> Result<i64, SavedStateError> {
     let bytes = state.get(at..at + 8).ok_or(SavedStateError::Invalid)?;
-    Ok(i64::from_be_bytes(bytes.try_into().expect("8 bytes")))
+    Ok(i64::from_be_bytes(bytes.try_into().expect("the slice is not 8 bytes long")))
 }
 
 fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
@@ -55,7 +58,8 @@ pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, S
     if !state.starts_with(MAGIC) {
         return Err(SavedStateError::Invalid);
     }
-    // Search from the end, because guest RAM precedes the devices and may contain the same bytes.
+    // Search from the end, because guest RAM precedes the devices and may contain the same bytes as the timer
+    // section's header.
     let timer = memchr::memmem::rfind(&state, TIMER).ok_or(SavedStateError::Invalid)?;
     if find(&state[timer..], REPLAY).is_some() || has_replay_before(&state, timer) {
         return Err(SavedStateError::FromRecording);
@@ -87,10 +91,10 @@ pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, S
 /// Rewrites `sections`, the non-RAM part of a state, so that no timer fires while QEMU loads them. Returns
 /// `None` if there is no valid icount subsection.
 ///
-/// QEMU 11 fires a timer with a past deadline immediately instead of at its checkpoint, and guests usually
-/// stop where a timer is due. So this function sets the clock back, and appends a final section that restores
-/// the true value. It also moves the shift before all timers, because the clock can be far ahead until the
-/// shift is loaded.
+/// QEMU 11 fires a timer with a past deadline immediately instead of at the timer's checkpoint in the log,
+/// and a guest is usually stopped just when a timer is due. So this function sets the clock back, and appends
+/// a final section that restores the true value. It also moves the icount shift before all timers, because
+/// the clock can be far ahead until the shift is loaded.
 pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
     let timer = find(sections, TIMER)?;
     let (head, subsections_at) = (timer.checked_sub(HEAD)?, timer + TIMER.len() + TIMER_BYTES);

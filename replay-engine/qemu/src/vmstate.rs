@@ -34,35 +34,37 @@ use undescribed::Table;
 pub const PAGE: usize = 4096;
 const MAGIC: &[u8; 8] = b"QEVM\0\0\0\x03";
 const RAM: &str = "ram";
-/// The maximum number of fields, which bounds the work that an untrusted description can cause.
+/// The maximum number of device fields, which bounds the work of parsing a state with an untrusted JSON
+/// description.
 const FIELDS_MAX: usize = 1 << 20;
 const BLOCKS_MAX: usize = 256;
 /// The maximum total size of all RAM blocks: the largest guest RAM plus a margin for video RAM and ROMs.
 const RAM_BYTES_MAX: u64 = 80 << 30;
-/// The maximum total size of all field names. A short description can declare a huge array of fields.
+/// The maximum total size of all field names, in bytes. The limit is needed because a short JSON description
+/// can declare a huge array, and each element gets a name.
 const NAMES_BYTES_MAX: usize = 256 << 20;
 
 /// The fields that legitimately differ between a recording and its replay at the same position, each with the
 /// reason. The digest covers all other fields.
 pub const EXCLUDED_FIELDS: [(&str, &str); 12] = [
     ("replay/cached_clock", "the last clock value read from the log, which only a replay sets"),
-    ("replay/data_kind", "the replayer's look-ahead"),
-    ("replay/instruction_count", "the replayer's look-ahead"),
-    ("replay/current_event", "the replayer's look-ahead"),
-    ("replay/has_unread_data", "the replayer's look-ahead"),
-    ("replay/file_offset", "the replayer's look-ahead"),
+    ("replay/data_kind", "QEMU reads ahead in the log during a replay"),
+    ("replay/instruction_count", "QEMU reads ahead in the log during a replay"),
+    ("replay/current_event", "QEMU reads ahead in the log during a replay"),
+    ("replay/has_unread_data", "QEMU reads ahead in the log during a replay"),
+    ("replay/file_offset", "QEMU reads ahead in the log during a replay"),
     ("timer/cpu_clock_offset", "host time for which the emulator has run"),
     ("timer/cpu_ticks_offset", "host time for which the emulator has run"),
     ("globalstate/", "whether the emulator was running or paused when the state was saved"),
-    ("slirp/", "the host's side of user networking: a replay drops outgoing packets"),
-    ("ide/bmdma/migration_retry_", "set by loading a state, unused while no request is retried"),
-    ("pl110/invalidate", "set by loading a state, to redraw the host's window"),
+    ("slirp/", "host-side network state, which differs because a replay drops outgoing packets"),
+    ("ide/bmdma/migration_retry_", "set when a state is loaded, and used only to retry a disk request"),
+    ("pl110/invalidate", "set when a state is loaded, to redraw the host's window"),
 ];
 
-/// The kind bytes of the log's END record and of its clock reads.
+/// The codes that identify the END record (`PARKED`) and clock reads (`CLOCKS`) in QEMU's log.
 const PARKED: u64 = 0x27;
 const CLOCKS: [u64; 2] = [0x1c, 0x1d];
-/// The first byte of a section's footer, which the section id follows.
+/// The first byte of a section's footer. The section id comes after it.
 const END: u8 = 0x7e;
 /// The value of the `halted` field for a running vCPU.
 const AWAKE: [u8; 8] = [0; 8];
@@ -104,9 +106,9 @@ pub struct VmState<'a> {
     head: Range<usize>,
     /// The header of the RAM section, from its id to its version.
     ram_header: Range<usize>,
-    /// The non-RAM sections after the head, in order.
+    /// The byte ranges of the non-RAM sections that come after `head`, in order.
     rest: Vec<Range<usize>>,
-    /// The offset of the description, which follows the last section.
+    /// The offset of the JSON description, which follows the last section.
     description: usize,
     /// The RAM blocks.
     pub ram: Vec<RamBlock>,
@@ -145,16 +147,16 @@ impl<'a> Reader<'a> {
         Ok(self.take(1)?[0])
     }
     fn u16(&mut self) -> Result<u16, VmStateError> {
-        Ok(u16::from_be_bytes(self.take(2)?.try_into().expect("2 bytes")))
+        Ok(u16::from_be_bytes(self.take(2)?.try_into().expect("the slice is not 2 bytes long")))
     }
     fn u32(&mut self) -> Result<u32, VmStateError> {
-        Ok(u32::from_be_bytes(self.take(4)?.try_into().expect("4 bytes")))
+        Ok(u32::from_be_bytes(self.take(4)?.try_into().expect("the slice is not 4 bytes long")))
     }
     fn u64(&mut self) -> Result<u64, VmStateError> {
-        Ok(u64::from_be_bytes(self.take(8)?.try_into().expect("8 bytes")))
+        Ok(u64::from_be_bytes(self.take(8)?.try_into().expect("the slice is not 8 bytes long")))
     }
-    /// Counts the field name `path` against [`NAMES_BYTES_MAX`], which bounds the work that a description can
-    /// cause.
+    /// Adds the length of the field name `path` to the running total, and fails if the total exceeds
+    /// [`NAMES_BYTES_MAX`].
     fn visit(&mut self, path: &str) -> Result<(), VmStateError> {
         self.names += path.len() + 1;
         if self.names > NAMES_BYTES_MAX { self.error("the state has too many fields") } else { Ok(()) }
@@ -216,14 +218,14 @@ impl<'a> VmState<'a> {
                     }
                     continue;
                 }
-                // QEMU 10 sends a command to announce the start of switchover, before the last RAM section.
-                // The command works equally well after RAM, so it is kept with the other sections.
+                // QEMU 10 writes a migration command ("switchover start") before the last RAM section. The
+                // command also works after that section, so it is stored with the non-RAM sections.
                 0x08 => {
                     r.u16()?;
                     let len = usize::from(r.u16()?);
                     r.take(len)?;
                     if state.ram_header.is_empty() {
-                        return r.error("a command appears before the first RAM section");
+                        return r.error("a migration command appears before the first RAM section");
                     }
                     state.rest.push(start..r.at);
                     continue;
@@ -238,7 +240,7 @@ impl<'a> VmState<'a> {
                 sections.insert(id, (name, instance));
             }
             let Some((name, instance)) = sections.get(&id).cloned() else {
-                return r.error(format!("section {id} is continued but was never started"));
+                return r.error(format!("found a continuation of section {id}, but not its start"));
             };
             if name == RAM {
                 if is_new {
@@ -251,11 +253,11 @@ impl<'a> VmState<'a> {
             }
             if !r.consume_footer(id) {
                 return r.error(format!(
-                    "section {name} (instance {instance}) does not end where its description says"
+                    "section {name} (instance {instance}) does not have the length given in the JSON description"
                 ));
             }
             if name != RAM {
-                // A section that precedes the first RAM section is part of the head.
+                // A section that precedes the first RAM section is already included in `head`.
                 if !state.ram_header.is_empty() {
                     state.rest.push(start..r.at);
                 }
@@ -312,8 +314,8 @@ impl<'a> VmState<'a> {
         }
     }
 
-    /// Records that the target page at `address` has its contents at offset `from`, or is all zeros if `from`
-    /// is `None`. Returns false if the page is outside the RAM block.
+    /// Records that the guest page at `address` has its contents at offset `from` of the state, or is all
+    /// zeros if `from` is `None`. Returns false if the page is outside the RAM block.
     fn put_page(&mut self, block: usize, address: u64, from: Option<usize>) -> bool {
         let (index, within) = ((address / PAGE as u64) as usize, address as usize % PAGE);
         let pages = &mut self.ram[block].pages;
@@ -340,9 +342,9 @@ impl<'a> VmState<'a> {
         true
     }
 
-    /// Reads a device's fields according to its description. If the description is missing or does not match
-    /// the data, all the data becomes a single field. For example, before QEMU 10 `s390_css` wrongly
-    /// describes its 256 pointers as having the same size.
+    /// Reads a device's fields according to the JSON description. If the description is missing or does not
+    /// match the data, all the data becomes a single field. For example, in QEMU versions before 10, the
+    /// `s390_css` device wrongly describes its 256 pointers as having the same size.
     fn device(
         &mut self,
         r: &mut Reader<'a>,
@@ -440,8 +442,8 @@ impl<'a> VmState<'a> {
 
     /// Returns the offset in the log at which this state was saved.
     pub fn log_offset(&self) -> Option<u64> {
-        // A device that is saved after the `replay` section may read the clock. A replay has already consumed
-        // the kind byte of that read, so step back over that byte.
+        // A device that is saved after the `replay` section may read the clock. During a replay, QEMU has
+        // then already read the first byte of that clock event from the log, so subtract that byte.
         let has_read_kind = self.unread_kind()?.is_some_and(|kind| CLOCKS.contains(&kind));
         self.number("replay.0#file_offset")?.checked_sub(u64::from(has_read_kind))
     }
@@ -462,7 +464,7 @@ impl<'a> VmState<'a> {
     /// too low.
     ///
     /// While recording, QEMU updates this field only when it logs an event, and a board without a real-time
-    /// clock logs no event when it is saved.
+    /// clock logs no event when its state is saved. The field can therefore be out of date.
     pub fn icount_correction(&self) -> Option<(Range<usize>, u64)> {
         let executed = self.number("timer.0#icount/qemu_icount")?;
         let range = self.fields.get("replay.0#current_icount").filter(|range| range.len() == 8)?;
@@ -470,12 +472,13 @@ impl<'a> VmState<'a> {
     }
 
     /// Returns the number of instructions that a replay had read from the log but not yet executed. Returns
-    /// `None` if the replay had started to read another event, because it then cannot be resumed from a log
-    /// offset alone.
+    /// `None` if the replay had started to read some other kind of event, because the replay then cannot be
+    /// resumed from a log offset alone.
     pub fn instructions_ahead(&self) -> Option<u64> {
         match self.unread_kind()? {
             Some(0) => self.number("replay.0#instruction_count"),
-            // QEMU is parked at the end of its feed, or just before the clock reads caused by saving.
+            // QEMU has stopped at the end of the log that it was given, or just before the clock reads that
+            // saving the state causes.
             None | Some(PARKED) => Some(0),
             Some(kind) if CLOCKS.contains(&kind) => Some(0),
             Some(_) => None,

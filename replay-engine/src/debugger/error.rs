@@ -2,7 +2,7 @@
 
 use heddle_proto::Position;
 
-/// The reason why a debug session could not be opened or moved.
+/// The reason why a debug session could not be opened or could not move to another position.
 ///
 /// A divergence is not an error. [`Session::ending`](super::Session::ending) reports it instead.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,14 +19,15 @@ pub enum SessionError {
         reason: String,
     },
     /// A snapshot holds the state of a different position than the recording lists for it.
-    #[error("the snapshot listed at {expected} was taken at {found}")]
+    #[error("the recording lists a snapshot at {expected}, but that snapshot was taken at {found}")]
     WrongPosition {
         /// The position that the recording lists.
         expected: Position,
         /// The position stored in the snapshot.
         found: Position,
     },
-    /// The blocks of a cached snapshot could not be read while thinning the cache.
-    #[error("cannot thin the snapshot cache: {0}")]
+    /// The blocks of a cached snapshot could not be read while other snapshots were being dropped from the
+    /// cache.
+    #[error("cannot drop old snapshots from the debugger's cache: {0}")]
     Cache(String),
 }

@@ -10,8 +10,8 @@ use crate::role;
 use heddle_proto::{Hash, Position, Role};
 use serde_json::Value;
 
-/// The number of instructions between two cached snapshots, and between two checks for interruption.
-/// Replaying this many instructions takes about as long as restoring a snapshot.
+/// The number of instructions between two cached snapshots, and between two checks of whether the user has
+/// interrupted the session. Replaying this many instructions takes about as long as restoring a snapshot.
 const SPACING: u64 = 1 << 20;
 
 /// The reason why a session stopped moving.
@@ -23,7 +23,7 @@ pub enum Stop {
     Found(Hit),
     /// The replay ended before the requested icount. [`Session::ending`] returns the reason.
     End,
-    /// The caller's `is_interrupted` callback returned true.
+    /// The caller interrupted the move: its `is_interrupted` callback returned true.
     Interrupted,
 }
 
@@ -96,7 +96,7 @@ impl Session {
         self.emulator.leaves()
     }
 
-    /// Returns the name and value of each state component except RAM and disks: harts, devices and timers.
+    /// Returns the name and value of each hart, device and timer list. RAM and disks are omitted.
     pub fn leaf_values(&self) -> Vec<(String, Value)> {
         self.emulator.leaf_values()
     }
@@ -151,8 +151,8 @@ impl Session {
         self.is_settled = true;
     }
 
-    /// Runs forwards to icount `to`, and leaves the session settled. Stops early at the first breakpoint
-    /// after the current icount, or just before the first access to watched memory.
+    /// Runs forwards to icount `to`, and processes the log's events there. Stops early at the first
+    /// breakpoint after the current icount, or just before the first access to watched memory.
     ///
     /// If the very next instruction accesses watched memory, the session does not move. To get past a
     /// reported access, the caller must step one instruction with that watchpoint removed.
@@ -170,8 +170,8 @@ impl Session {
         stop
     }
 
-    /// Runs backwards to icount `to`, and leaves the session settled. Stops early at the last breakpoint
-    /// before the current icount, or just after the last access to watched memory. This mirrors
+    /// Runs backwards to icount `to`, and processes the log's events there. Stops early at the last
+    /// breakpoint before the current icount, or just after the last access to watched memory. This mirrors
     /// [`Session::run_forward`].
     pub fn run_backward(
         &mut self,
@@ -179,8 +179,8 @@ impl Session {
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Stop, SessionError> {
         let to = to.max(self.first_icount);
-        // Everything from `end` onwards has been searched without a hit. The search window doubles in each
-        // iteration, because each iteration costs a restore.
+        // Search backwards in windows. Everything from `end` onwards has been searched without a hit. Each
+        // window costs a snapshot restore, so the window size doubles to keep their number small.
         let (mut end, mut window) = (self.icount(), 1);
         let mut stop = (to, Stop::Reached);
         while end > to && !self.points.is_empty() {
@@ -279,15 +279,16 @@ impl Session {
         self.emulator.machine_mut().debug_hook = Some(Box::new(lookout));
     }
 
-    /// Ends the search, and returns the icount and cause of its hit, if there was one.
+    /// Ends the search for breakpoints and watchpoints, and returns the icount and cause of the hit, if there
+    /// was one.
     fn end_search(&mut self) -> Option<(u64, Hit)> {
         let lookout = self.emulator.machine_mut().debug_hook.take();
         lookout.and_then(|lookout| lookout.hit())
     }
 }
 
-/// Replays on the calling thread, alternating between the two roles, until icount `to` or until a breakpoint
-/// or watchpoint stops the vCPU. The instruction budget does not affect the execution, so `to` may be as
+/// Replays until icount `to`, or until a breakpoint or watchpoint stops the vCPU. The calling thread
+/// alternates between the vCPU and iothread steps. Stopping does not affect the execution, so `to` may be as
 /// little as one instruction ahead.
 fn drive(emulator: &mut Emulator, to: u64) {
     while !emulator.has_ended()

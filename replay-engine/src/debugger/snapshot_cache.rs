@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 const SNAPSHOTS_MAX: usize = 256;
 /// The maximum total size of the cached blocks. Above this limit every second snapshot is dropped.
 const BYTES_MAX: usize = 256 << 20;
-/// The cache is never thinned once it has this few snapshots, whatever their size, because the latest
+/// The number of snapshots at or below which none is dropped, whatever their size, because the latest
 /// snapshots are the most likely to be needed.
 const SNAPSHOTS_MIN: usize = 4;
 
@@ -44,7 +44,8 @@ impl SnapshotCache {
         self.base = Some(icount);
     }
 
-    /// Adds a snapshot of the emulator's current state, and thins the cache if it exceeds its limits.
+    /// Adds a snapshot of the emulator's current state, and drops every second snapshot if the cache exceeds
+    /// its limits.
     pub(super) fn insert(&mut self, snapshot: Snapshot, origin: &mut dyn Origin) -> Result<(), String> {
         let icount = snapshot.position.icount;
         self.snapshots.insert(icount, (snapshot.position, snapshot.root));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The host's clocks. VirtualRt does not advance while the recording is paused.
+/// The host's clocks. The VirtualRt clock (elapsed real time) does not advance while the recording is paused.
 #[derive(Clone)]
 pub struct HostClocks {
     start: Instant,
@@ -17,12 +17,13 @@ pub struct HostClocks {
 }
 
 impl HostClocks {
-    /// Creates clocks with VirtualRt starting at zero. Setting `exit` asks the vCPU to stop executing.
+    /// Creates clocks with the VirtualRt clock starting at zero. Setting `exit` asks the vCPU to stop
+    /// executing.
     pub fn new(exit: Arc<AtomicBool>) -> HostClocks {
         HostClocks { start: Instant::now(), paused: Duration::ZERO, exit }
     }
 
-    /// Excludes `pause`, a period during which the recording was paused, from VirtualRt.
+    /// Subtracts `pause`, the time for which the recording was paused, from the VirtualRt clock.
     pub fn add_pause(&mut self, pause: Duration) {
         self.paused += pause;
     }

@@ -1,7 +1,7 @@
 //! The vCPU thread and the iothread.
 //!
-//! Each thread keeps its role for its lifetime. Only one thread holds the emulator at a time, and it releases
-//! the emulator only when the other thread has work to do.
+//! Each thread keeps its role (vCPU or iothread) for its lifetime. Only one thread holds the emulator at a
+//! time, and it releases the emulator only when the other thread has work to do.
 
 use super::clocks::HostClocks;
 use super::options::{Replay, ReplayOptions};
@@ -17,15 +17,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The number of instructions that a recording executes between two deliveries of events and console output,
-/// which takes a few milliseconds. The iothread can interrupt sooner. After the outbox fills up, the guest
-/// may run this many more instructions before it pauses.
+/// which takes a few milliseconds. The iothread can interrupt sooner. After the queue of output waiting for
+/// upload fills up, the guest may run this many more instructions before it pauses.
 const RECORD_RUN: u64 = 1 << 20;
 /// The number of instructions that a replay executes between two progress reports, which takes a few
 /// milliseconds.
 const REPLAY_RUN: u64 = 1 << 20;
 /// The interval at which a paused emulator checks whether it can resume.
 const PAUSE_POLL: Duration = Duration::from_millis(5);
-/// The number of threads in an execution, one for each role.
+/// The number of threads in an execution: the vCPU thread and the iothread.
 const ROLES: usize = 2;
 /// The interval at which the watchdog checks a replay for progress and cancellation.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -69,9 +69,9 @@ struct Shared {
     state: Mutex<State>,
     changed: Condvar,
     exit: Arc<AtomicBool>,
-    /// Set while the iothread is waiting for the emulator, so that the vCPU thread yields it.
+    /// Set while the iothread is waiting for the emulator, so that the vCPU thread releases the emulator.
     iothread_waiting: AtomicBool,
-    /// Rung when the iothread has something to do.
+    /// Wakes the iothread when it has work to do.
     doorbell: Arc<Doorbell>,
     queue: AsyncQueue,
     progress: AtomicU64,
@@ -81,8 +81,8 @@ struct Shared {
     handoff: Arc<AtomicBool>,
 }
 
-/// Wakes the iothread. The iothread waits here without holding the emulator lock, which the vCPU thread holds
-/// while it runs. A ring that arrives before the wait is not lost.
+/// A signal that wakes the iothread. The iothread waits for it without holding the emulator lock, because the
+/// vCPU thread needs that lock to run. A signal that is sent before the wait starts is not lost.
 #[derive(Default)]
 struct Doorbell {
     rung: Mutex<bool>,
@@ -117,8 +117,8 @@ struct State {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored, because a panic in one thread ends the execution and the other thread
-        // only finishes its step.
+        // Ignore lock poisoning, because a panic in one thread ends the execution and the other thread only
+        // finishes its current step.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -196,8 +196,8 @@ impl State {
     }
 }
 
-/// A guard that notifies the parent thread when a role's thread exits. After a panic it also ends the
-/// execution and wakes the other role, because the emulator was left in the middle of a step.
+/// A guard that notifies the parent thread when the vCPU thread or the iothread exits. After a panic it also
+/// ends the execution and wakes the other thread, because the emulator was left in the middle of a step.
 struct ThreadExitGuard<'a> {
     shared: &'a Shared,
     parent: thread::Thread,
@@ -279,8 +279,9 @@ fn record_vcpu(shared: &Shared) {
     let mut state = shared.lock();
     loop {
         loop {
-            // `take_machine` accesses these two flags in the opposite order. So either this thread sees the
-            // iothread's request, or `exit` stays set and interrupts the next run.
+            // Clear `exit` before reading `iothread_waiting`. `take_machine` sets them in the opposite order,
+            // so either this thread sees that the iothread is waiting, or `exit` stays set and interrupts the
+            // guest's next run.
             shared.exit.store(false, Ordering::SeqCst);
             if !shared.iothread_waiting.load(Ordering::SeqCst) {
                 break;
@@ -292,12 +293,13 @@ fn record_vcpu(shared: &Shared) {
         let (step, has_new_alarm) = loop {
             let State { emulator, clocks, .. } = &mut *state;
             let step = emulator.record_vcpu(clocks, RECORD_RUN);
-            // A changed alarm must wake the iothread, whose sleep is based on the old deadline.
+            // If the guest changed its real-time clock alarm, wake the iothread, which is sleeping until the
+            // old deadline.
             let has_new_alarm = emulator.deadline(TimerClock::Host) != alarm;
             let can_continue =
                 step == Step::Continue && !has_new_alarm && !shared.exit.load(Ordering::Relaxed);
-            // Most runs end only because the guest set a timer, which needs neither the iothread nor the
-            // sink.
+            // The guest usually stops only because it has set a timer. Continue directly in that case,
+            // without involving the iothread or the sink.
             if !can_continue || state.must_deliver() {
                 break (step, has_new_alarm);
             }
@@ -331,7 +333,7 @@ fn record_iothread(shared: &Shared) {
         shared.changed.notify_all();
         let submitted = std::mem::take(&mut state.submitted);
         if !submitted.is_empty() {
-            // Complete the requests without holding the emulator, so that the guest keeps running.
+            // Complete the block requests without holding the emulator lock, so that the guest keeps running.
             drop(state);
             for id in submitted {
                 shared.queue.push(AsyncEvent::Block { id });
@@ -346,14 +348,14 @@ fn record_iothread(shared: &Shared) {
     }
 }
 
-/// Takes the emulator from the vCPU thread at an instruction boundary.
+/// Asks the vCPU thread to stop at an instruction boundary, and takes the emulator lock.
 fn take_machine(shared: &Shared) -> MutexGuard<'_, State> {
     shared.iothread_waiting.store(true, Ordering::SeqCst);
     shared.exit.store(true, Ordering::SeqCst);
     shared.lock()
 }
 
-/// Releases the emulator, and waits until the doorbell rings or the next timer is due.
+/// Releases the emulator lock, and waits until another thread signals new work or the next timer is due.
 fn wait_for_work(shared: &Shared, mut state: MutexGuard<'_, State>) {
     let deadlines = [(TimerClock::VirtualRt, ClockKind::VirtualRt), (TimerClock::Host, ClockKind::Host)]
         .map(|(timer, clock)| (clock, state.emulator.deadline(timer)));
@@ -457,8 +459,9 @@ fn replay_to(
 fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdict>, String> {
     let mut last_progress = (0, Instant::now());
     loop {
-        // `JoinHandle::is_finished` becomes true slightly after the wake-up, so using it would cost one more
-        // polling interval.
+        // Count the finished threads instead of calling `JoinHandle::is_finished`. That method can still
+        // return false just after an exiting thread wakes the watchdog, which would cost one more polling
+        // interval.
         if shared.ended.load(Ordering::Acquire) == ROLES {
             return Ok(None);
         }

@@ -1,7 +1,7 @@
 //! The debug hook, which checks breakpoints and watchpoints before every instruction.
 //!
 //! The hook runs after any pending interrupt has been taken. It can stop the run, but it never modifies the
-//! machine and is not guest state.
+//! machine and is not stored in snapshots.
 
 use super::hart::Hart;
 
@@ -45,7 +45,7 @@ pub(crate) enum Search {
     First(u64),
     /// Never stop, but remember the last hit. Reverse execution uses this mode.
     Last,
-    /// Stop before the next instruction, whether or not anything is hit.
+    /// Stop before the next instruction, even if no breakpoint or watchpoint is hit.
     Immediate,
 }
 

@@ -105,7 +105,8 @@ pub enum Exit {
 pub struct VirtualClock {
     /// Each instruction advances the clock by 2^`shift` nanoseconds.
     pub shift: u32,
-    /// The accumulated offset in nanoseconds, mainly idle time that clock warps have skipped.
+    /// The offset added to the clock, in nanoseconds. It consists mainly of the time during which the guest
+    /// was idle.
     pub bias: i64,
 }
 
@@ -124,7 +125,7 @@ impl VirtualClock {
     }
 }
 
-/// A deferred request to process one queue of a virtio device.
+/// A bottom half (QEMU's term for deferred work), which processes one queue of a virtio device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct BottomHalf {
     /// The sequence number of this bottom half, starting at zero.
@@ -157,15 +158,16 @@ pub struct Machine {
     code_vpn: u64,
     /// The instruction budget that was left when the inner loop last returned.
     remaining: u64,
-    /// The inner loop stops chaining blocks once the remaining instruction budget falls to this value.
+    /// The inner loop returns instead of continuing to another block once the remaining instruction budget
+    /// falls to this value.
     chain_limit: u64,
     fast_tlb: FastTlb,
     pub(crate) ram: Ram,
     /// Whether the run loop must check for interrupts and exit conditions before the next instruction.
     check_requested: bool,
-    /// Whether the run must return [`Exit::Work`] at the next check.
+    /// Whether the run loop must return [`Exit::Work`] when it next checks its exit conditions.
     work_pending: bool,
-    /// The currently scheduled hart. The other harts are parked in `scheduler`.
+    /// The currently scheduled hart. The other harts are stored in `scheduler`.
     pub(crate) hart: Hart,
     scheduler: Scheduler,
     rom: Rom,
@@ -181,28 +183,30 @@ pub struct Machine {
     pub(crate) next_bottom_half: u64,
     pub(crate) next_request: u64,
     pub(crate) shutdown: Option<u16>,
-    /// The ids of block requests submitted since the host last took this list. Not guest state.
+    /// The ids of block requests submitted since the host last took this list. Not stored in snapshots.
     pub(crate) submitted: Vec<u64>,
-    /// Output of the UART and the virtio console that the host has not taken yet, in order. Not guest state.
+    /// Output of the UART and the virtio console that the host has not taken yet, in order. Not stored in
+    /// snapshots.
     pub(crate) console: Vec<u8>,
-    /// The icount of each console byte, if the host has enabled tracking. Not guest state.
+    /// The icount of each console byte, if the host has enabled tracking. Not stored in snapshots.
     console_icounts: Option<Vec<u64>>,
-    /// Network frames that the guest has sent and the host has not taken yet. Not guest state.
+    /// Network frames that the guest has sent and the host has not taken yet. Not stored in snapshots.
     pub(crate) frames: Vec<Vec<u8>>,
     /// A running checksum of the registers before every instruction, if tracing is enabled. It detects
-    /// register differences that disappear again before the next check. Not guest state.
+    /// register differences that disappear again before the next state check event. Not stored in snapshots.
     pub(crate) trace: Option<u64>,
-    /// The breakpoints and watchpoints of an attached debugger. Not guest state.
+    /// The breakpoints and watchpoints of an attached debugger. Not stored in snapshots.
     pub(crate) debug_hook: Option<Box<DebugHook>>,
     /// The HTIF device, if the guest's ELF file defines `tohost`. Its registers are stored in guest RAM.
     htif: Option<Htif>,
-    /// Semihosting support, which is enabled only for guests without firmware. Not guest state.
+    /// Semihosting support, which is enabled only for guests without firmware. Not stored in snapshots.
     semihosting: Option<Semihosting>,
-    /// The first trap of the latest chain of traps, used to diagnose trap loops. Not guest state.
+    /// The first trap of the latest chain of traps, used to diagnose trap loops. Not stored in snapshots.
     first_trap: Option<trap_loop::FirstTrap>,
-    /// Whether the guest shut down by requesting a reset. Not guest state.
+    /// Whether the guest shut down by requesting a reset. Not stored in snapshots.
     wants_reset: bool,
-    /// The number of instructions that have faulted since this `Machine` was created. Not guest state.
+    /// The number of instructions that have faulted since this `Machine` was created. Not stored in
+    /// snapshots.
     faults: u64,
     code_cache: CodeCache,
     /// The address ranges decoded from the current hart's PMP registers.
@@ -374,7 +378,10 @@ impl Machine {
     }
 
     fn run_within(&mut self, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
-        assert!(!self.hart.kick_pending, "a pending kick must be handled before guest code runs");
+        assert!(
+            !self.hart.kick_pending,
+            "cannot run guest code before take_kick() has handled the iothread's kick"
+        );
         if self.icount >= bounds.target {
             return Exit::Budget;
         }
@@ -439,8 +446,8 @@ impl Machine {
         None
     }
 
-    /// Handles a pending kick from the iothread, if there is one. This updates the interrupt lines of all
-    /// harts and clears the current hart's LR/SC reservation.
+    /// Handles a pending kick, which is the iothread's request to reread the interrupt lines. This updates
+    /// the lines of all harts and clears the current hart's LR/SC reservation.
     pub fn take_kick(&mut self) {
         if !std::mem::take(&mut self.hart.kick_pending) {
             return;

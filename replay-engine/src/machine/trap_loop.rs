@@ -8,7 +8,8 @@ use super::hart::{Hart, Trap, status};
 use super::mode::Mode;
 use std::fmt;
 
-/// The most recent trap that was not raised by the first instruction of a trap handler.
+/// The trap that started the current chain of traps. Each later trap in the chain was raised by the first
+/// instruction of a trap handler.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FirstTrap {
     pc: u64,

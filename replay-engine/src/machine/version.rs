@@ -1,9 +1,9 @@
 //! Versions of the built-in machine, similar to QEMU's versioned machine types.
 //!
-//! A version freezes everything that a guest, a log, a check or a digest can observe: instructions, devices,
-//! the device tree, the TLB, the points and order in which the vCPU thread and the iothread synchronize, and
-//! the encoding of guest state. Any observable change must go into a new version, so that every later release
-//! can replay a recording on the machine version that made it.
+//! A version freezes everything that a guest, a log, a state check or a digest can observe: instructions,
+//! devices, the device tree, the TLB, the points and order in which the vCPU thread and the iothread
+//! synchronize, and the encoding of guest state. Any observable change must go into a new version, so that
+//! every later release can replay a recording on the machine version that made it.
 //!
 //! | machine | first release | changes from the previous version |
 //! |---|---|---|

@@ -23,13 +23,13 @@ struct Scalars {
 
 stored!(Scalars { icount, shutdown, bottom_halves, next_bottom_half, next_request });
 
-/// Returns the leaf name of hart `number` in a machine with `count` harts. The name has no number if there is
-/// only one hart.
+/// Returns the name under which hart `number` is stored, in a machine with `count` harts. The name has no
+/// number if there is only one hart.
 pub(super) fn hart_leaf_name(count: usize, number: usize) -> String {
     if count == 1 { "hart".into() } else { format!("hart-{number}") }
 }
 
-/// Converts a leaf to an output representation.
+/// Converts a leaf (the state of one hart or device) to an output representation.
 trait LeafFormat {
     type Output;
 
@@ -38,7 +38,7 @@ trait LeafFormat {
     fn card(&self, card: &VirtioDevice) -> Self::Output;
 }
 
-/// Converts leaves to their stored encoding for a machine version.
+/// Converts the state of harts and devices to the stored encoding of a machine version.
 struct Encoded(MachineVersion);
 
 impl LeafFormat for Encoded {
@@ -57,14 +57,14 @@ impl LeafFormat for Encoded {
     }
 }
 
-/// Converts leaves to JSON values for display.
+/// Converts the state of harts and devices to JSON values for display.
 struct Json;
 
 impl LeafFormat for Json {
     type Output = Value;
 
     fn leaf<T: Serialize + Stored>(&self, leaf: &T) -> Value {
-        serde_json::to_value(leaf).expect("machine state can be converted to JSON")
+        serde_json::to_value(leaf).expect("cannot convert the machine's state to JSON")
     }
 
     /// Formats all numbers as hexadecimal strings, because they are register values.
@@ -74,7 +74,8 @@ impl LeafFormat for Json {
         value
     }
 
-    /// Omits the device kind, which is already in the leaf's name.
+    /// Converts a virtio device without its kind, which is already part of the name that the device is listed
+    /// under.
     fn card(&self, card: &VirtioDevice) -> Value {
         match card {
             VirtioDevice::Net(net) => self.leaf(net),
@@ -97,12 +98,12 @@ fn numbers_to_hex(value: &mut Value) {
     }
 }
 
-/// Returns the name and encoded bytes of every leaf.
+/// Returns the name and encoded bytes of every leaf of the state tree, such as a hart or a device.
 pub(super) fn encoded(machine: &Machine, control: &ControlState) -> Vec<(String, Vec<u8>)> {
     all_leaves(&Encoded(machine.version()), machine, control)
 }
 
-/// Returns the name and JSON value of every leaf.
+/// Returns the name and JSON value of every leaf of the state tree, such as a hart or a device.
 pub fn leaf_values(machine: &Machine, control: &ControlState) -> Vec<(String, Value)> {
     all_leaves(&Json, machine, control)
 }
@@ -177,10 +178,10 @@ pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Re
     if count > 1 {
         // Restore the time slice last, because it is validated against the icount and the harts.
         machine
-            .restore_time_slice(turn.ok_or("the snapshot lacks the leaf \"turn\"")?)
+            .restore_time_slice(turn.ok_or("the snapshot lacks the time slice (entry \"turn\")")?)
             .map_err(|error| error.to_string())?;
     }
-    control.ok_or_else(|| "the snapshot lacks the leaf \"rest\"".into())
+    control.ok_or_else(|| "the snapshot lacks the emulator's own state (entry \"rest\")".into())
 }
 
 fn restore_hart(machine: &mut Machine, number: usize, name: &str, bytes: &[u8]) -> Result<(), String> {
@@ -189,9 +190,11 @@ fn restore_hart(machine: &mut Machine, number: usize, name: &str, bytes: &[u8]) 
         return Err(format!("{name} has a TLB of size {}, expected {TLB_ENTRIES}", hart.tlb.len()));
     }
     if hart.pc % 2 != 0 {
-        return Err(format!("{name} is at an odd pc, {:#x}", hart.pc));
+        return Err(format!("the snapshot has a misaligned pc for {name}: {:#x}", hart.pc));
     }
-    *machine.hart_at_mut(number).ok_or_else(|| format!("the machine has no {name}"))? = hart;
+    *machine
+        .hart_at_mut(number)
+        .ok_or_else(|| format!("the snapshot has {name}, but the machine does not"))? = hart;
     Ok(())
 }
 
@@ -205,11 +208,11 @@ fn restore_virtio_leaf(machine: &mut Machine, name: &str, bytes: &[u8]) -> Resul
     } else {
         let slot = name.strip_prefix("virtio-block-").and_then(|n| n.parse::<usize>().ok());
         let drive = slot.and_then(|slot| machine.drives.get_mut(slot));
-        let drive = drive.ok_or_else(|| format!("the snapshot has an unknown leaf {name}"))?;
+        let drive = drive.ok_or_else(|| format!("the snapshot has state for an unknown device, {name}"))?;
         drive.controller = decode(name, version, bytes)?;
         drive.controller.is_valid()
     };
     is_valid
         .then_some(())
-        .ok_or_else(|| format!("the snapshot's leaf {name} does not match the machine's device"))
+        .ok_or_else(|| format!("the snapshot's state for {name} does not match the machine's device"))
 }

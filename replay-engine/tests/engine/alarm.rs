@@ -16,8 +16,8 @@ const RAM_BYTES: usize = 1 << 20;
 const SOURCE: u64 = 11;
 const PLIC: u64 = 0xc00_0000;
 const ROUNDS: u64 = 4;
-/// How far in the future the guest sets the alarm. Under some schedules, that time has passed before the
-/// alarm is set.
+/// How far in the future the guest sets the alarm. Under some schedules, the alarm time has already passed
+/// when the guest arms the alarm.
 const AHEAD_NS: u64 = 50_000;
 /// The number of host clock reads by the vCPU. Setting the time takes two. Each round takes three: reading
 /// the time, checking whether the alarm is already due, and reading the time again.
@@ -93,7 +93,8 @@ fn guest(wait: u32) -> Machine {
         (23, 1 << SOURCE),
         (24, 1),
         (25, PLIC + 0x20_0004),
-        // The new time: years before the host's time, and just before a carry into the upper half.
+        // The time that the guest sets: years before the host's time, and just before the lower 32 bits
+        // overflow.
         (26, 0xffff_0000),
         (27, 0x1000_0000),
     ];
@@ -106,7 +107,7 @@ fn guest(wait: u32) -> Machine {
 /// Returns the largest alarm latency in nanoseconds. An early alarm wraps around to a huge value.
 fn lateness(machine: &Machine) -> u64 {
     let x = &machine.hart().x;
-    assert_eq!((x[11], x[21]), (ROUNDS * SOURCE, 0), "the guest must claim every alarm interrupt");
+    assert_eq!((x[11], x[21]), (ROUNDS * SOURCE, 0), "the guest did not claim every alarm interrupt");
     x[10]
 }
 
@@ -130,7 +131,7 @@ fn record(seed: u64) -> Recorded {
     let events = schedule::record(&mut emulator, &queue, seed, vec![], 1_000_000);
     assert!(emulator.has_ended(), "seed {seed}: the guest did not end");
     let late = lateness(emulator.machine());
-    assert!(late < SECOND_NS, "seed {seed}: {late} ns late");
+    assert!(late < SECOND_NS, "seed {seed}: the alarm was {late} ns late");
     Recorded { wait, sleep, events, digest: emulator.digest() }
 }
 
@@ -182,7 +183,10 @@ fn replays_under_any_interleaving() {
             assert!(lateness(emulator.machine()) < SECOND_NS);
         }
     }
-    assert!(by_timer > 0 && at_once > 0, "{by_timer} alarms by the timer, {at_once} at once");
+    assert!(
+        by_timer > 0 && at_once > 0,
+        "{by_timer} alarms fired later and {at_once} immediately; expected some of each"
+    );
 }
 
 #[test]
@@ -208,7 +212,7 @@ fn snapshot_preserves_pending_alarm() {
             restored += 1;
         }
     }
-    assert!(restored > SEEDS.count(), "only {restored} snapshots");
+    assert!(restored > SEEDS.count(), "only {restored} snapshots were restored");
 }
 
 #[test]
@@ -275,6 +279,6 @@ fn standalone_alarm_latency_depends_only_on_guest_instructions() {
         let mut bare = Standalone::new(guest(wait), 1_700_000_000_000_000_000);
         assert_eq!(bare.run(1_000_000), StopReason::PoweredOff);
         let late = lateness(bare.machine());
-        assert!((least..=most).contains(&late), "{late} ns late");
+        assert!((least..=most).contains(&late), "the alarm was {late} ns late");
     }
 }

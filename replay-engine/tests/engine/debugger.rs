@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ROUNDS: u64 = 2;
-/// The number of instructions between in-memory snapshots. It is small enough that the session has to thin
-/// them out.
+/// The number of instructions between in-memory snapshots. It is small enough that the session has to drop
+/// some of them.
 const SPACING: u64 = 1 << 10;
 
 fn positions() -> Positions {
@@ -108,7 +108,7 @@ fn random_seeks_match_linear_replay() {
             assert_eq!(found, expected[&at], "seed {seed}, icount {at}");
             if rng.below(2) == 0 {
                 session.settle();
-                assert_eq!(session.icount(), at, "`settle` must not execute instructions");
+                assert_eq!(session.icount(), at, "`settle` executed instructions");
             }
         }
         // The replay still reaches the recorded end after all these seeks.
@@ -125,8 +125,8 @@ fn number(value: &Value) -> u64 {
     u64::from_str_radix(value.as_str().unwrap().strip_prefix("0x").unwrap(), 16).unwrap()
 }
 
-/// Checks that the state leaves are consistent. Returns the leaves and the deadline of the CLINT timer, if it
-/// is armed.
+/// Checks that the reported hart and device states are consistent. Returns those states and the deadline of
+/// the CLINT timer, if it is armed.
 fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>) {
     let leaves: BTreeMap<String, Value> = session.leaf_values().into_iter().collect();
     let named = session.leaves().into_iter().map(|(name, _)| name);
@@ -152,7 +152,10 @@ fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>)
         // The deadline is a whole number of ticks after the timer was set, so it is within one tick of
         // `mtimecmp`.
         let tick = number(&leaves["clint"]["harts"][0]["mtimecmp"]) as i64 * 100;
-        assert!((tick..tick + 100).contains(&deadline), "{deadline} for {tick}");
+        assert!(
+            (tick..tick + 100).contains(&deadline),
+            "deadline {deadline} is not within one tick of {tick}"
+        );
         deadline
     });
     (leaves, armed)
@@ -181,7 +184,7 @@ fn state_leaves_reflect_device_state() {
                     let part = |name: &str| leaves["uart"][name].as_str().unwrap();
                     let waiting = format!("{}{}", part("fifo"), part("backlog"));
                     let digits: String = data.iter().map(|byte| format!("{byte:02x}")).collect();
-                    assert!(waiting.contains(&digits), "{digits} in {waiting}");
+                    assert!(waiting.contains(&digits), "{digits} is missing from {waiting}");
                     typed += 1;
                 }
                 AsyncEvent::BottomHalf { id } => {
@@ -298,7 +301,7 @@ fn watchpoint_stops_before_access_forwards_and_after_it_backwards() {
     assert_eq!(
         session.run_forward(recorded.end, &mut never()).unwrap(),
         Stop::Found(Hit::Breakpoint),
-        "no interrupt in the second half"
+        "no interrupt occurs in the second half of the recording"
     );
     // The handler allocates a stack frame and then saves ra.
     let (entry, sp, ra) = (session.icount(), session.machine().hart().x[2], session.machine().hart().x[1]);
@@ -312,7 +315,7 @@ fn watchpoint_stops_before_access_forwards_and_after_it_backwards() {
     assert_eq!(
         session.run_forward(recorded.end, &mut never()).unwrap(),
         found,
-        "the access is still pending"
+        "running again did not stop at the same access"
     );
     assert_eq!(session.icount(), saved);
     let value = |session: &Session| {

@@ -285,11 +285,11 @@ fn flags_at_the_edges() {
     let cases = [
         // Overflow raises OF even if the rounded result is finite.
         (Operation::Multiply, [most, most, 0], Rounding::TowardZero, (most, flag::OF | flag::NX)),
-        // A tie that rounds up to the smallest normal number is tiny, because it is below that number when
-        // rounded to 53 bits.
+        // This result is a tie that rounds up to the smallest normal number. It still counts as tiny (UF),
+        // because with an unbounded exponent it would round to a smaller number.
         (Operation::MultiplyAdd, [half, 1, least - 1], Rounding::NearestEven, (least, flag::NX | flag::UF)),
-        // A quarter of an ulp higher, rounding to 53 bits also gives the smallest normal number, so the
-        // result is not tiny.
+        // This result is a quarter of an ulp higher. It rounds to the smallest normal number even with an
+        // unbounded exponent, so it is not tiny.
         (Operation::MultiplyAdd, [0.75f64.to_bits(), 1, least - 1], Rounding::NearestEven, (least, flag::NX)),
         (Operation::Divide, [least, 2f64.to_bits(), 0], Rounding::NearestEven, (least >> 1, 0)),
         // An exact subnormal result raises no flags.

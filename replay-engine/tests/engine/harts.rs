@@ -107,7 +107,7 @@ fn wfi_yields_and_machine_idles_when_all_harts_wait() {
     assert!(m.is_idle() && m.icount() == 6 && m.current_hart() == 2);
     let before = digest(&mut m);
     assert_eq!(run_to(&mut m, 100), Exit::Idle);
-    assert_eq!(digest(&mut m), before, "running an idle machine must not change its state");
+    assert_eq!(digest(&mut m), before, "running an idle machine changed its state");
     // Wake hart 1. It has only a jump and the next WFI to execute.
     m.hart_at_mut(1).unwrap().mie = irq::SSI;
     m.hart_at_mut(1).unwrap().mip_soft = irq::SSI;
@@ -214,7 +214,8 @@ fn rejects_snapshot_with_wrong_hart_count_or_invalid_time_slice() {
         let error = restore(&mut make(harts), snapshot.root, &mut blocks).unwrap_err();
         assert_eq!(error, format!("the snapshot's hart count is 3, but the manifest's is {harts}"));
     }
-    // The leaf holds the current hart (one byte) and the end of its time slice (a varint of three bytes).
+    // The snapshot's time slice entry holds the current hart (one byte) and the icount at which its slice
+    // ends (a varint of three bytes).
     let root = snapshot.blocks.last().unwrap().1.plain().unwrap();
     let leaf = root.windows(6).position(|bytes| bytes == b"\x04turn\x04").unwrap() + 6;
     for (byte, value) in [(0, 3), (0, 0x7f), (3, 0), (3, 0x7f)] {
@@ -270,7 +271,7 @@ fn each_hart_has_its_own_timer() {
         assert_eq!(
             guest.run(1_000_000),
             StopReason::Stuck,
-            "all harts must end up waiting with no timer set"
+            "the harts did not all end up waiting with no timer set"
         );
         let cause = 1 << 63 | u64::from(line.trailing_zeros());
         for (number, tick) in TICKS.into_iter().enumerate() {
@@ -314,15 +315,15 @@ fn device_interrupts_only_the_enabled_context() {
     let pending = |m: &Machine| m.all_harts().map(|hart| hart.mip() & !irq::MTI).collect::<Vec<u64>>();
     assert_eq!(pending(&m), [0, irq::SEI, 0]);
     assert_eq!(run_to(&mut m, 1000), Exit::Idle);
-    assert_eq!(m.ram().load::<4>(0x1000), Some(10), "the handler must claim the UART interrupt");
+    assert_eq!(m.ram().load::<4>(0x1000), Some(10), "the handler did not claim the UART interrupt");
     assert_eq!(pending(&m), [0, 0, 0]);
     let causes: Vec<(u64, u64)> = m.all_harts().map(|hart| (hart.mcause, hart.scause)).collect();
     assert_eq!(causes, [(0, 0), (0, 1 << 63 | 9), (0, 0)]);
     assert_eq!(m.hart_at(1).unwrap().x[28], u64::from(b'x'));
 }
 
-/// Hart 0 alternately stores one of two routines, and hart 1 calls it each time. Hart 0's cached information
-/// about the page is from before hart 1 executed code in it.
+/// Hart 0 alternately stores one of two routines, and hart 1 calls the routine each time. Hart 0 first writes
+/// the page before it holds any executed code, so hart 0 must notice that its later stores overwrite code.
 #[test]
 fn executes_code_rewritten_by_another_hart() {
     let code = [

@@ -97,7 +97,7 @@ fn replays_under_any_interleaving() {
     eprintln!("{count} seeds, {} different outcomes", digests.len());
     if count > 10 {
         assert!(digests.len() as u64 > count as u64 / 2, "too few seeds produced different executions");
-        assert_eq!(roles.len(), 2, "completions were flushed on one role only");
+        assert_eq!(roles.len(), 2, "only one of the two threads delivered I/O completions");
     }
 }
 
@@ -184,7 +184,7 @@ fn reports_each_kind_of_divergence() {
     let recorded = record(1, 2);
     let is = |kind: CheckpointKind| move |body: &Body| *body == Body::Checkpoint(kind);
 
-    // Wrong kind: the log has a host clock checkpoint where the vCPU accounts for a warp.
+    // Wrong kind: replace the vCPU's `ClockWarpAccount` checkpoint in the log with a host clock checkpoint.
     let at = position_of(&recorded, 1, is(CheckpointKind::ClockWarpAccount));
     let mut events = recorded.events.clone();
     events[at].body = Body::Checkpoint(CheckpointKind::ClockHost);
@@ -257,7 +257,7 @@ fn replay_without_pinned_roles_diverges() {
         schedule::replay(&mut emulator, seed);
         differing += u32::from(!emulator.verdict().unwrap().is_match());
     }
-    assert!(differing > 6, "only {differing} of 12 unpinned replays differed");
+    assert!(differing > 6, "only {differing} of 12 replays differed when thread roles were ignored");
 }
 
 #[test]
@@ -271,8 +271,9 @@ fn hunt_locates_injected_fault_or_reports_it_masked() {
     };
     let faults: Vec<Fault> = seeds(25).map(random).collect();
     assert!(hunted(&recorded, &faults).exact > 0);
-    // Corrupt a register that the guest soon overwrites, right before an event that folds the registers into
-    // the next check. The replay then diverges from the log, although no later state differs.
+    // Corrupt a register just before an event adds the registers to the running checksum. The guest soon
+    // overwrites the register, so no later state differs, but the replay still diverges at the next state
+    // check.
     let is_checkpoint = |event: &&Event| matches!(event.body, Body::Checkpoint(_)) && event.icount > 1000;
     let events = recorded.events.iter().filter(is_checkpoint).step_by(recorded.events.len() / 12);
     let faults: Vec<Fault> = events
@@ -281,16 +282,18 @@ fn hunt_locates_injected_fault_or_reports_it_masked() {
     assert!(hunted(&recorded, &faults).diverged_and_masked > 0);
 }
 
-/// Counts of how hunts classified injected faults.
+/// The number of injected faults in each category that the divergence search (hunt) reports.
 #[derive(Debug, Default)]
 struct HuntCounts {
     exact: usize,
     masked: usize,
-    /// The number of masked faults whose replay still diverged from the log.
+    /// The number of faults whose effect on the state disappeared again, but whose replay still diverged from
+    /// the log.
     diverged_and_masked: usize,
 }
 
-/// Hunts each fault and asserts that it is located at the instruction where it was injected.
+/// Searches for the divergence that each fault causes, and asserts that it is found at the instruction where
+/// the fault was injected.
 fn hunted(recorded: &Recorded, faults: &[Fault]) -> HuntCounts {
     use heddle_replay_engine::lockstep::{Pair, first_difference};
     let mut hunted = HuntCounts::default();

@@ -135,7 +135,7 @@ fn atomics_and_reservations() {
     let mut m = machine(&[lr, sc(6), sc(7)], &[(1, at), (2, 77)]);
     run(&mut m, 3);
     assert_eq!((m.hart().x[6], m.hart().x[7]), (0, 1));
-    // A kick between the two breaks the reservation.
+    // A kick from the iothread between the LR and the SC cancels the reservation.
     let mut m = machine(&[lr, sc(6)], &[(1, at), (2, 77)]);
     run(&mut m, 1);
     m.hart_mut().kick_pending = true;
@@ -150,17 +150,18 @@ fn atomics_and_reservations() {
 
 #[test]
 fn traps_delegation_and_returns() {
-    // ecall from M.
+    // An ecall in M-mode traps to the M-mode handler.
     let mut m = machine(&[ECALL], &[]);
     run(&mut m, 1);
     assert_eq!((m.hart().mcause, m.hart().mepc, m.hart().pc), (11, RAM_BASE, RAM_BASE + 0x10_0000));
-    // mret to U, where an ecall is delegated to S.
+    // Return to U-mode with mret. An ecall there is delegated to S-mode.
     let code = [csr(1, 0x302, 1, 0), csr(1, 0x105, 2, 0), csr(1, 0x341, 3, 0), MRET, ECALL];
     let mut m = machine(&code, &[(1, 1 << 8), (2, RAM_BASE + 0x2000), (3, RAM_BASE + 16)]);
     run(&mut m, 5);
     let hart = m.hart();
     assert_eq!((hart.scause, hart.sepc, hart.pc, hart.mode as u8), (8, RAM_BASE + 16, RAM_BASE + 0x2000, 1));
-    // Accessing a supervisor CSR from U, or an unknown CSR from M, is illegal. mtval holds the instruction.
+    // Accessing a supervisor CSR from U-mode, or an unknown CSR from M-mode, is illegal. mtval holds the
+    // instruction.
     let code = [csr(1, 0x341, 3, 0), MRET, csr(2, 0x100, 0, 5)];
     let mut m = machine(&code, &[(3, RAM_BASE + 8)]);
     run(&mut m, 3);
@@ -180,7 +181,7 @@ fn traps_delegation_and_returns() {
         assert_eq!((m.hart().mcause, m.hart().mtval), (cause, end));
         assert_eq!(m.ram().load::<2>(RAM_BYTES as u64 - 3), Some(0));
     }
-    // mcycle and minstret count; a write takes effect before the next read.
+    // mcycle and minstret count instructions. A write to a counter takes effect before the next read.
     let mut m = machine(&[csr(1, 0xb02, 1, 0), csr(2, 0xb02, 0, 5)], &[(1, 1000)]);
     run(&mut m, 2);
     assert_eq!(m.hart().x[5], 1000);
@@ -188,7 +189,8 @@ fn traps_delegation_and_returns() {
 
 #[test]
 fn wfi_wakes_for_enabled_interrupt_even_if_globally_masked() {
-    // msip is written, mie has MSIE, mstatus.MIE is off: WFI does not wait.
+    // WFI does not wait if a software interrupt is pending and enabled in mie, even though mstatus.MIE is
+    // off.
     let store_word = 2 << 20 | 1 << 15 | 2 << 12 | 0x23;
     let mut m = machine(
         &[store_word, csr(1, 0x304, 3, 0), WFI, i(1, 0, 0, 5, 0x13)],
@@ -206,8 +208,8 @@ fn wfi_wakes_for_enabled_interrupt_even_if_globally_masked() {
 fn sv39_translates_sets_accessed_bit_and_caches_in_tlb() {
     let (root, middle, leaf) = (0x4000u64, 0x5000u64, 0x6000u64);
     let pte = |to: u64, bits: u64| (RAM_BASE + to) >> 12 << 10 | bits;
-    // Enter S with paging; read va 0x40000000 twice, the second time after the entry was changed
-    // through an identity mapping, then once more after sfence.vma.
+    // Enter S-mode with paging, and read virtual address 0x40000000 three times: first normally, then after
+    // changing its page-table entry through an identity mapping, and then after sfence.vma.
     let code = [
         csr(1, 0x180, 1, 0), // satp
         csr(1, 0x341, 2, 0), // mepc
@@ -243,7 +245,11 @@ fn sv39_translates_sets_accessed_bit_and_caches_in_tlb() {
     put(0x8000, 222);
     run(&mut m, 9);
     let x = &m.hart().x;
-    assert_eq!((x[5], x[8], x[9]), (111, 111, 222), "the second read uses the stale translation");
+    assert_eq!(
+        (x[5], x[8], x[9]),
+        (111, 111, 222),
+        "expected only the second read to use the stale translation"
+    );
     let mut first = machine(&code[..5], &registers);
     for (at, value) in [
         (root + 8, pte(middle, 1)),
@@ -256,7 +262,11 @@ fn sv39_translates_sets_accessed_bit_and_caches_in_tlb() {
         first = Machine::new(ram, first.hart().clone(), 0, vec![]);
     }
     run(&mut first, 5);
-    assert_eq!(first.ram().load::<8>(leaf), Some(pte(0x7000, 0x47)), "A is set by a read, D is not");
+    assert_eq!(
+        first.ram().load::<8>(leaf),
+        Some(pte(0x7000, 0x47)),
+        "expected a read to set the A bit but not the D bit"
+    );
 }
 
 /// Whatever bytes the guest executes, the machine traps and continues.

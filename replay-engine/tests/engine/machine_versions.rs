@@ -82,8 +82,12 @@ fn sv48_and_sv57_have_more_levels() {
             (m.hart().x[4], m.hart().x[6])
         };
         assert_eq!(read(2, va), (satp, 77), "mode {mode}");
-        assert_eq!(read(2, va << 8 | 1 << 63).1, 0, "a non-canonical address must not load: mode {mode}");
-        assert_eq!(read(1, va).0, 0, "machine 1 supports only Sv39 and must ignore the satp write");
+        assert_eq!(
+            read(2, va << 8 | 1 << 63).1,
+            0,
+            "a load from a non-canonical address succeeded in mode {mode}"
+        );
+        assert_eq!(read(1, va).0, 0, "machine version 1 accepted a satp mode other than Sv39");
     }
 }
 
@@ -190,7 +194,7 @@ fn a_request_may_have_any_layout() {
         m.ram().slice(BUFFER + 0x1000, SECTOR as usize + 1).unwrap().to_vec()
     };
     assert_eq!(read(2), [vec![5; SECTOR as usize], vec![0]].concat());
-    assert_eq!(read(1), vec![7; SECTOR as usize + 1], "machine 1 must reject this layout");
+    assert_eq!(read(1), vec![7; SECTOR as usize + 1], "machine version 1 accepted this descriptor layout");
 }
 
 #[test]
@@ -241,9 +245,9 @@ fn semihosting_prints_and_exits() {
     let files = [(BUFFER, words(&[at + 0x100, 4, 3])), (BUFFER + 0x100, b":tt".to_vec())];
     assert_eq!(call(1, at, &files, true).hart().x[10], 2);
     let files = [(BUFFER, words(&[at + 0x100, 0, 11])), (BUFFER + 0x100, b"/etc/passwd".to_vec())];
-    assert_eq!(call(1, at, &files, true).hart().x[10], u64::MAX, "the guest must not open host files");
+    assert_eq!(call(1, at, &files, true).hart().x[10], u64::MAX, "the guest opened a host file");
     let line = call(0x15, at, &[(BUFFER, words(&[at + 0x100, 64]))], true);
     assert_eq!(line.ram().slice(BUFFER + 0x100, 10).unwrap(), b"console=x\0");
     let trapped = call(4, at, &[(BUFFER, b"hello".to_vec())], false);
-    assert_eq!(trapped.hart().mcause, 3, "without semihosting, the call must trap as a breakpoint");
+    assert_eq!(trapped.hart().mcause, 3, "without semihosting, the call did not trap as a breakpoint");
 }

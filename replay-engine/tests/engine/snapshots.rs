@@ -100,7 +100,7 @@ fn snapshot_stores_only_changes_since_load() {
     let mut guest = machine(9);
     let mut tree = StateTree::new(&mut guest);
     let at_power_on = snapshot(&mut tree, &mut guest, &mut blocks);
-    assert_eq!(at_power_on.blocks.len(), 1, "a snapshot at power-on must contain only the root");
+    assert_eq!(at_power_on.blocks.len(), 1, "the snapshot at power-on has more than its root block");
     run_to(&mut guest, 2);
     let first = snapshot(&mut tree, &mut guest, &mut blocks);
     let page = |page: u64| guest.ram().slice(page * PAGE as u64, PAGE).unwrap();
@@ -195,7 +195,7 @@ fn restores_version_6_snapshot_without_patches() {
     assert!(whole.blocks.iter().any(|(_, block)| block.plain().unwrap() == changed));
     let root = root_of(&whole);
     let (old, patches) = root.split_at(root.len() - 32);
-    assert!(patches.iter().all(|byte| *byte == 0), "the snapshot must have no patches");
+    assert!(patches.iter().all(|byte| *byte == 0), "the snapshot has page patches");
     let old = [&[6], &old[1..]].concat();
     let hash = Hash::of(&old);
     blocks.insert(hash, Block::Plain(old.into()));
@@ -224,10 +224,10 @@ fn restores_version_5_snapshot_with_all_of_ram() {
     run_to(&mut guest, 3);
     let mut empty = Machine::new(Ram::new(RAM_BYTES), Hart::new(RAM_BASE), 0, vec![]);
     let now = snapshot(&mut StateTree::new(&mut empty), &mut guest, &mut blocks);
-    assert!(now.blocks.len() > FILE.end as usize, "the snapshot must contain all of RAM");
+    assert!(now.blocks.len() > FILE.end as usize, "the snapshot does not contain all of RAM");
     let root = root_of(&now);
     let (old, loaded) = root.split_at(root.len() - 64);
-    assert!(loaded.iter().all(|byte| *byte == 0), "the snapshot must have no base image");
+    assert!(loaded.iter().all(|byte| *byte == 0), "the snapshot refers to a base image");
     let with_version = |version: u8| [&[version], &old[1..]].concat();
     for (version, expected_error) in
         [(5, None), (4, Some("snapshot has version 4; this build reads versions 5 to 7"))]

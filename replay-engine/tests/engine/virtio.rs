@@ -209,7 +209,7 @@ fn devices_work_and_external_input_is_logged() {
             Body::Qemu(QemuEvent::Net { data, .. }) => frames.push(data.clone()),
             Body::Qemu(QemuEvent::CharRead { device: 1, data }) => typed.extend_from_slice(data),
             Body::Async(AsyncEvent::Char { .. }) => {
-                panic!("console input must go to the virtio console, not the UART")
+                panic!("console input went to the UART instead of the virtio console")
             }
             _ => {}
         }
@@ -251,7 +251,7 @@ fn replays_under_any_interleaving() {
             assert_eq!(emulator.machine_mut().take_frames(), recorded.frames);
         }
     }
-    assert_eq!(digests.len(), 20, "entropy must differ from run to run");
+    assert_eq!(digests.len(), 20, "two recordings received the same entropy");
 }
 
 #[test]
@@ -299,8 +299,8 @@ fn modified_log_diverges_at_the_expected_event() {
     let find_after = |at: usize, predicate: fn(&Event) -> bool| {
         at + recorded.events[at..].iter().position(predicate).unwrap()
     };
-    // A check event detects differences in registers and event counts. Only a digest detects differences in
-    // RAM.
+    // A state check event detects differences in registers and event counts. Only a digest detects
+    // differences in RAM.
     let next_digest = find_after(random, |event| matches!(event.body, Body::Digest { .. }));
     let next_mark = find_after(net, |event| event.body.is_mark());
     let check = |change: &dyn Fn(&mut Vec<Event>), kind: DivergenceKind, at: usize| {

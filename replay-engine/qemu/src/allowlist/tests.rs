@@ -132,7 +132,7 @@ fn user_arguments(name: &str, value: &str) -> Vec<String> {
     vec![format!("-{name}"), value]
 }
 
-/// Sorts all properties but the first, so that options can be compared regardless of order.
+/// Sorts all properties except the first, so that options can be compared regardless of property order.
 fn sorted(value: &str) -> Vec<(String, String)> {
     let mut pairs = pairs(value);
     pairs[1..].sort();

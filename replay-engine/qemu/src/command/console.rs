@@ -1,6 +1,6 @@
-//! Plans serial ports, monitors and character devices.
+//! Converts the options for serial ports, monitors and character devices into a recordable form.
 //!
-//! Their host backends exist only while recording. A replay takes their input from the log.
+//! These devices are connected to the host only while recording. A replay takes their input from the log.
 
 use super::{HostArgument, Planner, Refused, absolute, join, pairs, refuse};
 

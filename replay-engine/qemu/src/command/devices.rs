@@ -1,5 +1,5 @@
-//! Plans `-device` and `-object` options. Their files are stored with the recording, and devices that access
-//! the host are rejected.
+//! Converts `-device` and `-object` options into a recordable form. The files that they name are stored with
+//! the recording, and devices that access the host are rejected.
 
 use super::{Planner, Refused, join, pairs, refuse, take};
 use crate::options::{refused_device, replacement_device};
@@ -12,7 +12,7 @@ impl Planner<'_> {
                 self.push("object", value);
                 Ok(())
             }
-            // The planner adds its own filter to every network.
+            // Drop the user's filter, because Heddle adds its own `filter-replay` to every network.
             Some("filter-replay") => {
                 self.plan.notes.push(
                     "-object filter-replay: not needed, because heddle adds this filter to every network"
@@ -23,7 +23,9 @@ impl Planner<'_> {
             Some("rng-random" | "rng-egd") => {
                 refuse(option_text(), "QEMU does not record entropy from this backend; use rng-builtin")
             }
-            _ => refuse(option_text(), "only rng-builtin and memory-backend-ram are known to replay"),
+            _ => {
+                refuse(option_text(), "only rng-builtin and memory-backend-ram are known to replay correctly")
+            }
         }
     }
 

@@ -1,13 +1,14 @@
-//! Plans drives. Each drive becomes an overlay on its image, with a `blkreplay` layer on top, attached to the
-//! bus that QEMU would choose.
+//! Converts drive options into a recordable form. Each drive becomes a copy-on-write overlay on its image,
+//! with a `blkreplay` layer on top, and is attached to the bus that QEMU would choose.
 
 use super::{Disk, Planner, Refused, options, pairs, refuse, take};
 use std::path::PathBuf;
 
-/// Drive properties that are dropped, because they affect only the host or are determined by the overlay.
+/// Drive properties that are dropped, because they affect only the host or are determined by the drive's
+/// copy-on-write overlay.
 const HOST_PROPERTIES: [&str; 8] =
     ["cache", "aio", "discard", "detect-zeroes", "werror", "rerror", "snapshot", "locking"];
-/// The suffix of a read-only drive's argument.
+/// The suffix that marks a `-drive` argument as read-only.
 const READ_ONLY: &str = ",readonly=on";
 
 /// The properties of a drive that the guest can observe.
@@ -53,7 +54,7 @@ impl Planner<'_> {
         let number = self.plan.disks.len();
         let id = id.unwrap_or_else(|| format!("heddle-disk{number}"));
         if id.contains(',') {
-            return refuse(option_text(), "the id must not contain a comma");
+            return refuse(option_text(), "the drive id contains a comma, which is not supported");
         }
         self.plan.disks.push(Disk { path: PathBuf::from(path), format });
         if interface == "pflash" {
@@ -115,7 +116,7 @@ impl Planner<'_> {
     }
 
     /// Removes `readonly=on` from IDE disks and SD cards, which QEMU cannot make read-only. The guest's
-    /// writes go to the overlay.
+    /// writes go to the drive's overlay, so the image still stays unchanged.
     pub(super) fn keep_writable(&mut self) {
         let devices =
             self.plan.arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
@@ -130,8 +131,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the bus and unit for an IDE drive. They must be explicit, because QEMU puts a `-drive` in the
-    /// first free slot but a `-device` on the last bus.
+    /// Returns the bus and unit for an IDE drive. Both must be given explicitly, because the drive is
+    /// attached with `-device`, and QEMU puts a `-drive` in the first free slot but a `-device` on the last
+    /// bus.
     fn ide_slot(
         &mut self,
         index: Option<u32>,
@@ -151,8 +153,9 @@ impl Planner<'_> {
         (Some(format!("ide.{}", index / units)), Some((index % units).to_string()))
     }
 
-    /// Handles a `blkreplay` drive that the user put on top of an earlier drive. The planner has already
-    /// added such a layer, so that layer takes over the id and properties that the user's devices refer to.
+    /// Handles a `blkreplay` drive that the user put on top of an earlier drive. Heddle has already added its
+    /// own `blkreplay` layer to the earlier drive, so it gives that layer the id and properties of the user's
+    /// drive instead of adding a second layer.
     fn blkreplay(
         &mut self,
         mut properties: Vec<(String, String)>,
@@ -165,7 +168,7 @@ impl Planner<'_> {
         let ours = format!("driver=blkreplay,if=none,image={image}-image,id={image}");
         let is_ours = |argument: &String| argument.trim_end_matches(READ_ONLY) == ours;
         let Some(at) = self.plan.arguments.iter().position(is_ours) else {
-            return refuse(option_text, "image= must name an earlier drive with if=none");
+            return refuse(option_text, "image= does not name an earlier drive that has if=none");
         };
         let attachment = self.take_attachment(&mut properties);
         self.attach(at, &id, attachment);

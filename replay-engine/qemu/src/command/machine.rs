@@ -1,4 +1,4 @@
-//! Plans the machine type, memory size and clocks.
+//! Converts the options for the machine type, memory size and clocks into a recordable form.
 
 use super::{HostArgument, Planner, Refused, TCG, join, pairs, refuse, take};
 use crate::options::MACHINE_FILES;
@@ -9,7 +9,7 @@ impl Planner<'_> {
         if let Some(accel) = take(&mut properties, "accel").filter(|accel| accel != "tcg") {
             self.report_changed(format!("-machine accel={accel}"), TCG)?;
         }
-        // This property applies only to KVM.
+        // Drop `kernel_irqchip`, which applies only to KVM.
         take(&mut properties, "kernel_irqchip");
         let named = take(&mut properties, "type");
         let first = properties.first().filter(|(_, value)| value.is_empty()).map(|(key, _)| key.clone());
@@ -49,7 +49,7 @@ impl Planner<'_> {
             .collect();
         if !ignored.is_empty() {
             let note = format!(
-                "-icount {}=: ignored, because heddle saves the log and its snapshots in the store",
+                "-icount {}=: ignored, because heddle stores the replay log and its snapshots itself",
                 ignored.join("=, ")
             );
             self.plan.notes.push(note);
@@ -94,7 +94,7 @@ impl Planner<'_> {
         if self.target.dialect.is_10_or_later() && is_date != is_vm {
             return refuse(
                 format!("-rtc {value}"),
-                "QEMU 10 can replay only if base=DATE and clock=vm are both given or both omitted",
+                "QEMU 10 cannot replay base=DATE without clock=vm, or the reverse; give both or neither",
             );
         }
         self.push("rtc", value);

@@ -1,5 +1,5 @@
-//! Plans networks. Each network gets a `filter-replay`, which logs the incoming packets. Connections to the
-//! host exist only while recording.
+//! Converts network options into a recordable form. Each network gets a `filter-replay`, which logs the
+//! incoming packets. Connections to the host exist only while recording.
 
 use super::{PlanMode, Planner, Refused, absolute, join, options, pairs, refuse, take};
 use crate::log::Dialect;
@@ -27,7 +27,10 @@ impl Planner<'_> {
             );
         }
         if id.contains(',') {
-            return refuse(format!("-netdev {value}"), "the id must not contain a comma");
+            return refuse(
+                format!("-netdev {value}"),
+                "the network id contains a comma, which is not supported",
+            );
         }
         self.has_net = true;
         let (host_only, recorded): (Vec<_>, Vec<_>) =
@@ -90,7 +93,7 @@ impl Planner<'_> {
         if nics.len() > 1 || users.len() > 1 {
             return refuse(
                 "-net",
-                "a hub with several cards or backends is not supported; use -nic user for each card",
+                "several -net nic or -net user options are not supported; use -nic user for each network card",
             );
         }
         let mut properties = vec![("user".to_string(), String::new())];
@@ -126,7 +129,8 @@ impl Planner<'_> {
             {
                 self.push("global", "virtio-net-device.tx=timer");
             }
-            // Let the board create the card, because only the board knows its default model and address.
+            // Let QEMU's board code create the network card, because only that code knows the card's default
+            // model and address.
             self.push(
                 "net",
                 format!("nic,netdev={netdev}{}", options(&[("model", model), ("macaddr", mac)])),
@@ -147,7 +151,7 @@ impl Planner<'_> {
     fn default_card(&mut self) -> &'static str {
         match (self.target.is_x86(), self.is_machine_fixed(), self.plan.machine.contains("q35")) {
             (true, false, _) => {
-                let note = "using an rtl8139 network card, because QEMU's default card can stall a replay from a snapshot";
+                let note = "using an rtl8139 network card, because QEMU's default network card can stall a replay from a snapshot";
                 self.plan.notes.push(note.into());
                 "rtl8139"
             }

@@ -1,4 +1,4 @@
-//! Tests for converting command lines into plans.
+//! Tests the conversion of a user's QEMU command line into a recordable one.
 
 use super::*;
 use crate::allowlist::check;
@@ -30,7 +30,7 @@ fn rewrites_files_disks_and_networks() {
         "virtio-net-pci,netdev=n0,tx=timer",
         "apic-common.vapic=off",
     ] {
-        assert!(line.contains(part), "{part} in {line}");
+        assert!(line.contains(part), "{part} is missing from {line}");
     }
     assert!(
         plan_x86("-device e1000,romfile= -M q35 -machine graphics=off")
@@ -99,7 +99,8 @@ fn creates_devices_in_qemu_order() {
     let line = "-drive file=d,if=virtio -device virtio-rng-pci -nic user,model=e1000";
     assert_eq!(devices(line), ["e1000", "virtio-rng-pci", "virtio-blk-pci"]);
     assert_eq!(devices("-drive file=d,if=virtio"), ["rtl8139", "virtio-blk-pci"]);
-    // A guest that starts from a saved state keeps QEMU's default card, which that state contains.
+    // A saved state already contains QEMU's default network card (e1000), so Heddle must not replace it with
+    // an rtl8139 for a guest that starts from such a state.
     let saved = plan_x86("-loadvm booted -drive file=d,if=virtio").unwrap();
     assert_eq!(saved.start_state, Some(StateSource::Snapshot("booted".into())));
     assert_eq!(devices("-loadvm booted -drive file=d,if=virtio"), ["e1000", "virtio-blk-pci"]);
@@ -109,7 +110,8 @@ fn creates_devices_in_qemu_order() {
     assert!(different.map(|(_, live)| live.as_str()).eq(["user,hostfwd=tcp::1-:2,id=heddle-net0"]));
 }
 
-/// These options are common in real command lines.
+/// Real command lines often have options that Heddle must change. Each change gives a note, or an error in
+/// strict mode.
 #[test]
 fn changed_options_are_noted_or_rejected_in_strict_mode() {
     for (line, becomes, without) in [
@@ -173,8 +175,8 @@ fn host_only_options_are_not_stored() {
         format!("-D {here}/log"),
         "-serial tcp::1234,server".into(),
     ] {
-        assert!(live.contains(&part), "{part} in {live}");
-        assert!(!recorded.contains(&part), "{part} in {recorded}");
+        assert!(live.contains(&part), "{part} is missing from {live}");
+        assert!(!recorded.contains(&part), "{part} was stored in {recorded}");
     }
     for part in [
         "-netdev user,id=n ",
@@ -182,11 +184,12 @@ fn host_only_options_are_not_stored() {
         "-serial file:{scratch}/serial0",
         "-serial file:{scratch}/serial1",
     ] {
-        assert!(recorded.contains(part), "{part} in {recorded}");
+        assert!(recorded.contains(part), "{part} is missing from {recorded}");
     }
 }
 
-/// Plans `line` for the architecture `arch`, and returns the recorded arguments as one string.
+/// Converts the command line `line` for the architecture `arch`, and returns the recorded arguments as one
+/// string.
 fn plan_for_arch(arch: &str, line: &str) -> String {
     let words: Vec<String> = line.split_whitespace().map(String::from).collect();
     plan(&words, Target { arch, ..X86 }).unwrap().arguments.join(" ")
@@ -263,8 +266,8 @@ fn attaches_drives_to_default_bus_of_board() {
     assert!(old.contains("rtl8139,netdev=heddle-net0,mac=52:54:00:00:00:01"), "{old}");
 }
 
-/// The device is accepted with a warning, because the log is still useful and replays up to the device's
-/// first use.
+/// A device that QEMU cannot replay is accepted with a warning, because the recording still replays up to the
+/// guest's first use of the device.
 #[test]
 fn warns_about_devices_that_stop_replay() {
     let words = ["-device", "nvme,serial=1,drive=d", "-device", "virtio-rng-pci"].map(String::from);
@@ -273,7 +276,8 @@ fn warns_about_devices_that_stop_replay() {
     assert!(!notes.contains("rng"), "{notes}");
 }
 
-/// For an existing log, host-only options may be dropped, but the machine must not change.
+/// When QEMU has already recorded a log with the command line, host-only options may be dropped, but the
+/// machine must not change.
 #[test]
 fn existing_log_allows_dropping_only_host_options() {
     let recorded = |line: &str| {

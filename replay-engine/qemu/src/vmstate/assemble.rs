@@ -50,7 +50,7 @@ pub fn assemble<'p>(
     let size = page_size_of(&parts.description)?;
     for (block, (name, bytes)) in ram.iter().enumerate() {
         for address in (0..*bytes).step_by(size) {
-            // A target page may be a fraction of a stored page, or span several stored pages.
+            // The guest architecture's page may be smaller or larger than Heddle's 4 KiB stored page.
             let first = address as usize / PAGE;
             let stored: Vec<Option<&[u8]>> =
                 (first..first + size.div_ceil(PAGE)).map(|at| page(block, at)).collect();
@@ -90,6 +90,6 @@ fn page_size_of(description: &[u8]) -> Result<usize, VmStateError> {
     let json = description.get(5..).unwrap_or_default();
     let parsed = serde_json::Deserializer::from_slice(json).into_iter::<Value>().next();
     let malformed =
-        || VmStateError::Malformed { at: 0, reason: "the description has an invalid page size".into() };
+        || VmStateError::Malformed { at: 0, reason: "the JSON description has an invalid page size".into() };
     page_size(&parsed.and_then(Result::ok).unwrap_or_default()).ok_or_else(malformed)
 }

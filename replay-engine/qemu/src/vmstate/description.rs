@@ -27,7 +27,8 @@ pub(super) fn page_size(json: &Value) -> Option<usize> {
 
 pub(super) fn description(bytes: &[u8]) -> Result<Description, VmStateError> {
     let malformed = |at, reason: &str| VmStateError::Malformed { at, reason: reason.into() };
-    // The description comes last, followed at most by padding to the cluster size of the containing image.
+    // The JSON description comes last. Only padding can follow it, up to the cluster size of the disk image
+    // that contains the state.
     let from = bytes.len().saturating_sub(16 << 20);
     let starts = [&b"{\"configuration\""[..], b"{\"page_size\"", b"{\"devices\""];
     for start in starts {
@@ -36,16 +37,17 @@ pub(super) fn description(bytes: &[u8]) -> Result<Description, VmStateError> {
         };
         let at = from + at;
         let Some(length) = at.checked_sub(4).and_then(|from| bytes.get(from..at)) else { continue };
-        let length = u32::from_be_bytes(length.try_into().expect("4 bytes")) as usize;
+        let length = u32::from_be_bytes(length.try_into().expect("the slice is not 4 bytes long")) as usize;
         if bytes.get(at.wrapping_sub(5)) != Some(&0x06) || length > bytes.len() - at {
             continue;
         }
         let mut json: Value = serde_json::from_slice(&bytes[at..at + length])
-            .map_err(|error| malformed(at, &format!("cannot parse the description: {error}")))?;
+            .map_err(|error| malformed(at, &format!("cannot parse the JSON description: {error}")))?;
         let page_size =
-            page_size(&json).ok_or_else(|| malformed(at, "the description has an invalid page size"))?;
-        let devices =
-            json["devices"].as_array().ok_or_else(|| malformed(at, "the description has no device list"))?;
+            page_size(&json).ok_or_else(|| malformed(at, "the JSON description has an invalid page size"))?;
+        let devices = json["devices"]
+            .as_array()
+            .ok_or_else(|| malformed(at, "the JSON description has no device list"))?;
         let devices = devices
             .iter()
             .map(|device| {

@@ -6,14 +6,14 @@
 use super::{PAGE, VmState};
 
 const RAM: &str = "ppc_spapr.ram";
-/// The prefix and suffix of the CPU state field that holds the address of the VPA.
+/// The prefix and suffix of the CPU state field that holds the address of the Virtual Processor Area (VPA).
 const AREA: (&str, &str) = ("spapr_cpu.", "/vpa_addr");
-/// The offset of the counter in the VPA.
+/// The offset of the dispatch counter in the Virtual Processor Area.
 const COUNTER: usize = 0x100;
 const COUNTER_BYTES: usize = 4;
 
 impl VmState<'_> {
-    /// Sets the counters to 0.
+    /// Sets each vCPU's dispatch counter in guest RAM to 0.
     pub(super) fn clear_dispatch_counts(&mut self) {
         let is_area = |path: &&String| path.starts_with(AREA.0) && path.ends_with(AREA.1);
         let areas = self.fields.keys().filter(is_area).filter_map(|path| self.number(path));

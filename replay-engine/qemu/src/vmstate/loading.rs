@@ -7,10 +7,10 @@ use memchr::memmem::find;
 /// The bits of the PowerPC MSR that enable machine checks and indicate hypervisor state.
 const MACHINE_CHECK: u64 = 1 << 12;
 const HYPERVISOR: u64 = 1 << 60;
-/// The first major version of QEMU in which only a hypervisor can change `MACHINE_CHECK`.
+/// The first major version of QEMU in which only a hypervisor can change the MSR's `MACHINE_CHECK` bit.
 const GUARDS_MACHINE_CHECK: u32 = 9;
 const MSR: &str = "cpu.0#env.msr";
-/// The prefix of the SLB fields, which only 64-bit PowerPC server CPUs have.
+/// The prefix of the segment lookaside buffer (SLB) fields, which only 64-bit PowerPC server CPUs have.
 const SEGMENTS: &str = "cpu.0#slb/";
 /// The field with the s390x storage keys, and its value while the guest has not used any keys.
 const KEYS: &str = "s390-skeys.0#data";
@@ -30,8 +30,9 @@ impl WithoutRam {
         let unused = state.fields.get(KEYS).filter(|_| state.number(KEYS) == Some(NO_KEYS));
         let mut sections = state.rest.clone();
         sections.retain(|section| !unused.is_some_and(|keys| section.contains(&keys.start)));
-        // QEMU inverts the MSR and then writes the saved value as the guest would. A bit that the guest
-        // cannot change would stay inverted, so invert that bit in advance.
+        // To load the PowerPC MSR, QEMU first sets it to the inverse of the saved value, and then writes the
+        // saved value with the guest's privileges. A bit that the guest cannot change would stay inverted, so
+        // invert that bit in advance.
         let major = version.split('.').next().and_then(|major| major.parse().ok());
         if major >= Some(GUARDS_MACHINE_CHECK)
             && let Some(msr) = state.number(MSR).filter(|msr| msr & HYPERVISOR == 0)

@@ -107,7 +107,8 @@ fn storage_attributes_digest_ignores_piece_boundaries() {
     assert_ne!(once, with(&[&end, &end, &done]));
 }
 
-/// QEMU counts in a pseries guest's memory how often the host has scheduled the vCPU.
+/// QEMU keeps a counter in a pseries guest's memory of how often the host has scheduled the vCPU. The digest
+/// must ignore that counter.
 #[test]
 fn ignores_pseries_dispatch_count() {
     let with = |counter: u8, other: u8| {
@@ -117,7 +118,8 @@ fn ignores_pseries_dispatch_count() {
         let text =
             text.replace("\"name\":\"timer\"", "\"name\":\"spapr_cpu\"").replace("icount", "vpa/vpa_addr");
         parts.description = [&[6][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
-        // Rename the timer device to `spapr_cpu`, and make its first field the address of the VPA.
+        // Rename the timer device to `spapr_cpu`, and make its first field the address of the Virtual
+        // Processor Area, which holds the dispatch counter.
         let (name, rest) = (b"\x05timer", parts.rest);
         let at = rest.windows(name.len()).position(|here| here == name).unwrap();
         parts.rest = [&rest[..at], b"\x09spapr_cpu", &rest[at + name.len()..]].concat();
@@ -205,7 +207,7 @@ fn state_round_trips() {
     assert_eq!(again, bytes);
 }
 
-/// QEMU 10 writes a command just before the last RAM section.
+/// QEMU 10 writes a migration command just before the last RAM section.
 #[test]
 fn moves_command_after_ram() {
     let bytes = state(5, 77);
@@ -223,7 +225,7 @@ fn moves_command_after_ram() {
     let mut again = vec![];
     let ram: Vec<(String, u64)> = parsed.ram.iter().map(|block| (block.name.clone(), block.bytes)).collect();
     assemble(&mut again, &parsed.without_ram(), &ram, |block, page| parsed.page(block, page)).unwrap();
-    assert!(again == with_command(ends[1]), "the command must follow the last RAM section");
+    assert!(again == with_command(ends[1]), "the command does not follow the last RAM section");
     with.truncate(ends[0] + 5);
     assert!(VmState::parse(&with).is_err());
 }

@@ -90,7 +90,7 @@ impl<'a> VmState<'a> {
                 return Ok(());
             }
             for entry in first..first.saturating_add(valid.into()) {
-                table.insert(entry, r.take(ENTRY)?.try_into().expect("16 bytes"));
+                table.insert(entry, r.take(ENTRY)?.try_into().expect("the slice is not 16 bytes long"));
             }
             let first_invalid = first.saturating_add(valid.into());
             for entry in first_invalid..first_invalid.saturating_add(invalid.into()) {
@@ -134,7 +134,7 @@ impl<'a> VmState<'a> {
         }
     }
 
-    /// Converts each table into one field, after all its pieces have been read.
+    /// Converts each incrementally saved table into one device field, after all its pieces have been read.
     pub(super) fn put_tables(&mut self) {
         for (device, table) in std::mem::take(&mut self.tables) {
             let from = self.bytes.len() + self.assembled.len();

@@ -65,7 +65,8 @@ impl Disk {
                 self.read(u64::from(block) * PAGE as u64, &mut fresh[..]);
                 self.overlay.insert(block, fresh);
             }
-            let page = self.overlay.get_mut(&block).expect("the block was added to the overlay above");
+            let page =
+                self.overlay.get_mut(&block).expect("the block just added is missing from the overlay");
             page[offset..offset + len].copy_from_slice(&bytes[done..done + len]);
             self.dirty.insert(block);
             done += len;

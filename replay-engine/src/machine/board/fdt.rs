@@ -46,7 +46,8 @@ pub enum InvalidFdt {
     },
 }
 
-/// Returns the phandle of a hart's interrupt controller. Hart 0 uses the lowest free phandle.
+/// Returns the phandle of a hart's interrupt controller. Hart 0 gets the lowest phandle that no other node
+/// uses.
 fn intc_phandle(hart: u32) -> u32 {
     if hart == 0 { 2 } else { 0x100 + hart }
 }

@@ -112,8 +112,8 @@ pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Re
     if let (None, Some(kernel)) = (&images.bios, &images.kernel) {
         let tohost = symbol(kernel, "tohost");
         if tohost.is_some() || signature(kernel).is_some() {
-            // These test programs assume that software manages the A and D bits of page-table entries after
-            // reset.
+            // RISC-V test programs, recognized by these symbols, assume that software manages the A and
+            // D bits of page-table entries after reset.
             for number in 0..machine.hart_count() {
                 machine.hart_at_mut(number).into_iter().for_each(|hart| hart.menvcfg &= !envcfg::ADUE);
             }
@@ -158,8 +158,8 @@ fn select_device_tree(
 /// is missing or if they are out of order.
 pub fn signature(bytes: &[u8]) -> Option<Range<u64>> {
     let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).ok()?;
-    // The end symbol may point just past its segment, where it cannot be translated, so use the length
-    // instead.
+    // The end symbol may point just past its segment, where it has no physical address. So compute the end
+    // from the distance between the two symbols.
     let length =
         symbol_value(&file, "end_signature")?.checked_sub(symbol_value(&file, "begin_signature")?)?;
     let begin = symbol(bytes, "begin_signature")?;
@@ -171,8 +171,8 @@ pub fn signature(bytes: &[u8]) -> Option<Range<u64>> {
 fn symbol(bytes: &[u8], name: &str) -> Option<u64> {
     let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).ok()?;
     let at = symbol_value(&file, name)?;
-    // An address in RAM is used as it is. The program accesses the symbol there even if the symbol is outside
-    // every segment or its segment is loaded elsewhere.
+    // If the symbol's address is already in RAM, do not translate it. The program accesses the symbol at that
+    // address, even if the symbol is outside every segment or its segment is loaded elsewhere.
     if (RAM_BASE..RAM_END_MAX).contains(&at) {
         return Some(at);
     }
@@ -299,8 +299,8 @@ impl Layout {
         let loaded: Vec<ProgramHeader> =
             segments.iter().filter(|s| s.p_type == abi::PT_LOAD && s.p_memsz > 0).collect();
         let end = loaded.iter().map(|s| s.p_offset.saturating_add(s.p_filesz)).max().unwrap_or(0);
-        // Debug information follows the loaded segments and may be most of the file, so avoid keeping it in
-        // memory.
+        // Keep only the loaded segments in memory. The debug information that follows them may be most of the
+        // file.
         let kept = match bytes.get(..end as usize) {
             Some(head) if head.len() < bytes.len() / 2 => Bytes::copy_from_slice(head),
             _ => bytes.clone(),
@@ -309,7 +309,9 @@ impl Layout {
         for segment in loaded {
             let data = file.segment_data(&segment).map_err(|e| invalid(e.to_string()))?;
             if data.len() as u64 > segment.p_memsz {
-                return Err(invalid("a segment is larger in the file than in memory".into()));
+                return Err(invalid(
+                    "a segment's file size (p_filesz) exceeds its memory size (p_memsz)".into(),
+                ));
             }
             let to = segment.p_paddr.checked_add(segment.p_memsz);
             let to =

@@ -13,11 +13,11 @@ pub const PAGE: usize = 4096;
 const DIRTY: u8 = 1;
 /// Page flag: the code cache holds instructions decoded from the page.
 const CODE: u8 = 2;
-/// Page flag: the page contains the range passed to [`Ram::watch`].
+/// Page flag: the page contains the watched byte range (see [`Ram::watch`]).
 const WATCHED: u8 = 4;
 /// Page flag: the page was written at least once. Pages without this flag are all zero.
 const USED: u8 = 8;
-/// The flags of a page whose stores need no tracking. See [`Ram::allows_fast_stores`].
+/// The combination of page flags for which stores need no write tracking. See [`Ram::allows_fast_stores`].
 const FAST_STORES: u8 = DIRTY | USED;
 
 /// A dedicated memory mapping for guest RAM, backed by huge pages if the host supports them.
@@ -31,8 +31,8 @@ struct Pages(MmapMut);
 impl Pages {
     /// Maps zeroed pages that use no host memory until they are touched. Returns `None` if the mapping fails.
     fn zeroed(bytes: usize) -> Option<Pages> {
-        // Do not reserve swap, so that a guest can have more RAM than the host as long as it does not touch
-        // all of it.
+        // Do not reserve swap, so that a guest can have more RAM than the host as long as the guest leaves
+        // enough of its RAM untouched.
         let map = MmapOptions::new().len(bytes).no_reserve_swap().map_anon().ok()?;
         // Ignore errors, because the host kernel may not support huge pages.
         #[cfg(target_os = "linux")]

@@ -1,8 +1,8 @@
 //! The boot ROM, which holds the reset vector that harts execute before the firmware.
 //!
 //! Its contents and address are identical to QEMU's (`riscv_setup_rom_reset_vec` in `hw/riscv/boot.c`), so
-//! that instruction counts match between the two emulators. The loader can always rebuild the ROM, so it is
-//! not guest state.
+//! that instruction counts match between the two emulators. The loader can always rebuild the ROM, so
+//! snapshots and digests omit it.
 
 /// The physical address of the ROM, where harts start after reset.
 pub const ROM: u64 = 0x1000;

@@ -16,11 +16,12 @@ struct Entry {
     page: usize,
 }
 
-/// An entry that never matches, because a lookup key has at most three of its low 12 bits set.
+/// An empty entry. Its tag has all bits set and so never matches, because a lookup key has at most three of
+/// its low 12 bits set.
 const EMPTY: Entry = Entry { tag: u64::MAX, page: 0 };
 
 /// The privileges of a data access, like QEMU's `mmu_idx`. Each variant has its own set of entries, and its
-/// discriminant is the index of the first one.
+/// discriminant is the index of that set's first entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub(in crate::machine) enum MmuIndex {
@@ -36,7 +37,7 @@ pub(in crate::machine) enum MmuIndex {
 
 const SETS: usize = 5;
 const ENTRIES: usize = SETS * TLB_ENTRIES;
-const _: () = assert!(ENTRIES <= 1 << 16, "an entry index must fit in a u16");
+const _: () = assert!(ENTRIES <= 1 << 16, "the fast TLB has too many entries for a u16 index");
 
 impl MmuIndex {
     /// Selects the set of entries for the privilege mode `paging` and the `mstatus` bits SUM and MXR.
@@ -44,7 +45,8 @@ impl MmuIndex {
         match paging {
             None => MmuIndex::Bare,
             Some(_) if mxr => MmuIndex::Uncached,
-            // The architectural TLB has no M-mode entries, so PMP must check every access.
+            // Do not cache M-mode accesses. The architectural TLB has no M-mode entries to copy, and PMP must
+            // check every such access.
             Some(Mode::Machine) => MmuIndex::Uncached,
             Some(Mode::User) => MmuIndex::User,
             Some(_) if sum => MmuIndex::SupervisorSum,
@@ -54,7 +56,7 @@ impl MmuIndex {
 }
 
 /// A table of entries that tracks which ones are in use. This makes flushes cheap, because a guest usually
-/// touches few pages between them.
+/// touches few pages between two flushes.
 struct Table {
     all: Box<[Entry; ENTRIES]>,
     /// The indices filled since the last full flush. An index can appear twice if its entry was invalidated
@@ -106,7 +108,8 @@ impl FastTlb {
         self.mmu_index as usize + (va >> 12) as usize % TLB_ENTRIES
     }
 
-    /// Returns the RAM page for an `N`-byte access at `va`, or `None` if the access is misaligned or misses.
+    /// Returns the RAM page for an `N`-byte access at `va`, or `None` if the access is misaligned or its page
+    /// is not cached.
     #[inline(always)]
     pub(in crate::machine) fn find<const N: usize>(&self, va: u64, is_store: bool) -> Option<usize> {
         let entries = if is_store { &self.stores } else { &self.loads };
@@ -115,7 +118,7 @@ impl FastTlb {
         (page_and_low_bits == entry.tag).then_some(entry.page)
     }
 
-    /// Caches that an access to `va` was allowed and maps to RAM page `page`.
+    /// Remembers that an access to `va` was allowed and that `va` maps to RAM page `page`.
     pub(in crate::machine) fn insert(&mut self, va: u64, page: usize, is_store: bool) {
         let slot = self.slot(va);
         let entries = if is_store { &mut self.stores } else { &mut self.loads };
@@ -124,7 +127,8 @@ impl FastTlb {
         }
     }
 
-    /// Invalidates the entries derived from the architectural TLB slot for `vpn`, which has been replaced.
+    /// Invalidates the entries that were copied from the architectural TLB's slot for `vpn`. Call this when
+    /// that slot is replaced.
     pub(in crate::machine) fn flush_entry(&mut self, vpn: u64) {
         for entries in [&mut self.loads, &mut self.stores] {
             for mmu_index in [MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum] {
@@ -157,7 +161,7 @@ mod tests {
     use super::*;
     use crate::schedule::SeededRng;
 
-    /// The sets whose entries are derived from the architectural TLB.
+    /// The privilege combinations whose entries are copied from the architectural TLB.
     const TRANSLATED: [MmuIndex; 3] = [MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum];
 
     /// Looks up `va` for a load and for a store.

@@ -99,8 +99,9 @@ impl TlbEntry {
     pub const EMPTY: TlbEntry = TlbEntry { vpn: u64::MAX, ppn: 0, permissions: 0, level: 0 };
 }
 
-/// A RISC-V hardware thread. Every field is guest state, including the TLB, so none may be discarded like a
-/// cache. The integer registers come first in memory because the interpreter uses them most.
+/// A RISC-V hardware thread (hart). Snapshots and digests cover every field, including the TLB, so no field
+/// may be discarded like a cache. The integer registers come first in memory because the interpreter uses
+/// them most.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[repr(C)]
 #[allow(missing_docs)]
@@ -152,9 +153,10 @@ pub struct Hart {
     pub instret_offset: u64,
     /// Whether the hart has executed WFI and has not resumed yet.
     pub is_idle: bool,
-    /// Whether the iothread has kicked the hart so that it rereads its interrupt lines.
+    /// Whether the iothread has kicked the hart, that is, asked it to reread its interrupt lines.
     pub kick_pending: bool,
-    /// The number of kicks handled so far. The guest can read it as `mhpmcounter3`.
+    /// The number of kicks (requests from the iothread to reread the interrupt lines) handled so far. The
+    /// guest can read this count as `mhpmcounter3`.
     pub kicks: u64,
     /// The virtual and physical page numbers of the page that instructions are being fetched from.
     pub fetch_page: Option<(u64, u64)>,
@@ -361,8 +363,8 @@ impl Hart {
         self.instret_offset = instret.wrapping_sub(self.icount_unless_inhibited(inhibit::IR, icount));
     }
 
-    /// Returns whether the hart should resume from WFI. This requires a kick or a pending interrupt that is
-    /// enabled in `mie`, even if interrupts are globally disabled.
+    /// Returns whether the hart should resume from WFI. This requires a kick from the iothread, or a pending
+    /// interrupt that is enabled in `mie`, even if interrupts are globally disabled.
     pub fn has_wakeup(&self) -> bool {
         self.kick_pending || self.mip() & self.mie != 0
     }

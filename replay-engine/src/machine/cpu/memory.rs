@@ -64,8 +64,9 @@ impl Machine {
         self.walk(va, access, len, mode)
     }
 
-    /// Adds a successful access at RAM offset `at` to the fast TLB, if the result is valid for the whole
-    /// page. That is the case if the access is unchecked or the architectural TLB allows it.
+    /// Adds a successful access at RAM offset `at` to the fast TLB, if the same access would succeed anywhere
+    /// in the page. That is the case if the access needs no permission check or the architectural TLB allows
+    /// it.
     fn fill_fast_tlb(&mut self, va: u64, at: u64, access: Access) {
         let vpn = va >> 12;
         let entry = self.hart.tlb[vpn as usize % TLB_ENTRIES];
@@ -98,7 +99,7 @@ impl Machine {
             return Err(access.access_fault(va));
         }
         // Do not cache pages that PMP makes execute-only. With `mstatus.MXR` set, a TLB hit would allow
-        // reading them, but PMP does not.
+        // reading them, although PMP forbids it.
         let is_unreadable = u64::from(permissions) & (pte::R | pte::X) == pte::X;
         if page_permissions.is_some() && mode != Mode::Machine && !is_unreadable {
             entry.permissions &= permissions | pte::U as u8;
@@ -235,7 +236,7 @@ impl Machine {
         }
         for (i, pa) in addresses.into_iter().take(len).enumerate() {
             let stored = self.ram.store::<1>(pa.wrapping_sub(RAM_BASE), value >> (8 * i));
-            stored.expect("the address was checked to be in RAM");
+            stored.expect("the store failed although its address is in RAM");
             if self.ram.has_stale_code() {
                 self.handle_tracked_store(pa, 1);
             }
@@ -253,8 +254,9 @@ impl Machine {
 
     /// Returns the physical page number for fetching the instruction at `pc`.
     ///
-    /// The result is cached in `Hart::fetch_page`. That field is guest state because it stays valid even
-    /// after the TLB evicts the translation. A page that contains a PMP region boundary is not cached.
+    /// The result is cached in `Hart::fetch_page`. Snapshots include that field, because the hart keeps using
+    /// it even after the TLB evicts the translation. A page that contains a PMP region boundary is not
+    /// cached.
     pub(in crate::machine) fn fetch_ppn(&mut self, pc: u64) -> Result<u64, Trap> {
         let vpn = pc >> 12;
         if let Some((page, ppn)) = self.hart.fetch_page

@@ -117,7 +117,7 @@ impl Region {
 /// Read, write and execute permission, in the bit positions of a page-table entry.
 const ALL_PERMISSIONS: u8 = 0b1110;
 
-/// The active PMP regions in priority order. They are derived from [`Pmp`] and are not guest state.
+/// The active PMP regions in priority order. They are derived from [`Pmp`] and are not stored in snapshots.
 #[derive(Debug)]
 pub(in crate::machine) struct Regions {
     list: Vec<Region>,

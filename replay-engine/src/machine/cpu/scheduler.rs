@@ -41,17 +41,17 @@ struct ParkedHart {
     regions: Regions,
 }
 
-/// The parked harts and the current time slice.
+/// The harts that are not running, and the current time slice.
 pub(in crate::machine) struct Scheduler {
-    /// The parked harts, indexed by hart number. The running hart's entry is `None`.
+    /// The harts that are not running, indexed by hart number. The running hart's entry is `None`.
     parked: Vec<Option<Box<ParkedHart>>>,
     current: usize,
     /// The icount at which the current time slice ends.
     slice_end: u64,
 }
 
-/// The running hart and the icount at which its time slice ends. This is guest state if the machine has
-/// several harts.
+/// The running hart and the icount at which its time slice ends. Snapshots and digests include this if the
+/// machine has several harts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct TimeSlice {
     hart: usize,
@@ -60,9 +60,11 @@ pub(crate) struct TimeSlice {
 
 stored!(TimeSlice { hart, end });
 
-/// A restored time slice that does not fit the machine's harts or icount.
+/// The error for a restored time slice that is inconsistent with the machine's hart count or icount.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid time slice: hart {hart} until icount {end}, with hart count {count} and icount {icount}")]
+#[error(
+    "invalid time slice: hart {hart} runs until icount {end}, but the machine has hart count {count} and is at icount {icount}"
+)]
 pub(crate) struct InvalidTimeSlice {
     hart: usize,
     end: u64,
@@ -86,7 +88,7 @@ impl Scheduler {
 impl Machine {
     /// Adds a hart with the next free number. Must be called before the first instruction executes.
     pub fn add_hart(&mut self, hart: Hart) {
-        assert!(self.hart_count() < HARTS_MAX, "a machine can have at most {HARTS_MAX} harts");
+        assert!(self.hart_count() < HARTS_MAX, "cannot add a hart: the limit is {HARTS_MAX} harts");
         let regions = Regions::new(&hart.pmp);
         self.scheduler.parked.push(Some(Box::new(ParkedHart { hart, fast_tlb: FastTlb::new(), regions })));
         self.scheduler.slice_end = self.icount + QUANTUM;
@@ -151,7 +153,8 @@ impl Machine {
         }
         match self.next_hart() {
             Some(next) => {
-                // Stores by other harts to the reserved address are not tracked, so drop the reservation.
+                // Drop the hart's LR/SC reservation, because stores by other harts to the reserved address
+                // are not tracked.
                 self.hart.reservation = None;
                 self.hart.pause_instret(self.icount);
                 self.make_current(next);
@@ -170,7 +173,7 @@ impl Machine {
         (1..count).map(|ahead| (current + ahead) % count).find(has_work)
     }
 
-    /// Parks the current hart and makes hart `number` the running one.
+    /// Moves the current hart into the scheduler, and makes hart `number` the running hart.
     fn make_current(&mut self, number: usize) {
         let Some(mut next) = self.scheduler.parked.get_mut(number).and_then(Option::take) else { return };
         std::mem::swap(&mut self.hart, &mut next.hart);
@@ -178,15 +181,17 @@ impl Machine {
         std::mem::swap(&mut self.regions, &mut next.regions);
         let previous = std::mem::replace(&mut self.scheduler.current, number);
         self.scheduler.parked[previous] = Some(next);
-        // The cached code page belongs to the previous hart's address space.
+        // Forget the current code page, because its virtual address belongs to the previous hart's address
+        // space.
         self.code_vpn = NO_PAGE;
-        // Pages may have stopped allowing fast stores while this hart was parked.
+        // Flush the fast TLB's store entries, because pages may have started to need write tracking while
+        // this hart was not running.
         self.fast_tlb.flush_stores();
         self.update_paging();
     }
 
-    /// Ends the time slice after the current instruction. This implements `pause`, so that the hart being
-    /// waited for can run.
+    /// Ends the time slice after the current instruction. This implements `pause`, so that a hart in a spin
+    /// loop lets the other harts run.
     pub(in crate::machine) fn yield_time_slice(&mut self) {
         if self.hart_count() > 1 {
             self.scheduler.slice_end = self.icount + 1;
@@ -194,7 +199,8 @@ impl Machine {
         }
     }
 
-    /// Rebuilds the cached data of the parked harts after their state has been restored.
+    /// Rebuilds the caches of the harts that are not running, after their state has been restored from a
+    /// snapshot.
     pub(in crate::machine) fn rebuild_parked_harts(&mut self) {
         for parked in self.scheduler.parked.iter_mut().flatten() {
             parked.regions = Regions::new(&parked.hart.pmp);

@@ -199,12 +199,13 @@ impl Machine {
     }
 
     fn read_host_clock(&mut self, host: &mut dyn HostInterface) -> i64 {
-        // Return to the caller after this instruction, because the clock read may have ended a replay.
+        // Stop executing after this instruction, because the replay ends if the clock read did not match the
+        // log.
         self.request_work_exit();
         host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart)
     }
 
-    /// Makes the run return `Exit::Work` after the current instruction.
+    /// Makes `Machine::run` return `Exit::Work` after the current instruction.
     pub(in crate::machine) fn request_work_exit(&mut self) {
         self.work_pending = true;
         self.check_requested = true;
@@ -254,7 +255,7 @@ impl Machine {
     }
 
     /// Returns whether the machine can run an async event. A bottom half or block completion must match a
-    /// pending one, while console input is always accepted.
+    /// pending bottom half or block request, whereas console input is always accepted.
     pub fn can_run_async(&self, event: &AsyncEvent) -> bool {
         match event {
             AsyncEvent::BottomHalf { id } => self.bottom_halves.iter().any(|half| half.id == *id),

@@ -91,8 +91,8 @@ impl Machine {
         }
     }
 
-    /// Arms a timer that reads `tohost` after a partial write. The delay lets the hart finish the request in
-    /// its next time slice. Later stores do not extend the deadline.
+    /// Arms a timer that reads `tohost` after a partial write. The delay is long enough for the hart to write
+    /// the rest of the request in its next time slice. Later stores do not extend the deadline.
     fn schedule_htif_poll(&mut self) {
         if !self.timers.is_armed(TimerClock::Virtual, TimerId::Htif) {
             let timeout_ns = (QUANTUM * self.hart_count() as u64) << self.clock.shift;

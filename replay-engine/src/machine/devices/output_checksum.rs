@@ -3,8 +3,8 @@
 use crate::stored::stored;
 use serde::Serialize;
 
-/// A checksum of all output of one device. It is guest state, so it continues correctly after a snapshot is
-/// restored.
+/// A checksum of all output of one device. Snapshots include the checksum, so it continues correctly after a
+/// restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutputChecksum {
     /// An order-dependent checksum of the bytes sent.

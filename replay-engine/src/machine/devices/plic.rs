@@ -267,12 +267,12 @@ mod tests {
         assert_eq!((plic.lines(0), plic.lines(1), plic.lines(2)), (0, irq::SEI, 0));
         plic.store(enable(0), 1 << 10);
         assert_eq!((plic.lines(0), plic.lines(1)), (irq::MEI, irq::SEI));
-        assert_eq!(plic.load(threshold(1) + 4), 0, "context 1 has not enabled the source");
+        assert_eq!(plic.load(threshold(1) + 4), 0, "context 1 claimed a source that it has not enabled");
         assert_eq!(plic.load(threshold(3) + 4), 10);
         assert_eq!(
             (plic.lines(0), plic.lines(1)),
             (0, 0),
-            "a claim must clear the interrupt for all contexts"
+            "the claim did not clear the interrupt for all contexts"
         );
         assert_eq!(plic.load(threshold(0) + 4), 0);
         // A completion from a context that has not enabled the source is ignored.

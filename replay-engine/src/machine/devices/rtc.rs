@@ -187,7 +187,7 @@ mod tests {
     fn time_continues_from_written_half() {
         let mut rtc = Rtc::default();
         assert_eq!(rtc.store(TIME_HIGH, 2, NOW), None);
-        assert_eq!(rtc.load(TIME_HIGH, 0), 0, "only reading TIME_LOW may latch TIME_HIGH");
+        assert_eq!(rtc.load(TIME_HIGH, 0), 0, "TIME_HIGH was latched without a read of TIME_LOW");
         assert_eq!(time(&mut rtc, NOW), 2 << 32 | 0xe25c_0000);
         assert_eq!(rtc.store(TIME_LOW, 5, NOW + 10), None);
         assert_eq!(time(&mut rtc, NOW + 10), 2 << 32 | 5);

@@ -114,8 +114,8 @@ impl Uart {
         self.fill_if_driver_ready(machine);
     }
 
-    /// Moves buffered input into the FIFO. Since machine 2, this waits until the receive interrupt is
-    /// enabled, because a driver that is still initializing may flush the FIFO.
+    /// Moves buffered input into the FIFO. From machine version 2 on, this waits until the receive interrupt
+    /// is enabled, because a driver that is still initializing may flush the FIFO.
     fn fill_if_driver_ready(&mut self, machine: MachineVersion) {
         if self.ier & IER_DATA != 0 || !machine.is_at_least(2) {
             self.fill();

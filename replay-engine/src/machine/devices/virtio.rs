@@ -207,7 +207,7 @@ impl Transport {
     }
 
     /// Adds a chain to the used ring and raises the interrupt. `written` is the number of bytes written to
-    /// the chain. If it is an error, the device is marked as broken instead of using the chain.
+    /// the chain. If `written` is an error, marks the device as broken instead.
     pub fn push_used(&mut self, queue: u16, ram: &mut Ram, head: u16, written: Result<u32, DriverError>) {
         let queue = &mut self.queues[usize::from(queue)];
         let done = written.and_then(|written| queue.push_used(ram, head, written));

@@ -32,7 +32,7 @@ pub fn identity(machine: MachineVersion) -> &'static Identity {
     if machine.is_at_least(2) { &IDENTITY } else { &MACHINE_1_IDENTITY }
 }
 
-/// Returns the start of the configuration space: `capacity` and, since machine 2, `seg_max`.
+/// Returns the start of the configuration space: `capacity` and, from machine version 2 on, `seg_max`.
 pub fn config(machine: MachineVersion, sectors: u64) -> u128 {
     let segments = if machine.is_at_least(2) { SEGMENTS_MAX } else { 0 };
     u128::from(sectors) | u128::from(segments) << 96
@@ -167,8 +167,8 @@ impl Request {
         })
     }
 
-    /// Parses a request as machine 1 does. The header and the status must each have their own descriptor, and
-    /// extra bytes in those descriptors are ignored.
+    /// Parses a request as machine version 1 does. The header and the status must each have their own
+    /// descriptor, and extra bytes in those descriptors are ignored.
     fn parse_machine_1(chain: &Chain, ram: &Ram) -> Result<Request, DriverError> {
         let (header, to_write) = chain.readable.split_first().ok_or(DriverError)?;
         let (status, to_read) = chain.writable.split_last().ok_or(DriverError)?;
@@ -214,7 +214,7 @@ impl Request {
                 }
                 Some(if self.kind == 0 { total as u32 } else { 0 })
             }
-            4 => Some(0), // A flush has nothing to do, because the overlay is only in memory.
+            4 => Some(0), // A flush has nothing to do, because disk writes are kept only in memory.
             8 => {
                 let segment = self.data.first().filter(|_| self.data_is_writable)?;
                 let len = (segment.len as usize).min(serial.len());

@@ -10,8 +10,8 @@ use crate::stored::stored;
 use serde::Serialize;
 
 const FEATURE_MAC: u64 = 1 << 5;
-/// The device id, features and queue count of the network device. `VIRTIO_F_VERSION_1` is required because
-/// the legacy frame header is shorter.
+/// The device id, features and queue count of the network device. `VIRTIO_F_VERSION_1` is required, because
+/// without it the driver would use the shorter legacy frame header.
 pub const IDENTITY: Identity =
     Identity { id: 1, features: FEATURE_VERSION_1 | FEATURE_MAC, required: FEATURE_VERSION_1, queues: 2 };
 /// The index of the receive queue.

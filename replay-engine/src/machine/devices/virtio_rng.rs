@@ -21,7 +21,8 @@ pub const ENTROPY_BYTES_MAX: usize = 1024;
 pub struct VirtioRng {
     /// The virtio-mmio registers and the request queue.
     pub transport: Transport,
-    /// Requests that have been popped but not completed, oldest first. Always empty while the guest runs.
+    /// Requests that have been popped but not completed, oldest first. The list is empty whenever guest code
+    /// runs, because the requests are completed before the guest resumes.
     waiting: Vec<Chain>,
 }
 

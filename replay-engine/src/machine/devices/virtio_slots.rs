@@ -136,7 +136,7 @@ impl Machine {
     pub fn plug(&mut self, device: Device) {
         assert!(
             self.drives.len() + self.virtio_devices.len() < VIRTIO_SLOTS,
-            "all virtio-mmio slots are in use"
+            "cannot add a device: all virtio-mmio slots are in use"
         );
         self.virtio_devices.push(VirtioDevice::new(device));
     }
@@ -152,7 +152,8 @@ impl Machine {
         }
     }
 
-    /// Returns whether the slot and queue of a bottom half exist. Used to validate snapshots.
+    /// Returns whether the machine has the virtio slot and queue that the bottom half `half` refers to. Used
+    /// to validate snapshots.
     pub(crate) fn has_queue(&self, half: &BottomHalf) -> bool {
         let identity = match self.slot(half.slot) {
             None => return false,
@@ -216,8 +217,8 @@ impl Machine {
             Some(Slot::Device(device)) => Some(&self.virtio_devices[device]),
             _ => None,
         };
-        // New network receive buffers need no bottom half. The run only has to return, so that the host can
-        // deliver waiting frames.
+        // If the driver added network receive buffers, no bottom half is needed. The machine only has to stop
+        // executing, so that the host can deliver waiting frames.
         if !(matches!(device, Some(VirtioDevice::Net(_))) && queue == virtio_net::RECEIVE) {
             self.bottom_halves.push(BottomHalf { id: self.next_bottom_half, slot, queue });
             self.next_bottom_half = self.next_bottom_half.wrapping_add(1);

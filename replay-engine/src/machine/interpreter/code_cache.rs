@@ -15,7 +15,7 @@ const PAGES_MAX: usize = 4096;
 /// The maximum number of stored operations (48 MB), including invalidated ones. Exceeding it flushes the
 /// whole cache.
 const OPS_MAX: usize = 1 << 22;
-/// The maximum number of operations in a block. A run can still stop at any instruction, because its last
+/// The maximum number of operations in a block. Execution can still stop at any instruction, because the last
 /// block is truncated if necessary.
 pub(in crate::machine) const BLOCK_MAX: usize = (1 << Block::COUNT_BITS) - 1;
 const NONE: u32 = u32::MAX;
@@ -43,8 +43,8 @@ impl Block {
     }
 }
 
-/// Returns a copy of the first `count` operations of a block. The last one is unfused, in case its partner
-/// was removed.
+/// Returns a copy of the first `count` operations of a block. If the last copied operation was fused with the
+/// next one, it is changed to execute alone.
 #[cold]
 pub(in crate::machine) fn truncate(ops: &[Op], count: usize) -> Vec<Op> {
     let mut ops = ops[..count].to_vec();
@@ -54,7 +54,7 @@ pub(in crate::machine) fn truncate(ops: &[Op], count: usize) -> Vec<Op> {
     ops
 }
 
-/// The inner loop's view of the page being executed.
+/// The code page being executed, as the interpreter's inner loop sees it.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::machine) struct Page<'a> {
     /// The virtual address of the start of the page.
@@ -64,8 +64,8 @@ pub(in crate::machine) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// Creates a page for operations that are not in the cache. It has no blocks, so execution cannot chain
-    /// from it.
+    /// Creates a page for operations that are not in the cache. The page has no cached blocks, so the inner
+    /// loop returns after these operations.
     pub(in crate::machine) fn uncached(pc: u64, ops: &'a [Op]) -> Page<'a> {
         static NONE: [Block; SLOTS] = [Block(0); SLOTS];
         Page { at: pc & !(PAGE as u64 - 1), blocks: &NONE, ops }
@@ -168,9 +168,9 @@ impl CodeCache {
         self.free = (0..(self.blocks.len() / SLOTS) as u32).collect();
     }
 
-    /// Decodes and caches the block at offset `at` of the current page, which is `ram_page` and contains
-    /// `bytes`. Returns `false` if the first instruction crosses into the next page and therefore cannot be
-    /// cached.
+    /// Decodes and caches the block at offset `at` of the current page. `ram_page` is that page's number and
+    /// `bytes` its contents. Returns `false` if the first instruction crosses into the next page and
+    /// therefore cannot be cached.
     pub(in crate::machine) fn decode_block(&mut self, ram_page: u32, bytes: &[u8], at: usize) -> bool {
         if self.ops.len() + BLOCK_MAX > OPS_MAX {
             self.flush();

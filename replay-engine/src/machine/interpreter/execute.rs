@@ -79,8 +79,8 @@ impl Machine {
             Ebreak if self.is_semihosting_call(pc) => return Ok(self.handle_semihosting_call(host)),
             Ebreak => return Err(Trap { cause: BREAKPOINT, tval: pc }),
             FenceI => {
-                // Stores already invalidate decoded code, so only the cached fetch translation needs to be
-                // dropped.
+                // `fence.i` only has to drop the cached address translation for fetches, because stores
+                // already invalidate decoded code.
                 self.hart.fetch_page = None;
                 self.code_vpn = NO_PAGE;
             }

@@ -6,7 +6,7 @@ use crate::machine::op::{Code, Op, PAIR};
 use crate::machine::operations::*;
 use crate::machine::threaded::{Handler, run_pair};
 
-/// The operand of a pair's second operation that is known to be the first operation's result.
+/// Identifies which operand of a fused pair's second operation, if any, is the result of the first operation.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::machine) enum Link {
     /// Neither operand is known to be the first operation's result.
@@ -60,11 +60,11 @@ pub(in crate::machine) const PAIRS: &[Pair] = pairs! {
 const CODES: usize = 64;
 const _: () = assert!(
     PAIR as usize + PAIRS.len() <= 256 && PAIR as usize <= CODES + 1,
-    "a handler index must fit in a u8"
+    "there are too many handlers for the handler tables"
 );
 
-/// The handler index of each pair, or 0 if there is no such pair. Indexed by link, first code and second
-/// code.
+/// The handler index of each fused pair, or 0 if the two operations cannot be fused. Indexed by [`Link`],
+/// then by the first and the second operation's code.
 static PAIR_HANDLERS: [[[u8; CODES]; CODES]; 3] = {
     let mut numbers = [[[0; CODES]; CODES]; 3];
     let mut at = 0;

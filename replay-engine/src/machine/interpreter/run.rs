@@ -18,7 +18,7 @@ use crate::machine::{Exit, HostInterface, Machine, RAM_BASE};
 /// caches.
 pub(in crate::machine) const POLL_INTERVAL: u64 = 1 << 17;
 
-/// The icounts at which a run ends.
+/// The icounts at which one call of the run loop ends.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::machine) struct Bounds {
     /// The hard limit. The run never goes past this icount.
@@ -62,8 +62,9 @@ impl Machine {
         let (mut next_poll, mut check_at) = (self.icount, budget);
         let mut single;
         loop {
-            // Check the icount before handling events. An interrupt that the last instruction made pending is
-            // then always taken at the start of the next run, regardless of why this run ends.
+            // Check the icount limit before handling interrupts. If the last instruction made an interrupt
+            // pending, the interrupt is then always taken at the start of the next run, regardless of why
+            // this run ends.
             if self.check_requested || budget <= check_at {
                 (self.hart.pc, self.icount) = (pc, bound - budget);
                 if self.icount >= target {
@@ -120,7 +121,8 @@ impl Machine {
             }
             budget = budget.wrapping_sub(ops.len() as u64);
             let page = if is_uncached { Page::uncached(pc, ops) } else { cache.page(pc) };
-            // Stop chaining before a block might need truncating, and before the next check is due.
+            // Make the inner loop return before the budget is too small for a whole block, and before the
+            // next poll or the soft limit is due.
             let min_budget = BLOCK_MAX as u64;
             self.chain_limit =
                 if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN_MAX)).max(min_budget) };
@@ -180,7 +182,8 @@ impl Machine {
     fn enter(&mut self, cache: &mut CodeCache, pc: u64) -> Result<Option<Op>, Trap> {
         let ppn = self.fetch_ppn(pc)?;
         if self.ram.has_stale_code() {
-            // The page-table walk has set an A bit in a page with decoded code, which could be this page.
+            // The page-table walk has set an accessed (A) bit inside a page with decoded code, so invalidate
+            // that code. It could be the code that is about to run.
             cache.invalidate_pages(self.ram.take_stale_code());
         }
         let at = pc as usize & 0xfff;

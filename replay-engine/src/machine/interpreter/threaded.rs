@@ -12,7 +12,7 @@ use crate::machine::op::{BITS, Code, FENCE, Op, PAIR};
 use crate::machine::operations::*;
 use crate::machine::pairs::{Link, PAIRS};
 
-/// The inner loop stops chaining to further blocks after this many instructions.
+/// The number of instructions after which the inner loop returns instead of continuing to another block.
 pub(in crate::machine) const CHAIN_MAX: u64 = 1024;
 
 /// The unexecuted operations of a block, encoded by [`Page::encode_range`]. The first of them needs the slow
@@ -73,9 +73,9 @@ fn run_single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, budg
     next(machine, op, rest, page, budget)
 }
 
-/// Executes a fused pair of operations. `LINK` is a [`Link`] cast to `u8`. A linked operand is passed
-/// directly from the first operation to the second, because reloading a value that was just stored is slower
-/// than most operations.
+/// Executes a fused pair of operations. `LINK` is a [`Link`] cast to `u8`. If the second operation uses the
+/// result of the first, that value is passed directly, because reloading a value that was just stored is
+/// slower than most operations.
 pub(in crate::machine) fn run_pair<First: Operation, Second: Operation, const LINK: u8>(
     machine: &mut Machine,
     ops: &[Op],

@@ -78,8 +78,8 @@ fn seeded_operands_with_nx_raised() {
                 }
             }
         }
-        // This is out of 24,000 operations. Exact results are not counted, and many operands take the integer
-        // path.
+        // Of the 24,000 operations, only a small share counts as using the fast path, because exact results
+        // are not counted and many operands need the software implementation.
         assert!(host_count > 1000, "{from}: the fast path was used only {host_count} times");
     }
 }

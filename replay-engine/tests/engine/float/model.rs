@@ -103,7 +103,8 @@ impl Exact {
         (below + u32::from(goes_up), is_exact)
     }
 
-    /// Returns the shift at which the truncated magnitude has `precision` bits.
+    /// Returns the power of two by which the magnitude must be scaled so that its integer part has
+    /// `precision` bits.
     fn places(&self, precision: u32) -> i64 {
         let guess = self.numerator.bits() as i64 - self.denominator.bits() as i64 + self.exponent;
         let mut places = i64::from(precision) - if self.is_root { guess / 2 } else { guess };

@@ -28,7 +28,7 @@ impl Layout {
             self.nan() | 5,
             self.infinity() | 1,
             self.infinity() | (quiet - 1),
-            // Subnormal.
+            // Subnormal numbers.
             1,
             2,
             3,
@@ -36,7 +36,7 @@ impl Layout {
             quiet - 1,
             ones - 1,
             ones,
-            // The smallest normal numbers, and twice those.
+            // The smallest normal numbers, and their doubles.
             self.make(least, 0),
             self.make(least, 1),
             self.make(least, ones),
@@ -47,7 +47,7 @@ impl Layout {
             self.make(top, ones),
             self.make(top, ones - 1),
             self.make(top - 1, ones),
-            // Around one.
+            // Numbers close to one.
             self.make(-1, 0),
             self.make(-1, ones),
             self.make(-1, ones - 1),
@@ -122,7 +122,7 @@ impl Layout {
                 let half = self.to_host(self.make(-i64::from(self.precision), 0));
                 [a, beside(self.host_bits(x * half)), b]
             }
-            // Cancellation.
+            // A sum whose terms nearly cancel.
             1 => [a, beside(self.host_bits(-x)), b],
             // A fused operation whose addend cancels the product.
             2 | 3 => [a, b, beside(self.host_bits(-x * y))],

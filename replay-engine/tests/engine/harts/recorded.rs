@@ -1,4 +1,4 @@
-//! Tests recording, replay, debugging and hunting with several harts.
+//! Tests recording, replay, debugging and the search for a divergence (hunt) with several harts.
 
 use super::Blocks;
 use super::guest::{READS_CLOCK, counting_guest};
@@ -144,14 +144,15 @@ fn replay_reproduces_recorded_snapshots_and_spans_end_at_them() {
         schedule::replay(&mut whole, seed + 1);
         assert!(whole.verdict().unwrap().is_match(), "seed {seed}");
         let made = whole.take_snapshots();
-        // Compare the roots too, because they also cover the check state and the log position.
+        // Compare the snapshots' root hashes too, because they also cover the running checksums and the log
+        // position.
         let named = |snapshot: &Snapshot| (snapshot.position, snapshot.digest, snapshot.root);
         let is_original = |snapshot: &&Snapshot| snapshot.position.icount % digest_every == 0;
         let again: Vec<_> = made.iter().filter(is_original).map(named).collect();
         let originals = originals.iter().filter(|snapshot| snapshot.position.icount < recorded.end);
         assert_eq!(again, originals.map(named).collect::<Vec<_>>(), "seed {seed}");
-        // Each span must end with the digest of the next snapshot, although the log has no digest at most of
-        // these positions.
+        // A replay from one snapshot to the next must end with the next snapshot's digest, although the log
+        // has no digest event at most of these positions.
         for snapshot in &made {
             recorded.blocks.extend(snapshot.blocks.iter().cloned());
         }
@@ -241,5 +242,5 @@ fn hunt_finds_instruction_and_hart_of_injected_fault() {
         assert_eq!(finding.icount, icount, "{fault:?} {finding:?}");
         harts.insert(finding.hart.unwrap());
     }
-    assert!(harts.len() > 1, "only {harts:?}");
+    assert!(harts.len() > 1, "faults were found only on harts {harts:?}");
 }

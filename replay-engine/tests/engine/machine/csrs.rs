@@ -194,7 +194,7 @@ fn mstatus_traps_instructions_and_return_clears_mprv() {
         hart.mstatus |= status;
         step(&mut m);
         let has_mtval = m.hart().mcause == 0 || m.hart().mtval == u64::from(code);
-        assert!(has_mtval, "mtval must hold the illegal instruction");
+        assert!(has_mtval, "mtval does not hold the illegal instruction");
         m.hart().mcause
     };
     for (code, bit) in cases {

@@ -164,7 +164,7 @@ fn misa_has_f_and_d() {
 fn singles_are_boxed() {
     let (one_and_a_half, unboxed) = (single(1.5), u64::from(1.5f32.to_bits()));
     assert_eq!(one(op(0, 2, DYNAMIC), 0, &[one_and_a_half, one_and_a_half]).0, single(3.0));
-    // An operation on singles reads an unboxed value as the canonical quiet NaN.
+    // A single-precision operation reads a value that is not NaN-boxed as the canonical quiet NaN.
     let bad = BOX << 1 | unboxed;
     assert_eq!(one(op(0, 2, DYNAMIC), 0, &[bad, one_and_a_half]), (BOX | NAN_SINGLE, 0, 0));
     assert_eq!(one(op(0x10, 2, 0), 0, &[unboxed, single(-1.0)]).0, BOX | NAN_SINGLE | 1 << 31);
@@ -173,7 +173,8 @@ fn singles_are_boxed() {
     assert_eq!(one(op(0x70, 0, 1), 0, &[unboxed]).1, 1 << 9);
     assert_eq!(one(op(0x21, 0, 0), 0, &[unboxed]).0, NAN_DOUBLE);
     assert_eq!(one(op(0x60, 0, 1), 0, &[unboxed]), (0, 0x7fff_ffff, NV));
-    // Moves and stores from a float register ignore boxing. Moves and loads into one box the value.
+    // Moves and stores from a floating-point register ignore NaN boxing. Moves and loads into such a register
+    // NaN-box the value.
     assert_eq!(one(op(0x70, 0, 0), 0, &[0x8000_0001]).1, 0xffff_ffff_8000_0001);
     assert_eq!(one(op(0x71, 0, 0), 0, &[0x8000_0001]).1, 0x8000_0001);
     assert_eq!(one(op(0x78, 0, 0), 0x1234_5678_9abc_def0, &[]).0, BOX | 0x9abc_def0);

@@ -68,7 +68,7 @@ fn sfence_with_address_invalidates_only_that_page() {
     assert_eq!(reads(&[SFENCE], &registers), [90, 80]);
     assert_eq!(reads(&[SFENCE_OF_SPACE], &registers), [90, 80]);
     assert_eq!(reads(&[SFENCE_ALL], &registers), [90, 100]);
-    // A write that changes satp, here its ASID, also flushes the TLB.
+    // A write that changes satp (here, only its ASID field) also flushes the TLB.
     assert_eq!(reads(&[csr(2, 0x180, 2, 0)], &[&registers[..], &[(2, 1 << 44)]].concat()), [90, 100]);
 }
 
@@ -88,7 +88,7 @@ fn sfence_with_address_invalidates_whole_large_page() {
     assert_eq!(reads(&[], &registers(1)), [10, 10]);
     assert_eq!(reads(&[SFENCE], &registers(1)), [80, 80]);
     let [first, second] = reads(&[SFENCE], &registers(0));
-    assert_eq!((first, second), (70, 80), "the fence must invalidate the whole large page");
+    assert_eq!((first, second), (70, 80), "the fence did not invalidate the whole large page");
 }
 
 /// ld x5, 0(x1); sd x5, 0(x1); jalr x0, 0(x1)
@@ -205,8 +205,16 @@ fn neighbours(code: &[u32], at: u64, bits: [u64; 2], rights: u64) -> Machine {
 
 /// Returns the 16 bytes around the page boundary, and asserts that the canaries are intact.
 fn border(m: &Machine) -> [u8; 16] {
-    assert_eq!(m.ram().load::<8>(FRAMES[0] + 0x1000), Some(CANARY), "after the first frame");
-    assert_eq!(m.ram().load::<8>(FRAMES[1] - 8), Some(CANARY), "before the second frame");
+    assert_eq!(
+        m.ram().load::<8>(FRAMES[0] + 0x1000),
+        Some(CANARY),
+        "the word after the first frame was overwritten"
+    );
+    assert_eq!(
+        m.ram().load::<8>(FRAMES[1] - 8),
+        Some(CANARY),
+        "the word before the second frame was overwritten"
+    );
     let (first, second) = (m.ram().slice(FRAMES[0] + 0xff8, 8), m.ram().slice(FRAMES[1], 8));
     [first.unwrap(), second.unwrap()].concat().try_into().unwrap()
 }
@@ -233,7 +241,7 @@ fn cross_page_access_uses_both_frames() {
                 let value = u64::from_le_bytes(value);
                 let shift = if funct3 < 4 { 64 - 8 * bytes } else { 0 };
                 let expected = ((value << shift) as i64 >> shift) as u64;
-                assert_eq!(m.hart().x[5], expected, "load {funct3} from {ahead} before the border");
+                assert_eq!(m.hart().x[5], expected, "load {funct3}, {ahead} bytes before the page boundary");
                 assert_eq!((m.hart().scause, border(&m)), (0, before));
             }
         }
@@ -244,7 +252,7 @@ fn cross_page_access_uses_both_frames() {
                 run(&mut m, count);
                 let mut expected = before;
                 expected[8 - ahead..][..bytes].copy_from_slice(&NEW.to_le_bytes()[..bytes]);
-                assert_eq!(border(&m), expected, "store {funct3} at {ahead} before the border");
+                assert_eq!(border(&m), expected, "store {funct3}, {ahead} bytes before the page boundary");
                 assert_eq!(m.hart().scause, 0);
             }
         }
@@ -274,7 +282,8 @@ fn check_faults(bits: [u64; 2], rights: u64, causes: [u64; 2], value: Option<u64
             let before = border(&m);
             step(&mut m);
             let hart = m.hart();
-            let context = format!("{code:#x}, {ahead} before the border, entries {bits:x?}, PMP {rights}");
+            let context =
+                format!("{code:#x}, {ahead} bytes before the page boundary, entries {bits:x?}, PMP {rights}");
             assert_eq!((hart.scause, hart.mcause), (cause, 0), "{context}");
             if cause == 0 {
                 continue;

@@ -199,7 +199,8 @@ fn code_runs_up_to_a_border() {
 
 #[test]
 fn changed_entry_applies_to_next_access() {
-    // In S: lw; ecall. In M: csrw pmpcfg0, x3; csrw mepc, x6; mret. In S again: lw.
+    // The guest runs lw and ecall in S-mode. The M-mode handler runs `csrw pmpcfg0, x3; csrw mepc, x6; mret`.
+    // The guest then repeats the lw in S-mode.
     let handler = [csr(1, 0x3a0, 3, 0), csr(1, 0x341, 6, 0), MRET].map(u32::to_le_bytes).concat();
     let entries = [code_page(), (NAPOT | R, napot(DATA, 4096))];
     let mut m = guarded(Mode::Supervisor, &entries, &[LW, ECALL], &[(HANDLER, &handler)], DATA);

@@ -34,7 +34,8 @@ impl Interpreter {
     }
 
     /// Executes SC. The specification leaves open what a reservation covers and which of the hart's own
-    /// accesses end it. Here it covers an address and the value stored there, and only an SC ends it.
+    /// accesses end it. In this interpreter, a reservation covers an address and the value stored there, and
+    /// only an SC ends the reservation.
     fn store_conditional(&mut self, address: u64, size: u64, b: u64) -> Result<u64, Stop> {
         if address % size != 0 {
             return Err(Stop::Fault(STORE_MISALIGNED, address));

@@ -85,7 +85,8 @@ impl Interpreter {
             0b010 => Ok(Rounding::Down),
             0b011 => Ok(Rounding::Up),
             0b100 => Ok(Rounding::NearestAway),
-            // An invalid `frm` is found only at execution time, so it counts as a fault.
+            // An invalid `frm` is detected during execution, not decoding, so the exception is a
+            // `Stop::Fault`, which takes no virtual time.
             _ => Err(match illegal {
                 Stop::Exception(cause, value) if w >> 12 & 0b111 == 0b111 => Stop::Fault(cause, value),
                 known => known,

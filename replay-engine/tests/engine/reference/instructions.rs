@@ -115,7 +115,7 @@ const WORD_SHIFTS: [(u32, u32, u32); 8] = [
 const AMOS: [u32; 9] = [0, 1, 4, 8, 12, 16, 20, 24, 28];
 const LOAD_RESERVED: u32 = 2;
 const STORE_CONDITIONAL: u32 = 3;
-/// The opcodes that are combined with arbitrary other bits.
+/// The opcodes for instructions whose other bits are all random.
 const WILD: [u32; 16] = [
     LOAD, LOAD_FP, MISC_MEM, OP_IMM, OP_IMM_32, STORE, STORE_FP, AMO, OP, OP_32, MADD, NMADD, OP_FP, OP_FP,
     OP_FP, RESERVED,

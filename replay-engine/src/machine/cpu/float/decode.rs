@@ -127,8 +127,8 @@ impl Code {
         (Code::FcvtW as u8..=Code::Fclass as u8).contains(&(self as u8))
     }
 
-    /// Returns whether the instruction has an `rm` field. A reserved rounding mode is illegal even if the
-    /// result is always exact.
+    /// Returns whether the instruction has an `rm` field. Such an instruction is illegal with a reserved
+    /// rounding mode, even if its result never needs rounding.
     pub(super) fn rounds(self) -> bool {
         use Code::*;
         matches!(self, Fmadd | Fmsub | Fnmsub | Fnmadd | Fadd | Fsub | Fmul | Fdiv | Fsqrt | FcvtFormat)

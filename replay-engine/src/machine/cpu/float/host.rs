@@ -87,8 +87,8 @@ pub(super) fn square_root<F: Format>(a: u64, env: &Environment) -> Option<u64> {
     try_on_host::<F, 1>([a], env, |[a]| a.square_root())
 }
 
-/// Runs `compute` on the host. Returns `None` unless NX is already set and the operation cannot raise any
-/// other flag.
+/// Runs `compute` on the host. Returns `None` unless the inexact flag (NX) is already set and the operation
+/// cannot raise any other flag.
 fn try_on_host<F: Format, const N: usize>(
     operands: [u64; N],
     env: &Environment,

@@ -69,7 +69,7 @@ impl Number {
     }
 
     fn leading_bit(self) -> u32 {
-        assert!(self.significand != 0, "the significand of a `Number` must be nonzero");
+        assert!(self.significand != 0, "the significand of a `Number` is zero");
         127 - self.significand.leading_zeros()
     }
 
@@ -133,8 +133,8 @@ impl Rounding {
     /// `dropped` and `significand` must be nonzero.
     fn shift(self, negative: bool, significand: u128, dropped: u32) -> (u128, bool) {
         let kept = significand.checked_shr(dropped).unwrap_or(0);
-        // Left-align the discarded bits. All nonzero values below half a unit in the last place round the
-        // same way, so 1 can represent them.
+        // Left-align the discarded bits. If they are too small for that, represent them by 1, because all
+        // nonzero values below half a unit in the last place round the same way.
         let rest = if dropped <= 128 { significand << (128 - dropped) } else { 1 };
         let half = 1u128 << 127;
         let rounds_up = match self {

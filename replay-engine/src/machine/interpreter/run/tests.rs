@@ -10,7 +10,8 @@ use heddle_proto::ClockKind;
 
 /// The RAM offset of the guest's data.
 const DATA: u64 = 0x10_0000;
-/// The maximum number of instructions by which a run can overshoot: the longest block minus one.
+/// The maximum number of instructions by which a run can pass its soft limit: the length of the longest block
+/// minus one.
 const OVERSHOOT_MAX: u64 = 62;
 
 /// Creates a machine whose harts all start at the first word of `code`, each with its hart number in x8.
@@ -77,7 +78,7 @@ fn assert_same(a: &Machine, b: &Machine) {
         assert_eq!((one.mcause, other.mcause), (0, 0), "hart {number} at icount {icount}");
     }
     let page = (DATA / 4096) as u32;
-    assert!(a.ram().page(page) == b.ram().page(page), "data at icount {icount}");
+    assert!(a.ram().page(page) == b.ram().page(page), "the data differs at icount {icount}");
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn approximate_run_stops_near_target_and_matches_exact_run() {
             run_to(&mut exact, icount);
             assert_same(&approximate, &exact);
         }
-        assert!(overshoots > 50, "{overshoots} runs overshot the target, expected more than 50");
+        assert!(overshoots > 50, "only {overshoots} runs went past the soft limit, expected more than 50");
         assert!(
             approximate.icount() > 3 * QUANTUM,
             "the test is too short for every hart to get a time slice"
