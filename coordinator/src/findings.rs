@@ -18,7 +18,8 @@ use std::collections::BTreeMap;
 
 /// The maximum number of hunts that one batch runs concurrently.
 pub const CONCURRENT_HUNTS: usize = 8;
-/// The minimum number of replays that must fail early before a pair of builds counts as incompatible.
+/// The minimum number of replays that must diverge near the start of the log before two emulator builds count
+/// as incompatible.
 const INCOMPATIBLE_REPLAYS_MIN: usize = 3;
 /// A divergence within this many events of the start of the log counts as early.
 const EARLY_EVENTS: u64 = 1000;
@@ -38,7 +39,8 @@ pub struct Replay {
     pub build: String,
     /// The build that replayed the recording.
     pub against: String,
-    /// Each span that diverged, in order: its starting instruction count and its divergence. Empty for a match.
+    /// The starting instruction count and the divergence of each span that diverged, in order. Empty if the
+    /// replay matched.
     pub divergences: Vec<(u64, Divergence)>,
 }
 
@@ -53,7 +55,8 @@ impl Replay {
         (self.against != self.build).then(|| self.against.clone())
     }
 
-    /// Returns whether events came in the wrong order near the start of the log.
+    /// Returns whether the replay diverged near the start of the log, on an event with the wrong kind,
+    /// instruction count or thread role.
     fn fails_early(&self) -> bool {
         use DivergenceKind::{WrongIcount, WrongKind, WrongRole};
         self.divergences.first().is_some_and(|(_, first)| {
@@ -62,14 +65,14 @@ impl Replay {
     }
 }
 
-/// A hunt that an [`Analysis`] asks for.
+/// A hunt (a search for the exact instruction of a divergence) that an [`Analysis`] needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hunt {
     /// The id of the replay job that diverged.
     pub replay_job: String,
     /// The recording.
     pub recording: RecordingId,
-    /// The build to compare with, unless that build also made the recording.
+    /// The emulator build to compare with, or `None` if the replay used the build that made the recording.
     pub against: Option<String>,
     /// The instruction count at which the diverging span starts.
     pub from_icount: u64,
@@ -85,7 +88,8 @@ struct Case {
     occurrence: Occurrence,
     /// The instruction count at which the diverging span starts.
     from_icount: u64,
-    /// The best known instruction count of the divergence. A hunt makes it exact.
+    /// The best known instruction count of the divergence. It is exact only after a hunt has located the
+    /// divergence.
     icount: u64,
     cause: Cause,
     classification: Classification,
@@ -108,8 +112,9 @@ impl Analysis {
         let incompatible = incompatible_pairs(&replays);
         replays.retain(|replay| !replay.divergences.is_empty());
         replays.sort_by(|a, b| (a.instructions, &a.job).cmp(&(b.instructions, &b.job)));
-        // Usually only a replay's first divergence counts. With a baseline all count, because an accepted divergence
-        // must not hide a new one later in the recording.
+        // Without accepted findings, only the first divergence of each replay is analyzed. With them, every
+        // divergence is analyzed, so that an accepted divergence cannot hide a new one later in the
+        // recording.
         let per_replay = if baseline.is_empty() { 1 } else { usize::MAX };
         let mut cases = vec![];
         for (index, replay) in replays.iter().enumerate() {
@@ -174,7 +179,8 @@ impl Analysis {
     }
 }
 
-/// Returns the pairs of builds in which the second build fails early on every recording of the first.
+/// Returns each pair of emulator builds (recording build, replaying build) whose replays all diverge near the
+/// start of the log.
 fn incompatible_pairs(replays: &[Replay]) -> Vec<(String, String)> {
     let mut pairs: BTreeMap<(&str, &str), Vec<&Replay>> = BTreeMap::new();
     for replay in replays.iter().filter(|replay| replay.against != replay.build) {

@@ -41,8 +41,8 @@ const SPEEDS_MAX: usize = 1000;
 /// The state of a node as of its last heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct NodeState {
-    /// The emulator builds that the node offers. A name that ends in `+flip` stands for that build with any
-    /// injected fault.
+    /// The emulator builds that the node offers. A name of the form `BUILD+flip` means that the node can run
+    /// `BUILD` with any injected fault.
     pub builds: Vec<String>,
     /// The names that older recordings use for the node's builds.
     pub former_builds: Vec<String>,
@@ -54,7 +54,8 @@ pub struct NodeState {
     pub last_heartbeat_ms: u64,
     /// The number of tasks that the node has completed.
     pub done: u64,
-    /// Whether the node gets no more work, because one of its verdicts disagreed with another attempt's.
+    /// Whether the node gets no more work, because its verdict on a task contradicted an earlier verdict on
+    /// the same task.
     pub is_quarantined: bool,
     /// The keys of the guest files that the node used most recently, newest first.
     files: VecDeque<u64>,
@@ -81,12 +82,13 @@ pub struct Scheduler {
     /// The moving average of one slot's replay speed, in instructions per second. It is 0 until a task has
     /// finished.
     pub speed: f64,
-    /// This coordinator's epoch.
+    /// This coordinator's epoch, a number that increases whenever a coordinator takes over.
     pub epoch: u64,
     /// The wall-clock time for timestamps, in milliseconds since the Unix epoch. Leases use `now` instead,
     /// because the wall clock can jump.
     pub unix_ms: u64,
-    /// The batch entry of each job in `jobs` that has one, by job id. All other jobs are single jobs.
+    /// Maps the id of each job in `jobs` that belongs to a batch to its entry in that batch. Jobs that are
+    /// not listed here are single jobs.
     entries: HashMap<String, BatchEntry>,
     queue: FairQueue,
     /// The leased tasks, each as its job id and task index.
@@ -102,8 +104,8 @@ pub struct Scheduler {
     /// The ids of the single jobs that changed since the last call of `take_changed`.
     changed: HashSet<String>,
     changed_batches: BTreeSet<String>,
-    /// The time until which each batch from a previous coordinator is not leased. The pause lets nodes report
-    /// which of its tasks they are already running.
+    /// For each batch adopted from a previous coordinator, the time at which leasing resumes. The pause lets
+    /// nodes report which of the batch's tasks they are already running.
     held_until: HashMap<String, u64>,
     /// The time of the last check for expired leases.
     expired_unix_ms: u64,
@@ -118,19 +120,22 @@ pub struct Changes {
     pub results: Vec<(String, ResultsRow)>,
     /// The final rows of the batches that have ended.
     pub batches: Vec<v1::BatchRow>,
-    /// The records of the last phase to write, by batch. `None` deletes the record.
+    /// The [`Hunting`] record to write for each batch that is investigating its divergences. `None` deletes
+    /// the record.
     pub hunting: Vec<(String, Option<Hunting>)>,
-    /// The batches whose last phase the service must now run. It calls [`Scheduler::finish_hunting`] for each.
+    /// The batches whose divergences the service must now investigate. The service calls
+    /// [`Scheduler::finish_hunting`] when it is done with a batch.
     pub to_hunt: Vec<v1::BatchRow>,
     /// The outcomes of the replays that have ended.
     pub judged: Vec<LastReplay>,
-    /// The template recordings to delete, because their batches have ended.
+    /// The guest templates (recordings that hold only a guest's files and settings) to delete, because their
+    /// batches have ended.
     pub templates: Vec<RecordingId>,
     /// The passing runs to delete once the results in this set of changes are durable.
     pub surplus_runs: Vec<SurplusRun>,
 }
 
-/// A passing run of a guest that its batch's `--keep` policy does not keep.
+/// A guest run that passed, and whose recording must be deleted under its batch's `--keep` policy.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SurplusRun {
     /// The run's recording, as the node reported it.
@@ -159,7 +164,8 @@ impl NodeState {
     }
 }
 
-/// Strips an injected fault from a build name. The fault does not affect the build's speed.
+/// Returns a build name without its injected-fault suffix. Speeds are tracked by this name, because a fault
+/// does not affect the speed.
 fn base_build(build: &str) -> &str {
     build.split('+').next().unwrap_or_default()
 }
@@ -304,7 +310,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether a batch is in its last phase and has not been cancelled.
+    /// Returns whether a batch may start hunts: its replays have ended, its findings are pending, and it has
+    /// not been cancelled.
     pub fn may_hunt(&self, batch: &str) -> bool {
         self.batches
             .get(batch)
@@ -318,7 +325,7 @@ impl Scheduler {
         }
     }
 
-    /// Ends a batch that is in its last phase.
+    /// Ends a batch after the service has finished investigating its divergences.
     pub fn finish_hunting(&mut self, id: &str) {
         if let Some(batch) = self.batches.get_mut(id).filter(|batch| batch.stage == Stage::Hunting) {
             batch.stage = Stage::Concluded;
@@ -380,7 +387,8 @@ impl Scheduler {
         }
     }
 
-    /// Marks a single job for writing. A job of a batch is not written until it has ended.
+    /// Marks a job as changed, so that it is written to the store. Jobs of a batch are skipped, because they
+    /// are written only when they end.
     fn mark_dirty(&mut self, id: &str) {
         if !self.entries.contains_key(id) {
             self.changed.insert(id.into());

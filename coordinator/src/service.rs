@@ -51,7 +51,7 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The maximum number of trace contexts to remember. At this limit all of them are dropped.
 const TRACES_MAX: usize = 10_000;
-/// The label that a node sets on each run that it records. Its value is the id of the job.
+/// The label that a node sets on each recording that it makes for a job. The label's value is the job's id.
 const JOB_LABEL: &str = "job";
 
 /// Converts an error of the store to the status `Unavailable`.
@@ -193,7 +193,7 @@ impl Coordinator {
                 .with_context(|| format!("cannot plan batch {id}"))?;
             self.scheduler().take_over_batch(batch, planned, self.now());
         }
-        // The remaining records belong to batches that have ended.
+        // Delete the remaining `Hunting` records, because their batches have already ended.
         self.commits.delete(hunting.into_keys());
         Ok(())
     }
@@ -242,8 +242,9 @@ impl Coordinator {
         self.traces.lock()
     }
 
-    /// Returns the monotonic time in milliseconds, which leases and heartbeats use. The clock starts at the
-    /// Unix time of the coordinator's start, because stored rows contain its values.
+    /// Returns the monotonic time in milliseconds, which leases and heartbeats use. The clock starts from the
+    /// Unix time at which the coordinator started, so that the lease expiry times in stored rows read as Unix
+    /// times.
     fn now(&self) -> u64 {
         self.started_unix_ms + self.started.elapsed().as_millis() as u64
     }
@@ -283,8 +284,8 @@ impl Coordinator {
         changed
     }
 
-    /// Deletes a batch's template recording once the end of the batch is durable. The id comes from the
-    /// client, so the recording is deleted only if it really is a template.
+    /// Deletes a batch's guest template once the end of the batch is durable. The id comes from the client
+    /// and could name any recording, so the recording is deleted only if it really is a template.
     async fn delete_template(self, id: RecordingId, group: u64) {
         if self.commits.written(group).await.is_err() {
             return;
@@ -297,8 +298,9 @@ impl Coordinator {
         }
     }
 
-    /// Deletes a passing run that its batch does not keep, once the run's result is durable. The id comes from a node,
-    /// so the recording is deleted only if its label names the job. After an error or a failover the recording stays.
+    /// Deletes the recording of a passing run that its batch does not keep, once the run's result is durable.
+    /// The id comes from a node and could name any recording, so the recording is deleted only if its `job`
+    /// label matches. The deletion is not retried after an error or a failover.
     async fn delete_surplus_run(self, run: SurplusRun, group: u64) {
         if self.commits.written(group).await.is_err() {
             return;
@@ -373,7 +375,8 @@ impl Coordinator {
         let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 2).max(100)));
         loop {
             interval.tick().await;
-            // Another coordinator may also be active and may be receiving the recorders' heartbeats.
+            // While the store is full, several coordinators can be active. Do not truncate any recording
+            // then, because its recorder may be sending heartbeats to another coordinator.
             if is_store_full.load(Ordering::Relaxed) {
                 continue;
             }

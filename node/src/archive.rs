@@ -73,8 +73,8 @@ async fn push_emulator(
     Ok(true)
 }
 
-/// Moves a recording's loose blocks into packs. Release 0.4.0 stored blocks individually, but the archive
-/// accepts only packs.
+/// Moves a recording's individually stored blocks into packs (groups of blocks that are stored together).
+/// Release 0.4.0 stored blocks individually, but the archive accepts only packs.
 #[boxed]
 pub async fn pack_loose_blocks(
     store: &StoreClient,
@@ -97,10 +97,11 @@ pub async fn pack_loose_blocks(
     Ok(())
 }
 
-/// Stores the QEMU binary that made a recording, once per emulator version, because no other binary can
-/// replay the recording.
+/// Ensures that the store has the QEMU binary that made a recording, because no other binary can replay that
+/// recording. Each emulator version is uploaded only once.
 ///
-/// Returns the ids of the recordings that hold the emulator, or `None` if the recording does not need QEMU.
+/// The store keeps an emulator as one or more recordings without events. Returns their ids, or `None` if
+/// `manifest` describes a run of the built-in machine or is itself a stored emulator.
 #[boxed]
 pub async fn store_emulator(
     store: &StoreClient,

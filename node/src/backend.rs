@@ -112,7 +112,8 @@ impl Recording {
     }
 }
 
-/// A span to run, and how the run differs from the recorded one. The default is the whole recording, unchanged.
+/// A span to run, with any changes to the emulator build or the inputs. The default is the whole recording,
+/// unchanged.
 #[derive(Clone, Debug, Default)]
 pub struct SpanRequest {
     /// The start and end of the span.
@@ -135,6 +136,6 @@ impl SpanRequest {
 pub struct Comparison {
     /// The first difference, or `None` if both runs are the same.
     pub finding: Option<Finding>,
-    /// The number of instructions that both runs together executed during the search.
+    /// The total number of instructions that the two runs executed during the search.
     pub replayed_instructions: u64,
 }

@@ -78,8 +78,8 @@ pub fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<H
     let data_blocks = image.bytes.div_ceil(IMAGE_BLOCK_BYTES as u64);
     let mut blocks = vec![image.index];
     let mut level = vec![image.index];
-    // Check the length of each level before descending, because a corrupt index could repeat one hash to
-    // inflate the tree.
+    // Check the number of hashes at each level of the tree before reading the next level, because a corrupt
+    // index could list one block many times and exhaust memory.
     for expected in [data_blocks.div_ceil(INDEX_HASHES as u64), data_blocks] {
         let mut below = vec![];
         for block in source.blocks(&level).map_err(|error| anyhow!(error))? {
@@ -126,8 +126,8 @@ impl BlockCache {
         BlockCache { store, cache: Arc::default(), runtime: Handle::current() }
     }
 
-    /// Returns a handle to the same cache that tells the store which recording the blocks belong to, so that
-    /// the store finds them without searching.
+    /// Returns a handle to the same cache for reading the blocks of recording `id`. The handle sends that id
+    /// with each request, so that the store finds the blocks without searching.
     pub fn reading(&self, id: RecordingId) -> BlockCache {
         BlockCache { store: self.store.reading(id), ..self.clone() }
     }

@@ -29,8 +29,8 @@ pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {
     })
 }
 
-/// Adds the start snapshot to `bounds` if they name no snapshot and the recording has no power-on state.
-/// Recordings made with `--keep-last` may start at a snapshot.
+/// If `bounds` start at the beginning of a recording that does not begin at power-on, makes them start at the
+/// recording's first snapshot. Such recordings come from `--keep-last`.
 pub(crate) fn with_start_snapshot(
     manifest: &Manifest,
     row: &v1::RecordingRow,

@@ -50,7 +50,7 @@ pub struct Summary {
     pub is_cut: bool,
     pub events: u64,
     pub icount: u64,
-    /// The `previous` hash of the first chunk.
+    /// The hash at which the chain of chunks starts, which is the first chunk's `previous` field.
     pub anchor: Hash,
     pub snapshots: Vec<SnapshotPlace>,
 }

@@ -27,7 +27,8 @@ pub struct Control {
     /// Whether to collect the icount at which each console byte was printed. Only the built-in machine
     /// supports this.
     pub collect_console_icounts: bool,
-    /// The task's ticket for one of the node's slots. `None` outside a node, where nothing limits concurrency.
+    /// The ticket with which the task waits for one of the worker node's execution slots. `None` for a local
+    /// command, whose concurrency is not limited.
     pub slot: Option<SlotTicket>,
 }
 

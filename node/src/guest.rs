@@ -119,7 +119,8 @@ async fn watch(
     stop: &mpsc::UnboundedSender<u16>,
     icount: &AtomicU64,
 ) -> std::convert::Infallible {
-    // The timeouts start only when the guest does, because fetching its files can take a long time.
+    // Measure the timeouts from the moment the guest starts, because fetching the guest's files can take a
+    // long time.
     let mut started = Instant::now();
     let (mut has_started, mut failed_at) = (false, None);
     loop {

@@ -34,7 +34,10 @@ impl Metrics {
             instructions: counter("heddle.replay.instructions", "Instructions replayed"),
             events: counter("heddle.replay.events", "Events replayed"),
             role_checks: counter("heddle.replay.role.checks", "Events whose thread role was checked"),
-            role_mismatches: counter("heddle.replay.role.mismatches", "Events that ran on the wrong role"),
+            role_mismatches: counter(
+                "heddle.replay.role.mismatches",
+                "Events that ran on a different thread than recorded",
+            ),
             verdicts: counter("heddle.replay.verdicts", "Replays, by outcome"),
             divergences: counter("heddle.replay.divergences", "Replays that diverged, by kind of divergence"),
             paused: meter()

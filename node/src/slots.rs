@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// A node leases tasks ahead only while its tasks are shorter than this. Behind a longer task, the leased task could
-/// wait while another node is idle.
+/// A node leases tasks before it has a free slot only while its tasks take less than this on average. With
+/// longer tasks, a task leased early could wait here while another node is idle.
 const SHORT_TASK: Duration = Duration::from_secs(1);
 
 /// The slots of a node. A task holds one slot while it runs an emulator.
@@ -19,7 +19,7 @@ pub(crate) struct Slots {
     average_us: Arc<AtomicU64>,
 }
 
-/// One task's entitlement to wait for a slot. It also records when the task got the slot.
+/// A ticket with which one task waits for a slot. It also records when the task got the slot.
 #[derive(Clone)]
 pub struct SlotTicket {
     slots: Slots,

@@ -39,7 +39,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The delay before a failed call to the coordinator is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The suffix of a build name with which a node advertises that it runs that build with injected faults.
+/// The suffix that a node appends to a build name to advertise that it can run that build with injected
+/// faults.
 const INJECTED_FAULT_SUFFIX: &str = "+flip";
 
 /// Returns whether the error means that a different emulator build is needed.

@@ -15,7 +15,8 @@ unsafe extern "C" {
 pub struct ThreadState {
     /// The cached result of [`crate::thread`], or `u8::MAX` before the first call.
     pub kind: Cell<u8>,
-    /// Whether this thread stopped the tick counter. The other threads have no names yet when they first read a clock.
+    /// Whether this is QEMU's main thread, which froze the tick counter. `kind` cannot be used for this,
+    /// because the other threads first read a clock before they have their names.
     pub is_main: Cell<bool>,
 }
 

@@ -22,11 +22,11 @@ const SYS_FUTEX: c_long = 202;
 const SYS_FUTEX: c_long = 98;
 const FUTEX_WAIT_PRIVATE: c_int = 128;
 const FUTEX_WAKE_PRIVATE: c_int = 129;
-/// The main loop is released if the log does not advance for this long, so that it can answer monitor
-/// commands.
+/// The maximum time for which the main loop is kept asleep while the log does not advance. The main loop then
+/// runs, so that it can answer monitor commands.
 static HOLD: Timespec = Timespec { seconds: 0, nanoseconds: 20_000_000 };
-/// The timeout for a range that leads up to a shutdown event, which a running main loop would handle too
-/// early.
+/// The longer time for which the main loop is kept asleep in a log range that leads up to a shutdown event.
+/// If the main loop ran there, it would handle the shutdown too early.
 static STRICT_HOLD: Timespec = Timespec { seconds: 2, nanoseconds: 0 };
 /// Set in the end offset of a range that leads up to a shutdown event.
 const STRICT: u64 = 1 << 63;
@@ -49,10 +49,11 @@ static HOLD_NEXT: AtomicU64 = AtomicU64::new(0);
 static WAKE_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The futex on which the main loop sleeps.
 static SLEEPER: AtomicU32 = AtomicU32::new(0);
-/// A bit for each eventfd that the vCPU thread has signalled during the current hold.
+/// One bit for each eventfd that the vCPU thread has signalled since the main loop was last put to sleep.
 static SIGNALLED: AtomicU64 = AtomicU64::new(0);
-/// The log offset at which a hold last timed out. The guest is then either computing or stopped, and in the
-/// second case the main loop must stay free to answer the monitor.
+/// The log offset at which the main loop's sleep last timed out. The guest is then either computing or
+/// stopped. In case it is stopped, the main loop is not put to sleep again at this offset, so that it can
+/// answer the monitor.
 static TIMED_OUT_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The log offset when the monitor thread last polled.
 static POLLED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -170,7 +171,7 @@ pub unsafe extern "C" fn ppoll(
         time,
         signals
     );
-    // The replay may have entered a shutdown range during the poll.
+    // During the poll, the replay may have entered a log range that leads up to a shutdown event.
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == IOTHREAD {
         hold(true);
     }

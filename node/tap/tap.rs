@@ -115,9 +115,10 @@ static AT: AtomicU64 = AtomicU64::new(0);
 /// The offset just past the last byte written.
 static END: AtomicU64 = AtomicU64::new(0);
 static IS_AT_EOF: AtomicU32 = AtomicU32::new(0);
-/// The thread of the latest mark.
+/// The thread that the latest mark identified as accessing the log.
 static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
-/// The offset just past the latest access. The same thread needs no new mark to continue there.
+/// The log offset just past the latest access. If the same thread continues at this offset, no new mark is
+/// written.
 static MARKED_NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// Returns the 64-bit field at this offset of the shared file, or `None` if the file is not mapped.
@@ -343,7 +344,8 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_i
     status
 }
 
-/// Replaces `fopen64`. The log gets a real stream, but its bytes bypass that stream.
+/// Replaces `fopen64`. For the record/replay log, returns a real `FILE`, but the tap intercepts all reads and
+/// writes on it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *mut File {
     let is_log = is_log_path(path);

@@ -20,7 +20,8 @@ const PR_SET_TSC: c_int = 26;
 const TSC_ENABLE: c_int = 1;
 const TSC_SIGSEGV: c_int = 2;
 const SYS_CLOCK_GETTIME: c_long = 228;
-/// The address of the vDSO. Its clock functions read the tick counter too, and need the real value.
+/// The `getauxval` key for the address of the vDSO. The vDSO's clock functions also read the tick counter,
+/// and must get its real value.
 const AT_SYSINFO_EHDR: core::ffi::c_ulong = 33;
 /// An upper bound for the size of the vDSO.
 const VDSO_BYTES_MAX: u64 = 64 << 10;

@@ -10,7 +10,7 @@ use std::collections::HashSet;
 pub struct SubmittedJob {
     /// The recording that the job works on.
     pub recording: RecordingId,
-    /// The build that the job was to run on.
+    /// The emulator build that was requested for the job.
     pub against: String,
     /// Whether the job matched or passed. False for a job that diverged, failed or never started.
     pub has_succeeded: bool,

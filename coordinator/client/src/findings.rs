@@ -6,7 +6,8 @@ use heddle_proto::finding::Finding;
 use heddle_proto::v1;
 use tonic::{Code, Status};
 
-/// The maximum size of a `Findings` reply. It allows for a million recordings that all diverged.
+/// The maximum size of a `Findings` reply. The limit is large enough for a batch of a million recordings that
+/// all diverged.
 const REPLY_BYTES_MAX: usize = 512 << 20;
 
 /// The findings of a batch, as the coordinator reports them to this user.
@@ -15,7 +16,8 @@ pub struct Findings {
     pub list: Vec<Finding>,
     /// Whether the batch has ended, so that the list will not change.
     pub is_final: bool,
-    /// Whether accepted findings do not apply, because this user is label-scoped.
+    /// Whether previously accepted findings were ignored, because this user may access only recordings with
+    /// certain labels.
     pub ignores_accepted: bool,
 }
 

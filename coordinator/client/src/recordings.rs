@@ -31,8 +31,8 @@ impl Recording {
         self.manifest.id
     }
 
-    /// Returns the full name of the build that a user specified. A name that starts with `+`, such as `+flip:...`,
-    /// means the recorded build with that fault injected.
+    /// Returns the full name of the emulator build that a user specified. A name that starts with `+`, such
+    /// as `+flip:...`, names a fault to inject into the build that made the recording.
     pub fn resolve_build(&self, name: Option<&str>) -> Option<String> {
         let name = name?;
         Some(if name.starts_with('+') { format!("{}{name}", self.manifest.build) } else { name.into() })
@@ -45,7 +45,8 @@ pub struct Unreadable {
     pub id: RecordingId,
     /// The reason why the manifest cannot be decoded.
     pub error: Error,
-    /// Whether the request specified this recording's name or id, or no name at all.
+    /// Whether the request asked for this recording. True if the request gave the recording's name or id, or
+    /// gave no name.
     is_requested: bool,
 }
 
@@ -70,7 +71,7 @@ impl Listing {
             match Recording::from_row(row) {
                 Ok(recording) => recordings.push(recording),
                 Err(error) => {
-                    // A manifest from a newer release is still JSON with a name.
+                    // Read the name from the raw JSON, which works even for a manifest from a newer release.
                     let has_name =
                         || serde_json::from_slice::<Value>(&manifest).is_ok_and(|json| json["name"] == name);
                     let is_requested = name.is_empty() || is_id_prefix(&name, id) || has_name();

@@ -95,8 +95,8 @@ impl Work {
         Request::Job(job)
     }
 
-    /// Returns the plan of a new batch that performs the work. `selected_by` tells users how the recordings were
-    /// chosen, and is usually the selector.
+    /// Returns the plan of a new batch that performs the work. `selected_by` describes for users how the
+    /// recordings were chosen, and is usually the text of the label selector.
     pub fn batch_plan(&self, selected_by: String) -> v1::BatchPlan {
         let mut plan = v1::BatchPlan {
             id: new_job_id("batch"),
@@ -110,7 +110,10 @@ impl Work {
         };
         match &self.spec {
             JobSpec::Replay { spans } => plan.spans = *spans,
-            JobSpec::Hunt { overrides } => assert!(overrides.is_empty(), "a batch of hunts has no overrides"),
+            JobSpec::Hunt { overrides } => assert!(
+                overrides.is_empty(),
+                "a batch of hunts was given overrides, which only a single hunt supports"
+            ),
             JobSpec::Index { snapshots } => plan.snapshots = *snapshots,
             JobSpec::Record(guest) => plan.guest = json_bytes(serde_json::to_vec(guest)),
             JobSpec::Archive(step) => plan.guest = json_bytes(serde_json::to_vec(step)),

@@ -11,7 +11,8 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// Creates a baseline. If several findings share an occurrence, the last one determines its cause.
+    /// Creates a baseline. If several findings list the same point of the same recording, that point gets the
+    /// cause of the last of them.
     pub fn new(accepted: impl IntoIterator<Item = Finding>) -> Baseline {
         let mut baseline = Baseline::default();
         for Finding { cause, occurrences, .. } in accepted {

@@ -6,9 +6,10 @@
 use heddle_proto::finding::{Cause, escape_controls};
 use heddle_proto::{Divergence, DivergenceKind, verdict};
 
-/// Returns the cause of a divergence that has not been hunted.
+/// Returns the cause of a divergence whose exact instruction no hunt has located.
 pub(super) fn from_divergence(divergence: &Divergence) -> Cause {
-    // These names do not use `Display`, so that rewording a message cannot change an identity.
+    // The names are spelled out instead of using `Display`, so that rewording a message cannot change the
+    // identity of a finding.
     let kind = match divergence.kind {
         DivergenceKind::WrongKind => "wrong kind",
         DivergenceKind::WrongRole => "wrong role",
@@ -36,7 +37,8 @@ pub(super) fn from_hunt(difference: &verdict::Finding) -> Cause {
     }
 }
 
-/// Returns the cause for replays in which `against` cannot follow the logs that `build` recorded.
+/// Returns the cause to report when the emulator build `against` cannot replay the logs that `build`
+/// recorded.
 pub(super) fn incompatible(build: &str, against: &str) -> Cause {
     let kind =
         format!("{} reads the log otherwise than {}", escape_controls(against), escape_controls(build));

@@ -138,7 +138,7 @@ fn build_that_fails_every_log_early_is_incompatible() {
 
 #[test]
 fn accepted_finding_is_not_hunted_and_hides_nothing() {
-    // A note as release 0.5.0 stored it.
+    // Findings in the JSON format that release 0.5.0 stored.
     let note = serde_json::json!([{
         "kind": "state", "instruction": "mul", "differs": ["a0"], "pc": null, "standing": "defect", "known": false,
         "recordings": ["r1"], "icount": 45, "next": "heddle hunt 01010101 --against new",

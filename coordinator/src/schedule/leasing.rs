@@ -89,8 +89,8 @@ impl Scheduler {
         Some(true)
     }
 
-    /// Returns the entry of a running batch that a node's job id refers to. The entry may have no job yet, because a
-    /// previous coordinator may have leased it.
+    /// Returns the running batch and the entry number for a job id that a node reported. This coordinator may
+    /// have no job for the entry yet, if a previous coordinator leased the entry.
     fn resolve_entry(&self, id: &str) -> Option<(&Batch, u32)> {
         let (batch, number) = match self.entries.get(id) {
             Some(entry) => (entry.batch.as_str(), entry.number),
@@ -294,7 +294,8 @@ impl LeaseRequester<'_> {
 
 impl Requester for LeaseRequester<'_> {
     fn is_eligible(&self, queue_key: &QueueKey) -> bool {
-        // A node of release 0.4.0 cannot run guests. It is recognized by leaving `tasks` at 0 in its request.
+        // A node of release 0.4.0 cannot record guests. Such a node leaves the `tasks` field of its request
+        // at 0.
         let batch = self.scheduler.batches.get(&queue_key.batch);
         let is_too_old = self.limits.tasks == 0 && batch.is_some_and(|batch| batch.kind() == JobKind::Record);
         !is_too_old && self.scheduler.may_lease(queue_key)

@@ -52,8 +52,8 @@ struct Subqueue {
 #[derive(Debug, Default)]
 struct User {
     usage: u64,
-    /// The usage of the user's most recently served subqueue. A new subqueue starts at this value, so that it
-    /// gets no credit for the time before it existed.
+    /// The usage of the user's most recently served subqueue. A new subqueue starts at this value, because
+    /// starting at zero would put it ahead of the older subqueues until it caught up.
     last_subqueue_usage: u64,
 }
 
@@ -69,7 +69,8 @@ pub(crate) trait Requester {
     fn must_run_alone(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
     /// Returns whether the node probably has the files of the unit's guest in its cache.
     fn has_files(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
-    /// Returns the number of shares into which a subqueue is divided. One request takes at most one share.
+    /// Returns the number of equal parts into which a subqueue's waiting work is divided. One lease request
+    /// takes at most one part.
     fn share_count(&self, required: &RequiredBuilds) -> usize;
     /// Returns the limits on the work that this request takes.
     fn limits(&self) -> LeaseLimits;
@@ -92,7 +93,8 @@ pub(crate) struct LeaseLimits {
 pub(crate) struct FairQueue {
     subqueues: BTreeMap<QueueKey, Subqueue>,
     users: HashMap<String, User>,
-    /// The usage of the most recently served user. A new user starts at this value.
+    /// The usage (total cost of leased work) of the most recently served user. A new user's usage starts at
+    /// this value.
     last_user_usage: u64,
     count: usize,
     cost: u64,
@@ -313,7 +315,7 @@ mod tests {
             *usage.entry(take(&mut queue, ONE).unwrap().0).or_default() += 1;
         }
         assert_eq!(usage, [("ann1".into(), 20), ("ann2".into(), 20), ("bob1".into(), 40)].into());
-        // A user who arrives later gets no credit for the time before.
+        // A user who submits later gets an equal share from then on, and no extra share to catch up.
         for number in 0..90 {
             queue.insert(&queue_key(0, "cid", "1"), required("b"), 0, Unit::Entry(number), 1000);
         }

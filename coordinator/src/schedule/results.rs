@@ -46,7 +46,8 @@ impl Scheduler {
         cancelled.len() as u32
     }
 
-    /// Cancels a batch for a user, so that it starts no more jobs or hunts. Returns the number of cancelled entries.
+    /// Cancels a batch at a user's request, so that it starts no more jobs or hunts. Returns the number of
+    /// cancelled entries.
     pub fn cancel_batch(&mut self, id: &str) -> u32 {
         let Some(batch) = self.batches.get_mut(id) else { return 0 };
         batch.is_cancelled_by_user = true;
@@ -113,8 +114,9 @@ impl Scheduler {
                 if needs_snapshot_check
                     && task.retry_from_power_on(&verdict, &report.node, report.elapsed_us) => {}
             Ok(mut result) => {
-                // Delete only a run that becomes its job's result. A report that this coordinator ignores could
-                // still be accepted by the next coordinator, which would then count a deleted run as kept.
+                // Schedule a surplus run for deletion only here, where its report is accepted. If an ignored
+                // report caused a deletion, the next coordinator could still accept that report and count the
+                // deleted run as kept.
                 if let TaskResult::Recorded(run) = &mut result
                     && run.is_kept
                     && run.failure.is_none()
@@ -124,7 +126,8 @@ impl Scheduler {
                     self.surplus_runs.push(SurplusRun { recording: run.recording, job: report.job.clone() });
                 }
                 if let (TaskResult::Replay(verdict), Some(before)) = (&mut result, task.handed_off.take()) {
-                    // Merge only if the verdicts are adjacent, because an older attempt may have replayed the
+                    // Combine this verdict with the verdict from before the handoff only if their ranges are
+                    // adjacent. They overlap if this report comes from an older attempt that replayed the
                     // whole span.
                     if before.to.icount == verdict.from.icount {
                         *verdict = verdict.clone().behind(&before);
@@ -179,9 +182,9 @@ impl Scheduler {
         true
     }
 
-    /// Handles a report on a task that has already ended. If its verdict contradicts the first, marks the
-    /// task as disputed and quarantines the reporting node. Returns whether the report repeats the report
-    /// that was used.
+    /// Handles a report on a task that has already ended. If the reported verdict contradicts the task's
+    /// verdict, marks the task as disputed and quarantines the reporting node. Returns whether the report is
+    /// a duplicate of the accepted report.
     pub(super) fn handle_late_report(
         &mut self,
         report: &v1::ReportRequest,
@@ -203,7 +206,8 @@ impl Scheduler {
         is_retry
     }
 
-    /// Ends a job whose tasks have decided its outcome, or moves a hunt to its next phase.
+    /// Ends a job if the results of its tasks decide its outcome. For a hunt, starts the next phase when the
+    /// current phase is complete.
     pub(super) fn advance(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state == JobState::Running) else { return };
         let expired = job.tasks.iter().find(|task| task.expired_leases >= EXPIRED_LEASES_MAX).map(|task| {

@@ -131,7 +131,7 @@ fn expired_lease_is_reassigned() {
     assert!(s.handle_report(&report(&second, "two", 1)));
     assert_eq!(s.jobs["j"].state, JobState::Done);
     assert_eq!(s.jobs["j"].outcome, "match");
-    assert!(!s.handle_report(&report(&first, "one", 1)), "the second result does not count");
+    assert!(!s.handle_report(&report(&first, "one", 1)), "the task's second result must be ignored");
     assert!(!s.jobs["j"].tasks[0].is_disputed);
 }
 
@@ -145,7 +145,7 @@ fn conflicting_digest_disputes_the_task_and_quarantines_the_node() {
     s.expire(200);
     let second = lease(&mut s, "two", &builds(), 1, 200).unwrap();
     assert!(s.handle_report(&report(&second, "two", 1)));
-    assert!(s.handle_report(&report(&second, "two", 1)), "a retry gets the same answer");
+    assert!(s.handle_report(&report(&second, "two", 1)), "a repeated report must be acknowledged again");
     s.handle_report(&report(&first, "one", 2));
     assert!(s.jobs["j"].tasks[0].is_disputed);
     assert!(s.nodes["one"].is_quarantined);
@@ -192,7 +192,7 @@ fn error_after_a_divergence_is_ignored() {
             assert_eq!(
                 next.index,
                 if is_given_up { 2 } else { last.index },
-                "the task is retried only up to the limit"
+                "the task must not be retried beyond the limit"
             );
         }
         assert_eq!(s.jobs["j"].state, JobState::Running);
@@ -222,7 +222,7 @@ fn node_regains_an_expired_lease_that_was_not_reassigned() {
     assert_eq!(
         s.handle_heartbeat(&heartbeat("two", &["j/0/1"]), 101),
         vec!["j/0/1"],
-        "node two does not hold the lease"
+        "node two must not hold the lease"
     );
     assert!(s.handle_heartbeat(&heartbeat("one", &["j/0/1"]), 110).is_empty());
     assert!(lease(&mut s, "two", &builds(), 1, 120).is_none());

@@ -17,8 +17,8 @@ use tonic::Status;
 
 /// The delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The time for which a group waits for more rows if it is not urgent. Fifty results of a batch share a row,
-/// so waiting saves writes.
+/// How long a group of writes that is not urgent waits for more changes. Fifty results of a batch share a
+/// row, so waiting lets one write store several results.
 const LINGER: Duration = Duration::from_millis(20);
 /// The maximum total size of the values in one write.
 const GROUP_BYTES: usize = 4 << 20;
@@ -54,7 +54,7 @@ struct PendingGroup {
     rows: BTreeMap<String, Row>,
     /// The number of the last group whose write has started.
     group: u64,
-    /// Whether the group must be written without lingering, because a client is waiting for it.
+    /// Whether the group must be written immediately, because a client is waiting for it.
     is_urgent: bool,
 }
 

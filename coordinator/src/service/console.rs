@@ -34,7 +34,8 @@ impl Coordinator {
                 None if !self.may_start_later(job) => {
                     return Err(Status::not_found(format!("no job {job:?}")));
                 }
-                // Poll as well as waiting for a write, because the leases of a batch are not written.
+                // Wake up periodically as well as after each write to the store, because leasing a task of a
+                // batch causes no write.
                 _ => {
                     drop(tokio::time::timeout(std::time::Duration::from_millis(200), written.changed()).await)
                 }

@@ -23,7 +23,8 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-/// Returns the id of the job for a hunt. Clients cannot submit this id, because it contains underscores.
+/// Returns the id of the job for a hunt. The id cannot collide with a client's job id, because it contains
+/// underscores, which clients may not use.
 fn hunt_id(hunt: &Hunt) -> String {
     format!("hunt_{}_{}", hunt.replay_job.replace('.', "_"), hunt.from_icount)
 }
@@ -92,7 +93,8 @@ impl Coordinator {
             let (hunt, job) = ended.map_err(|error| Status::internal(error.to_string()))??;
             apply(&mut analysis, &hunt, job);
         }
-        // Findings that do not fit in a note are computed from the batch's jobs on each request.
+        // If the findings are too large to store as a note, they are recomputed from the batch's jobs on each
+        // request.
         match to_note(&analysis.findings()) {
             Some(note) => self.put_row(row_key(&notes::findings(&plan.id)), Some(note)).await,
             None => Ok(()),
@@ -147,12 +149,14 @@ impl Coordinator {
             Ok(())
         })
         .await?;
-        // Accepted findings belong to all recordings, so they do not apply to the batch of a label-scoped user.
+        // Accepted findings are shared by the whole cluster. Ignore them if the batch's submitter may access
+        // only recordings with certain labels.
         let baseline = if row.only.is_empty() { self.baseline().await? } else { Baseline::default() };
         Ok(Analysis::new(replays, &baseline))
     }
 
-    /// Returns the batch's replays that diverged, and one match for each pair of builds that has one.
+    /// Returns the batch's replays that diverged, plus one matching replay for each pair of recording and
+    /// replaying builds that had a match.
     async fn stored_replays(&self, batch: &str, scope: &Scope) -> Result<Vec<Replay>, Status> {
         let (mut replays, mut matched_builds, mut next_row) = (vec![], HashSet::new(), 0);
         loop {
@@ -170,7 +174,8 @@ impl Coordinator {
                 replays.push(Replay {
                     job: job.id,
                     recording: job.recording,
-                    // These two values remain if the recording has been deleted.
+                    // The name and length are placeholders, which are replaced later unless the recording has
+                    // been deleted.
                     name: job.recording.short(),
                     instructions: 0,
                     build: job.build,

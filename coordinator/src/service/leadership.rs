@@ -61,8 +61,8 @@ impl Leadership {
         let value = serde_json::to_vec(&self.leader).expect("the heartbeat has only string keys").into();
         let row = v1::MetaRow { key: KEY.into(), value };
         let written = self.store.meta_write(self.leader.epoch, vec![row], vec![]).await;
-        // Stay active if the store is full, because users need a coordinator to delete recordings. Every
-        // standby then becomes active too, until there is free space.
+        // Stay active if the store is full, because users need a coordinator to delete recordings. The
+        // standbys then see no heartbeat and become active too, until there is free space.
         let is_full = matches!(written, Err(StoreError::Full(_)));
         self.is_store_full.store(is_full, Ordering::Relaxed);
         if is_full { Ok(()) } else { written }

@@ -23,7 +23,8 @@ const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 const OPERATOR_PREFIXES: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
 /// The maximum size of a note.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
-/// Records of deletions are kept for this long, so that a backup disk that was offline for months still learns of them.
+/// The number of days for which a deletion of a recording is remembered. It is long enough that the deletion
+/// can still be applied to a backup disk that was offline for months.
 const DELETION_DAYS: u32 = 400;
 
 /// The fields that all expiring notes have.
@@ -54,7 +55,8 @@ pub(super) fn row_key(note: &str) -> String {
 
 /// Returns the error for a label-scoped caller that asks for a note about all recordings.
 pub(super) fn out_of_scope(caller: &Caller) -> Status {
-    // A label-scoped caller may not touch an object without labels.
+    // Checking access to an object without labels always fails for a label-scoped caller, and gives a message
+    // that describes the scope.
     let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
     Status::permission_denied(format!(
         "findings and archive settings belong to all recordings, and {}",
@@ -65,7 +67,8 @@ pub(super) fn out_of_scope(caller: &Caller) -> Status {
 impl Coordinator {
     pub(super) async fn write_note(&self, caller: &Caller, note: v1::NoteRequest) -> Result<(), Status> {
         if caller.only().is_some() {
-            // A label-scoped caller may only record its audits of its own recordings.
+            // The only note that a label-scoped caller may write is the audit result of a recording within
+            // its scope.
             match note.key.strip_prefix(AUDITED_NOTES).and_then(|id| id.parse().ok()) {
                 Some(id) => caller.may(&self.recording_row(id).await?.1.labels)?,
                 None => return Err(out_of_scope(caller)),
@@ -113,7 +116,8 @@ impl Coordinator {
         }
         let Some(id) = recording_of(&request.prefix) else { return Err(out_of_scope(caller)) };
         let visible = match id.parse::<RecordingId>() {
-            // Clients ask for up to dozens of recordings one by one, so avoid a listing for each.
+            // Look up only this recording instead of listing the caller's whole scope, because clients send
+            // dozens of these requests in a row.
             Ok(id) => match self.recording_row(id).await {
                 Ok((_, manifest)) => caller.may(&manifest.labels).ok().map(|()| id).into_iter().collect(),
                 Err(status) if status.code() == Code::NotFound => HashSet::new(),
@@ -127,7 +131,8 @@ impl Coordinator {
             request.after = last.key.clone();
             let id_of = |note: &v1::NoteRequest| recording_of(&note.key)?.parse::<RecordingId>().ok();
             page.notes.retain(|note| id_of(note).is_some_and(|id| visible.contains(&id)));
-            // The client continues after the last key that it received, so only the last page may be empty.
+            // Skip a page in which the caller may see nothing, unless it is the last. The client continues
+            // after the last key that it received, so it cannot continue from an empty page.
             if !page.notes.is_empty() || !page.more {
                 return Ok(page);
             }

@@ -41,8 +41,8 @@ impl Recorders {
         self.polled_unix_ms = now;
         let committed: HashMap<RecordingId, u64> = open.iter().copied().collect();
         self.last_heartbeat_ms.retain(|id, _| committed.contains_key(id));
-        // A fenced recording is sealed. If it is open again, it was deleted and restarted, so the fence no
-        // longer applies.
+        // Fencing seals a recording. If the same id is open again, the recording was deleted and then created
+        // again, so forget the fence.
         self.fenced.retain(|id, _| !committed.contains_key(id));
         for (id, events) in &committed {
             if self.committed.get(id).is_some_and(|before| before != events) {
@@ -61,7 +61,8 @@ impl Recorders {
             .collect()
     }
 
-    /// Records that `epoch` has fenced the recording's recorder.
+    /// Remembers that the recording was taken over with `epoch`, so that heartbeats from its previous
+    /// recorder are refused.
     pub fn fence(&mut self, id: RecordingId, epoch: u64) {
         self.fenced.insert(id, epoch);
         self.last_heartbeat_ms.remove(&id);

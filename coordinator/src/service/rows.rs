@@ -5,7 +5,7 @@ use heddle_proto::verdict::TaskResult;
 use heddle_proto::{v1, wire};
 use prost::Message as _;
 
-/// A page of jobs ends with the first row that takes its size above this limit.
+/// The size limit of a page of jobs. The row that exceeds the limit is still included, and ends the page.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Converts a job to its protobuf row.
@@ -40,7 +40,8 @@ pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
 }
 
 fn task_row(index: usize, task: &Task) -> v1::TaskRow {
-    // Report the original start of the span, which a handoff between nodes moves forward.
+    // Report the span's original start. `task.span` starts later if a node that shut down has replayed part
+    // of the span.
     let from_icount = match (&task.result, &task.handed_off) {
         (Some(TaskResult::Replay(verdict)), _) => verdict.from.icount,
         (_, Some(before)) => before.from.icount,

@@ -51,8 +51,8 @@ impl Coordinator {
         traces.insert(id.into(), trace);
     }
 
-    /// Returns whether the coordinator started less than a lease ago, so that some nodes may not have
-    /// registered yet.
+    /// Returns whether the coordinator has run for less than one lease period, in which case some nodes may
+    /// not have registered yet.
     pub(super) fn is_starting_up(&self) -> bool {
         self.started.elapsed() < Duration::from_millis(self.lease_ms)
     }
@@ -72,7 +72,8 @@ impl Coordinator {
             if must_read_store {
                 self.send_stored(id, scope, &mut sent, rows).await?;
             }
-            // Recently finished jobs are still in memory. If any has been dropped, read the store again.
+            // Take recently finished jobs from memory. If any of them is no longer in memory, read the
+            // results from the store again.
             let live = self.read_durable(|scheduler| {
                 let batch = scheduler.batches.get(id)?;
                 let ended = batch.ended_after(at);
@@ -192,7 +193,8 @@ impl Service for Coordinator {
         caller.touches(&id);
         authorize_batch(&caller, &requests)?;
         let _claim = self.submissions.claim(&id).await;
-        // An attempt that was cancelled may have left rows that are not written yet.
+        // Wait for pending writes, because an interrupted submission of this batch may have queued rows that
+        // are not in the store yet.
         self.read_durable(|_| ()).await?;
         if self.batch_row(&id).await?.is_some() {
             return Ok(Response::new(v1::SubmitReply { id }));
@@ -291,8 +293,8 @@ impl Service for Coordinator {
             let (jobs, more) = self.single_jobs(&after).await?;
             after = jobs.last().map(|job| job.id.clone()).unwrap_or_default();
             all.extend(jobs.into_iter().filter(&is_visible));
-            // Skip pages with no jobs that the caller may see, because the client continues after the last
-            // job that it received.
+            // Skip pages in which the caller may see no job. The client continues after the last job that it
+            // received, so it cannot continue from an empty page.
             if !all.is_empty() || !more {
                 let reply = page(all.iter().map(job_row));
                 return Ok(Response::new(v1::JobsReply { more: reply.more || more, ..reply }));
@@ -415,8 +417,8 @@ impl Service for Coordinator {
         let lease = || {
             // Lease nothing while the store rejects writes, because the results could not be stored.
             self.commits.can_write().ok()?;
-            // Read the clock only after locking the scheduler. Do not wait for the lease to be written,
-            // because the node's heartbeat reports the lease to a new coordinator.
+            // Read the clock only after locking the scheduler. The lease need not be durable before the
+            // reply, because after a failover the node's heartbeat reports the lease to the new coordinator.
             let (tasks, _) = self.apply(|scheduler| scheduler.lease(&request, self.epoch, self.now()));
             (!tasks.is_empty()).then_some(tasks)
         };

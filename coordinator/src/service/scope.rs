@@ -29,12 +29,13 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
     };
     let needed: &[Role] = match plan {
         Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
-        // A rerun of existing recordings.
+        // Recording the guests of existing recordings again needs either of these roles.
         Some(plan) if plan.kind == JobKind::Record => &[Role::Replayer, Role::Recorder],
         Some(plan) if plan.kind == JobKind::Archive => match serde_json::from_slice(&plan.guest) {
-            // An audit verifies the archived copies of its sample.
+            // Replayers may verify archived copies, because an audit does that for the recordings it samples.
             Ok(ArchiveStep::Verify) => &[Role::Replayer],
-            // Setting a legal hold updates the recording's entry. This evicts nothing.
+            // Recorders may archive a recording without evicting it from the replicas, because setting a
+            // legal hold must update the archived copy.
             Ok(ArchiveStep::Push { keeps_here: true }) => &[Role::Recorder],
             _ => &[Role::Operator],
         },
@@ -43,7 +44,7 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
     if !needed.iter().any(|role| caller.has(*role)) {
         return Err(Status::permission_denied(format!("submitting this batch needs the role {}", needed[0])));
     }
-    // These labels change how the cluster treats a recording.
+    // Only recorders may set these labels, because they change how the cluster treats a recording.
     let reserved = [HOLD, EMULATOR, TEMPLATE].into_iter().find(|key| guest.labels.contains_key(*key));
     if let Some(key) = reserved.filter(|_| !caller.has(Role::Recorder)) {
         return Err(Status::permission_denied(format!("the label {key} needs the role {}", Role::Recorder)));

@@ -12,7 +12,7 @@ use tonic::Status;
 
 /// The interval between checks for expired results.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
-/// The delay before the first check, which avoids extra load while the cluster starts.
+/// The delay before the first check for expired results, which avoids extra load while the cluster starts.
 const SWEEP_DELAY: Duration = Duration::from_secs(300);
 
 fn read_job(row: &v1::MetaRow) -> Result<Job, Status> {

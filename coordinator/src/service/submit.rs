@@ -19,7 +19,8 @@ use tonic::{Code, Status};
 
 /// The maximum number of recordings whose rows are read concurrently.
 const READS: usize = 16;
-/// A batch does not split recordings with fewer instructions, because one slot replays them in a second or two.
+/// The minimum length, in instructions, of a recording that a batch splits into spans. A shorter recording
+/// replays in a second or two anyway.
 const SPLIT_MIN: u64 = 500_000_000;
 
 fn invalid(error: InvalidSpec) -> Status {
@@ -144,7 +145,8 @@ impl Coordinator {
         entries.retain(|(number, _)| !left_out.contains(number));
         let mut jobs = vec![];
         self.read_recordings(entries, |number, recording| {
-            // A missing recording gets one task, which fails with the node's error message.
+            // If the recording is missing, plan a single task. That task then fails on a node, which reports
+            // the error.
             let tasks =
                 recording.map(|(row, manifest)| plan::tasks(batch.spec(), &row, &manifest, batch.limits()));
             jobs.extend(
@@ -167,7 +169,8 @@ impl Coordinator {
         let mut batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
         batch.set_split_threshold(self.scheduler().slots(), SPLIT_MIN);
         batch.row.only = only;
-        // Store the plan as the batch rewrote it, so that an older coordinator that takes over keeps every run.
+        // Store the rewritten plan, which tells nodes to keep every run. A coordinator of an older release
+        // that takes over then keeps too many runs instead of too few.
         requests[0].plan = Some(batch.plan().clone());
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
         let unoffered = self.scheduler().unoffered(&batch);
@@ -181,7 +184,8 @@ impl Coordinator {
             .zip(requests)
             .map(|(at, part): (u32, _)| (format!("{prefix}{at:06}"), part.encode_to_vec()));
         let batch_row = [(format!("{}{id}", batch::KEY), row.encode_to_vec())];
-        // Queue the batch's rows before starting it, so that they cannot overwrite the row of its end.
+        // Queue the batch's initial rows before starting the batch. Otherwise a batch that ends at once could
+        // have its final row overwritten by the initial row.
         self.commits.add_encoded(parts.chain(batch_row));
         let ((), group) = self.apply_and_wake(|scheduler| {
             scheduler.submit_batch(batch, planned);

@@ -38,10 +38,12 @@ const ZSTD_LEVEL: i32 = 1;
 /// The key prefix of the rows that describe batches.
 pub const KEY: &str = "batch/";
 
-/// The key prefix of the [`Hunting`] rows. It sorts after the keys of results, so the results are written first.
+/// The key prefix of the [`Hunting`] rows. Rows are written in key order and this prefix sorts after
+/// `batch-results/`, so a batch's results are stored first.
 pub const HUNTING_KEY: &str = "hunting/";
 
-/// The record that a batch is in its last phase: its replays are over, but its findings are not stored yet.
+/// The stored marker of a batch that is investigating its divergences: its replays have ended, but its
+/// findings are not stored yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hunting {
     /// The state that the batch will end in.
@@ -50,16 +52,17 @@ pub struct Hunting {
     pub is_cancelled: bool,
 }
 
-/// The progress of a batch towards its findings.
+/// The stage of a batch, from running its jobs to storing its findings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// The batch runs the jobs of its entries.
     Jobs,
-    /// The batch was restored in its last phase, which the service has not resumed yet.
+    /// A previous coordinator was hunting the batch's divergences, and this coordinator has not resumed that
+    /// work yet.
     HuntingDue,
     /// The service is hunting the divergences.
     Hunting,
-    /// The service has finished with the findings.
+    /// The service has finished computing the findings, so the batch can end.
     Concluded,
 }
 
@@ -91,7 +94,8 @@ pub struct Batch {
     pub row: v1::BatchRow,
     /// The progress towards the batch's findings.
     pub stage: Stage,
-    /// Whether a user has cancelled the batch. A batch that stops at its limit of failures still hunts them.
+    /// Whether a user has cancelled the batch. Only such a batch skips hunting its divergences. A batch that
+    /// stopped at its failure limit still hunts them.
     pub is_cancelled_by_user: bool,
     submission: Submission,
     /// The policy that selects the passing runs to keep. It is `Keep::All` unless the batch repeats a guest.
@@ -334,7 +338,8 @@ impl Batch {
         v1::BatchRow { state: BatchState::Running.into(), ..self.row.clone() }
     }
 
-    /// Returns the record of the last phase, if the batch's jobs are over and its divergences still need findings.
+    /// Returns the [`Hunting`] record to store, if the batch's jobs have ended and its findings are still to
+    /// be computed.
     pub fn hunting(&self) -> Option<Hunting> {
         let needs_findings =
             self.kind() == JobKind::Replay && self.row.diverged > 0 && self.stage != Stage::Concluded;
@@ -342,14 +347,16 @@ impl Batch {
         Some(Hunting { final_state, is_cancelled: self.is_cancelled_by_user })
     }
 
-    /// Puts a restored batch back into the last phase, which a previous coordinator had started.
+    /// Marks a batch that was loaded from the store as due to continue the hunts that a previous coordinator
+    /// started.
     pub fn resume_hunting(&mut self, hunting: Hunting) {
         self.row.state = hunting.final_state.into();
         self.is_cancelled_by_user = hunting.is_cancelled;
         self.stage = Stage::HuntingDue;
     }
 
-    /// Returns whether all jobs have ended or the batch was stopped. The batch may still need its findings.
+    /// Returns whether all jobs have ended or the batch was stopped. The batch's findings may still have to
+    /// be computed.
     pub fn is_over(&self) -> bool {
         self.row.state != BatchState::Running
     }
@@ -405,7 +412,7 @@ pub fn job_id(batch: &str, number: u32) -> String {
 
 /// Returns a range that contains the ids of all jobs of a batch, and no other id.
 pub fn job_ids(batch: &str) -> Range<String> {
-    // The slash is the character after the dot.
+    // `/` follows `.` in ASCII, so this range covers exactly the ids that start with `BATCH.`.
     format!("{batch}.")..format!("{batch}/")
 }
 

@@ -15,7 +15,7 @@ use heddle_proto::verdict::{Finding, TaskResult};
 use heddle_proto::wire::{JobOutcome, Phase};
 use heddle_proto::{Divergence, Verdict};
 
-/// The kind of finding which means that only the overridden inputs differ.
+/// The finding kind for two runs that differ only in the replaced input files themselves.
 const INPUTS: &str = "inputs";
 
 /// Returns the first tasks of a hunt: one replay for each span.

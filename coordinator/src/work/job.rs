@@ -35,8 +35,8 @@ pub struct Job {
     pub build: String,
     /// The build to replay with.
     pub against: String,
-    /// For a hunt, the files, disks or log to replace on the candidate's side, as JSON that the nodes
-    /// interpret.
+    /// For a hunt, the files, disks or log that the candidate run uses instead of the recorded ones, as JSON
+    /// that the nodes interpret.
     #[serde(default)]
     pub side_b: Vec<u8>,
     /// For an index job, the number of snapshots to create.
@@ -123,17 +123,18 @@ pub struct Task {
     /// The number of leases that expired because the node sent no heartbeat.
     #[serde(default, rename = "silences")]
     pub expired_leases: u32,
-    /// A node that gets this task only if no other node can run it.
+    /// The node to avoid. It gets this task only if no other node can run the task.
     pub avoid: Option<String>,
     /// The node that holds the lease or that delivered the result.
     pub node: String,
     /// The result, once the task is done.
     pub result: Option<TaskResult>,
-    /// The verdict for the instructions that earlier nodes replayed before they shut down. `span` starts
-    /// after them.
+    /// The verdict for the part of the span that earlier nodes replayed before they shut down. `span` covers
+    /// only the remaining part.
     #[serde(default, rename = "before", skip_serializing_if = "Option::is_none")]
     pub handed_off: Option<Box<Verdict>>,
-    /// The replay from a snapshot that diverged. If this is set, the task was requeued to start at power-on.
+    /// The task's earlier attempt, which started from a snapshot and diverged. If this is set, the task was
+    /// requeued to replay from power-on.
     #[serde(default, rename = "doubted", skip_serializing_if = "Option::is_none")]
     pub snapshot_attempt: Option<Box<SnapshotAttempt>>,
     /// The error message of the last failed attempt.

@@ -9,9 +9,9 @@ use heddle_proto::v1;
 use heddle_proto::wire::JobKind;
 use serde_json::{Map, Value, json};
 
-/// The key of the policy that nodes apply, which is `GuestPlan::keep`.
+/// The JSON key of the keep policy that nodes apply. It holds `GuestPlan::keep`.
 const NODE_POLICY: &str = "keep";
-/// The key of the policy that the coordinator applies.
+/// The JSON key of the keep policy that the coordinator applies.
 const COORDINATOR_POLICY: &str = "coordinator_keep";
 
 /// Returns the policy that the coordinator must apply to a batch, and rewrites the plan so that nodes keep every run.

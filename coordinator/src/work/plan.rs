@@ -61,7 +61,8 @@ fn span_count(spec: &JobSpec, row: &RecordingRow, limits: Limits) -> usize {
         JobSpec::Replay { spans: None } => {
             row.committed_icount.div_ceil(limits.span_instructions.max(1)) as usize + 1
         }
-        // The recording's snapshots contain the original files, so the candidate must start at power-on.
+        // A hunt that replaces files must run from power-on as one span, because the recording's snapshots
+        // contain the original files.
         JobSpec::Hunt { replaces_files: true, .. } => 1,
         // Splitting at every snapshot makes the first diverging span as short as possible.
         JobSpec::Hunt { .. } => row.snapshots.len() + 1,

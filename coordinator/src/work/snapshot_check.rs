@@ -16,22 +16,24 @@ pub struct SnapshotAttempt {
     span: Span,
     verdict: Verdict,
     node: String,
-    /// The last attempt that replayed `span`. Later attempts start at power-on.
+    /// The number of the last attempt that started from the snapshot. Later attempts start at power-on.
     pub attempt: u32,
     elapsed_us: u64,
 }
 
 impl Job {
-    /// Returns whether a divergence in this job must be checked by a replay from power-on. A hunt against
-    /// another build needs no check, because it starts both machines from the same snapshot.
+    /// Returns whether a divergence in this job must be confirmed by a replay from power-on. A hunt against
+    /// another build needs no confirmation, because both builds start from the same snapshot, so a faulty
+    /// snapshot affects both alike.
     pub fn needs_snapshot_check(&self) -> bool {
         self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
     }
 }
 
 impl Task {
-    /// Requeues the task to start at power-on if `verdict` is its first divergence after a snapshot. Returns
-    /// false, and changes nothing, if the verdict is final.
+    /// Requeues the task to replay from power-on if the task started from a snapshot, `verdict` is a
+    /// divergence, and the task has not been requeued this way before. Otherwise returns false and changes
+    /// nothing.
     pub fn retry_from_power_on(&mut self, verdict: &Verdict, node: &str, elapsed_us: u64) -> bool {
         let starts_at_snapshot = self.phase == Phase::Spans && self.span.from_icount > 0;
         if verdict.is_match() || !starts_at_snapshot || self.snapshot_attempt.is_some() {
@@ -56,14 +58,16 @@ impl Task {
         true
     }
 
-    /// Returns the divergence of the replay from the snapshot, if the replay from power-on matched.
+    /// Returns the divergence that a faulty snapshot caused. That is the case if the task diverged when it
+    /// started from the snapshot, but matched when it started from power-on.
     pub fn snapshot_fault(&self) -> Option<&Divergence> {
         let matches = matches!(&self.result, Some(TaskResult::Replay(second)) if second.is_match());
         self.snapshot_attempt.as_ref().filter(|_| matches)?.verdict.divergence()
     }
 
-    /// Restores the result of the replay from the snapshot if the replay from power-on diverged at the same
-    /// position. The snapshot is then valid, and its shorter span locates the divergence more precisely.
+    /// Compares the task's two replays, one from a snapshot and one from power-on. If both diverged at the
+    /// same position, the snapshot is not at fault. The task then reports the first replay's result, whose
+    /// shorter span locates the divergence more precisely.
     pub fn confirm_divergence(&mut self) {
         let (Some(first), Some(TaskResult::Replay(second))) = (&self.snapshot_attempt, &self.result) else {
             return;

@@ -22,7 +22,8 @@ pub enum JobSpec {
     },
     /// Finds the first instruction at which a replay diverges.
     Hunt {
-        /// The files, disks or log to replace on the candidate's side: a [`Overrides`] as JSON, or empty.
+        /// The files, disks or log that the candidate run uses instead of the recorded ones: an [`Overrides`]
+        /// as JSON, or empty.
         overrides: Vec<u8>,
         /// Whether `overrides` replaces a file or a disk.
         replaces_files: bool,
@@ -51,7 +52,8 @@ pub enum JobSpec {
 pub struct Submission {
     /// The operation.
     pub spec: JobSpec,
-    /// The batch that the jobs are entries of, or whose divergence they investigate. Empty if there is none.
+    /// The id of the batch that the jobs belong to. For a hunt, this is the batch that found the divergence.
+    /// Empty if there is no batch.
     pub batch: String,
     /// The submitter. Users get equal shares of the nodes.
     pub user: String,
@@ -77,7 +79,7 @@ pub enum InvalidSpec {
     /// The overrides are not valid JSON of the expected form.
     #[error("cannot parse `side_b`: {0}")]
     MalformedOverrides(String),
-    /// An index job names a build.
+    /// An index job specifies an emulator build, although it must use the build that made the recording.
     #[error("an index job cannot have `against`, because it uses the build that made the recording")]
     IndexAgainst,
     /// A hunt replaces a file in a recording that does not start at power-on.

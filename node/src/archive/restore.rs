@@ -19,12 +19,13 @@ use heddle_store::{StoreClient, StoreError};
 use serde_json::Value;
 use std::collections::{BTreeSet, HashSet};
 
-/// Where a restored recording's data will be.
+/// The location of a recording's data after the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Residence {
-    /// On the replicas' disks, so that it does not depend on the source or on the cluster's archive.
+    /// The data is copied to the storage replicas' disks, so the recording depends neither on the source nor
+    /// on the cluster's archive.
     Replicas,
-    /// In the archive that it is restored from.
+    /// The data stays in the archive from which the recording is restored.
     Archive,
 }
 
@@ -72,9 +73,9 @@ async fn store_entry(
         anyhow::Ok(())
     };
     if let Err(error) = transfer.await {
-        // Delete the partial copy, because it would look like a short recording. There are two exceptions:
-        // after a store failure the next attempt resumes from the copy, and the copy may hold the only record
-        // of a legal hold.
+        // Delete the partial copy, because it would look like a short recording. Keep it if the store failed,
+        // so that the next attempt can resume. Also keep it if its manifest differs from the source's,
+        // because it may then carry a legal hold that is recorded nowhere else.
         if error.downcast_ref::<StoreError>().is_none() && manifest == entry.manifest {
             let opened = store.open(id, &token, manifest.as_bytes(), false).await?;
             store
@@ -90,8 +91,8 @@ async fn store_entry(
 /// Deletes an incomplete copy of a recording from the store, even if it has a legal hold.
 async fn discard(catalog: &Catalog, id: RecordingId) -> Result<()> {
     if labels_of(&catalog.store.get(id).await?.manifest).contains_key(HOLD) {
-        // Removing the label records a release of the hold. No user asked for that, so restore the previous
-        // release time afterwards.
+        // Deleting requires removing the hold label, which the cluster records as a release of the hold. No
+        // user asked for a release, so restore the previous release time afterwards.
         let release = HoldRelease { recording: id, at_unix_ms: catalog.hold_released_unix_ms(id).await? };
         let remove = vec![HOLD.into()];
         catalog
@@ -112,8 +113,8 @@ async fn copy_packs(
     let (id, parts) = (entry.recording, entry.packs_in_stored_order());
     let names: Vec<Hash> = parts.iter().map(|part| part.pack).collect();
     let missing = store.pin_packs(id, &names).await?;
-    // Evicted packs are copied too: a pack may be shared with another recording, and its only copy, in the
-    // archive, may be damaged.
+    // Also copy the packs that the store has evicted to the archive. Another recording may share such a pack,
+    // and the archived copy may be damaged.
     let (known, _) =
         if residence == Residence::Replicas { store.packs(id).await? } else { Default::default() };
     let evicted: HashSet<&[u8]> =
@@ -145,7 +146,8 @@ pub async fn adopt(
     }
     let row = store.get(id).await?;
     if row.archived.is_some() {
-        // The cluster was rolled back or fenced, so its rows may refer to objects that have been swept since.
+        // The store already lists the recording as archived. If the cluster was rolled back or fenced since,
+        // garbage collection may have deleted the listed objects, so verify them.
         return verify_and_supersede(catalog, archive, &catalog.reachable_backups().await?, id)
             .await
             .map(drop);
@@ -163,8 +165,8 @@ pub async fn adopt(
             shelved: false,
         })
     };
-    // If the store already has a location for a pack from another entry, keep it, because the pack was read
-    // successfully from there.
+    // Set the archive location only for packs that have none yet. An existing location comes from another
+    // archive entry, and the pack was read successfully from there.
     let (packs, _) = store.packs(id).await?;
     let unplaced: HashSet<&[u8]> =
         packs.iter().filter(|pack| pack.object == 0).map(|pack| &pack.pack[..]).collect();
@@ -183,7 +185,7 @@ async fn merge_labels(
     entry: &Entry,
 ) -> Result<()> {
     let (ours, theirs) = (labels_of(&row.manifest), labels_of(entry.manifest.as_bytes()));
-    // The labels as this cluster last archived them, if they are known.
+    // The recording's labels at the time when this cluster last archived it, if they are known.
     let has_archived =
         |revision: Hash| row.archived.as_ref().is_some_and(|archived| archived.revision == revision.0[..]);
     let archived = history.intact().find(|(_, entry)| has_archived(entry.revision));

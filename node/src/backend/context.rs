@@ -102,13 +102,14 @@ impl TaskContext {
         if name.starts_with(BROUGHT) {
             return uploaded.build(&self.store, &self.blocks, name).await;
         }
-        // Archiving a recording also stores its emulator, in the same form as an uploaded one.
+        // Look for the build in the store. Archiving a recording stores its emulator there, in the same form
+        // as an emulator that a user uploads.
         let stored = uploaded.build(&self.store, &self.blocks, &format!("{BROUGHT}{name}")).await;
         stored.map_err(|error| Unsupported(format!("this node does not have {name}: {error:#}")).into())
     }
 
-    /// Fails on a node if `build` is known to fail the `heddle doctor` check `check`, so that another node gets the task.
-    /// A local command tries the build anyway.
+    /// On a worker node, fails if `build` is known to fail the `heddle doctor` check named `check`, so that
+    /// another node gets the task. For a local command, always succeeds.
     pub(crate) fn require_check(&self, build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
         match *self.emulators {
             Emulators::Node { .. } => ensure_supported(&build.name, check),

@@ -76,8 +76,8 @@ impl Rerun<'_> {
     }
 }
 
-/// Returns the labels that a new recording inherits. A legal hold protects only the recording it was set on, unless
-/// that is a template, whose labels the user gave for the new recordings.
+/// Returns the labels that a new recording inherits from the recording whose guest it runs. A legal hold is
+/// inherited only from a guest template, because the user set a template's labels for the new recordings.
 fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
     if !labels.contains_key(TEMPLATE) {
         labels.remove(HOLD);

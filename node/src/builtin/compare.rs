@@ -10,8 +10,8 @@ use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::lockstep::{self, Pair};
 use std::sync::atomic::Ordering;
 
-/// Returns the first difference between the recorded build and `candidate`, if any, and the number of instructions
-/// that both builds together executed.
+/// Returns the first difference between the recorded build and `candidate`, if any, and the total number of
+/// instructions that the two builds executed.
 #[boxed]
 pub async fn compare(
     span: Span,

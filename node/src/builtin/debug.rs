@@ -93,7 +93,8 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
         gdb::serve(&listener, session)
     })
     .await?;
-    // The thread blocks while it waits for gdb and ends only with the process, so it cannot remove the directory.
+    // The server owns the socket's directory. The gdb thread cannot remove it, because that thread blocks
+    // waiting for gdb until the process exits.
     server._socket_dir = Some(socket_dir);
     Ok(server)
 }

@@ -48,8 +48,8 @@ pub async fn index(
     let storing = tokio::spawn(store_blocks(store.clone(), id, waiting));
     let _storing = AbortOnDrop(storing.abort_handle());
     let cancel = control.cancel.clone();
-    // Disable handoff, because a partial set of snapshots is useless. A node that shuts down releases the
-    // whole task instead.
+    // Disable handing the replay off to another node, because a partial set of snapshots is useless. If this
+    // node shuts down, the whole task is requeued instead.
     let control = Control { handoff: Arc::default(), ..control };
     let done = tokio::task::spawn_blocking(move || {
         let mut emulator = span.emulator(build)?;
@@ -87,8 +87,8 @@ impl RecordSink for SnapshotSink {
     }
 }
 
-/// Stores the blocks of each snapshot and returns the snapshots' metadata. The order matters, because each
-/// snapshot omits the blocks of earlier ones.
+/// Stores the blocks of each snapshot and returns the snapshots' metadata. Snapshots must be stored in the
+/// order in which they were taken, because each omits the blocks that earlier snapshots contain.
 async fn store_blocks(
     store: StoreClient,
     id: RecordingId,

@@ -44,8 +44,8 @@ impl FromStr for Netdev {
 /// The open socket of a network device. Dropping it deletes the socket file.
 pub(crate) struct Network {
     incoming: Arc<UnixDatagram>,
-    /// The same socket without Tokio, whose cached write readiness can be stale and would cause frames to be
-    /// dropped.
+    /// A non-Tokio handle to the same socket, for sending. Tokio caches whether a socket is writable, and a
+    /// stale value would cause frames to be dropped.
     outgoing: Arc<Outgoing>,
     path: PathBuf,
     peer: Arc<Mutex<Option<PathBuf>>>,

@@ -47,7 +47,8 @@ pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control:
         let before = Counts::from_emulator(&mut emulator);
         run_to(&mut emulator, to, &control)?;
         let is_at_end = emulator.has_ended();
-        // A replay ends by itself only at the end of the log, so end this one explicitly.
+        // The replay stopped before the end of the log, so it has no verdict yet and must be ended
+        // explicitly.
         if !is_at_end {
             emulator.end_with_match();
         }

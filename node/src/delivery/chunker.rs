@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// The target chunk size. A chunk is closed when it reaches this size or its linger time expires, whichever
-/// comes first.
+/// The target chunk size. A chunk is closed when it reaches this size or when its events have waited long
+/// enough (see `LINGER`), whichever comes first.
 const CHUNK_BYTES: usize = 64 << 10;
 /// The size at which a large batch of events is split into several chunks. It is far below the limit of the
 /// chunk format.
@@ -75,8 +75,8 @@ impl Chunker {
                 self.close(&mut inner);
             }
         }
-        // Set the deadline after the loop, because closing a chunk clears it and the remaining events must
-        // not wait longer.
+        // Set the deadline only after the loop. Closing a chunk inside the loop clears the deadline, which
+        // would leave the remaining events without one.
         inner.close_at = Some(close_at);
         if inner.builder.bytes() >= CHUNK_BYTES {
             self.close(&mut inner);

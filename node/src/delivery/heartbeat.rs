@@ -12,7 +12,8 @@ const HEARTBEATS_PER_TIMEOUT: u64 = 5;
 /// The lower and upper bounds of the interval between heartbeats.
 const INTERVAL_MS_MIN: u64 = 20;
 const INTERVAL_MS_MAX: u64 = 2000;
-/// The interval after a heartbeat that failed, or whose reply did not include the timeout.
+/// The delay before the next heartbeat if the previous one failed, or if the coordinator's reply did not
+/// include its timeout.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// A background task that sends heartbeats to the coordinator until this handle is dropped.

@@ -27,9 +27,10 @@ use tracing::Instrument;
 
 /// The maximum size of the snapshots that are queued for upload. Above this size, the guest pauses.
 const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
-/// The number of blocks to copy per request for a start snapshot.
+/// The number of blocks per request when a start snapshot's blocks are copied from the previous recording.
 const COPY_BATCH_BLOCKS: usize = 256;
-/// The interval between checks for whether the previous recording has stored the start snapshot.
+/// With `--keep-last`, the interval between checks for whether the snapshot at which a new recording starts
+/// has been stored for the previous recording.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The nice value increment of the snapshot upload thread, which gives the guest's threads priority.
 const NICE: i32 = 10;
@@ -65,7 +66,8 @@ impl TailOrigin {
         while !store.get(self.previous.id).await?.snapshots.iter().any(|stored| stored.icount == icount) {
             tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
         }
-        // Only the root block differs between the two recordings, because it contains the event number.
+        // Both recordings contain this snapshot, but under different event numbers. Only the root block
+        // contains the event number, so the other blocks are shared.
         let place = SnapshotPlace::try_from(&snapshot.row)?;
         let own_root = place.root;
         let root =
@@ -364,7 +366,8 @@ where
                 done = task() => Some(done),
             }
         });
-        // The task and its tracing spans have been dropped, so the receiver may safely exit the process.
+        // Send the result only now that the task and its tracing spans have been dropped, because the
+        // receiver may exit the process at once.
         if let Some(done) = done {
             let _ = sender.send(done);
         }

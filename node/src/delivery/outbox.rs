@@ -306,7 +306,8 @@ fn find_next_frame(bytes: &Bytes, from: usize) -> Option<usize> {
         let len = u32::from_le_bytes(bytes[frame..frame + 4].try_into().ok()?) as usize;
         let sum = u32::from_le_bytes(bytes[frame + 4..frame + 8].try_into().ok()?);
         let chunk = bytes.get(at..at.checked_add(len)?)?;
-        // Reject empty frames, because the caller would treat one as a hole and find it again forever.
+        // Reject empty frames. The caller would treat an empty frame as a hole, search again and find the
+        // same frame, in an endless loop.
         (len > 0 && checksum(chunk) == sum).then_some(frame)
     })
 }

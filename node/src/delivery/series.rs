@@ -16,7 +16,8 @@ use tokio::task::{JoinHandle, JoinSet};
 /// The maximum number of attempts to seal a recording while appends are still in flight.
 const SEAL_ATTEMPTS: u32 = 10;
 
-/// The callback that is called when a recording's writer has been replaced.
+/// The callback for when the recorder is fenced, which means that another writer has taken over its
+/// recording.
 type Fenced = Arc<dyn Fn() + Send + Sync>;
 
 /// The current recording of a guest, its successor, and the tasks that delete its predecessors.

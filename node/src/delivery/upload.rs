@@ -16,7 +16,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// The number of bytes that may be in flight before the store has granted any credit.
+/// The number of bytes that may be in flight before the store has sent its own flow-control limit (the
+/// credit).
 const FIRST_CREDIT_BYTES: u64 = 1 << 20;
 /// The delay before reopening a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -33,7 +34,7 @@ pub struct Uploader {
     pub epoch: u64,
     /// The chunker whose outbox supplies the chunks.
     pub chunker: Chunker,
-    /// The committed watermark, in events.
+    /// The number of events that the store has committed.
     pub committed: Arc<AtomicU64>,
 }
 
@@ -41,7 +42,8 @@ impl Uploader {
     /// Uploads chunks until a permanent error occurs, and returns that error.
     #[boxed]
     pub async fn run(&self) -> StoreError {
-        // The time at which the store first reported being full, and the commit watermark at that time.
+        // The time at which the store first reported being full, and the number of committed events at that
+        // time.
         let mut full: Option<(tokio::time::Instant, u64)> = None;
         loop {
             // Keep flushing events to the outbox file even while no replica is reachable.
@@ -149,7 +151,8 @@ enum StreamError {
 impl StreamError {
     fn from_status(status: Status) -> StreamError {
         match StoreError::from(status.clone()) {
-            // A new stream restarts at the oldest unacknowledged chunk, which fills the gap.
+            // If the store reports missing chunks, retrying fixes that, because a new stream restarts at the
+            // oldest unacknowledged chunk.
             StoreError::Unavailable(_) | StoreError::Gap(_) => StreamError::Retry(status),
             error => StreamError::Fatal(error),
         }

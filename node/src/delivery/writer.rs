@@ -37,7 +37,7 @@ pub enum KeepLength {
     Bytes(u64),
 }
 
-/// A request to the series, which opens and deletes recordings.
+/// A request to the `Series`, which opens and deletes the recordings for `--keep-last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SeriesRequest {
     /// Open the next recording.
@@ -248,8 +248,8 @@ impl SeriesWriter {
         }
     }
 
-    /// Forgets the next recording after it has failed or could not be opened. A replacement is requested with
-    /// later events.
+    /// Forgets the next recording after it has failed or could not be opened. Another recording is requested
+    /// when more events arrive.
     pub(crate) fn clear_next(&self) {
         if let Some(tail) = &mut self.lock().tail {
             tail.next = Next::None;

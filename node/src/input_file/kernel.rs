@@ -11,14 +11,15 @@ use std::path::Path;
 
 /// The limit on nested wrappers and compression layers.
 const LAYERS_MAX: usize = 4;
-/// The offset in an EFI zboot header of the payload's offset and length (see Linux's `include/linux/efi.h`).
+/// The offset of the two fields in an EFI zboot header that give the payload's position and length (see
+/// Linux's `include/linux/efi.h`).
 const ZBOOT_PAYLOAD: usize = 8;
-/// The offset in a zboot header of the name of the compression algorithm.
+/// The offset of the field in a zboot header that names the compression algorithm.
 const ZBOOT_COMPRESSION: usize = 24;
 const ZBOOT_HEADER_BYTES: usize = 56;
 /// The length of a uImage header, which the payload follows directly (see U-Boot's `image.h`).
 const UIMAGE_HEADER_BYTES: usize = 64;
-/// The offset in a uImage header of the payload's length.
+/// The offset of the field in a uImage header that gives the payload's length.
 const UIMAGE_LENGTH: usize = 12;
 
 /// The outermost format of a kernel file.

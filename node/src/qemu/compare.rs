@@ -18,9 +18,10 @@ use heddle_qemu::vmstate::PAGE;
 use heddle_replay_engine::page_tree::BlockSource;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of pauses in a pass that compares registers, which is cheap.
+/// The number of evenly spaced points at which one search pass compares registers. Each comparison is cheap.
 const REGISTER_PROBES: u64 = 48;
-/// The number of pauses in a pass that compares snapshots, which takes about a third of a second each time.
+/// The number of evenly spaced points at which one search pass compares snapshots. Each comparison takes
+/// about a third of a second.
 const STATE_PROBES: u64 = 8;
 /// The number of differing pages after which the comparison stops, because more would add no information.
 const EFFECTS_MAX: usize = 400;
@@ -70,7 +71,8 @@ impl Inputs {
         inputs
     }
 
-    /// Returns whether every pair of differing bytes in two pages also occurs among the input differences.
+    /// Returns whether the replaced input files explain all differences between two RAM pages: each pair of
+    /// differing bytes must also occur as a difference between the inputs.
     fn explain(&self, a: &[u8], b: &[u8]) -> bool {
         a.iter().zip(b).filter(|(x, y)| x != y).all(|(x, y)| self.pairs.contains(&(*x, *y)))
     }
@@ -94,8 +96,9 @@ pub fn first_effect(
     let inputs = Inputs::new(&a.span, &b.span);
     let from = a.span.from.icount;
     let mut replayed = 0;
-    // Search up to the first console difference first. A fault may print wrong output and leave no trace in
-    // the state, so that pausing at intervals would miss it.
+    // If the console outputs differ, search the range before that difference first. A fault may print wrong
+    // output without leaving a lasting change in the state, and comparing states at intervals would miss such
+    // a fault.
     let printed = console_difference(a, b, to, &mut replayed)?;
     let searches = printed.map(|at| (false, at)).into_iter().chain([(false, to), (true, to)]);
     for (compares_snapshots, to) in searches {
@@ -223,8 +226,8 @@ fn is_state_equal(a: &Side, x: &mut Stepper, y: &mut Stepper, inputs: &Inputs) -
     Ok(effects.is_empty())
 }
 
-/// Compares two snapshots. Returns the real effects, and separately the pages that differ only by copied
-/// input bytes.
+/// Compares two snapshots. Returns two lists: the differences in the guest's behaviour, and the RAM pages
+/// that differ only because they hold a copy of a replaced input file.
 fn classify_differences(
     a: &Side,
     x: &Captured,

@@ -14,7 +14,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// The interval at which the server's thread empties the tap's ring and checks whether QEMU has exited.
+/// The interval at which the gdb server's thread empties the ring buffer that QEMU's preloaded library fills,
+/// and checks whether QEMU has exited.
 const POLL: Duration = Duration::from_millis(50);
 /// The targets that are big-endian by default.
 const BIG_ENDIAN: [&str; 11] =
@@ -46,7 +47,8 @@ pub(crate) async fn serve(
             anyhow::Ok((replay, span.spec()?.machine_type.clone()))
         };
         let (mut replay, board) = match replay_from(nearest.as_ref()) {
-            // QEMU's snapshots omit the state of some devices, so a replay from the start can still succeed.
+            // The snapshot may be the cause, because QEMU's snapshots omit the state of some devices. Retry
+            // from the start of the recording.
             Err(error) if nearest.is_some() => {
                 (options.notify)(&format!(
                     "cannot replay from the nearest snapshot: {error:#}; replaying from the beginning"

@@ -61,8 +61,8 @@ pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
     std::fs::write(&path, failed.join("\n")).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// The checks that are assumed to fail until a build has been tested on this host: name prefix, check and
-/// reason.
+/// The checks that are assumed to fail until a build has been tested on this host. Each entry has a prefix of
+/// the build's name, the check's name and the reason.
 const KNOWN_FAILURES: [(&str, &str, &str); 1] =
     [("qemu-riscv64-", "restore", "QEMU 7.2 and 10.0 do not restore the timer of riscv64")];
 
@@ -125,7 +125,10 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
         let control = Control { stall_timeout: Some(STALL_TIMEOUT), ..Control::default() };
         let TaskResult::Replay(verdict) = replay(span, build, &control)?.result else { return Ok(()) };
         ensure!(verdict.is_match(), "{}", verdict.divergence().map_or_else(String::new, ToString::to_string));
-        ensure!(verdict.role_checked > 0, "the tap did not observe any event during the replay");
+        ensure!(
+            verdict.role_checked > 0,
+            "Heddle's tap library, which is preloaded into QEMU, observed no event during the replay"
+        );
         Ok(())
     };
     if run("replay", &mut || verify(&recorded.span)) {
@@ -204,7 +207,7 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
         std::thread::sleep(POLL);
     }
     if !build.is_tapped {
-        // Without the tap, the log file is complete only after QEMU has exited.
+        // Make QEMU exit, because a QEMU without the tap library finishes writing its log file only on exit.
         let _ = qmp.command("quit", serde_json::json!({}));
         process.wait(TIMEOUT)?;
         process.tail()?;

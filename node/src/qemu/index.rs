@@ -13,7 +13,8 @@ use heddle_store::StoreClient;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 
-/// The number of candidate icounts for each snapshot, because QEMU cannot save while async events are queued.
+/// The number of candidate icounts to try for each snapshot. Several are needed because QEMU refuses to save
+/// at an icount where async events are queued.
 const ALTERNATIVES: usize = 6;
 
 /// Replays `span` and stores up to `count` snapshots of it. Returns the icounts of the new snapshots.

@@ -42,7 +42,8 @@ pub struct Imported {
     pub is_truncated: bool,
 }
 
-/// Stores a QEMU log as a recording, inferring each event's role from the sequence of events.
+/// Stores a QEMU log as a recording. The thread that handled each event is inferred from the sequence of
+/// events.
 #[boxed]
 pub async fn import(store: &StoreClient, import: LogImport, outbox_dir: &Path) -> Result<Imported> {
     let dialect = import.planned.build.dialect()?;

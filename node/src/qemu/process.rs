@@ -30,11 +30,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The time that QEMU has to load the tap and open the log.
+/// The time allowed for QEMU to load the tap library and open its record/replay log.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that QEMU's monitor has to start listening.
+/// The time allowed for QEMU's monitor to start listening.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time that QEMU has to exit after its monitor has failed.
+/// The time allowed for QEMU to exit after its monitor has failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
 /// The address space that QEMU and TCG may use in addition to guest RAM.
@@ -77,7 +77,8 @@ pub struct Launch<'a> {
     pub vm_state: PathBuf,
     /// The scratch directory, which becomes QEMU's working directory.
     pub scratch: &'a Path,
-    /// The path at which to create the ring file.
+    /// The path at which to create the ring file, the shared buffer through which the tap library passes on
+    /// QEMU's log.
     pub ring: PathBuf,
     /// The log format of this QEMU version.
     pub dialect: Dialect,
@@ -96,7 +97,8 @@ pub struct Launch<'a> {
     pub holds: Option<PathBuf>,
     /// The sandbox policy. Without one, QEMU can access everything that the current user can.
     pub sandbox: Option<SandboxPolicy>,
-    /// Whether this QEMU loads the tap. If it does not, it writes its log to a file.
+    /// Whether this QEMU loads the tap library, which intercepts the log. Without the tap, QEMU writes its
+    /// log to a file.
     pub is_tapped: bool,
 }
 
@@ -374,7 +376,8 @@ impl Process {
         // QEMU's main loop runs its timers after answering a command and before reading the next one.
         qmp.status()?;
         let start_time = Instant::now();
-        // Only the tap can freeze the clock, so skip the wait if there is no tap.
+        // Wait for the clock to freeze. Only the preloaded tap library can freeze it, so skip the wait for a
+        // QEMU without the tap.
         while self.tail.is_none() && start_time.elapsed() < FREEZE_TIMEOUT {
             let now = clock_gettime(ClockId::Monotonic);
             let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32).as_nanos() as u64;
@@ -382,8 +385,8 @@ impl Process {
                 Some(limit) if limit <= now => break,
                 Some(_) => std::thread::sleep(FREEZE_POLL),
                 None => {
-                    // This second query ensures that QEMU has run its timers since the first. If QEMU still
-                    // has not read the clock, it has no timers.
+                    // A second status query ensures that QEMU has run its timers once more. If QEMU has not
+                    // read the clock by then, it has no timers that could fire.
                     qmp.status()?;
                     if self.ring.frozen_at()?.is_none() {
                         break;

@@ -311,8 +311,9 @@ pub async fn record(
             ..build.launch_for_recording(&live, &scratch)?
         })?;
         if is_tail {
-            // Unlink the ring file. Otherwise, crash recovery would search it for events that belong to no
-            // recording.
+            // With `--keep-last`, unlink the ring file, which stays usable while it is open. The ring numbers
+            // events from the guest's start, unlike the rotated recordings, so crash recovery must not read
+            // events from it.
             let _ = std::fs::remove_file(&ring_path);
         }
         if let Some(stdin) = process.take_stdin() {

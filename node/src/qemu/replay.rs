@@ -27,9 +27,11 @@ const POLL: Duration = Duration::from_millis(2);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the log offset does not advance for this long, QEMU is asked for its icount.
 const ICOUNT_QUERY_DELAY: Duration = Duration::from_millis(700);
-/// The interval between icount queries to a QEMU without the tap.
+/// The interval between icount queries, which are the only way to follow a QEMU that does not load the tap
+/// library.
 const ICOUNT_POLL: Duration = Duration::from_millis(20);
-/// Without the tap, a replay counts as finished once it has stayed at the final icount for this long.
+/// If QEMU does not load the tap library, a replay counts as finished once it has stayed at the final icount
+/// for this long.
 const END_DELAY: Duration = Duration::from_secs(2);
 /// By default, a replay counts as stalled if it makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -40,7 +42,8 @@ struct Tracer<'a> {
     span: &'a QemuSpan,
     feed: &'a Feed,
     marks: ThreadOffsets,
-    /// Whether the recorded roles were observed by the tap. Inferred roles are not reliable enough to check.
+    /// Whether the tap library observed each event's thread during recording. Threads that were only inferred
+    /// from the log are not reliable enough to check.
     has_observed_roles: bool,
     /// The number of events that QEMU has handled so far.
     seen: usize,
@@ -70,8 +73,8 @@ impl<'a> Tracer<'a> {
         (index, &self.span.events[(index - self.span.from.event) as usize])
     }
 
-    /// Checks the roles of the events that QEMU has handled up to log offset `offset`. The thread that reads
-    /// past an event is the one that handled it, so the last event of a span cannot be checked.
+    /// Checks that the recorded thread handled each event up to log offset `offset`. An event is attributed
+    /// to the thread that reads the log after it, so the last event of a span cannot be checked.
     fn take(&mut self, process: &mut Process, offset: u64) -> Result<()> {
         for (from, thread) in process.ring.take_marks()? {
             if from >= self.feed.offset {
@@ -119,7 +122,7 @@ impl<'a> Tracer<'a> {
 
 /// The way in which a replay ended.
 enum End {
-    /// QEMU handled all events and parked.
+    /// QEMU handled all events and is now idle, waiting to be inspected.
     Parked,
     /// The replay stopped making progress at this icount.
     Stuck(u64),
@@ -191,13 +194,20 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
     let coverage = if span.digest.is_some() {
         COVERAGE.to_string()
     } else {
-        "icount, events and roles; the recording has no digest at its end".to_string()
+        "icount, events and thread roles; the recording has no digest at its end".to_string()
     };
     let coverage = match (build.is_tapped, tracer.has_observed_roles) {
         (true, true) => coverage,
-        (true, false) => format!("{coverage}; roles were recorded by rule and not checked"),
-        (false, _) if span.digest.is_some() => format!("{coverage}; without the tap, roles were not checked"),
-        (false, _) => "icount alone: no tap, and no digest at the end".to_string(),
+        (true, false) => {
+            format!("{coverage}; thread roles were not checked, because the recording only inferred them")
+        }
+        (false, _) if span.digest.is_some() => format!(
+            "{coverage}; thread roles were not checked, because this QEMU does not load \
+             Heddle's tap library"
+        ),
+        (false, _) => "icount only; this QEMU does not load Heddle's tap library, and the recording has no \
+                       digest at its end"
+            .to_string(),
     };
     let verdict = Verdict {
         outcome,
@@ -288,7 +298,8 @@ fn follow(
     }
 }
 
-/// Follows a replay without the tap, by polling its icount.
+/// Follows a replay by polling QEMU's icount. This is used if QEMU does not load the tap library, which would
+/// report the progress.
 fn follow_icount(
     process: &mut Process,
     tracer: &mut Tracer,
@@ -328,8 +339,8 @@ fn follow_icount(
     }
 }
 
-/// Verifies a parked replay's icount and then its digest. If there is no digest to compare, no snapshot is
-/// saved, because async events could be queued forever.
+/// Verifies the icount and then the state digest of a replay that has handled all its events. If there is no
+/// digest to compare, saves no snapshot, because queued async events could block the save forever.
 fn verify_parked(qmp: &mut Qmp, tracer: &Tracer, scratch: &Scratch) -> Result<(Outcome, Option<Captured>)> {
     let span = tracer.span;
     qmp.command("stop", serde_json::json!({}))?;
@@ -348,8 +359,8 @@ fn verify_parked(qmp: &mut Qmp, tracer: &Tracer, scratch: &Scratch) -> Result<(O
     }
     let differs = span.differs_from_end(&captured).unwrap_or_else(|error| vec![format!("{error:#}")]);
     if differs.is_empty() {
-        // Everything that the digest covers is equal, so an older release of Heddle must have computed the
-        // recorded digest differently.
+        // The digests differ although the states that they cover are equal. An older release of Heddle must
+        // have computed the recorded digest differently, so this is a match.
         return Ok((Outcome::Match, Some(captured)));
     }
     let expected = Side { what: format!("digest {}", digest.short()), role: None, icount };

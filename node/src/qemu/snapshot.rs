@@ -29,7 +29,8 @@ use std::path::{Path, PathBuf};
 pub const VM_STATE: &str = "heddle-vmstate";
 const VERSION: u32 = 1;
 const BLOB_BLOCK: usize = 64 << 10;
-/// The number of pages hashed in one batch, which is the number under one second-level node of the page tree.
+/// The number of pages hashed in one batch. It equals the number of pages that one second-level node of the
+/// page tree covers.
 const HASH_BATCH_PAGES: usize = 1 << 14;
 /// Limits that keep a corrupt root block from causing huge allocations.
 const RAM_BYTES_MAX: u64 = 64 << 30;

@@ -49,7 +49,7 @@ pub struct QemuSpan {
     prologue: Vec<u8>,
     /// The indexes of events that were caused only by saving a snapshot, and that the replay must omit.
     skipped: BTreeSet<u64>,
-    /// The clock reads caused by saving the snapshot at the end of the span.
+    /// The clock-read events that QEMU logged while it saved the snapshot at which the span ends.
     reads: Vec<Event>,
     /// The snapshot at the start of the span, if there is one.
     pub start: Option<Root>,
@@ -117,8 +117,8 @@ impl QemuSpan {
         let mut events = read_events(store, id, bounds.from_event, beyond).await?;
         let mut skipped = BTreeSet::new();
         for snapshot in &row.snapshots {
-            // Keep the clock reads of the snapshot at the start of the span, because loading it repeats those
-            // reads.
+            // Omit the clock reads that QEMU logged while saving each snapshot inside the span. The reads of
+            // the snapshot at the start are kept, because loading that snapshot repeats them.
             if snapshot.event > bounds.from_event && snapshot.event < to.event {
                 let at = (snapshot.event - bounds.from_event) as usize;
                 let count = saving_reads(&events, at, snapshot.icount) as u64;
@@ -416,8 +416,8 @@ async fn end_without_snapshot(
     Ok(Position { icount, event: whole.event - closing as u64 })
 }
 
-/// A flag in a range's end offset. It tells the tap to keep the main loop asleep in that range even if the
-/// host is slow.
+/// A flag bit in the end offset of a log range. It tells the tap library to keep QEMU's main loop asleep
+/// throughout that range, even if the host is slow.
 const STRICT: u64 = 1 << 63;
 
 /// Writes the file that lists the log ranges in which the tap may keep QEMU's main loop asleep. `is_strict`

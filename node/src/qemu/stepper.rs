@@ -89,7 +89,8 @@ impl Stepper {
         }
     }
 
-    /// Discards the tap's marks. Nothing reads them here, but QEMU would block if the mark ring filled up.
+    /// Discards the tap library's records of which thread read the log. They are not needed here, but QEMU
+    /// would block if their ring buffer filled up.
     pub fn discard_marks(&mut self) -> Result<()> {
         self.started.process.ring.take_marks().map(drop)
     }

@@ -45,7 +45,7 @@ pub(crate) async fn console_icounts(
                 let remaining = console_bytes.saturating_sub(icounts.len());
                 if serial_lines > 1 && written as usize > remaining {
                     let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
-                                   QEMU's log does not record which line each write went to; use icounts instead";
+                                   QEMU's log does not record which port each write went to; use icounts instead";
                     bail!(QueryError::NotFound(message.into()));
                 }
                 icounts.extend(std::iter::repeat_n(event.icount, remaining.min(written as usize)));

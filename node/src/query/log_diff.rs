@@ -9,9 +9,11 @@ use serde::{Serialize, Serializer};
 use std::collections::VecDeque;
 use std::fmt;
 
-/// The number of events of each log, starting at the first difference, that are read to classify it.
+/// The number of events to read from each log, starting at the first difference, in order to classify that
+/// difference.
 const LOOKAHEAD: usize = 16;
-/// The number of following events that must be equal to tell an added or dropped event from a changed one.
+/// The number of events after a difference that must line up again for the difference to count as an added or
+/// dropped event instead of a changed event.
 const MATCHING_EVENTS: usize = 8;
 
 /// The result of comparing two logs.

@@ -42,7 +42,8 @@ impl<'a> Range<'a> {
             Some(location) => resolve(recording, &location).await?,
             None => end,
         };
-        // A replay that stops at the last icount would not process the events that are logged at that icount.
+        // If the range reaches the end of the recording, replay to the end of the log. Stopping at the final
+        // icount would skip the events that are logged at that icount.
         let to = if to < end { to } else { u64::MAX };
         if from > end || from > to {
             bail!(QueryError::Invalid(format!(

@@ -50,7 +50,8 @@ impl Worker {
                 Ok(TaskResult::Recorded(guest::run(&template, &self.screens, task, control).await?))
             }
             TaskKind::Archive => {
-                // An archive step mostly waits for the network, so it frees its slot at once for a task leased ahead.
+                // An archive step mostly waits for the network. It therefore frees its slot at once, so that
+                // another task can use the slot.
                 drop(control.acquire_slot().await);
                 let step =
                     serde_json::from_slice(&task.guest).context("cannot parse the task's archive step")?;
@@ -99,15 +100,16 @@ fn span_request(task: &v1::Task) -> Result<SpanRequest> {
     })
 }
 
-/// Fails if the coordinator's role plan contains a checkpoint kind or a thread role that this release does not know.
+/// Validates the coordinator's list of which thread must run each kind of checkpoint. Fails if the list names
+/// a checkpoint kind or a thread role that this release does not know.
 fn check_roles(plan: &[v1::RolePlan]) -> Result<()> {
     for entry in plan {
         CheckpointKind::by_name(&entry.checkpoint).with_context(|| {
-            format!("the task's role plan contains the unknown checkpoint {}", entry.checkpoint)
+            format!("the coordinator sent the unknown checkpoint kind {} with this task", entry.checkpoint)
         })?;
         ensure!(
             ["vcpu", "iothread"].contains(&entry.role.as_str()),
-            "the task's role plan contains the unknown role {}",
+            "the coordinator sent the unknown thread role {} with this task; expected vcpu or iothread",
             entry.role
         );
     }

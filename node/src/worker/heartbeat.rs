@@ -43,7 +43,8 @@ impl Worker {
         while !self.running.lock().is_empty() && Instant::now() < deadline {
             tokio::time::sleep(HANDOFF_POLL).await;
         }
-        // The list is cloned, not taken, because a task that is just ending still looks itself up in it.
+        // Clone the list instead of emptying it, because a task that is ending right now still checks the
+        // list to see whether it was handed off.
         let given_back = self.handed_off.lock().clone();
         let request = v1::HeartbeatRequest { leaves: true, given_back, ..self.heartbeat() };
         // If this heartbeat is lost, the coordinator reassigns the tasks when their leases expire.

@@ -33,7 +33,8 @@ impl Worker {
         }
     }
 
-    /// Leases the next tasks while a slot is running short ones, so that their data is ready when the slot is free.
+    /// Leases the next tasks in advance while short tasks are running, so that the next tasks' data is
+    /// already fetched when a slot becomes free.
     pub(super) async fn lease_ahead_loop(self) {
         let mut pending_report = None;
         loop {
@@ -75,7 +76,8 @@ impl Worker {
     /// Runs the tasks of one lease in order. Returns their reports and the first task's trace span, to which the
     /// report call belongs.
     async fn run_tasks(&self, mut tasks: Vec<v1::Task>) -> (Vec<v1::ReportRequest>, Span) {
-        // The coordinator sends the role plan only with the first task.
+        // The list of thread roles for each checkpoint kind is the same for all tasks, so the coordinator
+        // sends it only with the first task.
         let roles = tasks.first().map(|first| first.roles.clone()).unwrap_or_default();
         let mut controls = vec![];
         for task in &mut tasks {

@@ -54,7 +54,8 @@ impl MemoryBudget {
     /// smaller.
     pub(crate) fn new(mib: Option<u32>) -> MemoryBudget {
         let total_mib = mib.unwrap_or_else(|| u32::try_from(available() / MIB).unwrap_or(u32::MAX)).max(1);
-        // Tokio limits a semaphore's permits, although the limit exceeds the memory of any real host.
+        // Clamp to Tokio's maximum number of semaphore permits. No real host has enough memory to reach that
+        // maximum.
         let permits = (total_mib as usize).min(Semaphore::MAX_PERMITS);
         MemoryBudget { total_mib, free: Arc::new(Semaphore::new(permits)), waiting: Arc::default() }
     }

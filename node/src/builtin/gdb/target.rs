@@ -82,8 +82,8 @@ impl Debuggee {
         self.reported_icount = None;
     }
 
-    /// Performs the requested resume action and returns the stop reason, or `None` if data from gdb
-    /// interrupted it.
+    /// Performs the requested resume action and returns the stop reason, or `None` if gdb sent data before
+    /// the action completed.
     pub(super) fn run_action(
         &mut self,
         is_interrupted: &mut dyn FnMut() -> bool,

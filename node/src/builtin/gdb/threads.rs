@@ -101,8 +101,8 @@ impl Debuggee {
         }
     }
 
-    /// Returns whether the next instruction has a breakpoint that must be reported and has not been yet. The
-    /// session itself detects only breakpoints after the current position.
+    /// Returns whether the next instruction has a breakpoint that gdb has not been told about yet. This check
+    /// is needed because the session detects only breakpoints after the current position.
     fn has_unreported_breakpoint(&self) -> bool {
         let current = self.session.machine().current_hart();
         let is_reportable = self.locked_hart().is_none_or(|locked| locked == current);

@@ -48,8 +48,8 @@ pub struct QemuBuild {
     pub arch: String,
     /// The QEMU version, such as `7.2.22`.
     pub version: String,
-    /// Whether this QEMU loads the tap. A static, musl or set-uid build does not, so its thread roles must be
-    /// inferred.
+    /// Whether this QEMU loads the tap, the preloaded library that observes which thread handles each event.
+    /// A static, musl or set-uid build does not, so the threads must be inferred from the log.
     pub is_tapped: bool,
     /// Whether a user uploaded this build, in which case `program` runs it in its own namespaces.
     #[serde(rename = "is_brought")]
@@ -179,7 +179,8 @@ impl QemuBuild {
         self.name == name || self.former_names.iter().any(|former| former == name)
     }
 
-    /// Returns whether this build's recordings have observed or inferred thread roles.
+    /// Returns how this build determines which thread handled each recorded event: by observing QEMU through
+    /// the preloaded tap library, or by inferring the thread from the log.
     pub fn roles(&self) -> RoleSource {
         if self.is_tapped { RoleSource::Tap } else { RoleSource::ByRule }
     }
@@ -281,7 +282,8 @@ fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
 /// Returns the loader and the libraries that a program needs with these modules loaded, as the loader reports them.
 pub(crate) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let mut command = Command::new(binary);
-    // Preloading resolves the modules' libraries by the program's own search path.
+    // Preload the modules, so that the loader also lists their libraries and looks them up in the program's
+    // own search path.
     command.env("LD_PRELOAD", std::env::join_paths(modules).unwrap_or_default());
     let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null()).output();
     let listing =

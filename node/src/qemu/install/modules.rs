@@ -11,11 +11,13 @@ use std::sync::LazyLock;
 /// A replay has no display, audio backend or network disk, and those modules need many large libraries.
 const NEEDED: [&str; 5] = ["accel-", "chardev-", "hw-", "ui-opengl", "ui-spice-core"];
 
-/// Values of `-device` that make QEMU load modules and exit. The first loads one common module. The second loads all
-/// device modules, and is only a fallback because QEMU can abort if it comes across those of another build.
+/// Values of `-device` that make QEMU load modules and exit. The first value loads one common module. The
+/// second loads all device modules, and is only a fallback because QEMU can abort if it finds modules of
+/// another QEMU build.
 const PROBES: [&str; 2] = ["virtio-gpu-device,help", "help"];
 
-/// The module directories of each QEMU on this host. Every task of an archive batch needs them.
+/// A cache of the module directories of each QEMU on this host. Without it, every task of an archive batch
+/// would start QEMU to find them.
 static DIRECTORIES: LazyLock<Mutex<HashMap<PathBuf, BTreeSet<PathBuf>>>> = LazyLock::new(Mutex::default);
 
 /// Returns the paths of all modules that a replay with this QEMU can load. `program` may be a wrapper script.

@@ -82,8 +82,11 @@ impl Packed {
         format!("{BROUGHT}{}", self.build.name)
     }
 
-    /// Stores the emulator, unless copies with these labels already have all of its modules. An identical copy gets the
-    /// labels instead. No other copy does, because labels decide whether nodes run it.
+    /// Stores the emulator with `labels`, unless stored copies with these labels already have all of its
+    /// modules.
+    ///
+    /// If the store has a byte-identical copy, adds the labels to that copy instead of uploading. A copy that
+    /// differs is never relabelled, because labels decide which copies nodes may run.
     #[boxed]
     pub async fn store(self, store: &StoreClient, labels: BTreeMap<String, String>) -> Result<()> {
         let name = self.name();
@@ -162,7 +165,8 @@ pub async fn ensure_stored(
             let binary = build.binary.clone();
             let packed =
                 tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, modules)).await??;
-            // Nodes select emulators by label, and must be allowed to run the copy that completes the oldest one.
+            // Give the new copy the labels of the oldest copy. Nodes select emulators by label, so a node
+            // that may run the oldest copy may then also use the added modules.
             let labels = copies.first().map(|copy| copy.labels.clone()).unwrap_or_default();
             packed.store(store, labels).await?;
             copies = without_redundant(stored_copies(store, &label).await?);
@@ -229,7 +233,8 @@ pub fn check_namespaces() -> Result<()> {
 pub struct UploadedEmulators {
     /// The label selector for the emulators that this node may run. `None` allows no uploaded emulators.
     allowed: Option<Selector>,
-    /// Keyed by the stored copies that were unpacked, so that a copy which is added later takes effect.
+    /// The unpacked emulators, keyed by the ids of the stored copies that each was built from. When another
+    /// copy is stored, the key changes and the emulator is unpacked again.
     unpacked: Arc<tokio::sync::Mutex<HashMap<Vec<RecordingId>, Arc<Unpacked>>>>,
 }
 

@@ -19,12 +19,13 @@ pub(crate) struct EventReader {
     group: Vec<Event>,
     events: u64,
     pub(crate) icount: u64,
-    /// The log offset and position after each event that may not be in the outbox yet.
+    /// The log offset and the position at the end of each event that may not have reached the outbox yet.
     ends: VecDeque<(u64, Position)>,
     pub(crate) has_shutdown: bool,
     /// The total number of input bytes delivered to character devices.
     pub(crate) char_bytes: u64,
-    /// The previous event, which helps to infer the next event's role when there is no tap.
+    /// The previous event. If QEMU runs without the tap library, it is used to infer which thread handled the
+    /// next event.
     previous: Option<Event>,
     roles: RoleSource,
 }
@@ -109,8 +110,8 @@ impl EventReader {
         Position { icount: self.icount, event: self.events }
     }
 
-    /// Returns the number of events before log offset `offset`. The result is exact only if the event at that
-    /// offset has not been released.
+    /// Returns the number of events before log offset `offset`. The result is exact only if [`Self::release`]
+    /// has not yet dropped the event at that offset.
     pub(crate) fn event_at(&self, offset: u64) -> u64 {
         match self.ends.iter().rev().find(|(end, _)| *end <= offset) {
             Some((_, position)) => position.event,
@@ -118,8 +119,8 @@ impl EventReader {
         }
     }
 
-    /// Releases the first `written` events of the recording. Returns the offset and position after the last
-    /// event released by this call.
+    /// Stops tracking the first `written` events of the recording, which are safely in the outbox. Returns
+    /// the log offset and position after the last event that this call dropped.
     pub(crate) fn release(&mut self, written: u64) -> Option<(u64, Position)> {
         let mut last = None;
         while self.ends.front().is_some_and(|(_, position)| position.event <= written) {
@@ -133,7 +134,7 @@ impl EventReader {
 pub(crate) fn recover_events(path: &Path, from: u64) -> Result<Vec<Event>> {
     let mut ring = Ring::open(path)?;
     let (offset, position) = (ring.consumed(), ring.position()?);
-    // If nothing has been released yet, the events start after the log's header.
+    // The offset is 0 if the node had consumed nothing. The events then start after the log's header.
     let offset = offset.max(HEADER_BYTES);
     let decoder = Decoder::new(ring.dialect()?, offset, position.icount);
     let mut reader = EventReader::new(decoder, offset, position, ring.roles()?);

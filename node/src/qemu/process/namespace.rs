@@ -64,8 +64,8 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     for entry in fs::read_dir(emulator_dir.join("files"))? {
         let entry = entry?;
         let target = root.join(entry.file_name());
-        // The scratch directory will be mounted below this directory, so it must stay writable. Mount its
-        // entries one by one.
+        // If the scratch directory will be mounted below this directory, this directory cannot be a read-only
+        // mount. Create it instead, and mount its entries one by one.
         if entry.file_name() == scratch_top_dir && entry.file_type()?.is_dir() {
             fs::create_dir(&target)?;
             for inner in fs::read_dir(entry.path())? {

@@ -22,7 +22,8 @@ const PAGE: u64 = 4096;
 /// The capacity of the byte ring. It holds several seconds of the busiest guest's log, so that QEMU does not
 /// have to wait for the node.
 const BYTES: u64 = 32 << 20;
-/// The capacity of the mark ring, in 8-byte marks.
+/// The capacity of the mark ring, in marks. A mark is 8 bytes that record which thread accesses the log from
+/// a given offset onwards.
 const MARKS: u64 = 1 << 20;
 // The byte offsets of the header's fields.
 const MODE: u64 = 8;
@@ -34,12 +35,14 @@ const WRITTEN: u64 = 64;
 const MARKS_WRITTEN: u64 = 72;
 const CONSUMED: u64 = 128;
 const MARKS_CONSUMED: u64 = 136;
-/// The header offset of the icount and event index that correspond to the consumed log offset.
+/// The offset of the header field that holds the icount and event index up to which the node has consumed the
+/// log.
 const POSITION: u64 = 144;
 const DIALECT: u64 = 160;
-/// The number that represents each of [`Dialect::ALL`] in the header.
+/// The number that identifies each log format in the header, in the order of [`Dialect::ALL`].
 const DIALECTS: [u64; 4] = [7, 10, 110, 111];
-/// The header offset of a flag that is non-zero if there are no marks, so that roles must be inferred.
+/// The offset of a header flag that is non-zero if QEMU runs without the tap, so that each event's thread
+/// must be inferred from the log.
 const INFERS_ROLES: u64 = 168;
 /// The header offset of a flag that asks the tap to freeze QEMU's monotonic clock.
 const FREEZES_CLOCK: u64 = 176;
@@ -226,7 +229,7 @@ impl Ring {
         Ok(Some(self.read_u64(FROZEN_AT)?).filter(|limit| *limit != 0))
     }
 
-    /// Returns whether the tap keeps a paused guest's timers from firing.
+    /// Returns whether the tap library prevents timers from firing while the guest is paused.
     pub fn holds_timers(&self) -> Result<bool> {
         Ok(self.read_u64(HOLDS_TIMERS)? != 0)
     }
@@ -237,12 +240,14 @@ impl Ring {
         self.file.write_all_at(&0u64.to_le_bytes(), NODE_PID).context("cannot write the ring")
     }
 
-    /// Records that there will be no marks, so that roles must be inferred from the log.
+    /// Notes in the header that QEMU runs without the tap library, so each event's thread must be inferred
+    /// from the log.
     pub fn set_inferred_roles(&self) -> Result<()> {
         self.set(INFERS_ROLES, 1)
     }
 
-    /// Returns whether the events' roles are observed by the tap or inferred.
+    /// Returns whether the thread that handled each event is observed by the tap library or inferred from the
+    /// log.
     pub fn roles(&self) -> Result<RoleSource> {
         Ok(if self.read_u64(INFERS_ROLES)? == 0 { RoleSource::Tap } else { RoleSource::ByRule })
     }
@@ -274,7 +279,7 @@ impl Ring {
     pub fn dialect(&self) -> Result<Dialect> {
         let number = self.read_u64(DIALECT)?;
         let at = DIALECTS.iter().position(|known| *known == number);
-        // Rings left by release 0.4.0 do not specify a dialect.
+        // Ring files left by release 0.4.0 do not specify a log format, so default to the oldest format.
         Ok(Dialect::ALL[at.unwrap_or(0)])
     }
 

@@ -58,7 +58,7 @@ pub struct SandboxPolicy {
     pub has_own_files: bool,
 }
 
-/// Keeps alive the thread that started QEMU, because QEMU is killed when that thread exits.
+/// A handle that keeps the thread that started QEMU alive, because QEMU is killed when that thread exits.
 pub struct Starter {
     release: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,

@@ -25,13 +25,13 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The interval between reads of the ring. It is much shorter than the chunker's linger time, but long enough
-/// to make wake-ups cheap.
+/// The interval between reads of QEMU's log from the ring buffer. It is much shorter than the time for which
+/// events wait to fill a chunk, but long enough that the wake-ups cost little CPU time.
 const READ_INTERVAL: Duration = Duration::from_millis(4);
 /// The interval between queries of QEMU's run state.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
-/// The time that QEMU has to exit after `quit`. Killing it then is safe, because the ring already holds its
-/// log.
+/// The time allowed for QEMU to exit after `quit`. Killing QEMU after that loses no events, because its log
+/// is already in the ring buffer.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The value of the stop code while no stop has been requested.
 pub(super) const NO_STOP: u16 = u16::MAX;
@@ -58,8 +58,8 @@ pub(super) struct Driver {
     pub(super) input_progress: InputProgress,
 }
 
-/// A snapshot that a background thread is splitting into blocks. Meanwhile no ring space is released, because
-/// the snapshot's event index has yet to be determined.
+/// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
+/// released, because the buffered events are needed to determine the snapshot's event index.
 struct Capturing {
     thread: std::thread::JoinHandle<(Tracker, Result<Captured>)>,
 }
@@ -90,7 +90,7 @@ struct Session {
     cpu_seconds: f64,
     /// The time of the last query of QEMU's run state.
     status_checked_at: Instant,
-    /// Whether QEMU cannot save the state of some device.
+    /// Whether snapshots are impossible, because QEMU cannot save the state of one of the machine's devices.
     is_unsavable: bool,
 }
 
@@ -128,8 +128,9 @@ impl Driver {
         self.finish(session, process, status)
     }
 
-    /// Handles QEMU's reasons why it cannot save the machine's state. If there are any, recording continues
-    /// without snapshots, unless periodic snapshots were requested.
+    /// Checks whether snapshots are possible. `reasons` lists why QEMU cannot save the machine's state. If
+    /// the list is not empty, fails if periodic snapshots were requested, and otherwise continues without
+    /// snapshots.
     fn check_snapshot_support(&self, session: &mut Session, reasons: &[String]) -> Result<()> {
         if reasons.is_empty() {
             return Ok(());
@@ -199,7 +200,8 @@ impl Driver {
         qmp.set_stop_check(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
         match qmp.blocked_reasons() {
             Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
-            // If the guest kept QEMU from answering, any problem shows up when a snapshot is saved.
+            // If a busy guest kept QEMU from answering, assume that snapshots work. A real problem then shows
+            // up when the first snapshot is saved.
             reasons => self.check_snapshot_support(session, &reasons.unwrap_or_default())?,
         }
         qmp.use_recording_timeout();
@@ -229,8 +231,8 @@ impl Driver {
         }
         if session.capturing.as_ref().is_some_and(|capturing| capturing.thread.is_finished()) {
             if self.roles == RoleSource::ByRule {
-                // Without the tap, QEMU buffers the end of the log until it exits. The snapshot's event index
-                // can be determined only after that.
+                // Make QEMU exit now. Without the tap library, QEMU buffers the end of its log until it
+                // exits, and that part of the log is needed to determine the snapshot's event index.
                 let _ = qmp.command("quit", serde_json::json!({}));
                 let status =
                     process.wait(QUIT_TIMEOUT)?.context("QEMU did not exit after the quit command")?;
@@ -256,8 +258,8 @@ impl Driver {
         self.pause_if_full(process, qmp, &mut session.is_paused)?;
         let requested_code = self.stop.load(Ordering::Relaxed);
         session.stop_code = (requested_code != NO_STOP).then_some(requested_code);
-        // Poll periodically as well as after a shutdown event, because some stops are not logged, and others
-        // are logged before they take effect.
+        // Poll QEMU's run state periodically, not only after a shutdown event. Some ways of stopping log no
+        // event, and others log it before the guest has stopped.
         let is_poll_due = session.status_checked_at.elapsed() > STATUS_INTERVAL;
         let should_poll = is_poll_due || std::mem::take(&mut session.reader.has_shutdown);
         let has_stopped = should_poll && {

@@ -29,7 +29,8 @@ pub(crate) struct InputProgress {
 /// Forwards `input` to QEMU until the channel is closed or QEMU exits.
 pub(crate) fn forward_input(input: &Receiver<Vec<u8>>, mut stdin: ChildStdin, progress: &InputProgress) {
     let mut written = 0;
-    // The delivered byte count at the last timeout. Waiting is skipped until the guest accepts more input.
+    // The number of bytes that the guest had accepted when a wait last timed out. While that number is
+    // unchanged, input is sent without waiting.
     let mut stalled_at = None;
     while let Ok(data) = input.recv() {
         for keys in data.chunks(BATCH_BYTES) {
