@@ -12,11 +12,11 @@ use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_proto::v1;
 use std::time::Duration;
 
-/// The key of the note that holds the archive's size in bytes. It serves users who have no credentials to
-/// list the archive.
+/// The key of the note (a metadata entry in the cluster) that holds the archive's size in bytes. With this
+/// note, users can see the size without credentials to list the archive.
 pub const BYTES_NOTE: &str = "archive/bytes";
 
-/// An unreferenced object that is newer than this may belong to a running upload.
+/// The minimum age at which an unreferenced object is deleted. A newer object may belong to a running upload.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(3600);
 /// How long `get archives` and `label` wait for a replica to check the archive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ pub async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
     })
 }
 
-/// Measures the archive's size in bytes, stores the size in a note, and returns it.
+/// Measures the archive's size in bytes, stores the size in the cluster's metadata, and returns the size.
 pub async fn measure(catalog: &Catalog, archive: &Archive) -> Result<u64> {
     let bytes = archive.bytes().await?;
     catalog.set_note(BYTES_NOTE, &bytes).await.map(|()| bytes)

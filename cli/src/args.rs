@@ -60,7 +60,8 @@ pub struct Args {
     pub command: Command,
 }
 
-// Not derived, so that every caller gets the grouped command list and the examples.
+// This trait is implemented by hand instead of derived, so that the help always includes the grouped command
+// list and the examples.
 impl CommandFactory for Args {
     fn command() -> clap::Command {
         help::extend(Args::augment_args(clap::Command::new("heddle")))
@@ -132,7 +133,7 @@ pub enum Command {
     ///
     /// A recording that has the label legal-hold cannot be deleted.
     Delete(Delete),
-    /// Cancel a job or a batch.
+    /// Cancel a job or a batch of jobs.
     Cancel(Cancel),
     /// Wait for a batch of jobs and print its results.
     ///
@@ -140,10 +141,10 @@ pub enum Command {
     Wait(WaitFor),
     /// Submit the jobs of a batch again.
     Retry(Retry),
-    /// Mark the divergences that a batch found as known.
+    /// Mark the replay divergences that a batch found as known.
     ///
-    /// Heddle groups divergences that have the same cause into one finding. After you accept the findings of a batch,
-    /// later batches fail only if they have other findings.
+    /// Heddle groups divergences that have the same cause into one finding. After you accept the findings of
+    /// a batch, later batches fail only if they have other findings.
     Accept(Accept),
     /// Keep recordings long-term in an object store.
     ///
@@ -182,9 +183,10 @@ pub enum Command {
     Replay(Replay),
     /// Find the first instruction at which a replay diverges.
     ///
-    /// With --against, --with or --log, Heddle runs the original and the changed replay side by side and reports the
-    /// first instruction that behaves differently. Without these options, it reports the interval between the last
-    /// matching and the first failing check in the log. Exits with 3 if there is a divergence.
+    /// With --against, --with or --log, Heddle runs the original and the changed replay side by side and
+    /// reports the first instruction that behaves differently. Without these options, it reports the interval
+    /// between the last state check in the log that matches and the first that fails. Exits with 3 if there
+    /// is a divergence.
     Hunt(Hunt),
     /// Add snapshots to a recording so that it replays in parallel.
     ///
@@ -254,7 +256,8 @@ pub enum Command {
     /// Prints the token and adds its hash to a tokens file. The user sets HEDDLE_TOKEN to the token, or saves it as
     /// `token` in the --tls directory.
     Token(Token),
-    /// Keep an embedded cluster running for its other clients after the process that started it exits.
+    /// Keep the embedded cluster running for the commands that still use it, after the process that started
+    /// the cluster exits.
     #[command(hide = true)]
     TakeOver,
     /// Print a shell completion script.

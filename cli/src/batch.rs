@@ -45,8 +45,8 @@ struct Summary<'a> {
 pub struct WaitOptions {
     /// The path of the JUnit XML report to write.
     pub junit: Option<PathBuf>,
-    /// For a new batch, the maximum number of divergences that the coordinator hunts. For an existing batch, 0 means
-    /// that the client does not wait for the hunts.
+    /// For a new batch, the maximum number of divergences to hunt (to trace to their first differing
+    /// instruction). For an existing batch, 0 means that the client does not wait for the hunts.
     pub hunts: usize,
     /// The maximum time to wait, in seconds.
     pub timeout: Option<u64>,
@@ -192,7 +192,8 @@ async fn report_results(
         progress.update(results.len() as u64, &text);
     };
     drop(progress);
-    // Once every replay has a verdict, a timeout only means that the findings have less detail.
+    // A timeout is not a failure if every replay already has a verdict, because only the details of the
+    // findings are then missing.
     let has_timed_out = has_timed_out && !is_hunting(&batch);
     if has_timed_out {
         let consequence =
@@ -240,7 +241,8 @@ async fn report_results(
     })
 }
 
-/// Returns whether the batch is in its last phase: all replays have ended, and the coordinator hunts the divergences.
+/// Returns whether the batch is in its last phase, in which all replays have ended and hunts locate the
+/// divergences.
 fn is_hunting(batch: &v1::BatchRow) -> bool {
     let Some(plan) = batch.plan.as_ref().filter(|plan| plan.kind == JobKind::Replay) else { return false };
     let unsuccessful = batch.diverged + batch.failed;
@@ -250,12 +252,13 @@ fn is_hunting(batch: &v1::BatchRow) -> bool {
         && (has_stopped || batch.matched + unsuccessful == batch.jobs)
 }
 
-/// Returns the maximum number of divergences that the coordinator hunts for this batch.
+/// Returns the maximum number of divergences that the coordinator locates with a hunt in this batch.
 fn hunt_limit(batch: &v1::BatchRow) -> usize {
     batch.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default().hunts
 }
 
-/// Returns the findings of a batch, and warns if they are incomplete or if `hunts` had no effect.
+/// Returns the findings of a batch. Warns if they are incomplete, or if `hunts` (the value of `--max-hunts`)
+/// differs from the limit that the batch was submitted with.
 async fn read_findings(
     cluster: &Cluster,
     batch: &v1::BatchRow,
@@ -303,7 +306,8 @@ fn progress_title(batch: &v1::BatchRow) -> &'static str {
 /// Formats the number of finished jobs and an estimate of the remaining time.
 fn progress_text(batch: &v1::BatchRow, elapsed: Duration) -> String {
     let ended = batch.matched + batch.diverged + batch.failed;
-    // Measure progress in instructions if they are known, because the longest jobs start first.
+    // Measure progress in instructions if they are known. Counting jobs would overestimate the remaining
+    // time, because the longest jobs start first.
     let fraction = match batch.instructions {
         0 => f64::from(ended) / f64::from(batch.jobs.max(1)),
         all => batch.replayed_instructions as f64 / all as f64,
@@ -317,7 +321,8 @@ fn progress_text(batch: &v1::BatchRow, elapsed: Duration) -> String {
     format!("{ended} of {}{failures}, about {left:.0} s left", batch.jobs)
 }
 
-/// Returns the exit code of a batch. A divergence takes precedence over other failures, among which the first decides.
+/// Returns the exit code of a batch: that of a divergence if there is one, and otherwise that of the first
+/// job that failed.
 fn combined_exit_code(results: &[FinishedJob]) -> u8 {
     results.iter().map(FinishedJob::exit_code).fold(OK, |all, code| match (all, code) {
         (all, OK) => all,
@@ -400,8 +405,8 @@ fn diff_command(results: &[FinishedJob]) -> Option<String> {
     Some(format!("heddle diff {} {} {}", good.next()?, good.next()?, kept(true).next()?))
 }
 
-/// Returns the JUnit test cases. The class of a case is the label `suite` of its recording. If several recordings have
-/// the same name, their ids are appended.
+/// Returns the JUnit test cases. The class name of a case is the value of its recording's `suite` label. If
+/// several recordings have the same name, their ids are appended to the case names.
 fn test_cases(
     order: &[RecordingId],
     recordings: &HashMap<RecordingId, Recording>,
@@ -417,7 +422,8 @@ fn test_cases(
         (class, if is_shared { format!("{name} {}", id.short()) } else { name.to_string() })
     };
     let ended: HashMap<RecordingId, &FinishedJob> = results.iter().map(|job| (job.id, job)).collect();
-    // List only the finished jobs if several runs share one recording, or if the caller did not pass the recordings.
+    // Usually there is one test case per recording. Use one per finished job instead if several jobs ran on
+    // one recording, or if the caller did not pass the recordings.
     if ended.len() < results.len() || order.is_empty() {
         return results
             .iter()

@@ -105,8 +105,8 @@ fn issue_to(
     make_dir(out)?;
     write(&out.join(KEY), &key.serialize_pem(), true)?;
     write(&out.join(CERTIFICATE), &certificate.pem(), false)?;
-    // Keep an existing bundle that contains this CA. It may list other CAs too, for example during a
-    // rotation.
+    // Keep an existing CA bundle file if it contains this CA. The file may list other CAs too, for example
+    // during a CA rotation.
     if read(&out.join(AUTHORITY)).is_ok_and(|bundle| bundle.contains(authority_pem.trim())) {
         return Ok(());
     }
@@ -213,7 +213,8 @@ fn load_or_create_ca(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
         return Err(coded(USAGE, text));
     }
     if !certificate_path.exists() {
-        // Reuse a key whose certificate is missing, so that the certificates that it signed stay valid.
+        // If the CA's key exists but its certificate is missing, reuse the key, so that the certificates
+        // signed with it stay valid.
         let key = if key_path.exists() {
             read_key(&key_path)?
         } else {

@@ -41,7 +41,8 @@ use tonic::{Code, Status};
 
 /// The name of the file in a cluster's directory that contains its [`ClusterFile`].
 pub const FILE: &str = "cluster.json";
-/// The time within which a standby coordinator, or a successor of the embedded cluster's process, takes over.
+/// The maximum time to wait for a standby coordinator to take over, or for another process to take over the
+/// embedded cluster.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of shards of the embedded cluster. More shards only help to spread leaders over several
 /// replicas.
@@ -68,7 +69,8 @@ pub struct Cluster {
     pub outbox_dir: PathBuf,
     /// The embedded cluster, if this process serves it.
     embedded: Option<Embedded>,
-    /// A shared lock that keeps the embedded cluster running while another process serves it for this one.
+    /// A shared lock that is held while another process serves the embedded cluster. It signals that this
+    /// process still uses the cluster.
     _users: Option<File>,
 }
 
@@ -117,8 +119,8 @@ impl Cluster {
 
     /// Connects to the cluster that `heddle up` runs in `dir`.
     pub fn in_dir(dir: &Path) -> Result<Cluster> {
-        // The path must be absolute, because QEMU has another working directory and opens its ring buffer
-        // below this one.
+        // The path must be absolute, because QEMU opens a ring buffer file below this directory and has a
+        // different working directory.
         let dir = &std::path::absolute(dir)
             .with_context(|| format!("cannot resolve the path {}", dir.display()))?;
         let path = dir.join(FILE);
@@ -143,8 +145,8 @@ impl Cluster {
             .with_timeout(TAKEOVER_TIMEOUT);
         let info = loop {
             let info = coordinator.info(v1::InfoRequest {}).await;
-            // Retry if a standby answered, because it is about to take over. Do not retry if the only address
-            // is unreachable, because that address is probably wrong.
+            // Retry if a standby coordinator answered, because it is about to take over. Do not retry if the
+            // user gave a single address and it is unreachable, because that address is probably wrong.
             let is_one_of_several = each(url).count() > 1;
             let is_taking_over = |status: &Status| {
                 status.code() == Code::Unavailable
@@ -217,8 +219,9 @@ impl Cluster {
             archive: cold::archive(),
         };
         let replica = Replica::start(config)?;
-        // The coordinator must read its jobs from the store before it can be served, but both share the main
-        // socket. The coordinator therefore reaches the store through a second socket.
+        // The coordinator must read its jobs from the store before it can accept requests. The main socket
+        // cannot serve the store yet, because it starts serving both together. The coordinator therefore
+        // reaches the store through a second socket.
         let store_socket = dir.join("store.sock");
         let _ = std::fs::remove_file(&store_socket);
         let store_listener = tokio::net::UnixListener::bind(&store_socket)
@@ -284,7 +287,8 @@ impl Cluster {
         });
         let sole_user_lock = waiting.await;
         if !matches!(sole_user_lock, Ok(Some(_))) {
-            // Hand off the running replays, so that the next process resumes them instead of starting again.
+            // Save the progress of the running replays, so that the process that takes over the cluster
+            // resumes them instead of starting again.
             worker.leave().await;
         }
         replica.leave(false, Duration::from_secs(10)).await;

@@ -1,5 +1,5 @@
-//! Reads the archive on behalf of a replica. The store knows only the numbers of the objects that it needs,
-//! and nothing about buckets.
+//! Reads the archive on behalf of a storage replica. The store crate identifies archived objects only by
+//! number, and this module finds them in the bucket.
 
 use anyhow::{Context, Result};
 use heddle_archive::history::History;
@@ -39,7 +39,7 @@ impl ArchiveReader {
             return Ok(opened.clone());
         }
         let mut archive = heddle_archive::Archive::open(settings)?;
-        // A user is waiting for the replay, so the rate limit does not apply.
+        // Disable the rate limit, because these reads serve replays that a user is waiting for.
         archive.bucket = archive.bucket.with_rate_limit(None);
         let opened = Arc::new(OpenArchive { objects: Objects::new(archive.bucket.clone()), archive });
         *cache = Some((settings.to_vec(), opened.clone()));

@@ -73,7 +73,8 @@ impl Terminal {
     }
 }
 
-/// Reads all of standard input, which each run of a repeated guest then receives. Returns nothing for a terminal.
+/// Reads all of standard input, to send it to each run of a repeated guest. Returns no bytes if standard
+/// input is a terminal.
 pub fn read_piped_input() -> Result<Vec<u8>> {
     let mut input = vec![];
     if !std::io::stdin().is_terminal() {
@@ -102,8 +103,8 @@ async fn stop_on_interrupt(
         }
         if !is_second {
             let _ = stop.send(INTERRUPTED);
-            // `timeout` signals its child and then the child's process group. That must not count as two
-            // interrupts.
+            // The `timeout` program signals its child and then the child's process group, so the signal
+            // arrives twice. Ignore the duplicate.
             tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
             continue;
         }

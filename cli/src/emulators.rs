@@ -8,8 +8,8 @@ use heddle_node::qemu::install::uploaded::pack;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Returns the build name for the value of `--against`. A value that contains `/` is the path of an emulator,
-/// which is uploaded with `labels`. Any other value is already a build name.
+/// Returns the emulator version that the value of `--against` refers to. A value that contains `/` is the
+/// path of an emulator, which is uploaded with `labels`. Any other value already names a version.
 pub async fn resolve(
     cluster: &Cluster,
     against: Option<String>,

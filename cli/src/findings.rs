@@ -10,7 +10,7 @@ use heddle_proto::finding::{Cause, Classification, Finding};
 use heddle_proto::v1;
 use heddle_proto::wire::notes;
 
-/// Returns all notes whose keys start with `prefix`.
+/// Returns all of the coordinator's notes (metadata entries) whose keys start with `prefix`.
 async fn notes(coordinator: &Connection, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
     heddle_archive::catalog::read_notes(coordinator, prefix).await.map_err(readable_error)
 }

@@ -30,7 +30,8 @@ const RESULT_FIELDS: [&str; 4] = [RecordingView::RESULT, "proved_by", "proved_un
 /// The criteria that choose and order the objects of a listing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Query<'a> {
-    /// The name of the only object to keep. If several objects have this name, the last in order is kept.
+    /// If set, only the object with this name is listed. If several objects have this name, the last in the
+    /// sort order is listed.
     pub name: Option<&'a str>,
     /// The selector that the objects must match.
     pub selector: Option<&'a Selector>,
@@ -71,7 +72,7 @@ impl Query<'_> {
 
 /// Sorts `views` by the JSON field `key`. Views without the field come first.
 fn sorted<V: View>(views: Vec<V>, key: &str) -> Result<Vec<V>> {
-    /// This key is valid even if no view has it, because no recording may have been verified yet.
+    /// Always accept this key, because all views lack it until a recording has been verified.
     const LAST_VERIFIED: &str = "proved_unix_ms";
     let key = if key == "last-proved" { LAST_VERIFIED } else { key };
     let mut keyed: Vec<(Value, V)> = views.into_iter().map(|view| (view.field(key), view)).collect();
@@ -131,7 +132,7 @@ pub async fn recordings(
             Err(error) if is_denied(&error) => {
                 output::eprint_line(format_args!("heddle: replay results are omitted: {error:#}"));
             }
-            // Listing recordings must work while the coordinator is down.
+            // Ignore the error, because listing recordings must work while the coordinator is down.
             _ => {}
         }
     }
@@ -153,7 +154,8 @@ pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) 
     Ok(())
 }
 
-/// Reads the coordinator's notes under `prefix` for at least the recordings in `views`.
+/// Reads the replay results that the coordinator stores under the key prefix `prefix`. The result covers the
+/// recordings in `views`, and possibly others.
 async fn replay_notes(
     cluster: &Cluster,
     prefix: &str,
@@ -210,7 +212,8 @@ async fn jobs_in_batch(cluster: &Cluster, batch: &str) -> Result<Vec<v1::JobRow>
     }
 }
 
-/// Returns the names of at least these recordings, except those that were deleted or cannot be read.
+/// Returns the names of these recordings, and possibly of others. Deleted and unreadable recordings are
+/// omitted.
 async fn recording_names(
     store: &StoreClient,
     ids: BTreeSet<RecordingId>,
@@ -316,7 +319,8 @@ mod tests {
     use super::*;
     use crate::exit::exit_code;
 
-    /// Applies `query` to four nodes, and returns the slots of those that remain, or the exit code.
+    /// Applies `query` to four nodes. Returns the slot counts of the nodes that it selects, or the exit code
+    /// if it fails.
     fn slots(query: Query) -> Result<Vec<u32>, u8> {
         let node = |(name, slots): (&str, u32)| {
             v1::NodeRow { name: name.into(), slots, ..Default::default() }.into()

@@ -16,8 +16,9 @@ use tokio::process::{Child, Command};
 
 /// The default number of shards of a new store.
 pub const DEFAULT_SHARDS: u32 = 4;
-/// The default lease duration in milliseconds. A dead connection is detected after 6 s (see
-/// `heddle_link::channel`), and a live node must have time to reconnect before its lease expires.
+/// The default duration of a node's lease on a task, in milliseconds. It takes 6 s to detect a dead
+/// connection (see `heddle_link::channel`), so the lease must be longer to give a live node time to
+/// reconnect.
 pub const DEFAULT_LEASE_MS: u64 = 10_000;
 
 /// The subdirectory of a cluster's directory that holds its TLS credentials.
@@ -269,7 +270,8 @@ impl LocalCluster {
     }
 }
 
-/// Fails if starting the cluster would overwrite a file that was not written by an earlier start.
+/// Fails if starting the cluster would overwrite a file that Heddle did not write when it started the cluster
+/// earlier.
 fn refuse_foreign_files(config: &LocalConfig) -> Result<()> {
     let mut overwritten = vec![];
     let replicas = (1..=config.replicas).map(|id| format!("replica-{id}"));

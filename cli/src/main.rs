@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The store's buffers are large and short-lived. glibc's allocator returns each buffer to the kernel, and
-/// the resulting page faults cost an eighth of the append throughput.
+/// The store allocates large, short-lived buffers. glibc's default allocator would return each buffer to the
+/// kernel, and the resulting page faults would cost an eighth of the append throughput.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

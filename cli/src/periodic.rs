@@ -20,8 +20,8 @@ pub async fn run_periodically(
     let mut first_failure = OK;
     loop {
         let result = tokio::select! {
-            // Poll `once` first: if it is waiting for a batch, it handles the signal itself and prints how to
-            // resume.
+            // Poll `once` before the signal. If `once` is waiting for a batch, it handles the signal itself
+            // and prints how to resume waiting.
             biased;
             result = once() => result,
             () = &mut stop => Ok(INTERRUPTED),

@@ -45,7 +45,7 @@ impl Replacement {
             let (file, path) = (File::create(target)?, target.to_path_buf());
             return Ok(Replacement { file, path, target: target.into(), method: Method::Direct, _dir: None });
         }
-        // A rename would ignore that the file is write-protected.
+        // Fail if the target is write-protected, because the later rename would replace it regardless.
         File::options().write(true).open(target)?;
         let dir = fs::canonicalize(target).unwrap_or_else(|_| target.into()).with_file_name(".");
         remove_abandoned(&dir);
@@ -104,11 +104,11 @@ impl Replacement {
             Method::Rename => self.file.sync_all()?,
         }
         match fs::rename(&self.path, &self.target) {
-            // The target is a mount point, as a file that is mounted into a container is.
+            // A rename cannot replace a mount point, such as a file that is mounted into a container.
             Err(error) if error.kind() == ErrorKind::ResourceBusy => return self.copy(),
             renamed => renamed?,
         }
-        // Not every directory can be opened or synced.
+        // Ignore errors, because not every directory can be opened or synced.
         let _ = File::open(self.path.with_file_name(".")).and_then(|dir| dir.sync_all());
         Ok(())
     }
@@ -148,7 +148,8 @@ fn create_temporary(dir: &Path) -> io::Result<(File, PathBuf)> {
     loop {
         let path = dir.join(format!("{PREFIX}{:016x}{SUFFIX}", rand::random::<u64>()));
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        // On a file system without locks, `remove_abandoned` removes nothing.
+        // Ignore a failure to lock. On a file system without locks, `remove_abandoned` removes nothing, so
+        // the file is safe.
         let _ = file.lock();
         // Another process may have removed the file before it was locked.
         if path.try_exists()? {

@@ -140,9 +140,10 @@ fn check_urls<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<()> {
 
 /// Listens on `address`.
 ///
-/// A parent process keeps the port reserved, so with `with_parent` the socket shares the port, and on
-/// loopback it accepts only the same user. Otherwise the port is exclusive, because two components on one
-/// port would split its connections.
+/// With `with_parent`, the parent process keeps the port bound to reserve it, so the socket must allow
+/// sharing the port. On loopback, such a socket accepts connections only from the same user. Without
+/// `with_parent` the port is exclusive, because two components that shared a port would each receive some of
+/// its connections.
 fn bind(address: SocketAddr, with_parent: bool) -> Result<Listener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

@@ -70,7 +70,8 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     ensure!(first["archived"]["is_here"] == false, "the recording is still on the replicas' disks: {first}");
     let bytes = bytes_in(&url).await?;
 
-    // The baseline's input includes the blocks of the stored QEMU, because the archive contains them too.
+    // Give the baseline compressor the blocks of the stored QEMU binary too, because the archive also
+    // contains them.
     let blocks = dir.path().join("blocks");
     let instructions = write_blocks(&client, &blocks).await?;
     copy(&mut rows, &command, &blocks, (sent, pushed), dir.path())?;

@@ -114,7 +114,7 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
     let all = recordings.len() as f64;
     let name = |metric: &str| format!("{metric}, {count} recordings of 10 M instructions");
     rows.row(&name("CPU of a batch"), batch.cpu, "bare replays", bare * all, "s", "<= 1.15");
-    // The two nodes occupy two cores, so double the wall-clock time.
+    // Double the wall-clock time to get core-seconds, because the two nodes occupy two cores.
     rows.row(&name("two cores for a batch"), batch.wall * 2.0, "bare replays", bare * all, "s", "<= 1.15");
     hyperqueue(rows, dir, command, &recordings, batch.wall)?;
     spans(rows, dir, &client, &guest).await?;
@@ -166,7 +166,7 @@ fn hyperqueue(
     Ok(())
 }
 
-/// Measures the fixed overhead of each span of a parallel replay.
+/// Measures the fixed overhead that each span (section of a recording) adds to a parallel replay.
 async fn spans(rows: &mut Rows, dir: &Path, client: &Cluster, guest: &str) -> Result<()> {
     const SPANS: u32 = 32;
     // Make the guest run 64 times as long.

@@ -36,7 +36,8 @@ pub async fn run(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()
 }
 
 async fn recordings(rows: &mut Rows, dir: &Path, many: u64) -> Result<()> {
-    // Use the default lease, with which the coordinator checks the open recordings every 5 s.
+    // Use the default lease duration, so that the coordinator checks the open recordings every 5 s, as in
+    // production.
     let config = LocalConfig { lease_ms: DEFAULT_LEASE_MS, ..crate::cluster_config(dir, 1) };
     let cluster = LocalCluster::start(config).await?;
     let store = Cluster::in_dir(dir)?.store;

@@ -1,8 +1,8 @@
 //! The benchmarks of `heddle bench`. Each figure is a ratio to a baseline that is measured in the same run.
 //!
-//! They are a separate program, which `heddle` executes, so that users do not have to build the baselines'
-//! clients.
-//! The names of rows and baselines appear in the JSON output, so they stay the same between releases.
+//! The benchmarks are a separate program, which `heddle` executes, so that users do not have to build the
+//! clients for etcd and NATS. The names of rows and baselines appear in the JSON output, so they must stay
+//! the same between releases.
 #![forbid(unsafe_code)]
 
 pub mod archive;
@@ -133,9 +133,9 @@ impl Rows {
         });
     }
 
-    /// Adds a row for pairs of runs that executed concurrently, with the median of each side and the median
-    /// ratio. The row also lists all pairs and the quartiles of their ratios, which show how noisy the result
-    /// is.
+    /// Adds a row for pairs of concurrent runs, each with one run of Heddle and one of the baseline. The row
+    /// has the median of each and the median ratio. It also lists all pairs and the quartiles of their
+    /// ratios, which show how noisy the result is.
     pub fn pairs(&mut self, name: &str, pairs: &[(f64, f64)], peer: &str, unit: &str, target: &str) {
         let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.iter().copied().unzip();
         let ratios: Vec<f64> = pairs.iter().map(|(ours, theirs)| ours / theirs.max(1e-9)).collect();

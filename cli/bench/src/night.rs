@@ -1,5 +1,5 @@
-//! Simulates a night of Linux boots, and compares the store's cost per memory page at the end of the night
-//! with the cost at the start.
+//! Simulates the Linux boots of a nightly test run, and compares the store's cost per memory page for the
+//! last boots with that for the first.
 
 use super::Rows;
 use super::cost::{cluster_cpu_seconds, wait_until_cluster_idle};

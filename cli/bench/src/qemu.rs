@@ -25,7 +25,7 @@ const CHUNK_ROW_BYTES: u64 = 128;
 /// The number of events to add to a chunk between two checks of its size.
 const EVENTS_PER_SIZE_CHECK: usize = 1 << 12;
 
-/// The prefix of the kernel arguments that marks the guest with a long log. This guest runs at 128 ns per
+/// The kernel argument prefix that selects the guest which produces a long log. This guest runs at 128 ns per
 /// instruction, so that its timer fires often.
 const LONG_LOG: &str = "long-log";
 

@@ -126,8 +126,8 @@ pub(crate) async fn append(
 ) -> Result<(Vec<f64>, RecordingId, Hash, u64)> {
     let id = RecordingId(rand::random());
     let epoch = store.open(id, b"bench", b"{}", false).await?.epoch;
-    // The first chunk locates the leader. If the stream reaches another replica or the leader changes, a new
-    // stream resends the unacknowledged chunks.
+    // The first chunk is sent to find the leader. If the stream reaches a replica that is not the leader, or
+    // the leader changes, a new stream resends the unacknowledged chunks.
     let mut chain = Chain::new(id, load)?;
     let first = chain.next();
     let mut pending = VecDeque::from([(Instant::now(), first)]);
@@ -188,7 +188,8 @@ pub(crate) async fn append(
             },
         };
         ensure!(attempt < 50, "cannot append after 50 leader changes: {status}");
-        // Make a unary call, because its refusal tells the client which replica is the leader.
+        // Make a non-streaming call. A replica that refuses such a call names the leader, and the client
+        // remembers it.
         store.get(id).await?;
         store.redirect(id, tried, &status);
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 const POLLED_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The size of a recording's log and packs, by where they are stored.
+/// The size of a recording's log and packs (groups of data blocks), split by storage location.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cost {
     /// The bytes on each replica's disk.
@@ -32,7 +32,8 @@ impl Cost {
         self.unarchived += if is_archived { 0 } else { bytes };
     }
 
-    /// Measures a recording's log, and those of its packs for which `include_pack` returns true.
+    /// Returns the size of a recording's log, plus the size of each of its packs for which `include_pack`
+    /// returns true.
     pub async fn measure(
         store: &StoreClient,
         row: &v1::RecordingRow,
@@ -48,7 +49,8 @@ impl Cost {
         Ok(cost)
     }
 
-    /// Measures each recording. A pack that several recordings share counts only for the first of them.
+    /// Returns the size of each recording. A pack that several recordings share counts only for the first of
+    /// them.
     pub async fn measure_each(
         store: &StoreClient,
         recordings: impl Iterator<Item = &Recording>,
@@ -70,7 +72,7 @@ impl Cost {
     }
 }
 
-/// Returns how many of the leading `sizes` fit into `capacity` bytes together.
+/// Returns how many of `sizes`, taken from the start, fit into `capacity` bytes together.
 pub fn count_fitting(sizes: impl Iterator<Item = u64>, mut capacity: u64) -> usize {
     sizes.map_while(|bytes| capacity.checked_sub(bytes).map(|left| capacity = left)).count()
 }
@@ -90,7 +92,7 @@ pub async fn show_progress(
         let (mut index, mut partial_bytes) = (0, 0);
         while let Some(&(id, bytes)) = waiting.get(index).filter(|_| index < POLLED_MAX) {
             let cost = async { Cost::measure(store, &store.get(id).await?, |_| true).await };
-            // Ignore errors here, because the batch reports them.
+            // Ignore errors here, because the batch that transfers the recordings reports them.
             match cost.await.map_or(0, |cost| cost.moved_by(step)) {
                 0 => finished_bytes += waiting.remove(index).map_or(0, |(_, bytes)| bytes),
                 left => (index, partial_bytes) = (index + 1, partial_bytes + bytes.saturating_sub(left)),

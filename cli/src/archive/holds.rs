@@ -14,16 +14,18 @@ use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
 use std::time::Duration;
 
-/// The maximum time to wait for the nodes' next result.
+/// The maximum time to wait for the worker nodes to finish updating the next recording.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes a new archive entry for each of the recordings that is archived. No data is moved or evicted.
+/// Rewrites the archive entry (the stored labels and metadata) of each archived recording in `ids` whose
+/// entry is out of date. No recording data is moved or evicted.
 pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()> {
     let outdated = outdated(cluster, ids).await?;
     if outdated.is_empty() {
         return Ok(());
     }
-    // Prefer the nodes, because they have the archive's credentials and this machine may not.
+    // Let the worker nodes write the entries if possible, because they have the archive's credentials and
+    // this machine may not.
     let nodes = listing::nodes(cluster).await?;
     if nodes.iter().any(|node| node.state == "ready" && node.builds.iter().any(|build| build == ARCHIVER)) {
         let error = push_on_nodes(cluster, &outdated).await?;
@@ -49,7 +51,8 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
         let recording = Recording::from_row(cluster.store.get(*id).await?)?;
         let row = &recording.row;
         let mut is_outdated = row.archived.is_some() && !is_current(row);
-        // After a rollback or a restore from a backup, the archive can have entries that the row does not know of.
+        // After the cluster was rolled back or restored from a backup, its catalog row may not reflect the
+        // entries in the archive. So ask a replica to check the archive itself.
         if !is_outdated && can_probe {
             let reply =
                 probe(cluster, v1::ProbeArchiveRequest { recording: id.to_vec().into(), objects: vec![] })

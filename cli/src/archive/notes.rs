@@ -1,4 +1,5 @@
-//! Copies results and accepted findings between the cluster and an archive or a backup.
+//! Copies notes, the metadata entries that hold job results and accepted findings, between the cluster and an
+//! archive or a backup.
 
 use crate::output;
 use anyhow::Result;
@@ -7,8 +8,8 @@ use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
 use std::collections::HashSet;
 
-/// Returns the key under which the cluster stores the sequence number of the last notes object that it wrote
-/// to `archive`.
+/// Returns the metadata key that holds a sequence number: that of the last notes object that the cluster
+/// wrote to `archive`.
 fn last_written_key(archive: &Archive) -> String {
     format!("{ARCHIVE}notes/{}", archive.settings.owner)
 }
@@ -22,8 +23,8 @@ pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     Ok(all)
 }
 
-/// Imports the notes in `bucket` that the cluster does not have. Existing notes are kept because they are
-/// newer. Prints a warning and returns false if the bucket's newest notes are damaged.
+/// Imports the notes in `bucket` that the cluster does not have. If both have a note, the cluster keeps its
+/// own, which is newer. Prints a warning and returns false if the bucket's newest notes are damaged.
 pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
     let known: HashSet<String> = read_from_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
@@ -40,8 +41,8 @@ pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
     Ok(damage.is_none())
 }
 
-/// Imports notes that this cluster wrote but lost when it was restored from an older copy. Otherwise the next
-/// [`save`] would overwrite them.
+/// Imports notes that this cluster wrote to the archive, but then lost because the cluster was restored from
+/// an older copy. Without this import, the next [`save`] would remove them from the archive too.
 pub async fn import_forgotten(catalog: &Catalog, archive: &Archive) -> Result<()> {
     let Some((number, owner)) = notes::current(&archive.bucket).await? else { return Ok(()) };
     let last_written: Option<u64> = catalog.note(&last_written_key(archive)).await?;

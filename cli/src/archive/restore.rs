@@ -120,8 +120,9 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     })
     .await;
     counts.is_incomplete |= !has_notes;
-    // The store lists these recordings as archived, but their entries are gone. Another owner deleted them,
-    // or this cluster did before it was rolled back.
+    // The store lists these recordings as archived, but the archive has no entries for them. Either another
+    // cluster deleted the entries while it owned the archive, or this cluster deleted them and was then
+    // rolled back.
     let backups = catalog.reachable_backups().await?;
     for (id, _) in without_entry.into_iter().filter(|(_, generation)| generation.is_some()) {
         counts.add(&id.short(), verify(catalog, &archive, &backups, id).await.map(|_| Outcome::Restored));
@@ -140,7 +141,8 @@ async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive
             let mut archive = Archive { bucket: bucket.clone(), settings };
             if !takes_back || archive.ownership().await? != Ownership::Fenced {
                 archive.ensure_ours().await?;
-                // After a rollback, the cluster may not remember its latest epoch.
+                // A cluster that was rolled back may have forgotten its latest ownership epoch, so read the
+                // epoch from the archive.
                 let epoch = owner::newest(&bucket).await?.map_or(0, |owner| owner.epoch);
                 archive.settings.epoch = archive.settings.epoch.max(epoch);
                 return catalog.set_note(NOTE, &archive.settings).await.map(|()| archive);
@@ -149,8 +151,8 @@ async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive
         }
         Some(settings) => {
             let text = format!(
-                "this cluster's archive is at {}. If {url} is a copy of it, run `heddle archive set {url}`; to copy \
-                 recordings from there, run `heddle restore {url}`",
+                "this cluster's archive is at {}. If {url} is a copy of that archive, run `heddle archive set {url}`; to copy \
+                 recordings from {url}, run `heddle restore {url}`",
                 settings.url
             );
             return Err(coded(USAGE, text));
@@ -202,8 +204,8 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
 async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> Result<Vec<EntryName>> {
     let (mut selected, mut emulators, mut needs_emulators) = (vec![], vec![], false);
     for name in names {
-        // A damaged entry cannot be matched but may be wanted. Select it, so that the restore reports the
-        // damage.
+        // The selector cannot be evaluated on a damaged entry, but the user may want its recording. Select
+        // the entry, so that the restore reports the damage.
         let Ok(entry) = entries::read_one(bucket, &name).await else {
             selected.push(name);
             continue;
@@ -233,7 +235,7 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
     Ok(selected)
 }
 
-/// Calls `restore` with the history and the current entry of each recording.
+/// Calls `restore` for each recording, with all of its archive entries and with the current one.
 async fn restore_each(
     bucket: &Bucket,
     names: &[EntryName],
@@ -252,7 +254,7 @@ async fn restore_each(
             let outcome = restore(&history, name, entry).await?;
             if history.damage().is_some() && matches!(outcome, Outcome::Restored) {
                 is_incomplete = true;
-                output::eprint_line(format_args!("heddle: {description} is restored from an older entry, so check its labels and legal hold: {damage}"));
+                output::eprint_line(format_args!("heddle: {description} was restored from an older entry (an earlier version of its metadata), so check its labels and legal hold: {damage}"));
             }
             anyhow::Ok(outcome)
         }
@@ -270,8 +272,8 @@ async fn restore_each(
     drop(progress);
     let restored = counts.restored;
     for (id, description, error, restored_before) in failures {
-        // Retry, because a recording that was restored later may have supplied an intact copy of a shared
-        // pack.
+        // If other recordings were restored after this failure, try again. One of them may have supplied an
+        // intact copy of data that it shares with the failed recording.
         counts.add(&description, if restored_before < restored { restore(id).await.1 } else { Err(error) });
     }
     Counts { is_incomplete, ..counts }

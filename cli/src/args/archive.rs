@@ -16,7 +16,8 @@ pub enum Archive {
     Set(Set),
     /// Move recordings from the replicas' disks to the archive.
     ///
-    /// A recording leaves the disks only after every running replica has shown that it can read the archive.
+    /// A recording is removed from the disks only after every running replica has confirmed that it can read
+    /// the archive.
     Push {
         /// The recordings to archive.
         #[command(flatten)]
@@ -48,8 +49,9 @@ pub enum Archive {
     Apply(Apply),
     /// Shrink the archive by compressing similar recordings together.
     ///
-    /// Compresses each newly archived recording against the first run of the same guest, and reads the result back
-    /// before it deletes the original. You can interrupt the command at any time.
+    /// Stores each newly archived recording as its differences from the first recording of the same guest.
+    /// Heddle reads the compressed copy back before it deletes the original. You can interrupt the command at
+    /// any time.
     Compact {
         /// zstd compression level, from 1 to 22.
         #[arg(long, default_value_t = heddle_archive::compact::DEFAULT_LEVEL, value_parser = clap::value_parser!(i32).range(1..=22))]
@@ -103,9 +105,10 @@ pub struct Set {
     /// disks.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub quota: Option<u64>,
-    /// Use the location even if it lacks data or the replicas cannot read it.
+    /// Use the location even if it lacks archived data or the replicas cannot read it.
     ///
-    /// Use this option after the archive was lost. Heddle restores the missing data from backups where possible.
+    /// Use this option after the archive was lost. Heddle restores the missing data from backups where
+    /// possible.
     #[arg(long)]
     pub force: bool,
 }
@@ -128,7 +131,7 @@ pub struct Apply {
     #[arg(long, value_name = "DURATION", value_parser = values::retention)]
     #[arg(required_unless_present_any = ["after", "max_local_size"])]
     pub keep: Option<Duration>,
-    /// Compact the archive afterwards.
+    /// Compact the archive after applying the policy, like `heddle archive compact`.
     #[arg(long)]
     pub compact: bool,
     /// Keep running, and apply the policy again at this interval, such as 1h.
@@ -162,7 +165,8 @@ pub struct Backup {
     /// Also read the whole backup, and replace corrupt data with the cluster's copy.
     #[arg(long)]
     pub verify: bool,
-    /// Continue a backup that another cluster created. That cluster's recordings stay in the backup.
+    /// Take over a backup that another cluster created, and add to it. That cluster's recordings stay in the
+    /// backup.
     #[arg(long)]
     pub take_over: bool,
     /// Also delete unreferenced objects, and recordings that the cluster does not have, from the backup. Recordings
@@ -180,7 +184,8 @@ pub struct Restore {
     /// Restore only the recordings that match this selector, such as name=boot-7. Job results are then not restored.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
-    /// Also restore deleted recordings that are still in the bucket, for example because of an object lock.
+    /// Also restore deleted recordings whose data is still in the backup or archive, for example because an
+    /// object lock prevented its removal.
     #[arg(long)]
     pub include_deleted: bool,
 }

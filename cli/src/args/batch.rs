@@ -22,8 +22,8 @@ pub struct BatchSelection {
     pub scheduling: Scheduling,
 }
 
-/// The options that control how work shares the nodes. By default, users get equal shares, and so do the batches of
-/// one user.
+/// The options that control how jobs share the worker nodes. By default, each user gets an equal share, which
+/// is divided equally among that user's batches.
 #[derive(ClapArgs, Debug, Clone, Default)]
 pub struct Scheduling {
     /// Scheduling priority. Jobs and batches with a higher priority run first.
@@ -42,9 +42,11 @@ pub struct WaitFor {
     /// Write a JUnit XML report with one test case per recording.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
-    /// With 0, print preliminary findings without waiting for the batch's hunts.
+    /// Use 0 to print preliminary findings without waiting for the hunts, the jobs that locate each
+    /// divergence.
     ///
-    /// Any other value waits for the hunts. Their number was fixed by `heddle replay --max-hunts`.
+    /// With any other value, the command waits for all hunts. It cannot change their number, which `heddle
+    /// replay --max-hunts` set when the batch was submitted.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20)]
     pub hunts: usize,
     /// Stop waiting after this time, such as 90s or 10m. The batch keeps running.
@@ -80,7 +82,7 @@ pub struct Accept {
     pub kind: Kind,
     /// Name of the batch, as listed by `heddle get batches`.
     pub name: String,
-    /// Withdraw the acceptance, so that these findings fail later batches again.
+    /// Undo an earlier `heddle accept`, so that this batch's findings fail later batches again.
     #[arg(long)]
     pub undo: bool,
 }

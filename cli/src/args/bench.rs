@@ -46,7 +46,7 @@ pub struct BenchMachine {
     /// Number of times to repeat each measurement. The median is reported.
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Run one workload as a child process of the benchmark.
+    /// Run a single workload. The benchmark passes this option to its own child processes.
     #[arg(long = "one", hide = true)]
     pub one: Option<String>,
 }
@@ -57,7 +57,7 @@ pub struct BenchQemu {
     /// Run only this part of the benchmark (repeatable). By default, all parts run.
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("recording").help("Overhead of recording and replay, compared with plain QEMU"),
-        PossibleValue::new("spans").help("Speedup from replaying spans in parallel"),
+        PossibleValue::new("spans").help("Speedup from replaying sections of one recording in parallel"),
         PossibleValue::new("many").help("Speedup from replaying several recordings at the same time"),
         PossibleValue::new("stored").help("Stored size of a long log"),
     ])]
@@ -92,30 +92,31 @@ pub struct BenchStore {
         PossibleValue::new("many").help("Many recordings that are written at the same time"),
         PossibleValue::new("open").help("Time to restart a replica of a large store, and to seek in it"),
         PossibleValue::new("grown").help("A large store, compared with a small one"),
-        PossibleValue::new("night").help("Cost of storing memory pages over a night of Linux boots"),
+        PossibleValue::new("night").help("Cost of storing memory pages as the Linux boots of a nightly test run accumulate"),
     ])]
     pub part: Vec<String>,
     /// Number of seconds to measure each workload, after one second of warm-up.
     #[arg(long, default_value_t = 8.0)]
     pub seconds: f64,
-    /// In the part `peers`, run only the workload with this payload size in KiB.
+    /// In the `peers` benchmark, run only the workload with this payload size in KiB.
     #[arg(long = "payload-kib", alias = "load", value_name = "KIB")]
     pub load: Option<usize>,
-    /// Number of recordings that the part `many` writes at the same time.
+    /// Number of recordings that the `many` benchmark writes at the same time.
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub recordings: u64,
-    /// Number of log chunks in the store that the part `open` opens.
+    /// Number of log chunks in the store that the `open` benchmark restarts.
     #[arg(long, default_value_t = 1_000_000, value_name = "COUNT")]
     pub chunks: u64,
-    /// Number of recordings in the large store of the part `grown`.
+    /// Number of recordings in the large store of the `grown` benchmark.
     #[arg(long = "stored-recordings", alias = "listed", default_value_t = 20_000, value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u64).range(200..))]
     pub listed: u64,
-    /// Size in GiB of the large store of the part `grown`, on each of its three replicas.
+    /// Size in GiB of the large store of the `grown` benchmark, on each of its three replicas.
     #[arg(long = "stored-gib", alias = "gib", default_value_t = 4, value_name = "GIB")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub gib: u64,
-    /// Number of Linux boots that the part `night` simulates. Their memory pages are mostly zeros, to save disk space.
+    /// Number of Linux boots that the `night` benchmark simulates. Their memory pages are mostly zeros, to
+    /// save disk space.
     #[arg(long, default_value_t = 500, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(20..))]
     pub boots: u64,
 }
@@ -149,7 +150,7 @@ pub struct BenchFleet {
 /// The arguments of `heddle bench archive`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchArchive {
-    /// Kernels of the guest. The boots cycle through them.
+    /// Kernels of the guest. Successive boots use these kernels in turn.
     #[arg(long, value_name = "FILE", default_value = "target/guests/vmlinuz", num_args = 1..)]
     pub kernel: Vec<PathBuf>,
     /// Initial RAM disk of the guest, as created by `tests/linux-guest`.

@@ -58,8 +58,8 @@ pub struct Up {
     /// Let the nodes run replays with an injected fault (`--against +flip:...`). Use this only for tests and demos.
     #[arg(long = "allow-fault-injection", alias = "offer-planted")]
     pub allow_fault_injection: bool,
-    /// Let the nodes run QEMU programs that users upload with --against, if their labels match this selector. The
-    /// selector `emulator` matches all uploads.
+    /// Let the nodes run a QEMU program that a user uploads with --against, if the program's labels match
+    /// this selector. The selector `emulator` matches all uploads.
     #[arg(long = "allow-emulators", alias = "emulators", value_name = "SELECTOR")]
     pub emulators: Option<Selector>,
     /// QEMU program for the nodes to use (repeatable). Defaults to every QEMU on the PATH.
@@ -92,8 +92,8 @@ pub enum Serve {
         /// Id and URL of a replica. For a new cluster, repeat the option for every replica, including this one.
         #[arg(long = "peer", value_name = "ID=URL", required = true)]
         peers: Vec<String>,
-        /// URL at which others reach this replica, if no --peer has its id. The replica then joins the existing cluster
-        /// that the --peer options list.
+        /// URL at which others reach this replica. Applies only if --peer does not list this replica, which
+        /// then joins the existing cluster of the listed peers.
         #[arg(long, value_name = "URL")]
         address: Option<String>,
         /// Number of shards (independent Raft groups) in the store. It is fixed when the cluster is created.
@@ -101,15 +101,16 @@ pub enum Serve {
         shards: u32,
         /// Join an existing cluster through the replica at this URL.
         ///
-        /// Give only this replica in --peer, and run `heddle replica add` to complete the join. The cluster id and the
-        /// number of shards are taken from the cluster.
+        /// List only the new replica in --peer, and run `heddle replica add` to complete the join. The
+        /// cluster id and the number of shards are taken from the cluster.
         #[arg(long, value_name = "URL")]
         join: Option<String>,
         /// Rejoin as a new member after losing the data directory, and copy the data from the other replicas. Has no
         /// effect if the directory contains data.
         #[arg(long)]
         replace: bool,
-        /// Start from a copied data directory without waiting for all other replicas to approve it.
+        /// Start from a copy of a data directory, without waiting for all other replicas to confirm that the
+        /// copy is up to date.
         ///
         /// Use this only if the replica has written nothing since the copy was made.
         #[arg(long)]
@@ -134,8 +135,8 @@ pub enum Serve {
         lease_ms: u64,
         /// Enable failover: wait while another coordinator is active, and take over if its heartbeats stop.
         ///
-        /// Pass this option to every coordinator, and give nodes and clients all of their URLs, separated by commas.
-        /// Without it, a new coordinator takes over immediately.
+        /// Pass this option to every coordinator, and give nodes and clients the URLs of all coordinators,
+        /// separated by commas. Without this option, a new coordinator takes over immediately.
         #[arg(long)]
         standby: bool,
         /// With --standby, the URL at which others reach this coordinator. Defaults to the --listen address.
@@ -177,11 +178,11 @@ pub enum Serve {
         /// QEMU program to use (repeatable). Defaults to every QEMU on the PATH.
         #[arg(long, value_name = "FILE")]
         qemu: Vec<PathBuf>,
-        /// Run QEMU programs that users upload with --against, if their labels match this selector, such as
-        /// team=compiler.
+        /// Run a QEMU program that a user uploads with --against, if the program's labels match this
+        /// selector, such as team=compiler.
         ///
-        /// The selector `emulator` matches all uploads. Each program runs in a sandbox that has no network and contains
-        /// only the program's own files.
+        /// The selector `emulator` matches all uploads. Each program runs in a sandbox that has no network
+        /// and contains only the program's own files.
         #[arg(long = "allow-emulators", alias = "emulators", value_name = "SELECTOR")]
         emulators: Option<Selector>,
         /// Memory limit in MiB for all running replays together, including their files. Defaults to the memory of the
@@ -200,7 +201,8 @@ pub enum Serve {
 /// The access control options of a server that runs with `--tls`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct AccessArgs {
-    /// Reject certificates that have no role. By default, such a certificate has full access.
+    /// Reject certificates that grant no access role, such as reader or admin. By default, such a certificate
+    /// has full access.
     #[arg(long, env = "HEDDLE_REQUIRE_ROLES", help_heading = ACCESS)]
     pub require_roles: bool,
     /// Serve /metrics to unauthenticated clients too.
@@ -245,7 +247,7 @@ pub enum ReplicaCommand {
         #[command(flatten)]
         wait: MembershipTimeout,
     },
-    /// Allow a drained replica to lead shards again.
+    /// Undo `heddle replica drain`, so that the replica can lead shards again.
     Undrain {
         /// Id of the replica, as listed by `heddle get replicas`.
         id: u64,

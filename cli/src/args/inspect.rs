@@ -12,7 +12,7 @@ pub enum Kind {
     /// Recorded executions of guests.
     #[value(alias = "recording")]
     Recordings,
-    /// Replays, hunts and other work, each on one recording.
+    /// Operations on one recording each, such as a replay or a search for a divergence.
     #[value(alias = "job")]
     Jobs,
     /// Worker nodes, which run the jobs.
@@ -103,7 +103,8 @@ pub struct State {
     /// Treat the address in --memory as virtual, and translate it with the hart's page table.
     #[arg(long, requires = "memory")]
     pub r#virtual: bool,
-    /// Print the state of devices and timers, not only its hashes. JSON and YAML output always includes this state.
+    /// Print the full state of devices and timers, not only a hash for each. JSON and YAML output always
+    /// includes the full state.
     #[arg(long = "devices", alias = "leaves")]
     pub show_devices: bool,
 }
@@ -152,7 +153,7 @@ pub struct Plot {
     /// Image file to write, ending in .svg or .png. In this command, -o means --out and not --output.
     #[arg(short = 'o', long = "out", value_name = "FILE")]
     pub out: PathBuf,
-    /// Accepted like in every other command, but has no effect on the image.
+    /// Has no effect on the image; accepted for consistency with other commands.
     // This replaces the global option with the same id, whose short form would collide with that of `--out`.
     #[arg(long, value_name = "FORMAT", hide = true)]
     pub output: Option<super::Format>,

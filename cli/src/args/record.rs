@@ -1,7 +1,8 @@
 //! The arguments of `record`.
 //!
-//! `record --repeat` starts each run with its own command line, minus the repeat options. It recognizes those options
-//! by name, so a new name or alias in [`Repeat`] must also be added there.
+//! `record --repeat` starts each run as a child process, and passes on its own command line minus the repeat
+//! options. It recognizes those options by name, so a new name or alias in [`Repeat`] must also be added to
+//! `REMOVED_OPTIONS` in `commands/record/repeat.rs`.
 
 use super::{HARTS_MAX, values};
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -136,7 +137,8 @@ pub struct RecordQemu {
     pub command: Vec<String>,
 }
 
-/// Returns the parser of `--roles`. It maps `infer` to its released name, `by-rule`, which the command looks for.
+/// Returns the parser of `--roles`. The parser maps `infer` to the old name `by-rule`, which the command
+/// still uses internally.
 fn roles_parser() -> impl TypedValueParser<Value = String> {
     PossibleValuesParser::new([
         PossibleValue::new("tap").help("Observe the threads with a library that is preloaded into QEMU"),

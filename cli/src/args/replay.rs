@@ -15,10 +15,11 @@ pub struct Replay {
     /// Name or id of the recording.
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
     pub recording: String,
-    /// Split the recording at its snapshots into at most this many spans, and replay them in parallel.
+    /// Split the recording at its snapshots into at most this many spans (sections), and replay them in
+    /// parallel.
     ///
-    /// By default, a single recording is not split. In a batch, Heddle splits the recordings that would otherwise delay
-    /// the end of the batch. Use `heddle index` to add snapshots.
+    /// By default, a single recording is not split. In a batch, Heddle splits the recordings that would
+    /// otherwise delay the end of the batch. Use `heddle index` to add snapshots.
     #[arg(long, value_name = "COUNT")]
     pub spans: Option<u32>,
     /// Replay on this emulator instead of the one that made the recording.
@@ -31,7 +32,8 @@ pub struct Replay {
     /// xN after ICOUNT instructions.
     #[arg(long, value_name = "EMULATOR")]
     pub against: Option<String>,
-    /// Set a label on the QEMU that --against uploads (repeatable). Nodes match it with their --allow-emulators.
+    /// Set a label on the QEMU that --against uploads (repeatable). A node runs that QEMU only if its
+    /// --allow-emulators selector matches the labels.
     #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]
     pub labels: Vec<String>,
     /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
@@ -51,7 +53,8 @@ pub struct Replay {
     /// Stop the batch at the first recording that does not match.
     #[arg(long, requires = "selector", help_heading = BATCH)]
     pub fail_fast: bool,
-    /// Maximum number of divergences whose first differing instruction the cluster finds, shortest recording first.
+    /// Find the first differing instruction for at most this many divergences, starting with the shortest
+    /// recording.
     ///
     /// Divergences that have the same cause are reported as one finding.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]
@@ -101,7 +104,8 @@ pub struct Hunt {
     /// xN after ICOUNT instructions.
     #[arg(long, value_name = "EMULATOR")]
     pub against: Option<String>,
-    /// Set a label on the QEMU that --against uploads (repeatable). Nodes match it with their --allow-emulators.
+    /// Set a label on the QEMU that --against uploads (repeatable). A node runs that QEMU only if its
+    /// --allow-emulators selector matches the labels.
     #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]
     pub labels: Vec<String>,
     /// Compare with a replay in which FILE replaces one of the guest's files (QEMU only, repeatable).
@@ -129,8 +133,9 @@ pub struct Index {
     pub batch: BatchSelection,
     /// Number of snapshots to create, from 1 to 512.
     ///
-    /// Heddle spaces the snapshots so that each span takes about the same time to replay. On the built-in machine they
-    /// fall on multiples of 1,000,000 instructions, and positions that already have a snapshot are skipped.
+    /// Heddle spaces the snapshots so that each span between two snapshots takes about the same time to
+    /// replay. On the built-in machine they fall on multiples of 1,000,000 instructions, and positions that
+    /// already have a snapshot are skipped.
     #[arg(long, default_value_t = 7, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=512))]
     pub snapshots: u32,
     /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a

@@ -78,7 +78,8 @@ fn every_timeout_accepts_seconds_or_a_duration() {
 
 #[test]
 fn no_command_defines_a_flag_twice() {
-    // Clap's own checks run only in builds with debug assertions, so the flags are also compared here.
+    // Checks that no command defines a flag twice. Clap checks this too, but only in builds with debug
+    // assertions.
     fn check(command: &clap::Command) {
         let mut flags = std::collections::HashSet::new();
         for arg in command.get_arguments() {

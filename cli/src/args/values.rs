@@ -1,4 +1,5 @@
-//! Parsers for option values that add rules to the sizes, counts and durations of [`heddle_proto::units`].
+//! Parsers for option values. They build on the size, count and duration parsers of [`heddle_proto::units`],
+//! and add limits.
 
 use heddle_node::delivery::writer::KeepLength;
 use heddle_proto::units::{self, UnitError};
@@ -19,10 +20,10 @@ pub enum ValueError {
     /// The value is not a size, a count or a duration.
     #[error(transparent)]
     Unit(#[from] UnitError),
-    /// The value does not have the form or the range that the text describes.
+    /// The value has the wrong form or is out of range. The field describes a valid value.
     #[error("expected {0}")]
     Expected(&'static str),
-    /// A retention period is a small number without a unit.
+    /// A retention period was given as a small number without a unit, which is probably not meant as seconds.
     #[error("{0} has no unit: write {0}d for days, or {0}s for seconds")]
     MissingUnit(u64),
     /// The value is not a version of the built-in machine.
@@ -107,10 +108,11 @@ pub fn replica_id(text: &str) -> Result<u64, ValueError> {
         Some((_, ordinal)) => ordinal.parse().ok().and_then(|ordinal: u64| ordinal.checked_add(1)),
         None => text.parse().ok(),
     };
-    id.ok_or(ValueError::Expected("a number from 1, or a pod name such as store-0"))
+    id.ok_or(ValueError::Expected("a number of at least 1, or a pod name such as store-0"))
 }
 
-/// Parses the value of `get --sort`. Maps `last-verified` to its released name, which the command looks for.
+/// Parses the value of `get --sort`. Maps `last-verified` to the old name `last-proved`, which the command
+/// still uses internally.
 pub fn sort_field(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(if text == "last-verified" { "last-proved" } else { text }.into())
 }

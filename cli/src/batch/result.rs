@@ -17,20 +17,21 @@ use heddle_proto::{RecordingId, v1};
 use serde::Serialize;
 use serde_json::Value;
 
-/// A passing run is reported if it executes more than this multiple of the instructions of the original recording.
+/// The slowdown threshold. A passing rerun is reported if its instruction count exceeds that of the original
+/// recording by more than this factor.
 const SLOWDOWN_MAX: f64 = 1.25;
 
 /// The output of a job that ran to completion.
 pub enum JobOutput {
     /// The report of a replay.
     Replayed(Box<ReplayReport>),
-    /// The divergence report of a hunt.
+    /// The report of a hunt, which locates a divergence.
     HuntResult(Box<DivergenceReport>),
     /// The icounts of the snapshots that an index job added.
     Indexed(Vec<u64>),
     /// The outcome of a guest's run.
     Ran(Box<Recorded>),
-    /// The result of an archive step.
+    /// The result of pushing, pulling or verifying an archived recording.
     Archived(Archived),
 }
 
@@ -45,13 +46,13 @@ pub enum Exemption {
     Incompatible,
 }
 
-/// A job of a batch that has ended, with details of its recording.
+/// A finished job of a batch, with details of its recording.
 pub struct FinishedJob {
     /// The id of the recording that the job worked on.
     pub id: RecordingId,
     /// The name of the recording, or of the new run if the job recorded a guest.
     pub name: String,
-    /// The recording's label `suite`.
+    /// The value of the recording's `suite` label.
     pub suite: Option<String>,
     /// The number of instructions in the recording.
     pub instructions: u64,
@@ -70,7 +71,8 @@ pub struct FinishedJob {
 /// One line of a batch's JSON output.
 #[derive(Serialize)]
 struct ResultView<'a> {
-    /// This field comes first, so that the fields below replace its keys of the same name.
+    /// The keys that depend on the kind of job. They are serialized first, so that the fields below take
+    /// precedence if a key occurs twice.
     #[serde(flatten)]
     details: Details<'a>,
     /// The recording's name.
@@ -166,7 +168,7 @@ impl FinishedJob {
         }
     }
 
-    /// Sets the exemption according to the findings that affect the job's recording.
+    /// Sets `exemption` if the findings for the job's recording show that its divergence is not a new defect.
     pub fn apply_findings(&mut self, findings: &[Finding]) {
         let relevant: Vec<&Finding> = findings.iter().filter(|finding| finding.affects(self.id)).collect();
         let all =
@@ -191,7 +193,7 @@ impl FinishedJob {
         self.output.as_ref().is_err_and(|error| format!("{error:#}").ends_with(CANCELLED))
     }
 
-    /// Returns the exit code that this job would cause if it were the only one.
+    /// Returns the exit code that the command would have if this were the batch's only job.
     pub fn exit_code(&self) -> u8 {
         match self.exemption {
             Some(Exemption::Accepted) => return OK,
@@ -256,7 +258,7 @@ impl FinishedJob {
                     text += &format!("; repaired {}", counted(archived.mended, "corrupt extent"));
                 }
                 if archived.lacks_emulator {
-                    text += "; its QEMU build is not archived; push the recording again when a node has that build";
+                    text += "; the QEMU version that recorded it is not archived; push the recording again when a node has that QEMU";
                 }
                 Some(text)
             }

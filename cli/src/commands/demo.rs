@@ -193,7 +193,8 @@ impl Demonstration {
         })
     }
 
-    /// Replays the recording in `spans` spans, and fails unless the replay matches.
+    /// Splits the recording into `spans` sections and replays them in parallel. Fails unless the replay
+    /// matches.
     async fn replay(&self, client: &Cluster, spans: u32) -> Result<ReplayReport> {
         let recording = recordings::find(&client.store, NAME).await?;
         let request = Work::new(JobSpec::Replay { spans }).for_recording(&recording, None);
@@ -245,7 +246,8 @@ impl Demonstration {
         })
     }
 
-    /// Kills a node in the middle of a span, to show that the other node takes the span over.
+    /// Kills a node while it replays a span of the recording, to show that the other node takes that span
+    /// over.
     async fn kill_a_node(&mut self, story: &mut Story, client: &Cluster) -> Result<()> {
         // A span takes only a few hundred milliseconds, so it may finish before its node is killed.
         for _ in 0..KILLS_MAX {
@@ -253,7 +255,7 @@ impl Demonstration {
                 return Ok(());
             }
         }
-        bail!("killed a node {KILLS_MAX} times, but no span was ever retried")
+        bail!("killed a node {KILLS_MAX} times, but never interrupted its part of the replay")
     }
 
     /// Starts a replay and kills a node that is working on it. Returns whether a span was retried as a
@@ -289,7 +291,7 @@ impl Demonstration {
         Ok(true)
     }
 
-    /// Replays against an emulator build with an injected fault, and checks that a hunt finds the faulty
+    /// Replays on an emulator with an injected fault, and checks that `heddle hunt` finds the faulty
     /// instruction.
     async fn hunt(
         &mut self,
@@ -342,7 +344,7 @@ impl Demonstration {
     }
 }
 
-/// Counts the checkpoints in `events` by kind and by thread role.
+/// Counts the checkpoint events by kind and by the emulator thread that logged them.
 fn count_checkpoints(events: &[heddle_proto::Event]) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
     let mut counts: BTreeMap<&str, BTreeMap<String, u64>> = BTreeMap::new();
     for event in events.iter().filter(|e| matches!(e.body, heddle_proto::Body::Checkpoint(_))) {
@@ -394,7 +396,8 @@ async fn wait_for_lease(client: &Cluster, job: &str) -> Result<String> {
             let is_started =
                 |task: &&v1::TaskRow| task.state == TaskState::Leased || job.state != JobState::Running;
             if let Some(task) = job.tasks.iter().find(is_started) {
-                // Let the node get well into the span, which takes a few hundred milliseconds.
+                // Wait until the node is partway through its span. Replaying a span takes a few hundred
+                // milliseconds.
                 tokio::time::sleep(Duration::from_millis(60)).await;
                 return Ok(task.node.clone());
             }

@@ -52,7 +52,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
     if let Some(first) = faults.first() {
         eprintln!(
-            "heddle: replayed {} of {} again from power-on after a divergence from a snapshot, because \
+            "heddle: replayed {} of {} again from power-on, because each diverged when started from a snapshot; \
              QEMU does not save the full state of some devices. First divergence: {first}",
             faults.len(),
             counted(job.tasks.len(), "span"),
@@ -115,7 +115,8 @@ async fn replay_within(
         return done;
     }
     cancel.store(true, Ordering::Relaxed);
-    // The thread that monitors QEMU must see the cancellation and stop QEMU before this process exits.
+    // Wait for the cancelled replay to end, so that the thread that monitors QEMU stops QEMU before this
+    // process exits.
     let _ = tokio::time::timeout(CANCEL_TIMEOUT, replay.as_mut()).await;
     Err(coded(TIMEOUT, format!("the replay did not finish within {} s", limit.as_secs())))
 }

@@ -17,8 +17,8 @@ pub struct Pressed {
     pub stops_recording: bool,
 }
 
-/// A decoder of key presses. Ctrl-A escapes a following Ctrl-A or Ctrl-C. Before any other key, Ctrl-A is
-/// itself sent to the guest.
+/// A decoder of key presses. After Ctrl-A, a Ctrl-A or Ctrl-C is sent to the guest literally. If any other
+/// key follows Ctrl-A, both keys are sent.
 #[derive(Debug, Default)]
 pub struct Keys {
     has_escaped: bool,

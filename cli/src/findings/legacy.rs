@@ -1,7 +1,8 @@
-//! Gets findings from a coordinator of release 0.5.0, which does not compute them.
+//! Computes the findings of a batch in the client, if the coordinator runs release 0.5.0 and cannot compute
+//! them.
 //!
-//! A batch's exit code depends on its findings, so during an upgrade the client runs the coordinator's analysis itself.
-//! It does not store the result.
+//! This is needed during an upgrade, because a batch's exit code depends on its findings. The client runs the
+//! same analysis as a current coordinator, but does not store the result.
 
 use crate::batch::result::{FinishedJob, JobOutput};
 use crate::exit::is_denied;
@@ -16,7 +17,8 @@ use heddle_proto::wire::JobKind;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Returns the findings for the results in `results`. Runs up to `hunts` hunts, and stops waiting for them at `deadline`.
+/// Groups the divergences in `results` into findings. Runs hunts to locate up to `hunts` of the divergences,
+/// and stops waiting for the hunts at `deadline`.
 pub async fn findings(
     coordinator: &Connection,
     batch: &str,
@@ -78,7 +80,7 @@ async fn run_hunts(coordinator: &Connection, batch: &str, analysis: &mut Analysi
                 }
             }
             Some(Ok((_, Err(error)))) if is_denied(&error) => {
-                return output::eprint_line(format_args!("heddle: divergences are not hunted: {error:#}"));
+                return output::eprint_line(format_args!("heddle: cannot locate the divergences: {error:#}"));
             }
             // A divergence whose hunt failed is still reported, with less detail.
             Some(_) => {}

@@ -68,8 +68,8 @@ pub(super) async fn run(options: Options) -> Result<()> {
         () = worker.run() => bail!("the node's worker stopped unexpectedly"),
         () = async {
             shutdown_signal().await;
-            // With `--with-parent` the whole cluster is stopping, so no other node can take over the
-            // tasks.
+            // Hand off the running tasks, except with `--with-parent`. In that case the whole cluster is
+            // stopping, so no other node could take them over.
             if !with_parent {
                 worker.leave().await;
             }

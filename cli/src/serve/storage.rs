@@ -22,8 +22,8 @@ use tonic::service::Routes;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time for a graceful shutdown when the parent process is stopping the whole cluster.
 const CLUSTER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A replica whose catalog fails within this time of its start is not restarted, because the catalog was only
-/// just rebuilt.
+/// The minimum uptime after which a replica restarts to rebuild a failed catalog. If the catalog fails
+/// sooner, it was only just rebuilt, so another rebuild would not help.
 const MIN_UPTIME_FOR_RESTART: Duration = Duration::from_secs(30);
 /// The timeout for the replica that `--join` names to answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,8 +58,9 @@ pub(super) async fn run(options: Options) -> Result<()> {
         trust_copy,
         with_parent,
     } = options;
-    // A replica constantly allocates and frees buffers of several megabytes, and the kernel zeroes a
-    // whole huge page even if little of it is used. A failure here only costs performance.
+    // Disable transparent huge pages. A replica constantly allocates and frees buffers of several megabytes,
+    // and the kernel zeroes a whole huge page even if little of it is used. If this call fails, only
+    // performance suffers.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let mut peers = parse_peers(&peers)?;
     // A replica that is missing from `--peer` is not a founding member, so it joins an existing
@@ -184,7 +185,8 @@ async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     };
     let reply = match query.await.with_context(|| format!("cannot query {url} about its cluster")) {
         Ok(reply) => reply.into_inner(),
-        // This is a restart, and the replica that `--join` names may have left the cluster long ago.
+        // This replica has joined before, so it can start without an answer. The replica that `--join` names
+        // may have left the cluster long ago.
         Err(error) if Replica::is_in(&config.dir) => {
             tracing::warn!("{error:#}; continuing with the members that this replica already knows");
             return Ok(config.adopt_cluster()?);
@@ -216,7 +218,7 @@ async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Resul
     let reply = loop {
         match store.replace(config.id, &address).await {
             Err(error @ StoreError::Unavailable(_)) => {
-                tracing::warn!(%error, "waiting for the cluster");
+                tracing::warn!(%error, "the cluster is unavailable; retrying the request to replace the lost replica");
                 backoff.wait().await;
             }
             result => break result.context("cannot replace the lost replica")?,

@@ -39,8 +39,8 @@ const SLICE: u64 = 10_000_000;
 /// The wall-clock time at which an unrecorded guest starts. The value is arbitrary, but fixed so that runs
 /// repeat.
 const EPOCH_NS: i64 = 1_700_000_000_000_000_000;
-/// A kernel command line that runs the initramfs's init script without the line that starts an interactive
-/// shell.
+/// A kernel command line that runs the initramfs's init script, after deleting the script's line that starts
+/// an interactive shell.
 const LINUX_APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/bin/busybox -- sh -c \
 \"/bin/busybox sed /cttyhack/d /init > /run.sh; exec /bin/busybox sh /run.sh\"";
 
@@ -219,8 +219,9 @@ pub fn bare(guest: &Guest, milestone: impl Fn(Milestone)) -> Result<BareRun> {
 /// store to become idle, so that its background work does not affect the next measurement.
 pub struct Recorder {
     client: Cluster,
-    /// Whether to fault in the guest's RAM before the guest runs. The cost of page faults varies by more than
-    /// the overhead of recording, because a hypervisor may reclaim freed memory and have to provide it again.
+    /// Whether to touch all of the guest's RAM before the guest runs, so that page faults are not measured.
+    /// Their cost varies by more than the overhead of recording, because a hypervisor may reclaim freed
+    /// memory and have to provide it again.
     preallocates: bool,
 }
 
@@ -253,7 +254,8 @@ impl Recorder {
         Recorder { client, preallocates: false }
     }
 
-    /// Creates a recorder that preallocates guest RAM, for comparisons that must resolve a few percent.
+    /// Creates a recorder that preallocates guest RAM, which reduces noise enough to measure differences of a
+    /// few percent.
     pub fn preallocating(client: Cluster) -> Recorder {
         Recorder { client, preallocates: true }
     }
@@ -284,7 +286,7 @@ impl Recorder {
         snapshot_every: u64,
         milestone: impl Fn(Milestone) + Copy + Send + Sync + 'static,
     ) -> Result<Recorded> {
-        // The guest gets no input, but the channels stay open as they would with a terminal.
+        // The guest gets no input, but keep the console channels open, as they would be with a terminal.
         let (_typed, input) = mpsc::channel(1);
         let (_stops, stop) = mpsc::unbounded_channel();
         let printed = Arc::new(Mutex::new(vec![]));

@@ -60,8 +60,8 @@ fn report(message: &ChildMessage) {
     }
 }
 
-/// The costs accumulated between milestones. Time spent waiting at a milestone is excluded, except for the
-/// CPU time of background work.
+/// The costs of the stages of a run, which are separated by milestones. Time spent waiting for the parent at
+/// a milestone is excluded, except for the CPU time of background work.
 struct Stages {
     last: Option<(Milestone, Meter)>,
     guest: Cost,
@@ -98,7 +98,8 @@ impl Stages {
 /// Reports a milestone to the parent process, and waits for permission to continue.
 fn reach(milestone: Milestone) {
     let mut stages = STAGES.lock();
-    // The last milestone is reported again whenever the guest prints more text after its final message.
+    // Ignore a repeated milestone. The caller reports the last milestone again whenever the guest prints more
+    // text after its final message.
     if stages.last.as_ref().is_some_and(|(last, _)| *last == milestone) {
         return;
     }

@@ -94,8 +94,8 @@ async fn measure_guest(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> 
     Ok(())
 }
 
-/// Runs a baseline and a measured mode concurrently. Only two run at a time, because more processes would
-/// stretch the run and inflate the cost of the recorder's timer-driven work.
+/// Runs a guest in two modes concurrently: the baseline and the mode to measure. More than two processes
+/// would make each run take longer, and so inflate the cost of the work that the recorder does periodically.
 async fn pair(bench: &Bench<'_>, cluster: &Path, guest: &Guest, modes: [Mode; 2]) -> Result<Pair> {
     let workloads = modes.map(|mode| format!("{}:{mode}", guest.name));
     let outcomes = together(bench.command, cluster, &workloads)?;

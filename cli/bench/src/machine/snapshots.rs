@@ -11,9 +11,9 @@ use heddle_replay_engine::machine::{Exit, Machine, NullHost};
 use heddle_replay_engine::{AsyncQueue, Emulator};
 use std::time::Instant;
 
-/// The numbers of dirty pages to measure. The first is the baseline; it exceeds a core's private cache, which
-/// makes 256 pages cheaper per page. The guest writes to every third page, so the largest number still fits
-/// in 256 MiB.
+/// The numbers of dirty pages to measure. The first number is the baseline, and is too large for a core's
+/// private cache. 256 pages fit in that cache and so cost less per page. The guest writes to every third
+/// page, so the largest number still fits in 256 MiB.
 const PAGES: [u64; 4] = [4096, 16, 256, 16_384];
 /// The total number of pages to save for each entry of [`PAGES`]. It limits the number of snapshots.
 const PAGES_IN_ALL: u64 = 1 << 16;

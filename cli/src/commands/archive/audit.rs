@@ -38,8 +38,8 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
     let mut views: Vec<RecordingView> = selected.iter().map(recording_view).collect();
     add_replay_results(cluster, &mut views).await?;
-    // Failed attempts count as checks too. Otherwise every audit would choose the same unverifiable
-    // recordings.
+    // An audit that failed to verify a recording still counts as a check of that recording. Otherwise every
+    // audit would choose the same unverifiable recordings.
     let attempts = last_attempts(cluster).await?;
     let last_checked = |(view, recording): (&RecordingView, Recording)| {
         let verified = view.verified_unix_ms.unwrap_or(0);
@@ -52,8 +52,8 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     if command.dry_run {
         return recordings::print_dry_run(&sample, "replayed", format);
     }
-    // A coordinator of release 0.5.0 or a full store refuses to record the attempts. The audit is still worth
-    // running.
+    // Storing the audit times fails if the coordinator runs release 0.5.0 or the store is full. Continue
+    // anyway, because the audit is still useful.
     if let Err(error) = record_attempts(cluster, &sample).await {
         output::eprint_line(format_args!(
             "heddle: the next audit may choose the same recordings: {:#}",

@@ -58,7 +58,8 @@ fn to_url(destination: &str) -> Result<String> {
 
 /// Opens this cluster's backup at `url`, or starts a new backup there.
 ///
-/// A backup is recognised by its owner name and not by its URL, because rotated disks share a mount point.
+/// A backup is recognised by the owner name that is stored in it. The URL is not enough, because a user may
+/// mount several backup disks at the same path in turn.
 async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<Archive> {
     let bucket = open(url)?;
     if let Some(archive) = catalog.settings().await?
@@ -88,8 +89,8 @@ async fn open_backup(catalog: &Catalog, url: &str, takes_over: bool) -> Result<A
         let was_ours = known.first().is_some_and(|settings| location::is_same(&settings.url, url));
         check_new_location(&archive, was_ours, takes_over).await?;
     }
-    // Store the owner name in the cluster before claiming the location. After a crash, the cluster must
-    // recognise the owner object that it wrote.
+    // Store the owner name in the cluster before writing it to the backup. In the other order, a crash could
+    // leave a backup that the cluster does not recognise as its own.
     let Settings { owner, .. } = &archive.settings;
     if !known.iter().any(|settings| settings.url == url && settings.owner == *owner) {
         let key = format!("{BACKUP_NOTES}{}-{owner}", Hash::of(url.as_bytes()).short());
@@ -136,12 +137,12 @@ async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool)
     Ok(())
 }
 
-/// Returns the recordings that have ended. First uploads the QEMU builds that made them, if those builds are
-/// installed on this machine, so that the backup includes the builds.
+/// Returns the recordings that have ended. First stores the QEMU binaries that made these recordings in the
+/// cluster, if they are installed on this machine, so that the backup includes them.
 async fn ended_recordings(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     let (mut known, mut builds) = (BTreeSet::new(), None);
     for row in cluster.store.list().await? {
-        // `add_all` reports the invalid manifest when it backs up this recording.
+        // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
         let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
         let is_emulator = manifest.labels.contains_key(heddle_node::qemu::install::uploaded::EMULATOR);
         if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
@@ -166,8 +167,8 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     let url = &archive.settings.url;
     let mut backup = Backup::open(catalog, &archive, command.verify).await?;
     notes::import_forgotten(catalog, &archive).await?;
-    // Results are read before recordings, so that each result belongs to a recording that is either listed or
-    // deleted.
+    // Read the results before listing the recordings. Each result then belongs to a recording that is in the
+    // list, unless the recording was deleted.
     let mut all = notes::read_from_cluster(catalog).await?;
     let ended = heddle_coordinator::service::ended::rows(&cluster.store).await?;
     all.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
@@ -185,7 +186,7 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
         if let Some(damage) = backup.damage(kept.id) {
             totals.failed += 1;
             output::eprint_line(format_args!(
-                "heddle: {} is damaged in the backup, which has its only copy: {damage}",
+                "heddle: {} is damaged in the backup, and there is no other copy of it: {damage}",
                 kept.id.short()
             ));
         }

@@ -68,7 +68,8 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
     };
     let step = (ArchiveStep::Push { keeps_here: false }, &command.scheduling);
     match steps::apply_step(cluster, to_archive, command.selector.to_string(), step, format).await? {
-        // Compact even if the push failed on the quota, because compaction frees space.
+        // Compact even if the push failed because the archive's quota is used up, since compaction frees
+        // space.
         code if command.compact && code != INTERRUPTED => {
             Ok(code.max(swept).max(compact(cluster, DEFAULT_LEVEL, None, format).await?))
         }
@@ -78,8 +79,8 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
 
 /// Returns the expired recordings that are safe to delete.
 ///
-/// A cluster that was restored from an older copy may have lost labels that the archive still has. Such
-/// recordings are kept, and a lost legal hold is reinstated.
+/// A cluster that was restored from an older copy may have lost labels that the archive still has. A
+/// recording with lost labels is not deleted, and its legal hold is set again if that was lost.
 async fn without_lost_labels(
     cluster: &Cluster,
     expired: Vec<Recording>,
@@ -96,7 +97,7 @@ async fn without_lost_labels(
             }
         } else if history.has_other_labels(row) {
             output::eprint_line(format_args!(
-                "heddle: {} is not deleted, because the archive has a newer entry for it; run `heddle archive restore {}`",
+                "heddle: {} is not deleted, because the archive has newer labels for it than the cluster; run `heddle archive restore {}`",
                 plain(&recording.manifest.name),
                 archive.settings.url
             ));
@@ -122,7 +123,8 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
             now.saturating_sub(Duration::from_millis(recording.manifest.created_unix_ms)) > age
         })
     };
-    // Stored emulators never expire, because an emulator is older than the recordings that need it.
+    // Stored emulators never expire. An emulator is stored before the recordings that need it, so it would
+    // otherwise be deleted while they still exist.
     let never_expires = |recording: &Recording| {
         [HOLD, EMULATOR].iter().any(|label| recording.manifest.labels.contains_key(*label))
     };

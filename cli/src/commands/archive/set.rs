@@ -105,7 +105,8 @@ async fn check_permissions(archive: &Archive) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the replicas can read the archive, by asking them to read its newest owner object.
+/// Checks that the replicas can read the archive, by asking them to read the newest object that names the
+/// archive's owner.
 async fn replicas_can_read(catalog: &Catalog, archive: &Archive) -> Result<()> {
     let epoch = owner::newest(&archive.bucket).await?.map_or(archive.settings.epoch, |owner| owner.epoch);
     probe::replicas_can_read(&catalog.store, &[Name::Owner(epoch)]).await
@@ -135,7 +136,8 @@ async fn relocate(
     }
     let new = new.claim().await?;
     catalog.set_note(NOTE, &new.settings).await?;
-    // A push may have evicted more data between the check and the switch.
+    // Check the new location again. Since the first check, a concurrent push may have moved more data from
+    // the replicas to the old archive.
     let recheck = async {
         replicas_can_read(catalog, &new).await?;
         check_complete(catalog, &new).await
@@ -158,14 +160,14 @@ async fn relocate(
     let code = steps::apply_step(cluster, to_upload, format!("move to {url}"), step, format).await?;
     if !location::is_same(&old.url, &url) {
         eprintln!(
-            "nothing was deleted at {}; run `heddle archive verify -l name` before you delete it",
+            "nothing was deleted at {}; run `heddle archive verify -l name` before you delete the old archive",
             old.url
         );
     }
     Ok(code)
 }
 
-/// Fails if the new location lacks data that the replicas do not have either.
+/// Fails if some archived data is neither at the new location nor on the replicas.
 async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
     let mut lacking = vec![];
     for Incomplete { row, is_evicted } in incomplete_recordings(catalog, new).await? {

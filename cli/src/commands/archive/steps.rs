@@ -1,5 +1,5 @@
-//! `heddle archive push`, `pull` and `verify`: each runs a batch in which the nodes apply one archive step to
-//! every selected recording.
+//! `heddle archive push`, `pull` and `verify`. Each command submits a batch in which the worker nodes perform
+//! its operation on every selected recording.
 
 use crate::archive::cost::{Cost, count_fitting, show_progress};
 use crate::archive::{measure, notes, open_cluster};
@@ -95,7 +95,8 @@ pub async fn apply_step(
     Ok(if code == OK && !is_complete { UNEXPECTED } else { code })
 }
 
-/// Returns how many of the leading recordings fit into the archive's quota, and warns if some do not.
+/// Returns how many recordings, taken from the start of the list, fit into the archive's quota. Warns if some
+/// do not fit.
 async fn within_quota(cluster: &Cluster, costs: &[Cost]) -> Result<usize> {
     let archive = open_cluster(cluster).await?;
     let Some(quota) = archive.settings.quota_bytes else { return Ok(costs.len()) };

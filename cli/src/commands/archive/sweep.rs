@@ -1,4 +1,5 @@
-//! `heddle archive sweep`, and the warnings about objects that a sweep or a backup did not delete.
+//! `heddle archive sweep`, which deletes unneeded objects from the archive. Also prints the warnings about
+//! objects that a sweep or a backup did not delete.
 
 use crate::archive::{measure, open_cluster};
 use crate::args::Format;
@@ -65,7 +66,7 @@ pub fn warn(swept: &SweepReport, restore: &str, repair: &str) {
     if !swept.unreferenced_objects.is_empty() {
         output::eprint_line(format_args!(
             "heddle: kept {} ({} bytes) that no entry refers to. An interrupted upload leaves such objects, and so does \
-             a lost entry. To delete them, pass --remove-unreferenced",
+             losing the entry that lists a recording's objects. To delete them, pass --remove-unreferenced",
             counted(swept.unreferenced_objects.len(), "object"),
             grouped(swept.unreferenced_objects.iter().map(|object| object.bytes).sum())
         ));
@@ -88,7 +89,7 @@ pub fn warn(swept: &SweepReport, restore: &str, repair: &str) {
     }
 }
 
-/// Returns the view of the items that a sweep did not delete.
+/// Returns the items that a sweep did not delete, in the form that `-o json` prints.
 pub fn kept_view(swept: &SweepReport) -> KeptView {
     let recordings = swept.unreferenced_recordings.iter();
     KeptView {

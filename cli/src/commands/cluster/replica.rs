@@ -58,14 +58,16 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
     }
 }
 
-/// Returns the current id of the replica with this number. A replica's id changes each time it is replaced.
+/// Returns the current id of the replica that users know as `number`. A replica keeps its number, but gets a
+/// new id each time it rejoins after losing its data.
 async fn current_id(store: &StoreClient, number: u64) -> Result<u64> {
     let rows = replica_rows(store).await?.0;
     let ids = rows.iter().map(|row| row.id).filter(|id| replica_id::number(*id) == number);
     Ok(ids.max().unwrap_or(number))
 }
 
-/// Waits until a newly added replica answers. A voter that does not answer counts as a failed replica.
+/// Waits until a newly added replica answers. The replica already counts towards the quorum, so until it
+/// answers the store tolerates fewer failures.
 async fn wait_until_reachable(store: &StoreClient, id: u64, url: &str, seconds: u64) -> Result<u8> {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
@@ -77,7 +79,7 @@ async fn wait_until_reachable(store: &StoreClient, id: u64, url: &str, seconds: 
             return Err(coded(
                 TIMEOUT,
                 format!(
-                    "the replica is a voter, but does not answer at {url}; check that it is running there"
+                    "the replica was added as a voting member, but does not answer at {url}; check that it is running there"
                 ),
             ));
         }

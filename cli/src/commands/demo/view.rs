@@ -28,7 +28,7 @@ pub struct Recorded {
     pub recording: RecordingId,
     pub instructions: u64,
     pub events: u64,
-    /// The number of checkpoints by kind and by thread role.
+    /// The number of checkpoint events, by kind and by the emulator thread that logged them.
     pub checkpoints: BTreeMap<&'static str, BTreeMap<String, u64>>,
     pub chunks: u64,
     pub bytes_raw: u64,

@@ -11,7 +11,7 @@ use heddle_proto::view::{JobDetails, RecordingDetails, View};
 
 /// Prints the named object as YAML or JSON.
 pub async fn run(cluster: &Cluster, command: Describe, format: Format) -> Result<u8> {
-    // A table cannot show nested values.
+    // Use YAML instead of a table, because a table cannot show nested values.
     let format = if matches!(format, Format::Table | Format::Wide) { Format::Yaml } else { format };
     let name = command.name.as_str();
     match command.kind {
@@ -32,7 +32,7 @@ pub async fn run(cluster: &Cluster, command: Describe, format: Format) -> Result
     Ok(OK)
 }
 
-/// Returns the last of the views that is called `name`.
+/// Returns the last element of `views` whose name is `name`.
 fn find<V: View>(views: Vec<V>, name: &str) -> Result<V> {
     Ok(Query { name: Some(name), ..Query::default() }.apply(views)?.remove(0))
 }

@@ -34,7 +34,9 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
     let a = recordings::find(&cluster.store, &command.a).await?;
     let b = recordings::find(&cluster.store, &command.b).await?;
     if !log_diff::has_comparable_digests(&a.manifest, &b.manifest) {
-        eprintln!("ignoring digest events, because the two recordings have them at different icounts");
+        eprintln!(
+            "ignoring digest events (hashes of the machine state), because the two recordings have them at different instruction counts"
+        );
     }
     let diff = log_diff::diff(&cluster.store, &a.manifest, &b.manifest).await?;
     let view = match &diff {

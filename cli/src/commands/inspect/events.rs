@@ -23,7 +23,7 @@ struct EventRow<'a> {
     body: &'a Body,
 }
 
-/// Prints the events that match the command's kind, role and icount range.
+/// Prints the events that match the command's filters: event kind, emulator thread and icount range.
 pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u8> {
     let code = match &command.kind {
         None => None,
@@ -58,8 +58,8 @@ pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u
     Ok(OK)
 }
 
-/// Prints the selected events while it reads the log. JSON and YAML form one list, which is never held in
-/// memory as a whole.
+/// Prints the selected events while reading the log. JSON and YAML output is a single list, which is streamed
+/// so that it is never held in memory as a whole.
 async fn print(
     log: &mut LogReader,
     is_selected: impl Fn(&Event) -> bool,

@@ -23,7 +23,7 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
     let printer = Printer { format, watches: command.watch };
     match command.kind {
         Kind::Recordings => {
-            // The default table has no column for replay results.
+            // Skip fetching replay results for the default table, which has no column for them.
             let wants_results = format != Format::Table;
             printer
                 .run(async || Ok((query, listing::recordings(cluster, &query, wants_results).await?)))
@@ -32,7 +32,8 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
         Kind::Jobs => {
             let fetch = async || {
                 let jobs = listing::jobs(cluster, query.name).await?;
-                // The name of a batch stands for all of its jobs, so it must not filter them by name.
+                // If the name is that of a batch, list all jobs of the batch instead of filtering the jobs by
+                // name.
                 let is_batch = !jobs.is_empty() && jobs.iter().all(|job| query.name == Some(&job.batch));
                 Ok((Query { name: query.name.filter(|_| !is_batch), ..query }, jobs))
             };

@@ -1,8 +1,8 @@
 //! `heddle plot`: draws a recording as an SVG or PNG image.
 //!
-//! The upper chart plots the icount against host time, so a clock warp appears as a plateau. Below it is one
-//! row of events for each event kind, coloured by thread role. If the log has too few host clock readings,
-//! the horizontal axis is the icount instead.
+//! The upper chart plots the icount against host time, so a period in which the guest sleeps appears as a
+//! plateau. Below it is one row of events for each event kind, coloured by emulator thread. If the log has
+//! too few host clock readings, the horizontal axis is the icount instead.
 
 use crate::args::Plot;
 use crate::cluster::Cluster;

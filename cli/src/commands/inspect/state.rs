@@ -82,7 +82,8 @@ fn register_lines(registers: &[Register]) -> String {
     registers.chunks(REGISTERS_PER_LINE).map(line).collect()
 }
 
-/// Formats the hash of each leaf. The values would fill the screen, so they are included only on request.
+/// Formats the hash of each leaf of the state digest (one component of the machine state). The leaves' values
+/// would fill the screen, so they are included only on request.
 fn leaf_lines(leaves: &BTreeMap<String, Leaf>, with_values: bool) -> String {
     let mut text = String::new();
     for (name, leaf) in leaves {

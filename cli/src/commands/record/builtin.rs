@@ -23,11 +23,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// The number of instructions between two check events.
+/// The number of instructions between two state check events in the log.
 const CHECK_EVERY: u64 = 1_000_000;
-/// The maximum number of instructions between two digests, which is about 0.1 s of replay. Each digest hashes
-/// the pages written since the previous one. Guests write the same pages repeatedly, so fewer digests are
-/// cheaper.
+/// The maximum number of instructions between two digests (hashes of the machine state), which is about 0.1 s
+/// of replay. Each digest hashes the pages written since the previous digest. A long interval is cheaper,
+/// because a page that is written repeatedly within it is hashed only once.
 const DIGEST_EVERY: u64 = 100_000_000;
 /// The snapshot interval and the digest interval are multiples of this number of instructions.
 const INTERVAL_UNIT: u64 = 10_000_000;
@@ -44,7 +44,7 @@ const OPENSBI: [&str; 3] = [
 /// The first bytes of a qcow2 disk image.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
-/// The additional summary keys of a recording of the built-in machine.
+/// The JSON keys that a recording of the built-in machine adds to the summary of `heddle record`.
 #[derive(Serialize)]
 struct BuiltinKeys {
     /// The icount at which the recording starts. It is 0 unless `--keep-last` dropped the beginning.
@@ -103,8 +103,8 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
     Ok(from_guest_code(recorded.exit_code))
 }
 
-/// Returns the check, digest and snapshot intervals of a recording. The digest interval is the longest
-/// allowed one that puts a digest at every snapshot.
+/// Returns the intervals between a recording's state checks, digests and snapshots. The digest interval is
+/// the longest allowed interval that divides the snapshot interval, so every snapshot has a digest.
 pub fn positions(snapshot_every: u64) -> Positions {
     let divides = |every: u64| snapshot_every % every == 0;
     let digest_every = (1..=DIGEST_EVERY / INTERVAL_UNIT)

@@ -18,14 +18,15 @@ use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// The additional summary keys of a recording that a node made.
+/// The JSON keys that `--on-cluster` adds to the summary of `heddle record`.
 #[derive(Serialize)]
 struct ClusterKeys {
     /// The id of the batch that ran the guest.
     batch: String,
 }
 
-/// Runs and records the guest that is stored in the recording `template`.
+/// Runs and records a guest on the cluster. `template` is a recording without events that holds the guest's
+/// files.
 pub async fn run(
     cluster: &Cluster,
     common: &RecordCommon,
@@ -61,7 +62,8 @@ pub async fn run(
         Work { max_failures: repeat.until_fail.into(), ..user_work(spec, &share) }
     };
     let Some(count) = repeat.repeat else {
-        // The input comes from the terminal while the guest runs, so the plan contains none.
+        // The batch plan includes no console input, because the input comes from the terminal while the guest
+        // runs.
         return run_interactive(cluster, common, work(vec![]).batch_plan(name), &guest, format).await;
     };
     let plan = work(read_piped_input()?).batch_plan(name);

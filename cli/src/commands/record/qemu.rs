@@ -16,13 +16,13 @@ use serde::Serialize;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// The additional summary keys of a QEMU recording.
+/// The JSON keys that a QEMU recording adds to the summary of `heddle record`.
 #[derive(Serialize)]
 struct QemuKeys {
     /// The icount at which the recording starts. It is 0 unless `--keep-last` dropped the beginning.
     begins_at: u64,
     snapshots: u64,
-    /// Whether QEMU did not exit cleanly, so that the recording was truncated.
+    /// Whether the recording is truncated because QEMU did not exit cleanly.
     cut: bool,
     qemu_cpu_seconds: f64,
     /// False if `--keep-if fail` deleted the recording.

@@ -27,7 +27,8 @@ use tokio::task::JoinSet;
 
 /// The key of the label that all recordings of one `--repeat` command share.
 const SERIES: &str = "series";
-/// The options that are not passed on to a run, and whether each option takes a value.
+/// The options that are removed from the command line of each run's child process, and whether each option
+/// takes a value.
 const REMOVED_OPTIONS: [(&str, bool); 9] = [
     ("--repeat", true),
     ("--until-fail", false),
@@ -39,11 +40,11 @@ const REMOVED_OPTIONS: [(&str, bool); 9] = [
     ("--output", true),
     ("-o", true),
 ];
-/// The stall timeout when `--stall` is not given.
+/// The timeout for a silent guest when `--stall` is not given. It is long enough never to expire.
 const NO_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);
 /// A guest that has printed a failure message is stopped once its console has been quiet for this long.
 const QUIET_AFTER_FAILURE: Duration = Duration::from_secs(3);
-/// How long a run may take to seal its recording after it was asked to stop.
+/// How long a run may take to finish storing its recording after it was asked to stop.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The minimum number of bytes from the end of the console that are reported with a failure.
 const CONSOLE_TAIL_BYTES: usize = 4 << 10;
@@ -106,7 +107,8 @@ pub async fn run(cluster: &Cluster, repeat: &Repeat, name: &str, format: Format)
         let name = format!("{name}-{}", run.number);
         let recording = find_recording(cluster, &series, &name).await?;
         if recording.is_none() && summary.runs == 1 {
-            // The command line is probably wrong, so all other runs would fail in the same way.
+            // The first run made no recording, so the command line is probably wrong and all other runs would
+            // fail too.
             return Err(coded(UNEXPECTED, format!("{name}: {}", run.stderr.trim())));
         }
         match (run.failure, recording) {
@@ -232,7 +234,8 @@ async fn run_child(number: u32, arguments: Vec<OsString>, input: Arc<[u8]>, repe
     });
     let stall = repeat.stall.map_or(NO_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
     let (mut console, mut buffer, mut failure) = (vec![], vec![0; 16 << 10], None);
-    // The first read timeout interrupts the child, so that it seals its recording. The second timeout kills it.
+    // When the console stays silent until the timeout, interrupt the child so that it finishes its recording.
+    // If the timeout expires again, kill the child.
     let (mut timeout, mut is_interrupted) = (stall, false);
     let status = loop {
         let read = match tokio::time::timeout(timeout, stdout.read(&mut buffer)).await {

@@ -42,7 +42,8 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
     batch::run(cluster, plan, entries, selected, &options, format).await
 }
 
-/// Uploads the files of `--with`, and returns each with the name of the file that it replaces.
+/// Uploads the files of `--with`. Returns each uploaded file together with the name of the guest file that it
+/// replaces.
 async fn store_replacements(
     store: &StoreClient,
     selected: &[Recording],

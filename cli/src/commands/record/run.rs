@@ -22,7 +22,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Each instruction takes 2^SHIFT nanoseconds of guest time. Recordings use the same default.
 const SHIFT: u32 = 3;
-/// The number of instructions between two polls of the console, which takes a few milliseconds.
+/// The number of instructions between two polls of the console. Executing them takes a few milliseconds.
 const SLICE: u64 = 1_000_000;
 /// The maximum number of input chunks that are queued for the guest. Reading standard input pauses while the
 /// queue is full.

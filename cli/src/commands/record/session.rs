@@ -1,4 +1,5 @@
-//! The steps before and after a recording that both emulators share: preparing the outbox and printing a summary.
+//! The steps that `record builtin` and `record qemu` share: preparing the outbox (the local buffer for
+//! events) and printing a summary.
 
 use crate::args::RecordCommon;
 use crate::cluster::Cluster;

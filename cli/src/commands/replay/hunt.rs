@@ -32,7 +32,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;
     let mut card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
-    // Add the events between the last check that matched and the first check that failed.
+    // Add to the report the events between the last state check that matched and the first that failed.
     if let Some(Interval { from, to, .. }) = &card.hunted.interval {
         let events = log::read_all(&cluster.store, recording.id()).await?;
         let inside = events.iter().zip(0..).skip(from.event as usize);

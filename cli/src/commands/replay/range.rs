@@ -31,7 +31,7 @@ pub(super) async fn run(
     let timeout = Duration::from_secs(command.timeout.unwrap_or(u64::from(u32::MAX)));
     let Ok(verdict) = tokio::time::timeout(timeout, range.replay(build, control)).await else {
         cancel.store(true, Ordering::Relaxed);
-        return Err(coded(TIMEOUT, format!("the replay has not ended in {} s", timeout.as_secs())));
+        return Err(coded(TIMEOUT, format!("the replay did not finish within {} s", timeout.as_secs())));
     };
     let verdict = verdict?;
     let report = ReplayReport::from_verdict(&verdict, started.elapsed().as_secs_f64());

@@ -21,11 +21,12 @@ pub(super) async fn run(
         return recordings::print_dry_run(&selected, "replayed", format);
     }
     let against = command.against.as_deref();
-    // An accepted divergence could hide a new one later in the same recording. So if any findings are accepted, every
-    // span is verified separately, starting from its own snapshot.
+    // A replay stops at its first divergence, so an accepted divergence could hide a new one later in the
+    // same recording. If any findings are accepted, therefore, replay separately from every snapshot.
     let has_accepted = against.is_some()
         && match findings::accepted(&cluster.coordinator).await {
-            // Accepted findings do not apply to a label-scoped user, who gets a warning if anything diverges.
+            // Accepted findings do not apply to a user whose access is limited to some labels. Such a user
+            // gets a warning about this if a replay diverges.
             Err(error) if is_denied(&error) => false,
             accepted => !accepted?.is_empty(),
         };

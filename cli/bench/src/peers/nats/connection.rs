@@ -56,8 +56,8 @@ impl Connection {
         let socket =
             TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
         socket.set_nodelay(true)?;
-        // The local port makes the inbox unique, so a late reply to a closed connection cannot reach another
-        // one.
+        // Name the inbox after the local port, so that a late reply to a closed connection cannot reach a
+        // newer connection.
         let inbox = format!("_INBOX.{}.", socket.local_addr()?.port());
         let (reading, writing) = socket.into_split();
         let incoming = Incoming { socket: BufReader::new(reading), line: String::new() };
