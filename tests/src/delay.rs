@@ -26,7 +26,7 @@ struct State {
     held: Option<Held>,
 }
 
-/// The end of a request that the server is still waiting for.
+/// A held request, whose end the server has not received yet.
 struct Held {
     frames: Vec<u8>,
     stream: u32,

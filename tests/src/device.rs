@@ -19,7 +19,7 @@ pub fn may_mount() -> bool {
 }
 
 /// A mounted disk image. Dropping it unmounts and deletes the image, even during a panic. Declare it before
-/// the processes that use it, so that they are dropped first.
+/// the processes that use it, so that those processes are dropped before the image.
 pub struct Device {
     image: PathBuf,
     path: PathBuf,

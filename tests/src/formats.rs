@@ -26,8 +26,8 @@ pub struct Format {
     pub check: fn(&[u8]) -> bool,
     /// Returns valid example inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// The approximate cost of one check, relative to the cheapest format. The number of runs is divided by
-    /// it.
+    /// The approximate cost of one check, relative to the cheapest format. The number of mutations to test is
+    /// divided by this cost.
     pub cost: u64,
 }
 

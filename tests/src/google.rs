@@ -23,7 +23,8 @@ pub struct Google {
 pub struct State {
     /// The objects, by key.
     pub objects: BTreeMap<String, Vec<u8>>,
-    /// The last version of each object that a client deleted, as in a bucket with versioning.
+    /// For each deleted object, its contents before the deletion, as a bucket with versioning would keep
+    /// them.
     pub deleted: BTreeMap<String, Vec<u8>>,
     /// The modification time that listings report for all objects. It starts as the time when the mock started.
     pub modified: String,
@@ -35,11 +36,12 @@ pub struct State {
     pub crash: Option<Crash>,
 }
 
-/// Stops the clients at one request. The mock refuses all later requests, so no client has any further effect.
+/// A simulated crash of all clients at a chosen request. The mock refuses all later requests, so no client
+/// has any further effect.
 pub struct Crash {
     /// The number of requests that still take effect. The response to the last one is lost.
     pub requests_left: u32,
-    /// A process to kill at that moment.
+    /// A process to kill when the crash happens.
     pub process: Option<Pid>,
 }
 

@@ -91,7 +91,7 @@ pub enum Hang {
     Halfway,
 }
 
-/// The number of the fault in which a request takes effect but its response is lost.
+/// The fault number that makes a request take effect but loses its response.
 const UNANSWERED: i32 = 2;
 
 /// A fault-injecting proxy in front of a local object store.

@@ -174,7 +174,8 @@ impl Embedded {
 }
 
 /// Returns the configuration of a cluster in `dir` with three replicas, a coordinator and no worker nodes.
-/// Leases last an hour, so no recording is truncated because of missed heartbeats.
+/// The heartbeat timeout is an hour, so the coordinator never truncates a recording because of missed
+/// heartbeats.
 pub fn three_replicas(dir: &Path) -> LocalConfig {
     LocalConfig {
         program: program(),

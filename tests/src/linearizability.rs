@@ -17,7 +17,7 @@ pub trait Model {
     type State: Clone + Eq + Hash;
     /// A request.
     type Input;
-    /// A response. One value must represent an unknown outcome.
+    /// A response. The type must have a value that means "unknown outcome".
     type Output;
 
     /// Returns the state before the first operation.
@@ -43,8 +43,8 @@ pub struct Op<I, O> {
 
 /// Checks that some order of the operations satisfies both the model and their real-time order.
 ///
-/// On failure, returns the indices of the completed operations that were candidates at the furthest point
-/// that the search reached.
+/// On failure, returns the indices of the completed operations that the search could have chosen next at the
+/// furthest point that it reached.
 pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(), Vec<usize>> {
     let is_known = |op: usize| ops[op].returned.is_some();
     let mut timeline = Timeline::new(ops);

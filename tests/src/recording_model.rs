@@ -18,7 +18,7 @@ pub type RecordingOp = Op<Input, Output>;
 /// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Opens the recording, or fences its current writer.
+    /// Opens the recording for writing, and optionally takes it over from (fences) its current writer.
     Open {
         /// The token that identifies the writer.
         token: Vec<u8>,
@@ -387,12 +387,14 @@ mod tests {
         ]);
         ops[1].returned = None;
         assert_eq!(check(&RecordingModel, &ops), Ok(()));
-        // If the append was committed before the fence, the second writer's append must conflict with it.
+        // If the first writer's append was committed before the second writer took over, the second writer's
+        // append must conflict with it.
         ops[2].output = opened(2, 10);
         assert_eq!(check(&RecordingModel, &ops), Err(vec![3]));
         ops[3].output = Output::Refused(Refusal::Conflict);
         assert_eq!(check(&RecordingModel, &ops), Ok(()));
-        // Twenty events would mean that the append took effect after the fence.
+        // A count of twenty events would mean that the first writer's append took effect after the second
+        // writer had taken over.
         ops[4].output = Output::Found(Some((Progress::Recording, 20)));
         assert_eq!(check(&RecordingModel, &ops), Err(vec![4]));
     }

@@ -21,7 +21,7 @@ pub fn released(release: &str, list: &str) -> Option<BTreeSet<String>> {
     Some(text.lines().map(String::from).collect())
 }
 
-/// Writes a list of this version to the directory in `HEDDLE_LISTS`, if that is set.
+/// Writes one of this version's interface lists to the directory in `HEDDLE_LISTS`, if that variable is set.
 pub fn write_list(list: &str, lines: &BTreeSet<String>) {
     if let Some(dir) = std::env::var_os("HEDDLE_LISTS") {
         let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
@@ -29,13 +29,13 @@ pub fn write_list(list: &str, lines: &BTreeSet<String>) {
     }
 }
 
-/// Asserts that `now` has every line of `list` in every release.
+/// Asserts that the current lines, `now`, include every line that any release has in the list named `list`.
 pub fn assert_kept(list: &str, now: &BTreeSet<String>) {
     assert_each_line(list, now, |line| now.contains(line));
 }
 
-/// Asserts that `now`, as [`keys`] returns it, has every key of `list` in every release, and with the same type. A null
-/// matches every type.
+/// Asserts that the current JSON keys, `now`, include every key that any release has in the list named
+/// `list`, with the same type. A null matches every type. [`keys`] produces `now`.
 pub fn assert_keys_kept(list: &str, now: &BTreeSet<String>) {
     assert_each_line(list, now, |line| {
         let (path, kind) = line.rsplit_once(' ').unwrap();

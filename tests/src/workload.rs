@@ -23,8 +23,8 @@ use tonic::Status;
 const CLIENTS: u64 = 2;
 /// How long a client waits for a response before it treats the outcome as unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
-/// The pause between requests. It limits the growth of the history while another recording waits for a
-/// leader.
+/// The pause between requests. It keeps one recording's history from growing too long while the test waits
+/// for another recording's shard to elect a leader.
 const PAUSE: Duration = Duration::from_millis(10);
 const MANIFEST: &[u8] = b"{}";
 
@@ -134,14 +134,14 @@ impl Client {
         if let Some(writer) = &self.writer {
             return Input::append(writer.epoch, &writer.next);
         }
-        // Let the current writer continue for a while before fencing it.
+        // Let the current writer continue for a while before taking the recording over from it.
         if self.is_fenced && self.random.gen_bool(0.95) {
             return Input::Get;
         }
         Input::Open { token: self.token.clone(), fence: self.is_fenced }
     }
 
-    /// Seals the recording, fencing the current writer if necessary.
+    /// Seals the recording, after taking it over from the current writer if necessary.
     async fn seal(&mut self) {
         until("the recording to be sealed", async || {
             let input = match &self.writer {
@@ -206,7 +206,8 @@ impl Client {
                 Output::Committed { events: leader.seal(request).await?.into_inner().committed_events }
             }
             Input::Get => {
-                // Any replica must return all previously acknowledged writes.
+                // Read from a random replica, because every replica must return all previously acknowledged
+                // writes.
                 let address = self.store.addresses().choose(&mut self.random).unwrap().clone();
                 let mut replica = self.store.at(&address).unwrap();
                 let row = replica.get(v1::GetRequest { recording }).await?.into_inner();

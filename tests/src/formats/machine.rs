@@ -48,9 +48,10 @@ pub(super) fn image_of(name: &str, bytes: &[u8]) -> (Image, Vec<Vec<u8>>) {
     (image, vec![bytes.to_vec(), list, top])
 }
 
-/// Minimal firmware, an endless loop, for loading a kernel after it.
+/// Minimal firmware that only loops forever. It lets a test load its input as the kernel.
 const FIRMWARE: &[u8] = &0x0000_006f_u32.to_le_bytes();
-/// The instruction budget. It exceeds the length of the reset vector and the small example together.
+/// The maximum number of instructions to run. It is enough to run the reset vector and the small example
+/// program.
 const INSTRUCTIONS: u64 = 100;
 
 pub(super) fn check_elf(bytes: &[u8]) -> bool {
@@ -73,7 +74,7 @@ pub(super) fn check_elf(bytes: &[u8]) -> bool {
 }
 
 pub(super) fn elf_seeds() -> Vec<Vec<u8>> {
-    // The last seed leaves space for firmware.
+    // The last seed is linked at a higher address, so that firmware fits before it.
     vec![guest::LOOM_ELF.to_vec(), elf::test_at(RAM_BASE), elf::test_at(RAM_BASE + (2 << 20))]
 }
 

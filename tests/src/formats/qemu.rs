@@ -1,4 +1,5 @@
-//! Fuzz checks for the data that QEMU writes: replay logs, VM state, qcow2 disks and the tap's ring.
+//! Fuzz checks for the data that QEMU writes: replay logs, VM state, qcow2 disks, and the ring buffer of the
+//! tap (the library preloaded into QEMU).
 
 use super::{Blocks, join, split};
 use bytes::Bytes;
@@ -112,8 +113,8 @@ pub(super) fn check_vm_state(bytes: &[u8]) -> bool {
     let mut again = vec![];
     let page = |block: usize, page: usize| state.page(block, page);
     vmstate::assemble(&mut again, &state.without_ram(), &ram, page).expect("the state has a RAM header");
-    // Reassembly uses the standard section order. The parser may reject the result, but must not read a
-    // different state from it.
+    // The reassembled state has its sections in the standard order, which may differ from the input. The
+    // parser may reject it, but must not read a different state from it.
     if let Ok(again) = VmState::parse(&again) {
         assert_eq!(again.leaves(), leaves);
     }
@@ -193,7 +194,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     vec![join(blocks.iter().map(|block| &block[..]).filter(|block| block.len() < CLUSTER))]
 }
 
-/// The size of a ring's header page. The input overwrites the start of this page.
+/// The size of the ring buffer's header page. The fuzz input overwrites the start of this page.
 const HEAD_BYTES: usize = 4096;
 
 pub(super) fn check_ring(bytes: &[u8]) -> bool {

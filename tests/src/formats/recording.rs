@@ -255,7 +255,8 @@ pub(super) fn manifest_seeds() -> Vec<Vec<u8>> {
     [manifest(builtin()).encode(), manifest(qemu()).encode(), older.into_bytes()].to_vec()
 }
 
-/// Checks the JSON of a task result, and of a hunt's candidate overrides.
+/// Checks the JSON of a task result, and of the overrides (replaced files or log) for the replay that a hunt
+/// compares with the original.
 pub(super) fn check_result(bytes: &[u8]) -> bool {
     let side: Result<Overrides, _> = serde_json::from_slice(bytes);
     if let Ok(side) = &side {
@@ -308,7 +309,8 @@ pub(super) fn result_seeds() -> Vec<Vec<u8>> {
     results.iter().map(|result| serde_json::to_vec(result).unwrap()).chain([side]).collect()
 }
 
-/// Checks a job in the coordinator's stored form. Advancing a hunt must not panic on any row that parses.
+/// Checks a job in the coordinator's stored form. If the input parses as a hunt, computing the hunt's next
+/// step must not panic.
 pub(super) fn check_job(bytes: &[u8]) -> bool {
     let Ok(mut job) = serde_json::from_slice::<Job>(bytes) else { return false };
     for _ in 0..4 {
@@ -423,7 +425,7 @@ pub(super) fn outbox_seeds() -> Vec<Vec<u8>> {
     outbox.push(first);
     outbox.push(second);
     let whole = std::fs::read(outbox.path()).unwrap();
-    // An outbox with a punched hole: acknowledged chunks read as zeros.
+    // An outbox file in which the space of the acknowledged chunks was freed, so that they read as zeros.
     let mut punched = whole.clone();
     punched[40..40 + hole].fill(0);
     vec![whole, punched]

@@ -1,8 +1,9 @@
 //! Simulated bit rot, which corrupts synced data on one replica's disk, and its repair.
 //!
-//! Every fourth seed injects bit rot into one replica, and only while all replicas are running and none is
-//! fetching a snapshot. Only data that a later batch declares as synced is corrupted. The journal
-//! deliberately treats damage after that point as a torn write, because it cannot distinguish the two.
+//! Every fourth seed injects bit rot into one replica, the victim, and only while all replicas are running
+//! and none is fetching a snapshot. Data is corrupted only if a later journal batch records it as synced. In
+//! newer data, the journal cannot distinguish corruption from a torn write, and deliberately assumes a torn
+//! write.
 
 use super::disk::SimDisk;
 use super::replica::{Direct, SimReplica};
@@ -59,7 +60,8 @@ impl World {
         self.rot.as_ref().is_some_and(|rot| rot.has_started && rot.victim == index)
     }
 
-    /// Corrupts data, scrubs, or replaces the lost victim. Returns the delay until the next such step.
+    /// Takes one step: corrupts the victim replica's data, scrubs that replica, or replaces it if it has
+    /// failed. Returns the delay until the next step.
     pub(super) fn rot(&mut self, rng: &mut ChaCha8Rng) -> u64 {
         let Some(rot) = &mut self.rot else { return UNTIL };
         let (delay, is_scrubbed) = (rot.rng.gen_range(100..1000), rot.rng.gen_bool(0.3));
@@ -103,7 +105,8 @@ impl World {
         self.count_event("bit rot injections");
     }
 
-    /// Reads all data that the victim's rows refer to and repairs any damage, like the real scrub.
+    /// Reads all data that the corrupted replica's catalog rows refer to and repairs any damage, like the
+    /// real scrub.
     pub(super) fn scrub(&mut self) {
         let Some(index) = self.rot.as_ref().map(|rot| rot.victim) else { return };
         let Some(running) = &self.replicas[index].running else { return };
@@ -205,8 +208,8 @@ fn synced_parts(disk: &SimDisk) -> Vec<Part> {
             head_at(bytes, BLOCK, number).is_some() && frame.is_some_and(is_opening)
         });
         for (i, (at, head)) in heads.iter().enumerate() {
-            // A sync marker has no frames. For a marker, recovery checks the LSN of the frame that would
-            // follow it.
+            // A sync marker is a batch without frames. Recovery checks a marker by the log sequence number
+            // (LSN) of the frame that would follow it.
             let last = head.first_lsn + u64::from(head.frames).saturating_sub(1);
             if !is_ended && !heads[i + 1..].iter().any(|(_, later)| later.synced_lsn >= last) {
                 continue;

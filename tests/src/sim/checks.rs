@@ -28,8 +28,8 @@ pub struct Checks {
     led: BTreeMap<(u64, u64, u32), Option<u64>>,
     /// The candidate that each replica voted for, by replica, group and term.
     votes: BTreeMap<(u64, u32, u64), u64>,
-    /// For each replica and group: the replica's run number, and the index and term of its last durable
-    /// committed entry and of its last durable entry.
+    /// For each replica and group: the replica's run number (its count of starts), followed by two `(index,
+    /// term)` pairs. The pairs are those of its last committed entry on disk and its last entry on disk.
     durable: BTreeMap<(u64, u32), (u64, [(u64, u64); 2])>,
     check_count: u64,
 }
@@ -81,7 +81,7 @@ impl Checks {
                     ));
                 }
             }
-            // A real replica would exit in this state.
+            // A real replica exits if it finds that it has lost log entries.
             if group.has_lost_entries && world.injected_fault == InjectedFault::None {
                 found.push(format!(
                     "replica {} believes that it was restored from an older copy in group {}",
@@ -259,7 +259,8 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
         voters += 1;
         let replica = world.replicas.get(*id as usize - 1)?;
         let Some(running) = &replica.running else {
-            // A stopped replica may have acknowledged the entry before it went down.
+            // Count a stopped replica as having the entry, because it may have acknowledged the entry before
+            // it went down.
             holders += 1;
             continue;
         };
@@ -268,13 +269,15 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
             || log.location(commit).is_some_and(|at| {
                 let name = format!("{:016x}.seg", at.segment);
                 let bytes = replica.disk.durable(&name, at.offset as usize, at.bytes as usize);
-                // An entry that bit rot damaged later was intact when the replica acknowledged it.
+                // Count an entry that bit rot has damaged, because the entry was intact when the replica
+                // acknowledged it.
                 let is_rotten = replica.disk.is_corrupt(&name, at.offset as usize, at.bytes as usize);
                 is_rotten || bytes.is_some_and(|bytes| crc32c::crc32c(&bytes) == at.crc)
             });
         holders += u32::from(is_held);
     }
-    // Require a majority of one voter fewer, because this entry may be the one that added the last voter.
+    // Require only a majority of `voters - 1`. This entry may be the one that added the newest voter, in
+    // which case a majority of the previous voters committed it.
     (holders <= (voters - 1) / 2).then(|| {
         format!("entry {commit} of group {group} is committed, but only {holders} of {voters} voters have it")
     })

@@ -27,7 +27,8 @@ const BLOCKS: u32 = 12;
 
 enum Waiting {
     Answer(oneshot::Receiver<Answer>),
-    /// A read at a replica, with the replica's index and run number.
+    /// A pending read, with the index of the replica that serves it and that replica's run number (its count
+    /// of starts).
     Read(oneshot::Receiver<Result<(), RequestError>>, usize, u64),
 }
 
@@ -119,7 +120,8 @@ impl SimClient {
         }
     }
 
-    /// Creates a client that fences this one and takes over its recording.
+    /// Creates a second client that takes over this client's recording, so that the store rejects this
+    /// client's later writes.
     pub fn rival(&self, rng: &mut ChaCha8Rng) -> SimClient {
         SimClient {
             id: self.id,
@@ -170,7 +172,8 @@ impl SimClient {
                 Some(number) => {
                     let (hash, bytes) = block(*number);
                     let shard = block_shard(hash, shards);
-                    // Store half of the blocks as packs. The store treats a pack as a block with hints.
+                    // Store half of the blocks as packs (groups of blocks). To the store, a pack is a block
+                    // with additional lookup hints.
                     let is_pack = number % 2 == 0;
                     if is_pack && !world.has_level(shard, levels::PACKS) {
                         self.blocks.remove(self.stored);
@@ -216,8 +219,8 @@ impl SimClient {
                 (home, Command::Delete { recording }, Bytes::new(), Request::Delete)
             }
             Step::DropOwner(shard) => {
-                // Like the real service, use the highest applied index, which covers every acknowledged
-                // command.
+                // Like the real service, use the highest log index that any replica has applied. That index
+                // covers every acknowledged command.
                 let running = world.replicas.iter().filter_map(|replica| replica.running.as_ref());
                 let applied = running.map(|running| running.core.groups()[shard as usize].applied.0);
                 let command = Command::DropOwner { owner: recording, until: applied.max().unwrap_or(0) };

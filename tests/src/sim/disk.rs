@@ -30,7 +30,8 @@ struct State {
     files: BTreeMap<String, Arc<Mutex<File>>>,
     free_bytes: u64,
     fails: bool,
-    /// The number of power losses so far. Files that were opened before the last one reject writes and syncs.
+    /// The number of power losses so far. A file handle that was opened before the latest power loss rejects
+    /// writes and syncs.
     life: u64,
 }
 

@@ -56,9 +56,10 @@ pub struct Outcomes {
 enum Event {
     /// A node requests work.
     RequestWork(usize),
-    /// A node finishes the tasks that it leased in the given run.
+    /// A node finishes its tasks. The second field is the node's restart count when it leased them.
     Done(usize, u32),
-    /// A node sends a heartbeat in the given run.
+    /// A node sends a heartbeat. The second field is the node's restart count when the heartbeat was
+    /// scheduled.
     Heartbeat(usize, u32),
     /// A node crashes.
     Die(usize),
@@ -72,7 +73,8 @@ enum Event {
 
 #[derive(Default)]
 struct Node {
-    /// The number of restarts. Events from an earlier run are ignored.
+    /// The number of times that the node has restarted. Events that were scheduled before the latest restart
+    /// are ignored.
     run_number: u32,
     is_alive: bool,
     tasks: Vec<v1::Task>,
@@ -232,8 +234,8 @@ impl Fleet {
             Event::ExpireLeases => {
                 let now = self.now;
                 self.change(|scheduler| scheduler.expire(now));
-                // Occasionally delay the next check by two lease periods, as if the coordinator's host were
-                // suspended.
+                // Occasionally delay the next check for expired leases by two lease periods, as if the
+                // coordinator's host were suspended.
                 let jumps = self.plan.injects_faults && self.rng.gen_ratio(1, 200);
                 self.schedule(LEASE_MS / 8 + if jumps { LEASE_MS * 2 } else { 0 }, Event::ExpireLeases);
             }

@@ -22,7 +22,8 @@ impl World {
         } else if rng.gen_bool(0.5) {
             (rng.gen_range(1..=3), DesiredState::Drained)
         } else if rng.gen_bool(0.5) || self.rot.is_some() {
-            // Remove no replica in a run with bit rot, because the corrupted replica may be lost too.
+            // Do not remove a replica if this simulation injects bit rot, because losing the corrupted
+            // replica as well could leave too few replicas.
             (4, DesiredState::Member)
         } else {
             // Only replica 2 is ever removed, so that enough replicas remain.

@@ -43,7 +43,8 @@ pub struct SimReplica {
     old_rows: Option<Arc<MemRows>>,
     /// The in-memory state, or `None` while the replica is stopped.
     pub running: Option<Running>,
-    /// The number of times that the replica has started. Messages for an earlier run are dropped.
+    /// The number of times that the replica has started. Messages that were sent to it before its latest
+    /// start are dropped.
     pub run_number: u64,
     /// The feature level that the replica supports.
     pub level: u32,
@@ -75,7 +76,7 @@ impl SimReplica {
         }
     }
 
-    /// Makes the replica act as an older release during its first run. A restart upgrades it.
+    /// Makes the replica act as an older release until it first restarts. The restart simulates an upgrade.
     pub fn with_old_release(mut self) -> SimReplica {
         self.level = 0;
         self
@@ -153,12 +154,12 @@ impl SimReplica {
         Ok(!running.writer.is_idle())
     }
 
-    /// Performs one group commit, unless the replica has restarted since the given run.
+    /// Performs one group commit, unless the replica has restarted since the write was scheduled.
     pub fn write_if(&mut self, life: u64) -> Result<bool, Error> {
         if self.run_number == life { self.write() } else { Ok(false) }
     }
 
-    /// Runs one maintenance job, unless the replica has restarted since the given run.
+    /// Runs one maintenance job, unless the replica has restarted since the job was scheduled.
     pub fn maintain_if(&mut self, life: u64) -> Result<bool, Error> {
         if self.run_number == life { self.maintain() } else { Ok(false) }
     }

@@ -223,13 +223,14 @@ impl World {
                     let Some(running) = &self.replicas[index].running else { continue };
                     let segments = running.writer.journal.segments();
                     let is_struck = self.has_bit_rot(index);
-                    // Only a replica with bit rot needs reads that repair.
+                    // Only a replica with bit rot has to repair corrupt data from a peer while it reads.
                     let part = |key: &[u8], at| {
                         if is_struck { self.read(index, key, at) } else { segments.read(at) }
                     };
                     match serve.read(part) {
                         Ok(page) => self.send(index, serve.to, Envelope::Page(page), rng),
-                        // No reachable peer has the bytes. The follower will request the page again.
+                        // No reachable peer has an intact copy of the data. The follower will request this
+                        // page of the snapshot again.
                         Err(Error::Corrupt { .. } | Error::Stopped) if is_struck => {
                             self.count_event("snapshot pages delayed by bit rot");
                         }
@@ -394,8 +395,8 @@ impl World {
         self.partitions.clear();
         for index in 0..self.replicas.len() {
             self.replicas[index].disk.set_free(u64::MAX);
-            // A replica that had nothing to write has not noticed its failed disk, so no crash has cleared
-            // the failure.
+            // Repair the disk. A disk failure is normally cleared when it crashes the replica, but a replica
+            // with nothing to write never notices the failure.
             self.replicas[index].disk.recover();
             if self.replicas[index].running.is_none() {
                 self.at(rng.gen_range(1..50), Event::Restart(index));

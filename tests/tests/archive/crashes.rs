@@ -125,7 +125,8 @@ async fn recordings_stay_intact_when_components_are_killed() {
             kept[random.gen_range(0..kept.len())].assert_intact(&p.client.store).await;
         }
         p.cluster.start_component(component).unwrap();
-        // Either command may fail. A later round resumes its work.
+        // Either command may fail, because components are being killed. A later round completes the
+        // unfinished work.
         transfer.await.unwrap();
         cleanup.await.unwrap();
     }
@@ -137,7 +138,8 @@ async fn recordings_stay_intact_when_components_are_killed() {
     wait_ready(&p.cluster.file(), 2, Duration::from_secs(60)).await.unwrap();
 
     p.heddle(&["archive", "push", "-l", "lot"]).await.expect(0);
-    // An interrupted upload of a recording that was then deleted leaves objects that nothing accounts for.
+    // If a recording is deleted after its upload was interrupted, no archive entry refers to the objects that
+    // were already uploaded.
     p.heddle(&["archive", "sweep", "--older-than", "0s", "--remove-unreferenced"]).await.expect(0);
     p.heddle(&["archive", "verify", "-l", "lot"]).await.expect(0);
     for recording in &kept {

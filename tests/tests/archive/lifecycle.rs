@@ -50,7 +50,8 @@ async fn check_round_trip(objects: ObjectStore) {
     restore.args(["restore", &objects.url, "-o", "json"]).envs(objects.environment.iter().cloned());
     assert_eq!(tokio::task::block_in_place(|| run(&mut restore, b"")).expect(0).json()["recordings"], 1);
 
-    // Pushing after a label change writes a new generation of the entry and uploads no data.
+    // Pushing after a label change only writes a new version of the recording's archive entry, and uploads no
+    // data.
     p.heddle(&["label", "loom", "suite=nightly"]).await.expect(0);
     assert_eq!(archive_status(&p, "loom").await["is_current"], false);
     let again = archive(&p, &objects, &["push", "-l", "suite=nightly", "-o", "json"]).await.expect(0).out;
@@ -62,8 +63,8 @@ async fn check_round_trip(objects: ObjectStore) {
     assert_eq!((&back["is_here"], &back["is_current"]), (&true.into(), &true.into()), "{back}");
     replay().await;
 
-    // After the deletion, a sweep removes the recording's objects once the grace period is over. The
-    // ownership records stay.
+    // After the deletion, a sweep removes the recording's objects once the grace period is over. The objects
+    // that name the archive's owner stay.
     p.heddle(&["delete", "recording", "loom"]).await.expect(0);
     let within_grace_period = archive(&p, &objects, &["sweep", "-o", "json"]).await.expect(0).json();
     assert_eq!(within_grace_period["objects"], 0, "{within_grace_period}");
@@ -150,8 +151,9 @@ async fn object_store_faults_do_not_damage_recordings() {
         p.heddle(&["replay", "weft"]).await.expect(0);
     }
 
-    // The server rejects the upload of an existing object without reading the body, and the resulting
-    // connection reset can destroy the response on every retry.
+    // A push must succeed even if no upload ever gets a response. This can really happen: a server rejects
+    // the upload of an existing object without reading the body, and the resulting connection reset can
+    // destroy the response on every retry.
     let faults = proxy.set(FaultMode::DropUploadResponses);
     archive(&p, &objects, &["push", "weft"]).await.expect(0);
     assert!(proxy.set(FaultMode::Healthy) > faults);
@@ -164,10 +166,12 @@ async fn hung_request_is_retried() {
     let Some((mut objects, proxy)) = ObjectStore::s3_with_proxy(0).await else {
         return skip("SeaweedFS is not installed");
     };
-    // With a timeout of 3 s, an upload hangs for longer than the client keeps retrying errors.
+    // With a request timeout of 3 s, the hung upload outlasts the period in which the client retries failed
+    // requests.
     objects.environment.push(("HEDDLE_ARCHIVE_TIMEOUT".into(), count(1, 3).to_string()));
     let p = with_recording(&objects, "loom").await;
-    // For about 20 s after its start, SeaweedFS delays every write but the first. The setup needs the default timeout.
+    // Set up the archive with the default timeout, because SeaweedFS delays every write but the first for
+    // about 20 s after it starts.
     let timeout = objects.environment.pop();
     archive(&p, &objects, &["set", &objects.url]).await.expect(0);
     objects.environment.extend(timeout);
@@ -185,7 +189,8 @@ async fn hung_request_is_retried() {
     p.cluster.stop().await;
 }
 
-/// The old cluster may come back after the takeover, and must then not change the archive.
+/// After a new cluster has taken over an archive, the old cluster may come back. It must then not change the
+/// archive.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_takes_over_archive() {
     let objects = ObjectStore::directory();
@@ -204,8 +209,8 @@ async fn new_cluster_takes_over_archive() {
     archive(&new, &objects, &["restore", &objects.url]).await.expect(1);
     std::fs::rename(&hidden, &data).unwrap();
     assert!(new.row("loom").await.is_none());
-    // A killed restore does leave a partial recording. Pushing it must not overwrite the complete one in the
-    // archive.
+    // A restore that is killed leaves a partial recording in the cluster. Pushing that recording must not
+    // overwrite the complete one in the archive.
     let (row, store) = (old.row("loom").await.unwrap(), &new.client.store);
     let id = heddle_proto::RecordingId::from_slice(&row.recording).unwrap();
     let epoch = store.open(id, b"killed", &row.manifest, false).await.unwrap().epoch;

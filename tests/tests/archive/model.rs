@@ -21,7 +21,8 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Record,
-    /// Archives a recording in two pushes, so that compaction stores its second object against its first.
+    /// Archives a recording in two pushes, so that compaction stores the second push's object as a delta
+    /// against the first.
     RecordInTwoParts,
     Push,
     Pull,
@@ -46,11 +47,12 @@ enum Step {
     RollBack,
     UndeleteOne,
     UndeleteAll,
-    /// Undeletes the plain objects of the newest recording one at a time, and compacts after each.
+    /// Brings back the newest recording's deleted, uncompacted objects one at a time, and compacts the
+    /// archive after each.
     UndeleteEachAndCompact,
     LoseObject,
     AddForeignFiles,
-    /// The backup's location holds the backup of another cluster.
+    /// Another cluster's backup appears at the backup's location, as if the wrong disk were mounted.
     SwapBackupDisk,
     RefuseDeletes,
     AllowDeletes,
@@ -60,8 +62,8 @@ enum Step {
 
 use Step::*;
 
-/// Sequences of steps in which an accident precedes the commands that it could break. Every run includes each
-/// sequence once.
+/// Fixed sequences of steps, called episodes. In each, an operator accident precedes the commands that it
+/// could break. Every run includes each episode once.
 const EPISODES: [&[Step]; 10] = [
     &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
     &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
@@ -75,7 +77,8 @@ const EPISODES: [&[Step]; 10] = [
     &[Record, Push, Compact, TakeOverAndBack, Sweep],
 ];
 
-/// The steps that come between the episodes. Frequent ones are listed more than once.
+/// The individual steps that are chosen at random between the fixed sequences in [`EPISODES`]. A step that is
+/// listed more than once is chosen more often.
 const SINGLE_STEPS: [Step; 28] = [
     Record,
     Record,
@@ -110,7 +113,8 @@ const SINGLE_STEPS: [Step; 28] = [
 fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
     let mut episodes: Vec<Vec<Step>> = EPISODES.iter().map(|episode| episode.to_vec()).collect();
     for _ in 0..single_steps {
-        // Most single steps go between the episodes, and some interrupt an episode.
+        // Insert most of the random steps between two episodes (fixed sequences of steps), and some in the
+        // middle of an episode.
         let (step, at) = (*SINGLE_STEPS.choose(random).unwrap(), random.gen_range(0..episodes.len()));
         match random.gen_bool(0.1) {
             true => {

@@ -61,7 +61,8 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     site.heddle("archive push warp").expect(0);
     site.heddle("label warp suite=release").expect(0);
 
-    // Cleaning up after the drill is not a deletion of the archived recording.
+    // `drill` is a second cluster that rehearses a restore. Deleting a recording from it must not delete that
+    // recording from the archive.
     site.heddle_in(&drill, "backup DIR/drill-backup").expect(0);
     site.heddle_in(&drill, "delete recording weft").expect(0);
     assert_prints(site.heddle_in(&drill, "archive restore file:DIR/archive"), 0, "restored 2 of 2");
@@ -70,7 +71,8 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     assert_eq!(site.state(), "fenced");
     assert_prints(site.heddle("label weft legal-hold=case-8"), 1, "not in the archive");
     assert_prints(site.heddle("archive restore file:DIR/archive"), 1, "--take-back");
-    // The sweep has removed the entry that would show which side changed the label "suite".
+    // Both clusters now have different values for the label "suite". The sweep has removed the older archive
+    // entry that would show which cluster changed it.
     assert_prints(site.heddle("archive restore file:DIR/archive --take-back"), 1, "set the right value");
     site.heddle("archive push warp").expect(0);
     site.heddle("archive restore file:DIR/archive").expect(0);

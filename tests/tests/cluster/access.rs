@@ -167,7 +167,8 @@ fn scoped_user_sees_only_its_own_results(users: &Users) {
     assert_eq!((names("admin"), names("scoped")), ("guest\nforeign\n".into(), "guest\n".into()));
     let sample = users.run("scoped", "audit -l team=a --sample 1 --dry-run -o name").expect(0);
     assert_eq!(sample.out, "held\n", "the recording that was never verified comes first");
-    // The CLI would hide the results of other recordings, so ask the coordinator directly.
+    // The CLI itself filters out the results of recordings outside the user's label scope. Ask the
+    // coordinator directly, to check that it does not send them.
     let foreign = users.run("admin", "get recording foreign -o json").expect(0).json();
     let foreign = foreign["id"].as_str().unwrap();
     for prefix in ["judged/".to_string(), format!("proved/{foreign}")] {
@@ -207,7 +208,7 @@ fn every_command(users: &Users) {
         assert!(output.out.contains("1 recording diverged"), "{}", output.out);
     }
     users.run("admin", &format!("wait {diverged} --hunts 0")).expect(3);
-    // These users cannot make the recording that they will try to delete.
+    // These users will try to delete a recording, but may not create one, so create it for them.
     for user in ["reader", "replayer"] {
         users.run("admin", &format!("record builtin --until round --name of-{user}")).expect(0);
     }
@@ -293,7 +294,7 @@ async fn expired_component_is_not_ready(users: &Users<'_>, replica: &str) {
     for (days, status, text) in [(0, 503, "cert.pem expired on"), (1, 200, "ready")] {
         issue(&tls.join("authority"), &tls, &["127.0.0.1".into()], &[], days).unwrap();
         until(text, async || {
-            // An unknown token makes the replica check its files sooner.
+            // A request with an unknown token makes the replica reload its credential files sooner.
             Users { dir: users.dir, coordinator: ".".into() }.run("stranger", "get replicas");
             let answer = page(&url, None).await;
             (answer.0 == status && answer.1.contains(text)).then_some(())

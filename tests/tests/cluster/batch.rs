@@ -90,7 +90,8 @@ async fn cancels_a_waiting_job() {
         LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
     let heddle = async |args: &[&str]| heddle(dir.path(), args).await;
     heddle(&["record", "builtin", "--name", "a"]).await.expect(0);
-    // Kill the node, so that its build is still registered but the job never runs.
+    // Kill the node. The coordinator still knows the node's emulator version and accepts the job, but the job
+    // never runs.
     cluster.kill("node-1").await.unwrap();
     let waiting = heddle(&["replay", "a"]);
     let cancel = async {

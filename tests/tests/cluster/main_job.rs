@@ -40,7 +40,8 @@ async fn replay_in_spans(p: &Processes, spans: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_survives_loss_of_leader_and_follower() {
     let mut p = Processes::start(2, 3000).await;
-    // The small outbox keeps the guest close to the store, so it cannot finish before the replicas are killed.
+    // A small outbox stops the guest from running far ahead of the store, so the guest cannot finish before
+    // the replicas are killed.
     let recorder = record(&p, &["--outbox-bytes", "1K"]);
     p.committed(NAME, 10_000_000).await;
     let leader = p.leader().await;
@@ -134,7 +135,8 @@ async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitReques
     let leased = async || job().await?.tasks.into_iter().find(|task| task.state == "leased");
     let span = until("a span to be leased", leased).await;
     p.cluster.kill(&span.node).await.unwrap();
-    // The node may have finished the span before it was killed. If the task is unchanged, the node had not.
+    // Check whether the node was killed in the middle of its span. It was if the task is unchanged, and
+    // otherwise it had already finished.
     let in_the_middle = job().await.unwrap().tasks[span.index as usize] == span;
     p.cluster.kill("coordinator").await.unwrap();
     p.cluster.start_component("coordinator").unwrap();

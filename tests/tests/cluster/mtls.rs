@@ -316,8 +316,8 @@ fn check_audit_log(log: &Path) {
     assert!(has("reader", "LogStore/FindBlocks", "PermissionDenied"), "{text}");
     assert!(has("operator", "LogStore/Delete", "ok"), "{text}");
     assert!(lines.iter().all(|line| line["unix_ms"].as_u64() > Some(0)));
-    // Nodes call `Lease` all the time but are not audited, and users were refused, so no successful call is
-    // logged.
+    // The log must contain no successful `Lease` call. The nodes' calls succeed but are not audited, and the
+    // users' calls were refused.
     assert!(!lines.iter().any(|line| line["method"] == "Coordinator/Lease" && line["outcome"] == "ok"));
 }
 

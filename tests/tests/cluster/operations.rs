@@ -76,8 +76,8 @@ impl Collector {
         address
     }
 
-    /// Waits until the trace with the root span `root` has all `wanted` spans and no span without a parent,
-    /// and returns it.
+    /// Waits until the trace with the root span `root` contains all `wanted` spans and the parent of each
+    /// span, and returns the trace.
     async fn trace(&self, root: &str, wanted: &[&str]) -> Vec<Span> {
         let limit = Instant::now() + Duration::from_secs(30);
         loop {

@@ -66,8 +66,8 @@ async fn rare_race_is_caught_and_identified() {
     let guest = guest.display().to_string();
     let record =
         ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "race"];
-    // The guest loses the race once in 300 boots, so the chance that 6,000 boots all pass is below one in 100
-    // million.
+    // The guest's race condition makes one boot in 300 fail, so the chance that 6,000 boots all pass is below
+    // one in 100 million.
     let repeat = ["--on-cluster", "--repeat", "6000", "--until-fail", "-o", "json"];
     let output = processes.heddle(&[&record[..], &repeat].concat()).await.expect(3);
     let runs = lines(&output);
@@ -169,8 +169,8 @@ async fn batch_results_are_correct_when_components_are_killed() {
     let waiting =
         tokio::spawn(async move { heddle(&dir, &["wait", "chaos", "--junit", &junit, "-o", "json"]).await });
     let components = ["node-1", "node-2", "replica-1", "replica-2", "replica-3", "coordinator"];
-    // Kill one component of each kind as soon as there is a result, because a fast host finishes the batch
-    // within a few random pauses.
+    // Kill one component of each kind as soon as the batch has a result. With only the randomly timed kills,
+    // a fast host could finish the batch first.
     let verified = until("a first result", async || {
         let reply = coordinator.batches(v1::BatchesRequest { id: "chaos".into() }).await.unwrap();
         reply.get_ref().batches.first().map(|row| row.matched + row.diverged).filter(|verified| *verified > 0)

@@ -81,7 +81,8 @@ async fn replicas_upgrade_one_by_one_from_0_5_0() {
     upgrade_replicas(&V0_5_0).await;
 }
 
-/// Upgrades three replicas in turn. Each can be downgraded again until the feature level rises.
+/// Upgrades three replicas in turn. Each replica can still be downgraded until the cluster raises its feature
+/// level.
 async fn upgrade_replicas(release: &Release) {
     let Some(old) = old_release(release) else { return };
     let mut stores = Stores::with_program(&old, 3, &[]);
@@ -186,7 +187,8 @@ async fn mix_components(release: &Release) {
     }
 }
 
-/// Release 0.5.0 archived a QEMU without its device modules.
+/// Release 0.5.0 archived a QEMU binary without its loadable device modules. A push by this version must add
+/// them to the archive.
 #[test]
 fn push_completes_a_qemu_that_0_5_0_archived() {
     let Some(old) = old_release(&V0_5_0) else { return };
@@ -206,7 +208,7 @@ fn push_completes_a_qemu_that_0_5_0_archived() {
         assert_eq!(heddle(&program(), "get recordings -o name").lines().count(), 3);
     }
 
-    // The node offers another QEMU, so it has to use the archived one.
+    // The node has a different QEMU installed, so it has to use the QEMU from the archive.
     let config = LocalConfig {
         replicas: 1,
         nodes: 1,

@@ -247,7 +247,8 @@ async fn check_hart_states(p: &Processes) {
     assert!(refused.contains("--hart 3: the recording's machine has 3 harts, numbers 0 to 2"), "{refused}");
 }
 
-/// Checks the digest leaves of a state of the bundled guest after its initialization.
+/// Checks the hashes of the individual state components (the digest's leaves), for the bundled guest after
+/// its initialization.
 fn check_leaves(state: &Value) {
     let leaves = &state["leaves"];
     for (name, leaf) in leaves.as_object().unwrap() {
@@ -357,7 +358,7 @@ async fn state_and_partial_replay_agree_with_the_recording() {
     p.heddle(&["replay", NAME, "--from", &from, "--against", &none]).await.expect(6);
     p.heddle(&["replay", NAME, "--against", &none]).await.expect(6);
     p.heddle(&["replay", NAME, "--from", &to, "--to", &from]).await.expect(2);
-    // A range between two check events has nothing to compare.
+    // A range that contains no state check event has no recorded state to compare with.
     let near = (AT + 2).to_string();
     let none = p.heddle(&["replay", NAME, "--from", &(AT + 1).to_string(), "--to", &near]).await.expect(4);
     assert!(none.err.contains("nothing was compared"), "{}", none.err);

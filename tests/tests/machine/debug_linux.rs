@@ -23,7 +23,7 @@ const SNAPSHOT_EVERY: &str = "50000000";
 /// The number of instructions that are single-stepped before and after a snapshot. Kernel functions are
 /// shorter than this.
 const AROUND: u64 = 30_000;
-/// The maximum number of stack words to try. Each costs a few snapshot restores.
+/// The maximum number of stack words to try as the watched word. Each attempt costs a few snapshot restores.
 const WORDS_MAX: usize = 4;
 /// The number of code bytes that are compared, starting at an instruction.
 const CODE_BYTES: usize = 8;

@@ -104,8 +104,8 @@ impl Files {
         let rr = format!("shift={shift},sleep=off,rr=record,rrfile={}", log.display());
         run(qemu.args(["-icount", &rr]), b"").expect(0);
         let events = events(&log);
-        // QEMU generates a new seed at reset, so replace the seed in the dumped tree with the second one in
-        // the log.
+        // QEMU generates a new random seed at reset, and the guest sees only that one. So put the second seed
+        // from the log into the dumped device tree.
         let random_bytes = |event: &Located| match &event.body {
             Body::Qemu(QemuEvent::Random { data, .. }) => Some(data.clone()),
             _ => None,
@@ -144,9 +144,9 @@ fn events(log: &Path) -> Vec<Located> {
 /// A guest on the built-in machine whose instructions are counted as QEMU counts them.
 struct Twin {
     guest: Standalone,
-    /// The number of instructions that QEMU counted but did not execute. A WFI that sleeps leaves a block
-    /// that QEMU has already counted in full. This adds no virtual time, because the sleep ends at a fixed
-    /// deadline.
+    /// The number of instructions that QEMU counted but did not execute. When a WFI sleeps, execution leaves
+    /// a translation block that QEMU has already counted in full. These instructions add no virtual time,
+    /// because the sleep ends at a fixed deadline.
     skipped: u64,
 }
 

@@ -196,8 +196,8 @@ fn linux_replays_network_entropy_and_virtio_console() {
 async fn linux_recorded_until_a_text_replays_in_spans_on_two_nodes() {
     let p = Processes::start(2, 20_000).await;
     let mut record = p.command();
-    // Stop at the printed checksum, because the console echoes typed text, which would match too early.
-    // `--sleep off` skips the guest's sleep.
+    // Stop when the guest prints the checksum. Text from the typed commands would match too early, because
+    // the console echoes it. `--sleep off` skips the guest's sleep.
     if !boot(&mut record, "initrd", APPEND, &["--sleep", "off", "--until", WOVEN]) {
         return p.cluster.stop().await;
     }

@@ -1,5 +1,5 @@
 //! Tests logs that were modified and then rehashed. `diff` must find the change without a replay, and `hunt`
-//! must locate it between the last good check and the first bad one.
+//! must locate it between the last state check that matches and the first that fails.
 
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, v1};
 use heddle_tests::{Processes, copy};
@@ -70,7 +70,8 @@ async fn diff_and_hunt_locate_changed_events() {
     p.heddle(&["diff", "good", "good"]).await.expect(0);
     p.heddle(&["hunt", "good"]).await.expect(0);
 
-    // A flipped role on one checkpoint is reported at that event, with the checkpoint's name and both roles.
+    // If one checkpoint event is attributed to the wrong emulator thread, the divergence is reported at that
+    // event, with the checkpoint's name and both thread roles.
     let at = middle(&events, |e| e.body == Body::Checkpoint(CheckpointKind::ClockWarpStart));
     let mut changed = events.clone();
     changed[at].role = changed[at].role.other();

@@ -80,7 +80,8 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
     print!("{}", output.err);
     let spans = output.json();
     let spans = spans["spans"].as_array().unwrap();
-    // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
+    // A span that diverges when replayed from its snapshot is replayed again from power-on, and its `from`
+    // field is then 0.
     let from_snapshots = spans.iter().filter(|span| span["from"] != 0).count();
     assert_eq!(output.err.contains("again from power-on"), from_snapshots + 1 < spans.len());
     match from_snapshots {
@@ -142,8 +143,8 @@ fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() 
         }
         tried += 1;
         let first = found();
-        // If only some snapshots of a machine work, both snapshots of one recording may fail by chance, so
-        // try once more.
+        // On some machines only some snapshots can be replayed from. Both snapshots of this recording may be
+        // unusable by chance, so record once more.
         let found = if (first, expected) == (Some(Whole), InPart) { found() } else { first };
         match found.inspect(|found| println!("{name}: {found:?}")) {
             None => leave_out(format!("no QEMU for {name} is installed")),

@@ -470,15 +470,16 @@ _start: movb $0x36, %al; outb %al, $0x43; movb $4, %al; outb %al, $0x40; outb %a
 movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
 1: incl %ebx; jmp 1b\n";
 
-/// Most snapshots stop the guest where a timer is due, because the vCPU thread releases the replay lock only
-/// there.
+/// Most snapshots pause the guest when a timer is due, because only then does QEMU's vCPU thread release the
+/// replay lock. That timer must not fire until the guest resumes.
 #[tokio::test]
 async fn no_timer_fires_while_a_snapshot_is_saved() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), TICKING);
     let mut recorder = recorder(&guests, "--snapshot-every 1M", &format!("{X86} -kernel k.elf"));
     until("snapshots", async || {
-        // Poll rarely, because QEMU's two threads race only while each has a core.
+        // Poll rarely, to leave the cores free. The race between QEMU's two threads occurs only while each
+        // has its own core.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let described = guests.run("describe recording guest -o json");
         (described.code == 0 && described.json()["snapshots"].as_array()?.len() >= 80).then_some(())

@@ -18,7 +18,8 @@ enum Replays {
 
 use Replays::{InSpans, No, Whole};
 
-/// The maximum number of recordings to make of a device that replays better than expected.
+/// The maximum number of recordings to make of a device that replays better than expected, to rule out a
+/// lucky run.
 const TRIES: usize = 5;
 
 /// Each device's name, its arguments, the expected result, and whether it is tested without `--full`.
@@ -83,7 +84,8 @@ fn record_and_classify(heddle: &Embedded, dir: &Path, name: &str, device: &str) 
     }
     let index = heddle(&format!("index {name} --snapshots 2 --timeout 60"));
     let spans = heddle(&format!("replay {name} --spans 3 --timeout 60 -o json"));
-    // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
+    // A span that diverges when replayed from its snapshot is replayed again from power-on, and its `from`
+    // field is then 0.
     let is_split = spans.code == 0
         && spans.json()["spans"]
             .as_array()

@@ -27,7 +27,7 @@ fn only_the_tail_is_kept_and_replays() {
     heddle.heddle(&["replay", "soak", "--spans", "4"]).expect(0);
     heddle.heddle(&["index", "soak", "--snapshots", "5"]).expect(0);
     heddle.heddle(&["replay", "soak", "--spans", "9"]).expect(0);
-    // Positions within the tail are accessible, and earlier ones are not.
+    // Positions in the kept end of the recording are accessible, and earlier positions are not.
     let first = heddle.heddle(&["state", "soak", "--at", "0", "-o", "json"]).expect(0).json();
     assert_eq!(first["icount"], begin);
     heddle.heddle(&["state", "soak", "--at", "end-1M"]).expect(0);

@@ -144,8 +144,8 @@ async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
     assert_eq!(qemu_pids(&p.cluster.dir().display().to_string()), Vec::<u32>::new());
 }
 
-/// Checks that a hunt with a modified initrd finds the first effect, and lists the changed input. This takes
-/// many boots.
+/// Checks that a hunt with a modified initrd finds the first instruction that the change affects, and lists
+/// the changed file. The hunt boots the guest many times.
 async fn check_hunt_with_changed_initrd(p: &Processes, files: &Files) {
     let initrd = root().join("target/guests/initrd");
     let mut bytes = std::fs::read(&initrd).unwrap();
@@ -249,7 +249,7 @@ async fn u_boot_on_riscv64_with_typed_input_and_a_reset() {
         "/usr/lib/u-boot/qemu-riscv64_smode/u-boot.bin"
     );
     let line: Vec<String> = line.split(' ').map(String::from).collect();
-    // Longer than a UART's FIFO.
+    // This input is longer than a UART's FIFO.
     let typed = b"echo 0123456789abcdefghijklmnopqrstuvwxyz\nreset\nversion\npoweroff\n";
     for run in 0..count(1, 10) {
         let name = format!("uboot-{run}");
@@ -297,7 +297,8 @@ async fn check_newer_qemu(version: u32) {
     let value = replay(&p, "newer", &["--spans", "4"]).await;
     assert_eq!((&value["verdict"], &value["role_mismatches"]), (&"match".into(), &0.into()), "{value}");
     assert!(value["spans"].as_array().unwrap().iter().all(|span| span["digest"].is_string()), "{value}");
-    // A span that diverges from its snapshot is retried from power-on, and then has `from` 0.
+    // A span that diverges when replayed from its snapshot is replayed again from power-on, and its `from`
+    // field is then 0.
     let is_split =
         |value: &Value| value["spans"].as_array().unwrap()[1..].iter().all(|span| span["from"] != 0);
     assert!(is_split(&value), "{value}");
@@ -308,7 +309,7 @@ async fn check_newer_qemu(version: u32) {
 }
 
 /// Uses a set-group-ID copy of QEMU. As with a static binary, the dynamic linker does not preload the tap
-/// into it.
+/// (the library that observes QEMU's threads) into it.
 #[tokio::test(flavor = "multi_thread")]
 async fn roles_can_be_inferred_without_the_tap() {
     use std::os::unix::fs::PermissionsExt;
@@ -431,7 +432,7 @@ async fn short_recordings_match_every_time() {
     }
 }
 
-/// Records a guest with plain QEMU, without the tap, and returns the log.
+/// Records a guest with plain QEMU, without Heddle's preloaded library, and returns the log.
 fn plain_log(dir: &Path, program: &str, line: &[&str], image: &[u8]) -> Vec<u8> {
     let (log, kernel): (PathBuf, PathBuf) = (dir.join("log"), dir.join("guest.elf"));
     std::fs::File::create(&kernel).unwrap().write_all(image).unwrap();
@@ -471,8 +472,8 @@ async fn real_logs_round_trip_and_match_the_inferred_roles() {
             assert!(located.iter().filter(is_raw).count() <= usize::from(length < events.len()), "{program}");
         }
     }
-    // The roles that the tap observed must equal the inferred roles, except for clock reads, which either
-    // thread can make.
+    // The thread roles that the preloaded library observed must equal those inferred from the log, except for
+    // clock reads, which either thread can make.
     let (p, files) = (Processes::start(1, 10_000).await, Files::new());
     record(&p, "tick", &[], &files.tick(), b"").await.expect(0);
     let events = events_of(&p, "tick").await;

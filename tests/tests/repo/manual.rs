@@ -33,7 +33,7 @@ fn manual() -> Vec<PathBuf> {
     all
 }
 
-/// Every decimal figure in the README must come from the benchmarks page, which has the method.
+/// Every decimal figure in the README must come from the benchmarks page, which explains how it was measured.
 #[test]
 fn readme_figures_match_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));

@@ -137,7 +137,7 @@ const ADDED_METHODS: [(&str, &str); 3] =
 /// The generator's `generate_default_stubs` cannot be used, because it removes the associated stream types.
 fn with_default_bodies(mut code: String) -> String {
     for (method, name) in ADDED_METHODS {
-        // The client's method is `pub`, so this matches only the trait's.
+        // This pattern matches only the server trait's method, because the client's method starts with `pub`.
         let start = code.find(&format!("  async fn {method}(")).unwrap();
         let end = start + code[start..].find(';').unwrap();
         let error = format!("tonic::Status::unimplemented(\"this server does not implement {name}\")");

@@ -156,7 +156,8 @@ async fn rewriting_a_sealed_recording_preserves_its_events() {
     let old = small.last().unwrap().id();
     store.seal(id, epoch, 5000, old, false).await.unwrap();
     let before = store.get(id).await.unwrap();
-    // A writer with another epoch cannot rewrite, and chunks that were never written cannot be adopted.
+    // A writer with another epoch cannot rewrite the recording, and the recording cannot switch to rewritten
+    // chunks that were never stored.
     assert!(rewrite(store, id, epoch + 1, LARGE).await.is_err());
     let none = store.adopt(id, epoch, old, old).await.unwrap_err();
     assert!(matches!(none, StoreError::Conflict(_)), "{none}");
@@ -222,7 +223,7 @@ async fn rewriting_a_sealed_recording_preserves_its_events() {
     // A second rewrite changes nothing.
     rewrite(store, id, epoch, 1).await.unwrap();
     assert_eq!(store.get(id).await.unwrap().last_chunk, after.last_chunk);
-    // Sealing and adopting are idempotent.
+    // Sealing the recording and switching it to its rewritten chunks are both idempotent.
     store.seal(id, epoch, 5000, old, false).await.unwrap();
     store.adopt(id, epoch, old, new).await.unwrap();
     // The rewritten recording can be deleted.
@@ -344,8 +345,8 @@ async fn kill_9_loses_no_acknowledged_data() {
                         acked_sender.send_replace(committed);
                         next = end;
                     }
-                    // Retry the whole batch. The store acknowledges the chunks that it has already committed
-                    // again.
+                    // Retry the whole batch. If the store has already committed a chunk, it acknowledges that
+                    // chunk again.
                     Err(status) => {
                         assert!(heddle_link::channel::is_transient(&status), "{status}");
                         store.redirect(id, store.tried(id), &status);

@@ -35,7 +35,7 @@ async fn replica_with_full_disk_catches_up_after_space_is_freed() {
     let mut cluster = LocalCluster::start(three_replicas(&home)).await.unwrap();
     let store = StoreClient::new(cluster.file().replicas);
     let mut recording = Recording::open(&store).await;
-    // Append more than fits on replica 2, unless that replica is the leader and refuses first.
+    // Append more data than fits on replica 2. Stop early if replica 2 is the leader and refuses an append.
     let enough = FREE_BYTES + (32 << 20);
     while recording.bytes() < enough && recording.append(&store).await.is_ok() {}
     eprintln!("{} MiB appended, {} MiB free", recording.bytes() >> 20, device.free_bytes() >> 20);
@@ -161,7 +161,8 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     let mut recording = Recording::open(&store).await;
     while recording.append(&store).await.is_ok() {}
     let epoch = store.meta_acquire("test").await.unwrap();
-    // Other files use up the reserve, so that the rows can only fill the current segment.
+    // Fill the disk's reserved space with another file, so that the replica cannot create a new journal
+    // segment and the rows fill up the current one.
     device.fill(device.free_bytes() - (24 << 20));
     for bytes in [60 << 10, 1] {
         let row = v1::MetaRow { key: "ballast".into(), value: vec![7; bytes].into() };
@@ -171,8 +172,8 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     device.release();
     device.fill(device.free_bytes() - (1 << 20));
     let (mut replica, _coordinator) = start().await;
-    // The coordinator cannot store its leadership, so a recorder may be sending heartbeats to another
-    // coordinator. It must therefore not truncate the recording.
+    // On a full store, the coordinator cannot record that it is the leader. The recorder may therefore be
+    // sending its heartbeats to another coordinator, so this coordinator must not truncate the recording.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(store.get(recording.id).await.unwrap().state, RecordingState::Recording);
     recording.check(&store).await;
@@ -296,8 +297,8 @@ async fn failed_catalog_is_rebuilt() {
     let mut replica = start();
     let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     let mut recording = Recording::open(&store).await;
-    // The whole old catalog must be removed, because opening it would not detect every fault. This marker
-    // file shows that.
+    // The replica must remove the whole old catalog, because opening it would not detect every fault. This
+    // marker file disappears if the replica does so.
     let old = home.join("catalog/old");
     // Injects a fault, and triggers it by writing one small row.
     let fail = async |kind: &str| {

@@ -18,7 +18,8 @@ async fn recording_with_heartbeats_is_not_truncated() {
     let state = async |id| store.get(id).await.unwrap().state;
     let (id, epoch) = open().await;
     let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, epoch, || {});
-    // Let two leases expire, by waiting for later recordings without heartbeats to be truncated.
+    // Wait for two heartbeat timeouts. To measure each, open another recording that gets no heartbeats, and
+    // wait until it is truncated.
     for _ in 0..2 {
         let (silent, _) = open().await;
         until("a recording without heartbeats to be truncated", async || {
@@ -32,8 +33,8 @@ async fn recording_with_heartbeats_is_not_truncated() {
     p.cluster.stop().await;
 }
 
-/// Recovering one outbox may take a long time, and the recordings of the other outboxes must stay open
-/// meanwhile.
+/// Uploading the outbox (the buffered events) of one crashed recorder may take a long time. The recordings of
+/// the other outboxes must stay open meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_awaiting_recovery_is_not_truncated() {
     let p = Processes::start(0, 2000).await;

@@ -142,7 +142,8 @@ async fn corrupt_bytes_are_repaired_from_another_replica() {
     let mut corrupted = 0;
     for (_, chunks, _) in &all {
         let chunk = &chunks[3].bytes[..];
-        // The other replicas may have acknowledged the chunk before this replica wrote it.
+        // Wait for this replica to store the chunk, because the other two replicas may have acknowledged it
+        // first.
         let at = until("the replica to store the chunk", async || {
             let content = std::fs::read(&segment).unwrap();
             content.windows(chunk.len()).position(|window| window == chunk)

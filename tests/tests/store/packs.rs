@@ -60,7 +60,8 @@ async fn packs_are_shared_and_freed_with_their_last_recording() {
         let direct = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
         let found = direct.reading(ids[1]).get_blocks(&hashes).await.unwrap();
         assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
-        // A client of release 0.4.0 does not name the recording that owns the blocks.
+        // A client of release 0.4.0 requests blocks by hash only, without naming the recording that they
+        // belong to.
         let found = direct.get_blocks(&hashes).await.unwrap();
         assert!(found.iter().zip(&all).all(|(found, (_, page))| found == page));
     }

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 const PORT: u16 = 7000;
 const MANIFEST: &[u8] = b"{}";
-/// The shard whose leader loses its followers.
+/// The shard whose leader is cut off from its followers.
 const SHARD: u32 = 1;
 
 #[test]

@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 /// The size of the device. It holds the preallocated segments and three copies of the roughly 250 MiB that
 /// all rounds write.
 const DEVICE_BYTES: u64 = 3 << 30;
-/// The number of bytes after which a writer starts no more recordings in a round.
+/// The number of bytes that a writer may write in one round. After that, it starts no new recording.
 const SHARE_BYTES: usize = 1 << 20;
 const WRITERS: u64 = 4;
 /// The possible numbers of events in a chunk. An event takes about ten bytes.
@@ -112,7 +112,8 @@ fn check_terms(before: &[v1::ReplicaRow], after: &[v1::ReplicaRow]) {
         let (id, old, new) = (after.id, before.term, after.term);
         assert!(old <= new, "replica {id} was in term {old}, and is in term {new}");
     }
-    // A majority voted in the old leader's term, so no leader can be elected in that term again.
+    // A majority has already voted in the old leader's term. If the replicas remember their votes, the new
+    // leader must have a later term.
     let ((_, old), (_, new)) = (newest_leader(before).unwrap(), newest_leader(after).unwrap());
     assert!(old < new, "term {old} had a leader, and one was elected in term {new}");
 }

@@ -51,7 +51,8 @@ async fn stopping_replica_transfers_its_leadership() {
     for _ in 0..3 {
         let leading = until("leaders of all shards", async || leaders(&client).await).await;
         stores.stop(leading[0] as usize).await;
-        // Do not wait for an election, which a follower would start after half a second.
+        // The shards must have leaders immediately, without the election that a follower would start after
+        // half a second.
         let led = leaders(&client)
             .await
             .expect("every shard must have a leader as soon as the replica has stopped");
@@ -119,8 +120,8 @@ async fn older_copy_of_a_directory_is_refused_and_can_be_replaced() {
     store(&client, "third", 10).await;
 }
 
-/// Covers a backup that is copied over the whole directory, and a rollback of only the journal, which leaves
-/// the file with the run id unchanged.
+/// Tests two ways of restoring an old copy: overwriting the whole directory, and rolling back only the
+/// journal. The second leaves the file with the run id unchanged.
 #[tokio::test(flavor = "multi_thread")]
 async fn older_copy_is_refused_when_restored_in_place() {
     for subdir in [".", "journal"] {
@@ -349,7 +350,8 @@ async fn leaders_of_a_thousand_shards_are_stable() {
     assert_eq!(until("terms", terms).await, before, "a replica started an election");
 }
 
-/// The first attempt of each write reaches the store after its retry, and after a later change that it would undo.
+/// A delayed first attempt of a write must have no effect. Each one here reaches the store after its retry,
+/// and after a later change that it would undo.
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_attempt_is_not_applied_after_its_retry() {
     let stores = Stores::new(1);
@@ -423,7 +425,7 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     stores.stop(2).await;
     std::fs::rename(&dir, &old).unwrap();
 
-    // A supervisor restarts the replica before the operator has added the flag.
+    // A supervisor restarts the replica with an empty directory before the operator has added `--replace`.
     stores.start(2, &[]);
     assert!(!stores.replica(2).ended().await.success());
     std::fs::write(dir.join("notes.txt"), "the operator's").unwrap();
@@ -431,7 +433,7 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     catches_up().await;
     assert!(dir.join("notes.txt").exists());
 
-    // The old directory stays a valid member until the new one votes in its place.
+    // The member with the old directory stays valid until its replacement has become a voter.
     until("the old member to be removed from every shard", async || {
         let rows = client.replicas().await;
         let is_replaced = |row: &v1::ReplicaRow| {
@@ -442,7 +444,8 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     })
     .await;
 
-    // Then it is refused too, but it holds a recording.
+    // The cluster now refuses the old directory. `--replace` must not discard that directory, because it
+    // holds a recording.
     stores.stop(2).await;
     Stores::copy(&old, &dir);
     stores.start(2, &["--replace"]);

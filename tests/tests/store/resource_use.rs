@@ -37,7 +37,7 @@ async fn fill(store: &StoreClient, bytes: u64) -> (RecordingId, Vec<Hash>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_uses_little_memory_and_reads_little_after_a_clean_stop() {
-    // This is less than a running replica writes between two checkpoints.
+    // The amount of data to store. It is less than a running replica writes between two checkpoints.
     const STORED: u64 = 440 * MIB;
     let mut stores = Stores::new(1);
     let (id, hashes) = fill(&stores.client(), STORED).await;
@@ -66,7 +66,8 @@ async fn block_reads_are_spread_over_the_replicas() {
     let (id, hashes) = fill(&stores.client(), STORED).await;
     let read = |stores: &mut Stores| [1, 2, 3].map(|id| read_bytes(&stores.replica(id).child));
     let before = read(&mut stores);
-    // Each client picks a replica at random. A replica gets fewer than three clients once in 20 million runs.
+    // Each of the 60 clients picks a replica at random. The chance that a replica gets fewer than three of
+    // them, which fails the test, is one in 20 million.
     for _ in 0..60 {
         stores.client().reading(id).get_blocks(&hashes).await.unwrap();
     }

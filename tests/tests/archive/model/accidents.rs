@@ -42,7 +42,7 @@ impl Model {
         self.restore_archive(&[]).await;
     }
 
-    /// Drops the guarantees that depended on the lost state of the cluster.
+    /// Removes the model's expectations that relied on state which the cluster has just lost.
     fn forget_cluster(&mut self) {
         self.held_in_cluster.clear();
         self.is_stale = true;
@@ -89,7 +89,7 @@ impl Model {
 
     /// Removes one object of the archive. Each recording that this affects must be repaired or reported.
     pub async fn lose_object(&mut self) {
-        // A repair needs rows that are up to date.
+        // A repair works only if the cluster's catalog is up to date, which it may not be after a rollback.
         if self.is_stale {
             self.restore_archive(&[]).await;
         }

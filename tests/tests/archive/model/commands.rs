@@ -21,8 +21,8 @@ impl Model {
     }
 
     pub async fn record_in_two_parts(&mut self) {
-        // Use a unique guest, so that compaction does not store these objects against those of another
-        // recording.
+        // Use a unique guest, so that compaction does not store this recording's objects as deltas against
+        // those of another recording.
         let index = self.record_guest(100 + self.recordings.len() as u64).await;
         let name = self.recordings[index].name.clone();
         self.world.heddle_without_crash(&["archive", "push", &name, "--keep-here"]).expect(0);
@@ -96,14 +96,16 @@ impl Model {
         );
         self.in_cluster.remove(&index);
         self.in_backup.remove(&index);
-        // A cluster that has forgotten a hold lets a user delete its row, but the archive keeps the recording.
+        // A cluster that lost a legal hold in a rollback lets a user delete the recording, but the archive
+        // keeps its copy.
         if !is_held_in_archive {
             self.in_archive.remove(&index);
             self.deleted.insert(index);
         }
     }
 
-    /// Runs a sweep or a compaction. Either exits 1 if it meets damage or may not delete.
+    /// Runs a sweep or a compaction. Both commands exit with 1 if they find damage or the bucket refuses
+    /// deletions.
     pub async fn clean_up(&mut self, arguments: &[&str]) {
         let Some(output) = self.world.heddle(arguments).await else { return };
         let has_reason = ["refused", "permission to delete", "missing or corrupt", "is damaged"];
@@ -119,7 +121,7 @@ impl Model {
         arguments.extend(self.random.gen_bool(0.3).then_some("--verify"));
         let Some(output) = self.world.heddle(&arguments).await else { return };
         self.needs_backup_takeover = false;
-        // A damaged recording must not keep the others out of the backup.
+        // A damaged recording must not prevent the other recordings from being backed up.
         let promised: Set = self
             .in_cluster
             .iter()
@@ -149,7 +151,8 @@ impl Model {
             let index =
                 self.recordings.iter().position(|recording| line.contains(&recording.id.short())).unwrap();
             if line.contains("set the right value") {
-                // Both sides have changed a label. The operator keeps the cluster's value.
+                // The same label was changed both in the cluster and in the archive. The operator keeps the
+                // cluster's value.
                 self.world.heddle_without_crash(&[
                     "archive",
                     "push",
@@ -160,7 +163,8 @@ impl Model {
                 assert!(!self.in_archive.contains(&index) || self.damaged.contains(&index), "{line}");
             }
         }
-        // This includes recordings whose push crashed after it had written the entry.
+        // Update the model for every recording that the cluster now lists as archived, including those whose
+        // push crashed after writing the archive entry.
         for index in (0..self.recordings.len()).filter(|index| !self.deleted.contains(index)) {
             let id = self.recordings[index].id;
             let is_archived = self.world.client.store.get(id).await.is_ok_and(|row| row.archived.is_some());

@@ -29,11 +29,12 @@ pub struct Model {
     pub deleted: Set,
     /// The recordings whose only copy an accident removed. They are reported as damaged.
     pub damaged: Set,
-    /// The recordings in the copy of the cluster, if there is one.
+    /// The recordings in the saved copy of the cluster's data directory, if a copy was made.
     pub in_copy: Option<Set>,
     /// Whether the cluster was rolled back and has not run `archive restore` since. Its rows may then be out of date.
     pub is_stale: bool,
-    /// Whether the cluster may not know that the backup is its own.
+    /// Whether the cluster may have forgotten that it owns the backup, so that the next backup needs
+    /// `--take-over`.
     pub needs_backup_takeover: bool,
     pub foreign: BTreeMap<String, Vec<u8>>,
     /// The number of copies that the checks have read.

@@ -27,7 +27,8 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 impl Recording {
-    /// Stores a recording with one pack that all runs of its guest share, and one of its own that resembles it.
+    /// Stores a recording with two packs of pages. All recordings of the same guest share the first pack. The
+    /// second is similar but unique to this recording.
     pub async fn record(store: &StoreClient, number: u8, guest: u64) -> Recording {
         let (id, name) = (RecordingId([number; 16]), format!("r{number}"));
         let event = |at: u64| Event {
@@ -104,7 +105,8 @@ impl Recording {
         has_pages.then_some(entry).ok_or_else(|| "pages are missing".into())
     }
 
-    /// Returns whether the archive has every pack that the cluster expects there. The replicas' caches can hide a loss.
+    /// Returns whether the archive has every pack that the cluster expects there. Reading through the cluster
+    /// would not prove this, because the replicas may have cached a lost pack.
     pub async fn has_packs_in(&self, store: &StoreClient, objects: &Objects) -> bool {
         for pack in store.packs(self.id).await.unwrap().0.into_iter().filter(|pack| pack.shelved) {
             let name = Hash::from_slice(&pack.pack).unwrap();

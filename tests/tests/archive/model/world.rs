@@ -86,7 +86,8 @@ impl World {
             state.crash = Some(Crash { requests_left, process: Some(Pid::from_child(&child)) });
             child
         };
-        // The lock keeps the mock from killing a process id that has been reused.
+        // Hold the mock's lock while reaping the command, so that the mock cannot kill another process that
+        // reuses its process id.
         until("the command to end", async || {
             let mut state = self.google.state();
             child.try_wait().unwrap().map(|_| state.crash.as_mut().unwrap().process = None)

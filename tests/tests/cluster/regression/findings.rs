@@ -73,7 +73,7 @@ async fn hunts(processes: &Processes, batch: &str) -> Vec<v1::JobRow> {
         .collect()
 }
 
-/// Kills the only node while the batch is hunting, so that the batch stays in that phase.
+/// Kills the only node while the batch is locating its divergences, so that the batch stays in that phase.
 async fn stall_hunts(processes: &mut Processes, batch: &str) {
     until("the hunts to start", async || (hunts(processes, batch).await.len() == 3).then_some(())).await;
     processes.cluster.kill("node-1").await.unwrap();
@@ -114,7 +114,8 @@ async fn findings_exist_although_no_client_waited() {
     assert_all_hunted(&findings);
     assert!(findings.iter().all(|finding| finding.next.is_none()), "{findings:?}");
 
-    // Clients of release 0.5.0, archives and backups read the note, and need the hint in it.
+    // The stored findings must include the suggested command, `next`, because clients of release 0.5.0,
+    // archives and backups read them directly.
     let request = v1::NotesRequest { prefix: "findings/".into(), ..Default::default() };
     let note =
         processes.client.coordinator.clone().notes(request).await.unwrap().into_inner().notes.remove(0);
@@ -146,7 +147,8 @@ async fn findings_do_not_depend_on_the_first_client() {
     }
     assert!(results.iter().all(|findings| *findings == results[0]), "{results:?}");
 
-    // Only the submitter sets the number of hunts.
+    // The number of hunts is fixed when the batch is submitted. A client that waits for the batch cannot
+    // change it.
     submit(&processes, "limited", Some(ReplayOptions { hunts: 1 })).await;
     wait(&processes, &["limited"], 3).await;
     let mut hunted = stored(&processes, "limited").await;

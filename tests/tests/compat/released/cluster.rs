@@ -47,7 +47,8 @@ fn assert_complete(cluster: &Sample, names: &[&str]) {
     assert_eq!(listed.lines().collect::<Vec<_>>(), names);
     let replayed = cluster.heddle("replay -l suite=nightly").expect(0).out;
     assert!(replayed.contains(&format!("{0} recordings, {0} match", names.len())), "{replayed}");
-    // Starting from snapshots reads the pages, which are the compacted part of the archive.
+    // Replay from the snapshots, so that the memory pages are read. The pages are the part of the archive
+    // that is compacted.
     cluster.heddle("replay compacted --spans 4").expect(0);
     cluster.heddle("replay plain --spans 4").expect(0);
     cluster.heddle(&format!("replay -l name=compacted --against {ACCEPTED_FAULT}")).expect(0);

@@ -67,7 +67,8 @@ fn add_instruments(dir: &Path, names: &mut BTreeSet<String>) {
     }
 }
 
-/// Reads the names from the source, because some instruments are only exported in rare states.
+/// Reads the metric names from the source code, because a running cluster exports some metrics only in rare
+/// states.
 #[test]
 fn otlp_metric_names_are_kept() {
     let mut names = BTreeSet::new();

@@ -1,6 +1,6 @@
 //! Encodes RISC-V instructions, and patches jumps once their targets are known.
 
-/// The kind of an item's jump, which determines how its offset is encoded.
+/// The kind of jump in a group of instructions (an item), which determines how the jump's offset is encoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Jump {
     Branch,

@@ -397,8 +397,8 @@ impl Generator {
         Item { jump: Some((jump, over)), ..item }
     }
 
-    /// Generates a backward branch that is taken while there is fuel, so the program terminates however its
-    /// loops overlap.
+    /// Generates a backward branch that decrements a counter (the fuel) and is taken only while fuel remains.
+    /// The program therefore terminates however its loops overlap.
     fn loop_item(&mut self) -> Item {
         let burn = immediate(0xfff, FUEL, 0, FUEL, 0x13);
         let back_if_positive = FUEL << 20 | 4 << 12 | 0x63;
@@ -514,8 +514,8 @@ impl Generator {
                 op(5, spare + 1, spare, which & 1, rd),
             ],
         };
-        // Save the flags that the operation raises. Before it, either clear all flags or set only NX, which
-        // makes the machine use the host's floating-point unit.
+        // Save the exception flags that the operation raises. Before the operation, either clear all flags or
+        // set only NX (inexact). With NX set, the built-in machine uses the host's floating-point unit.
         let before = self.one_of(&[0, 0, 1]);
         code.insert(code.len() - 1, csr(5, 1, before, 0));
         code.extend([csr(2, 1, 0, 28), store(0, 28, FLAGS, 0, 0x23), immediate(1, FLAGS, 0, FLAGS, 0x13)]);

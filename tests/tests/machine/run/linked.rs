@@ -99,7 +99,7 @@ fn htif_request_is_detected_for_every_kind_of_store() {
         let code = format!("la t0, tohost\nli t1, 7\n{stores}\n{HTIF}");
         heddle(&assembler.elf(name, BASE, &code), &LIMIT, b"").expect(3);
     }
-    // A replay must handle the request at the same position as the recording.
+    // A replay must handle the guest's `tohost` request at the same position as the recording did.
     let embedded = Embedded::default();
     for (name, stores) in [("waits", "1: wfi\nj 1b"), ("spins", "j .")] {
         let elf =
@@ -120,7 +120,8 @@ fn htif_request_is_detected_for_every_kind_of_store() {
         1: ld t4, 0(t3)\nbeqz t4, 1b\nsrli t4, t4, 48\nli t5, 0x101\nbne t4, t5, 2f";
     let code = format!("{put}\nli t1, 1\nsd t1, 0(t0)\nj .\n2: li t1, 3\nsd t1, 0(t0)\nj .\n{HTIF}");
     assert_eq!(heddle(&assembler.elf("put", BASE, &code), &LIMIT, b"").expect(0).out, "w");
-    // Other harts may run between the two halves of a request, and clearing `tohost` is not a request.
+    // A guest writes a `tohost` request as two 32-bit halves, and other harts may run between the two writes.
+    // Clearing `tohost` is not a request.
     let put = "bnez a0, 2f\nla t0, tohost\nsw zero, 0(t0)\nsw zero, 4(t0)\nli t1, 'v'\nsw t1, 0(t0)\n.word 0x0100000f
         li t1, 0x01010000\nsw t1, 4(t0)\nli t1, 1\nsd t1, 0(t0)\n2: j 2b";
     let elf = assembler.elf("halves", BASE, &format!("{put}\n{HTIF}"));

@@ -18,7 +18,7 @@ async fn modified_recordings_get_the_right_verdict() {
     let (row, events) = (p.row("tick").await.unwrap(), events_of(&p, "tick").await);
     let store = &p.client.store;
 
-    // Flip the role of one event in an otherwise correct recording.
+    // Attribute one event to the wrong QEMU thread, in an otherwise correct recording.
     let at = find_late_event(&events, |e| e.body == Body::Checkpoint(CheckpointKind::ClockWarpAccount));
     let mut modified = events.clone();
     modified[at].role = modified[at].role.other();
@@ -64,7 +64,8 @@ async fn modified_recordings_get_the_right_verdict() {
     let first = events.iter().zip(&modified).position(|(x, y)| x != y).unwrap();
     assert_eq!(diff["event"].as_u64(), Some(first as u64), "{diff}");
     let report = p.heddle(&["hunt", "tick", "--log", "flipped", "-o", "json"]).await.expect(3).json();
-    // The first effect is the `in` instruction with which the guest reads the clock.
+    // The first instruction that the changed clock value affects is the `in` with which the guest reads the
+    // clock.
     let found = report["finding"]["icount"].as_u64().unwrap();
     assert!(report["finding"]["instruction"].as_str().unwrap().starts_with("in"), "{report}");
     assert!(found >= events[first].icount, "{report}");

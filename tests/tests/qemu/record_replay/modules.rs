@@ -1,4 +1,5 @@
-//! A stored QEMU includes its loadable modules, even if they are spread over several hosts.
+//! Tests that a stored QEMU includes its loadable modules, even if each host that uploads it has only some of
+//! them.
 
 use super::{Files, X86};
 use heddle_cli::cluster::Cluster;
@@ -46,7 +47,7 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     // A child process writes the copy, so that no process forked by another test holds it open for writing.
     run(Command::new("cp").arg(Path::new("/usr/bin").join(X86)).arg(&binary), b"").expect(0);
 
-    // The node offers another QEMU, so it has to fetch this one from the store.
+    // The node has a different QEMU installed, so it has to fetch the recording's QEMU from the store.
     let config = LocalConfig {
         replicas: 1,
         nodes: 1,
@@ -71,18 +72,20 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     let refused = heddle(&["replay", "gpu"]);
     assert!(refused.code != 0 && refused.err.contains("'qxl' is not a valid device"), "{}", refused.err);
 
-    // The node has unpacked the first copy by now. The second copy inherits the label that the node selects.
+    // Store a second copy of QEMU, with more modules, after the node has unpacked the first. The second copy
+    // inherits the first copy's label, so the node's selector matches it too.
     install(&prefix, &QXL);
     let both = keep().await;
     assert_eq!((both.len(), both[0]), (2, first[0]));
     assert_eq!(heddle(&["replay", "gpu", "-o", "json"]).expect(0).json()["verdict"], "match");
 
-    // A host with no new module adds nothing.
+    // Storing QEMU from a host that has no additional modules creates no new copy.
     install(&prefix, &[TCG]);
     assert_eq!(keep().await, both);
     assert_eq!(store.list().await.unwrap().len(), 3);
 
-    // A label goes only to a copy with the same contents: first a new one, then the same one again.
+    // An upload labels only a stored QEMU with identical contents. The first iteration stores a new copy, and
+    // the second labels that same copy.
     for key in ["first", "second"] {
         pack(&binary).unwrap().store(&store, [(key.into(), "yes".into())].into()).await.unwrap();
         let rows = store.list().await.unwrap();

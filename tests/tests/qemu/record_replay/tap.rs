@@ -1,4 +1,5 @@
-//! The tap must load into a QEMU whose glibc is older or newer than that of the build host.
+//! Tests that the tap (the library preloaded into QEMU) loads into a QEMU whose glibc is older or newer than
+//! that of the build host.
 
 use heddle_node::qemu::process::ring::write_tap;
 use heddle_tests::run;
@@ -6,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-/// The oldest glibc that the tap supports.
+/// The oldest glibc version that the tap library supports.
 const GLIBC_FLOOR: [u32; 2] = [2, 17];
 
 fn readelf(option: &str, file: &Path) -> String {
@@ -53,7 +54,8 @@ fn tap_needs_nothing_newer_than_the_glibc_floor() {
         assert!(version[..2] <= GLIBC_FLOOR[..], "{import} needs glibc {version:?}");
     }
 
-    // A stored QEMU has only the libraries that it needs itself.
+    // The tap must not need other libraries, because a stored QEMU includes only the libraries that QEMU
+    // itself needs.
     let dynamic = readelf("--dynamic", &tap);
     let libraries = |tag: &str| -> Vec<&str> {
         let entries = dynamic.lines().filter(|line| line.contains(tag));

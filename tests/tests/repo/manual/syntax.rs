@@ -135,7 +135,8 @@ impl Checker {
     }
 }
 
-/// Looks for a word that is an alias of one of `arguments` and the current name of none of them.
+/// Looks for a word that is an old name (an alias) of one of `arguments`, and is not the current name of any
+/// of them.
 fn old_name(words: &[String], arguments: &[&Arg]) -> Option<String> {
     let own = words.iter().take_while(|word| *word != "--");
     let words: Vec<&str> = own.flat_map(|word| word.splitn(2, '=')).collect();
