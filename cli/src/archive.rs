@@ -27,8 +27,8 @@ pub fn readable_error(error: anyhow::Error) -> anyhow::Error {
     error.downcast().map_or_else(|other| other, coordinator_error)
 }
 
-/// Opens the bucket or directory at `url`, and creates a directory that does not exist. An invalid URL is a
-/// usage error.
+/// Opens the bucket or directory at `url`. If `url` names a directory that does not exist, creates the
+/// directory. An invalid URL is a usage error.
 pub fn open(url: &str) -> Result<Bucket> {
     Bucket::open_or_create(url).map_err(|error| coded(USAGE, format!("{error:#}")))
 }

@@ -116,9 +116,9 @@ pub enum Command {
     /// The program runs on the built-in machine and needs no cluster. Every hart starts at the ELF entry point in
     /// machine mode, with its hart id in a0 and the address of the device tree in a1.
     ///
-    /// The program exits by writing to the test finisher device or to its `tohost` symbol, or by semihosting. Heddle
-    /// exits with the low byte of the program's exit code, or with 1 if the code is not 0 but its low byte is. Codes
-    /// above 65535 count as 65535.
+    /// The program exits by writing to the test finisher device or to its `tohost` symbol, or by semihosting.
+    /// Heddle limits the program's exit code to 65535 and exits with the low byte of the result. If a nonzero
+    /// code has a low byte of 0, as 256 does, Heddle exits with 1.
     ///
     /// If the ELF has `tohost` or signature symbols, `menvcfg.ADUE` starts as 0, so the program must set the A and D
     /// bits of its page tables itself.
@@ -184,11 +184,11 @@ pub enum Command {
     /// Find the first instruction at which a replay diverges.
     ///
     /// With --against, --with or --log, Heddle runs the original and the changed replay side by side and
-    /// reports the first instruction that behaves differently. Without these options, it reports the interval
-    /// between the last state check in the log that matches and the first that fails. Exits with 3 if there
-    /// is a divergence.
+    /// reports the first instruction that behaves differently. Without these options, Heddle compares one
+    /// replay with the state checks in the log. It then reports the interval from the last check that matched
+    /// to the first check that failed. Exits with 3 if there is a divergence.
     Hunt(Hunt),
-    /// Add snapshots to a recording so that it replays in parallel.
+    /// Add snapshots to a recording to allow parallel replay.
     ///
     /// Replays the recording once and saves the machine state at several points. `heddle replay --spans` can then
     /// start from each snapshot at the same time.

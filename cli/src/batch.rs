@@ -45,8 +45,9 @@ struct Summary<'a> {
 pub struct WaitOptions {
     /// The path of the JUnit XML report to write.
     pub junit: Option<PathBuf>,
-    /// For a new batch, the maximum number of divergences to hunt (to trace to their first differing
-    /// instruction). For an existing batch, 0 means that the client does not wait for the hunts.
+    /// The value of `--max-hunts`. A hunt is a job that traces a divergence to its first differing
+    /// instruction. For a new batch, this is the maximum number of hunts. For an existing batch, 0 means that
+    /// the client does not wait for the hunts.
     pub hunts: usize,
     /// The maximum time to wait, in seconds.
     pub timeout: Option<u64>,
@@ -230,7 +231,9 @@ async fn report_results(
     }
     print_summary(id, &batch, &results, &findings, started.elapsed().as_secs_f64(), format)?;
     let code = combined_exit_code(&results);
-    // A cancelled batch is still `running` while it stores its findings, and this command may not have waited for that.
+    // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
+    // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
+    // cancelled.
     let is_cancelled = (batch.state == BatchState::Cancelled
         || (batch.state == BatchState::Running && has_cancelled_job))
         && batch.plan.is_some_and(|plan| plan.failures == 0);

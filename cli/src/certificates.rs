@@ -113,7 +113,8 @@ fn issue_to(
     write(&out.join(AUTHORITY), &authority_pem, false)
 }
 
-/// Fails if issuing into `out` would overwrite anything other than earlier credentials from the same CA.
+/// Fails if writing new credentials to the directory `out` would overwrite anything other than earlier
+/// credentials from the same CA.
 fn refuse_foreign_files(authority: &Path, out: &Path) -> Result<()> {
     let key_path = authority.join(AUTHORITY_KEY);
     let signer = if key_path.exists() { read_key(&key_path)?.subject_public_key_info() } else { vec![] };

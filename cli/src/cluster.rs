@@ -44,8 +44,8 @@ pub const FILE: &str = "cluster.json";
 /// The maximum time to wait for a standby coordinator to take over, or for another process to take over the
 /// embedded cluster.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of shards of the embedded cluster. More shards only help to spread leaders over several
-/// replicas.
+/// The number of shards of the embedded cluster. Additional shards only serve to spread the Raft leaders over
+/// several replicas, and the embedded cluster has a single replica.
 const EMBEDDED_SHARDS: u32 = 1;
 
 /// The addresses of a cluster's servers.
@@ -145,8 +145,9 @@ impl Cluster {
             .with_timeout(TAKEOVER_TIMEOUT);
         let info = loop {
             let info = coordinator.info(v1::InfoRequest {}).await;
-            // Retry if a standby coordinator answered, because it is about to take over. Do not retry if the
-            // user gave a single address and it is unreachable, because that address is probably wrong.
+            // Retry if a standby coordinator answered, because the standby is about to become the active
+            // coordinator. Do not retry if the user gave a single address and it is unreachable, because that
+            // address is probably wrong.
             let is_one_of_several = each(url).count() > 1;
             let is_taking_over = |status: &Status| {
                 status.code() == Code::Unavailable
@@ -190,9 +191,9 @@ impl Cluster {
         let users = File::create(dir.join("users"))
             .with_context(|| format!("cannot create the lock file in {}", dir.display()))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            // The shared lock keeps the serving process from stopping the cluster. If that process is already
-            // stopping, this call blocks until it has finished, so check again afterwards whether the cluster
-            // is still served.
+            // Another process serves the cluster. Take a shared lock on `users`, which keeps that process
+            // from stopping the cluster. If that process is already stopping the cluster, taking the lock
+            // blocks until it has finished. So check again afterwards whether any process serves the cluster.
             let users = tokio::task::spawn_blocking(move || {
                 flock(&users, FlockOperation::LockShared).map(|()| users)
             });
@@ -219,9 +220,10 @@ impl Cluster {
             archive: cold::archive(),
         };
         let replica = Replica::start(config)?;
-        // The coordinator must read its jobs from the store before it can accept requests. The main socket
-        // cannot serve the store yet, because it starts serving both together. The coordinator therefore
-        // reaches the store through a second socket.
+        // The coordinator must read its jobs from the store before it can accept requests. It cannot use the
+        // main socket for this, because that socket serves both the store and the coordinator, and so starts
+        // only when the coordinator is ready. The coordinator therefore reaches the store through a second
+        // socket.
         let store_socket = dir.join("store.sock");
         let _ = std::fs::remove_file(&store_socket);
         let store_listener = tokio::net::UnixListener::bind(&store_socket)

@@ -35,8 +35,8 @@ use std::process::ExitCode;
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == namespace::ENTER) {
-        // This must run before any other thread starts, because namespaces and capabilities belong to a
-        // single thread.
+        // Enter the sandbox before any other thread starts, because Linux changes namespaces and capabilities
+        // only for the calling thread.
         let Err(error) = namespace::enter(&arguments.collect::<Vec<_>>());
         output::eprint_line(format_args!("heddle: cannot enter the emulator's sandbox: {error:#}"));
         return ExitCode::from(exit::UNEXPECTED);

@@ -37,7 +37,8 @@ pub struct Query<'a> {
     pub selector: Option<&'a Selector>,
     /// The JSON key to sort by. Without it, objects keep their order, which is oldest first for recordings and jobs.
     pub sort: Option<&'a str>,
-    /// The maximum number of objects to keep, counted from the end of the order.
+    /// The maximum number of objects to list. If there are more, only the last ones in the sort order are
+    /// listed.
     pub limit: Option<u32>,
 }
 
@@ -72,7 +73,8 @@ impl Query<'_> {
 
 /// Sorts `views` by the JSON field `key`. Views without the field come first.
 fn sorted<V: View>(views: Vec<V>, key: &str) -> Result<Vec<V>> {
-    /// Always accept this key, because all views lack it until a recording has been verified.
+    /// Sorting by this field is allowed even if no view has it, because that is normal until a recording has
+    /// been verified.
     const LAST_VERIFIED: &str = "proved_unix_ms";
     let key = if key == "last-proved" { LAST_VERIFIED } else { key };
     let mut keyed: Vec<(Value, V)> = views.into_iter().map(|view| (view.field(key), view)).collect();
@@ -154,8 +156,8 @@ pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) 
     Ok(())
 }
 
-/// Reads the replay results that the coordinator stores under the key prefix `prefix`. The result covers the
-/// recordings in `views`, and possibly others.
+/// Reads the replay results that the coordinator stores under the key prefix `prefix`. Returns the results
+/// for the recordings in `views`, and may also return results for other recordings.
 async fn replay_notes(
     cluster: &Cluster,
     prefix: &str,

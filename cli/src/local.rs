@@ -91,7 +91,8 @@ impl LocalCluster {
     pub async fn start(config: LocalConfig) -> Result<LocalCluster> {
         refuse_foreign_files(&config)?;
         private_dir(&config.dir, false)?;
-        // This subdirectory marks the directory as belonging to a cluster, even if the start fails.
+        // Create the first replica's directory now. If this start fails, `refuse_foreign_files` then still
+        // recognizes `config.dir` as a cluster's directory at the next start.
         private_dir(&config.dir.join("replica-1"), false)?;
         if let Some(dir) = &config.tls {
             let hosts = ["127.0.0.1".into(), "localhost".into()];
@@ -270,8 +271,8 @@ impl LocalCluster {
     }
 }
 
-/// Fails if starting the cluster would overwrite a file that Heddle did not write when it started the cluster
-/// earlier.
+/// Fails if starting the cluster would overwrite a file that does not come from an earlier start of this
+/// cluster.
 fn refuse_foreign_files(config: &LocalConfig) -> Result<()> {
     let mut overwritten = vec![];
     let replicas = (1..=config.replicas).map(|id| format!("replica-{id}"));

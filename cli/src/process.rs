@@ -1,5 +1,8 @@
-//! Process-wide setup: a private umask and a higher limit on open files. Also writes files with the user's
-//! original umask.
+//! Process-wide settings. At startup, Heddle sets a umask that makes new files accessible only to their
+//! owner, and raises the limit on open files.
+//!
+//! Output files that the user names should not be private, so this module also has functions that apply the
+//! umask that the process was started with.
 
 use crate::replacement::Replacement;
 use anyhow::{Context, Result};
@@ -22,8 +25,8 @@ pub fn prepare() {
     // them.
     let before = umask(Mode::RWXG | Mode::RWXO);
     let _is_first = USER_UMASK.set(before.as_raw_mode());
-    // A replica keeps all of its data files open. The usual soft limit of 1,024 exists only for programs that
-    // use `select`.
+    // Raise the soft limit on open files, because a replica keeps all of its data files open. The usual soft
+    // limit of 1,024 only protects programs that use `select`.
     let limit = getrlimit(Resource::Nofile);
     // If the kernel refuses, the old limit stays in force.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });

@@ -35,7 +35,8 @@ enum Method {
 }
 
 impl Replacement {
-    /// Starts to write a file that the user named. The file keeps its links, owner and permissions.
+    /// Starts to write a file that the user named. If the file exists, its owner and permissions are
+    /// preserved, and so are any links to it.
     pub(crate) fn begin(target: &Path) -> io::Result<Replacement> {
         let Ok(link) = fs::symlink_metadata(target) else {
             remove_abandoned(&target.with_file_name("."));
@@ -45,7 +46,8 @@ impl Replacement {
             let (file, path) = (File::create(target)?, target.to_path_buf());
             return Ok(Replacement { file, path, target: target.into(), method: Method::Direct, _dir: None });
         }
-        // Fail if the target is write-protected, because the later rename would replace it regardless.
+        // Open the target for writing, to fail if it is write-protected. The rename in `commit` would replace
+        // even a write-protected file.
         File::options().write(true).open(target)?;
         let dir = fs::canonicalize(target).unwrap_or_else(|_| target.into()).with_file_name(".");
         remove_abandoned(&dir);
@@ -67,8 +69,9 @@ impl Replacement {
         Ok(new)
     }
 
-    /// Starts a new file that takes over the name `target`. The old file is never written to, so its other links keep
-    /// their contents. The caller should call [`remove_abandoned`] once for the directory.
+    /// Starts a new file that `commit` will rename to `target`. The old file is never written to, so other
+    /// hard links to it still have the old contents. The caller should call [`remove_abandoned`] once for the
+    /// directory.
     pub(crate) fn by_rename(target: &Path) -> io::Result<Replacement> {
         let (file, path) = create_temporary(&target.with_file_name("."))?;
         Ok(Replacement { file, path, target: target.into(), method: Method::Rename, _dir: None })
@@ -113,8 +116,8 @@ impl Replacement {
         Ok(())
     }
 
-    /// Overwrites the target in place. The target is extended first, so that a full disk is noticed while the
-    /// old contents are intact.
+    /// Overwrites the target in place. The bytes beyond the target's current end are written first. If the
+    /// disk is full, the copy therefore fails before it overwrites any of the old contents.
     fn copy(&self) -> io::Result<()> {
         let target = File::options().write(true).open(&self.target)?;
         let (old_bytes, new_bytes) = (target.metadata()?.len(), self.file.metadata()?.len());
@@ -148,8 +151,8 @@ fn create_temporary(dir: &Path) -> io::Result<(File, PathBuf)> {
     loop {
         let path = dir.join(format!("{PREFIX}{:016x}{SUFFIX}", rand::random::<u64>()));
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        // Ignore a failure to lock. On a file system without locks, `remove_abandoned` removes nothing, so
-        // the file is safe.
+        // Ignore a failure to lock. The lock only protects the file from `remove_abandoned`, and that
+        // function removes nothing on a file system that does not support locks.
         let _ = file.lock();
         // Another process may have removed the file before it was locked.
         if path.try_exists()? {

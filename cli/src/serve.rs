@@ -141,9 +141,11 @@ fn check_urls<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<()> {
 /// Listens on `address`.
 ///
 /// With `with_parent`, the parent process keeps the port bound to reserve it, so the socket must allow
-/// sharing the port. On loopback, such a socket accepts connections only from the same user. Without
-/// `with_parent` the port is exclusive, because two components that shared a port would each receive some of
-/// its connections.
+/// sharing the port. If `address` is also a loopback address, the listener accepts connections only from
+/// processes of the same user.
+///
+/// Without `with_parent`, the socket does not allow sharing. Otherwise two components could listen on the
+/// same port, and each would receive some of the connections.
 fn bind(address: SocketAddr, with_parent: bool) -> Result<Listener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

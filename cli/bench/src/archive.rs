@@ -59,7 +59,8 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     run_heddle(&home, &["archive", "sweep", "--older-than", "0s"])?;
     let sent = bytes_in(&url).await?;
     let (_, compacted) = run_heddle(&home, &["archive", "compact"])?;
-    // Restart the node to empty its block cache. The verify task then waits until the node is ready.
+    // Restart the node to empty its block cache. Then run `archive verify`, which cannot finish until the
+    // node is ready, so that the timed replay does not include the node's startup.
     cluster.kill("node-1").await?;
     cluster.start_component("node-1")?;
     run_heddle(&home, &["archive", "verify", "boot-0"])?;
@@ -70,8 +71,8 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     ensure!(first["archived"]["is_here"] == false, "the recording is still on the replicas' disks: {first}");
     let bytes = bytes_in(&url).await?;
 
-    // Give the baseline compressor the blocks of the stored QEMU binary too, because the archive also
-    // contains them.
+    // The archive also contains the QEMU binary. For a fair comparison, include the binary's blocks in the
+    // input for zstd too.
     let blocks = dir.path().join("blocks");
     let instructions = write_blocks(&client, &blocks).await?;
     copy(&mut rows, &command, &blocks, (sent, pushed), dir.path())?;

@@ -189,7 +189,8 @@ async fn spans(rows: &mut Rows, dir: &Path, client: &Cluster, guest: &str) -> Re
         row.first().is_some_and(|row| row.snapshots.len() > SPANS as usize),
         "the recording has too few snapshots for {SPANS} spans"
     );
-    // Compare with two spans instead of one, so that both nodes are busy in both runs.
+    // The baseline replay has two spans instead of one, so that it keeps both nodes busy, as the replay with
+    // many spans does.
     let (two, many) = (took(2)?, took(SPANS)?);
     let each = (many - two) * 2.0 / f64::from(SPANS - 2) * 1e3;
     rows.row("a span beside its instructions", each.max(0.0), "the target", 5.0, "ms", "<= 1");

@@ -133,9 +133,11 @@ impl Rows {
         });
     }
 
-    /// Adds a row for pairs of concurrent runs, each with one run of Heddle and one of the baseline. The row
-    /// has the median of each and the median ratio. It also lists all pairs and the quartiles of their
-    /// ratios, which show how noisy the result is.
+    /// Adds a row for a measurement that was repeated several times. Each pair holds Heddle's value and the
+    /// baseline's value from two runs that executed at the same time.
+    ///
+    /// The row reports Heddle's median, the baseline's median, and the median of the pairs' ratios. It also
+    /// lists all pairs and the quartiles of the ratios, which show how noisy the result is.
     pub fn pairs(&mut self, name: &str, pairs: &[(f64, f64)], peer: &str, unit: &str, target: &str) {
         let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.iter().copied().unzip();
         let ratios: Vec<f64> = pairs.iter().map(|(ours, theirs)| ours / theirs.max(1e-9)).collect();

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::path::Path;
 use tokio::task::JoinSet;
 
-/// The number of pages that a Linux boot with 256 MB of RAM stores.
+/// The number of memory pages that the store receives for one recorded boot of Linux with 256 MB of RAM.
 const PAGES: u64 = 7000;
 /// The number of non-zero bytes in each simulated page. Such a page takes about 100 bytes in the store.
 const BYTES: usize = 64;

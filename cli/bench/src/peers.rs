@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 /// The time for connections, caches and congestion windows to settle before the measurement starts.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// The number of distinct payloads. Consecutive operations get different payloads, and generating them stays
-/// cheap.
+/// The number of distinct payloads that a client cycles through. It is large enough that consecutive
+/// operations differ, and small enough that the payloads are quick to generate.
 const PAYLOADS: usize = 16;
 /// The maximum payload size, which is half of the message size limit.
 const PAYLOAD_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;

@@ -18,15 +18,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// The number of recordings that are replayed first sequentially and then concurrently.
+/// The number of recordings in the benchmark that compares sequential replays with concurrent replays.
 const MANY: u32 = 4;
 /// The size of a chunk's key and row in the store's index, rounded up.
 const CHUNK_ROW_BYTES: u64 = 128;
 /// The number of events to add to a chunk between two checks of its size.
 const EVENTS_PER_SIZE_CHECK: usize = 1 << 12;
 
-/// The kernel argument prefix that selects the guest which produces a long log. This guest runs at 128 ns per
-/// instruction, so that its timer fires often.
+/// If the kernel command line starts with this text, the benchmark records the guest at 128 ns of guest time
+/// per instruction. The guest's timer then fires often, which produces a long log.
 const LONG_LOG: &str = "long-log";
 
 struct Bench<'a> {

@@ -126,8 +126,8 @@ pub(crate) async fn append(
 ) -> Result<(Vec<f64>, RecordingId, Hash, u64)> {
     let id = RecordingId(rand::random());
     let epoch = store.open(id, b"bench", b"{}", false).await?.epoch;
-    // The first chunk is sent to find the leader. If the stream reaches a replica that is not the leader, or
-    // the leader changes, a new stream resends the unacknowledged chunks.
+    // Sending the first chunk shows whether the stream has reached the leader. If it has not, or if the
+    // leader changes later, the loop opens a new stream and resends the unacknowledged chunks.
     let mut chain = Chain::new(id, load)?;
     let first = chain.next();
     let mut pending = VecDeque::from([(Instant::now(), first)]);
@@ -188,8 +188,8 @@ pub(crate) async fn append(
             },
         };
         ensure!(attempt < 50, "cannot append after 50 leader changes: {status}");
-        // Make a non-streaming call. A replica that refuses such a call names the leader, and the client
-        // remembers it.
+        // Find the new leader with a non-streaming call. A replica that is not the leader refuses such a call
+        // and includes the leader in its reply. The client then uses that leader for the next stream.
         store.get(id).await?;
         store.redirect(id, tried, &status);
     }
@@ -205,7 +205,8 @@ fn write_bytes(pid: Option<u32>) -> f64 {
     line.and_then(|bytes| bytes.parse().ok()).unwrap_or(0.0)
 }
 
-/// Returns the bytes that each replica has written, and the largest increase over `before`.
+/// Returns the total bytes that each replica has written so far, and the most bytes that any one replica has
+/// written since the earlier totals in `before`.
 fn most_written(cluster: &LocalCluster, before: &[f64]) -> (Vec<f64>, f64) {
     let now: Vec<f64> = (1..=3).map(|id| write_bytes(cluster.pid(&format!("replica-{id}")))).collect();
     let most = now.iter().zip(before).map(|(now, before)| now - before).fold(0.0, f64::max);
@@ -281,7 +282,8 @@ async fn against_peers(
     let name = load_name(load);
     let (ours, written) = measure_ours(&dir.join("heddle"), load, None).await?;
     let (ours_tls, _) = measure_ours(&dir.join("heddle-tls"), load, Some(tls)).await?;
-    // The bytes written include the warm-up, so scale the payload to include it too.
+    // `written` includes the one-second warm-up, but `ours.bytes` does not. Scale up the payload bytes so
+    // that both cover the same period.
     let share = 1.0 + 1.0 / load.seconds;
     let payload = ours.bytes as f64 * share;
     rows.row(
@@ -353,7 +355,8 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
         let row = store.get(id).await?;
         store.seal(id, epoch, row.committed_events, last, false).await?;
         kept.push_back(id);
-        // Start counting once the store has reached its final number of segments.
+        // Start counting written bytes at the first deletion, because the number of segment files in the
+        // store stops growing then.
         if kept.len() > STEADY_KEPT {
             store.delete(kept.pop_front().context("no recording is left to delete")?).await?;
             match recycled_from {

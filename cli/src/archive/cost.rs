@@ -72,7 +72,7 @@ impl Cost {
     }
 }
 
-/// Returns how many of `sizes`, taken from the start, fit into `capacity` bytes together.
+/// Returns the largest `n` for which the first `n` of `sizes` add up to at most `capacity` bytes.
 pub fn count_fitting(sizes: impl Iterator<Item = u64>, mut capacity: u64) -> usize {
     sizes.map_while(|bytes| capacity.checked_sub(bytes).map(|left| capacity = left)).count()
 }

@@ -14,7 +14,8 @@ use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
 use std::time::Duration;
 
-/// The maximum time to wait for the worker nodes to finish updating the next recording.
+/// The maximum time to wait for the worker nodes to update one more archive entry. The timeout restarts
+/// whenever they finish an entry.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Rewrites the archive entry (the stored labels and metadata) of each archived recording in `ids` whose
@@ -51,8 +52,9 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
         let recording = Recording::from_row(cluster.store.get(*id).await?)?;
         let row = &recording.row;
         let mut is_outdated = row.archived.is_some() && !is_current(row);
-        // After the cluster was rolled back or restored from a backup, its catalog row may not reflect the
-        // entries in the archive. So ask a replica to check the archive itself.
+        // If the cluster was rolled back or restored from a backup, the recording's row in the catalog may
+        // not match the recording's entries in the archive. So ask a replica to read the entries from the
+        // archive.
         if !is_outdated && can_probe {
             let reply =
                 probe(cluster, v1::ProbeArchiveRequest { recording: id.to_vec().into(), objects: vec![] })

@@ -8,8 +8,8 @@ use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
 use std::collections::HashSet;
 
-/// Returns the metadata key that holds a sequence number: that of the last notes object that the cluster
-/// wrote to `archive`.
+/// Returns the metadata key under which the cluster remembers the sequence number of the last notes object
+/// that it wrote to `archive`.
 fn last_written_key(archive: &Archive) -> String {
     format!("{ARCHIVE}notes/{}", archive.settings.owner)
 }
@@ -52,7 +52,8 @@ pub async fn import_forgotten(catalog: &Catalog, archive: &Archive) -> Result<()
     Ok(())
 }
 
-/// Starts to track which notes this cluster has written to a new archive or backup.
+/// Records that this cluster has not yet written any notes to a new archive or backup. Does nothing if the
+/// cluster already has a sequence number for it.
 pub async fn start_tracking(catalog: &Catalog, archive: &Archive) -> Result<()> {
     match catalog.note::<u64>(&last_written_key(archive)).await? {
         Some(_) => Ok(()),
@@ -68,7 +69,7 @@ pub async fn save(catalog: &Catalog, archive: &Archive, all: &[Note]) -> Result<
 }
 
 /// Imports any notes in the archive that the cluster has not seen, and then writes the cluster's notes to the
-/// archive. Returns false if the notes to import were damaged.
+/// archive. Returns false if the archive's notes were damaged and so could not be imported completely.
 pub async fn update_archive(catalog: &Catalog, archive: &Archive) -> Result<bool> {
     archive.ensure_ours().await?;
     let is_complete = match notes::current(&archive.bucket).await? {

@@ -235,7 +235,8 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
     Ok(selected)
 }
 
-/// Calls `restore` for each recording, with all of its archive entries and with the current one.
+/// Calls `restore` for each recording in `names`. The arguments are the history of the recording's archive
+/// entries, the name of its current entry, and that entry.
 async fn restore_each(
     bucket: &Bucket,
     names: &[EntryName],
@@ -272,8 +273,9 @@ async fn restore_each(
     drop(progress);
     let restored = counts.restored;
     for (id, description, error, restored_before) in failures {
-        // If other recordings were restored after this failure, try again. One of them may have supplied an
-        // intact copy of data that it shares with the failed recording.
+        // Retry a failed recording if other recordings were restored after it failed. Recordings can share
+        // data, so one of the others may have supplied an intact copy of the data that the failed recording
+        // needs.
         counts.add(&description, if restored_before < restored { restore(id).await.1 } else { Err(error) });
     }
     Counts { is_incomplete, ..counts }

@@ -62,8 +62,9 @@ pub enum Archive {
     },
     /// Free the space of deleted recordings (garbage collection).
     ///
-    /// Removes a recording from the archive only if the cluster has a record of its deletion. Other unused objects are
-    /// reported and kept.
+    /// Removes a recording from the archive only if the cluster has a record of its deletion. If the archive
+    /// contains other objects that the cluster does not use, the command reports them but does not delete
+    /// them.
     Sweep {
         /// Report what would be deleted, without deleting anything.
         #[arg(long)]
@@ -71,7 +72,8 @@ pub enum Archive {
         /// Only delete objects older than this; newer ones may belong to a running upload.
         #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = parse_duration)]
         older_than: Duration,
-        /// Also delete unreferenced objects, and recordings that the cluster does not have.
+        /// Also delete objects that no recording refers to, and archived recordings that the cluster does not
+        /// have.
         ///
         /// Recordings under legal hold are kept. If the cluster's disks were restored from an older copy, run
         /// `heddle archive restore` before you use this option.
@@ -105,7 +107,7 @@ pub struct Set {
     /// disks.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub quota: Option<u64>,
-    /// Use the location even if it lacks archived data or the replicas cannot read it.
+    /// Use the location even if some archived data is missing from it, or if the replicas cannot read it.
     ///
     /// Use this option after the archive was lost. Heddle restores the missing data from backups where
     /// possible.

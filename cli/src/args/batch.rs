@@ -42,11 +42,11 @@ pub struct WaitFor {
     /// Write a JUnit XML report with one test case per recording.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
-    /// Use 0 to print preliminary findings without waiting for the hunts, the jobs that locate each
-    /// divergence.
+    /// Use 0 to print preliminary findings without waiting for the hunts (the jobs that locate each
+    /// divergence).
     ///
-    /// With any other value, the command waits for all hunts. It cannot change their number, which `heddle
-    /// replay --max-hunts` set when the batch was submitted.
+    /// With any other value, the command waits for all hunts. This option cannot change the number of hunts,
+    /// because `heddle replay --max-hunts` fixed that number when the batch was submitted.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20)]
     pub hunts: usize,
     /// Stop waiting after this time, such as 90s or 10m. The batch keeps running.

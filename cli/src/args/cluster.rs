@@ -92,8 +92,8 @@ pub enum Serve {
         /// Id and URL of a replica. For a new cluster, repeat the option for every replica, including this one.
         #[arg(long = "peer", value_name = "ID=URL", required = true)]
         peers: Vec<String>,
-        /// URL at which others reach this replica. Applies only if --peer does not list this replica, which
-        /// then joins the existing cluster of the listed peers.
+        /// URL at which others reach this replica. This option applies only if --peer does not list this
+        /// replica. In that case, the replica joins the existing cluster that the listed peers belong to.
         #[arg(long, value_name = "URL")]
         address: Option<String>,
         /// Number of shards (independent Raft groups) in the store. It is fixed when the cluster is created.
@@ -136,7 +136,8 @@ pub enum Serve {
         /// Enable failover: wait while another coordinator is active, and take over if its heartbeats stop.
         ///
         /// Pass this option to every coordinator, and give nodes and clients the URLs of all coordinators,
-        /// separated by commas. Without this option, a new coordinator takes over immediately.
+        /// separated by commas. A coordinator that starts without this option does not wait, and takes over
+        /// from the active coordinator immediately.
         #[arg(long)]
         standby: bool,
         /// With --standby, the URL at which others reach this coordinator. Defaults to the --listen address.
@@ -288,8 +289,9 @@ pub struct Certificate {
     pub hosts: Vec<String>,
     /// Grant a role: reader, recorder, replayer, operator, admin or part (repeatable).
     ///
-    /// The role `part` is for the cluster's own components. A certificate with any other role cannot be used to run a
-    /// server. A certificate without a role has full access, unless the servers use --require-roles.
+    /// The role `part` is for the cluster's own components. A certificate that has roles, but not `part`,
+    /// cannot be used to run a server. A certificate without a role has full access, unless the servers use
+    /// --require-roles.
     #[arg(long = "role", value_name = "ROLE")]
     pub roles: Vec<Role>,
     /// Restrict access to recordings that have this label (repeatable). Requires --role.

@@ -137,10 +137,11 @@ pub struct Diff {
     /// First recording, or the word `batch`.
     #[arg(id = "a", value_name = "FIRST")]
     pub a: String,
-    /// Second recording, or the older batch.
+    /// Second recording or, after `batch`, the name of the older batch.
     #[arg(id = "b", value_name = "SECOND")]
     pub b: String,
-    /// Bad recording to compare with the first two, or the newer batch.
+    /// Recording of a bad run to compare with the two good runs or, after `batch`, the name of the newer
+    /// batch.
     #[arg(value_name = "THIRD")]
     pub c: Option<String>,
 }
@@ -154,7 +155,8 @@ pub struct Plot {
     #[arg(short = 'o', long = "out", value_name = "FILE")]
     pub out: PathBuf,
     /// Has no effect on the image; accepted for consistency with other commands.
-    // This replaces the global option with the same id, whose short form would collide with that of `--out`.
+    // This field overrides the global `--output` option, because both that option and `--out` would otherwise
+    // have the short form `-o`.
     #[arg(long, value_name = "FORMAT", hide = true)]
     pub output: Option<super::Format>,
 }

@@ -61,7 +61,8 @@ pub struct RecordCommon {
     /// Directory for the outbox, a file that buffers events until the cluster has stored them.
     #[arg(long, value_name = "DIR")]
     pub outbox: Option<PathBuf>,
-    /// Maximum size of the outbox. The guest pauses while the outbox is full.
+    /// Maximum size of the outbox, the file that buffers events until the cluster has stored them. The guest
+    /// pauses while the outbox is full.
     #[arg(long, default_value = "256M", value_name = "SIZE", value_parser = values::nonzero_size)]
     pub outbox_bytes: u64,
     /// The options that repeat the recording.
@@ -97,7 +98,7 @@ pub struct Repeat {
     /// Recordings to keep after the runs.
     #[arg(long, value_name = "POLICY", requires = "repeat", default_value = "fail", help_heading = REPEAT)]
     #[arg(value_parser = [
-        PossibleValue::new("fail").help("The failed runs, and as many passing runs for comparison (at least two)"),
+        PossibleValue::new("fail").help("The failed runs, and one passing run per failed run (at least two passing runs)"),
         PossibleValue::new("first-good").help("The failed runs and the first passing run"),
         PossibleValue::new("all").help("Every run"),
     ])]
@@ -176,7 +177,7 @@ pub struct RecordBuiltin {
     /// Size of the guest's RAM, from 2M to 4G (default 128M). The bundled guest always has 16M and refuses this option.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, help_heading = MACHINE)]
     pub memory: Option<u64>,
-    /// Number of harts (CPUs), up to 8. The bundled guest has one.
+    /// Number of harts (CPUs), up to 8. The bundled guest always runs with one hart.
     ///
     /// The harts run in time slices on one host thread, so more harts do not make the guest faster.
     #[arg(long, default_value_t = 1, value_name = "COUNT", help_heading = MACHINE)]

@@ -53,8 +53,8 @@ pub struct Replay {
     /// Stop the batch at the first recording that does not match.
     #[arg(long, requires = "selector", help_heading = BATCH)]
     pub fail_fast: bool,
-    /// Find the first differing instruction for at most this many divergences, starting with the shortest
-    /// recording.
+    /// Maximum number of divergences to trace to their first differing instruction. Heddle starts with the
+    /// shortest recording that diverged.
     ///
     /// Divergences that have the same cause are reported as one finding.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]

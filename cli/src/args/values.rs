@@ -20,7 +20,8 @@ pub enum ValueError {
     /// The value is not a size, a count or a duration.
     #[error(transparent)]
     Unit(#[from] UnitError),
-    /// The value has the wrong form or is out of range. The field describes a valid value.
+    /// The value has the wrong form or is out of range. The string describes the expected form, for the error
+    /// message.
     #[error("expected {0}")]
     Expected(&'static str),
     /// A retention period was given as a small number without a unit, which is probably not meant as seconds.

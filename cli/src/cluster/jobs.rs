@@ -11,7 +11,8 @@ use heddle_proto::v1;
 use heddle_proto::wire::TaskState;
 use std::time::Duration;
 
-/// Describes work for the current user, with the `--priority` and `--slots` from the command line.
+/// Returns the `Work` that runs `spec` for the current user, with the `--priority` and `--slots` from the
+/// command line.
 pub fn user_work(spec: JobSpec, share: &Scheduling) -> Work {
     let user = std::env::var("USER").unwrap_or_default();
     Work { user, priority: share.priority, slots: share.slots, ..Work::new(spec) }

@@ -67,8 +67,8 @@ async fn dispatch(args: Args) -> Result<u8> {
         return builtin::dump_dtb(command, to);
     }
     let cluster = Cluster::open(args.cluster.as_deref()).await?;
-    // This span is the root of the trace, and so the parent of the spans that servers create for this
-    // command.
+    // This tracing span is the root of the command's trace. The spans that servers create for this command
+    // are its descendants.
     let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", trace_name(&args.command)));
     let result = async { run_with_cluster(&cluster, args.command, format).await }.instrument(span).await;
     cluster.close().await;

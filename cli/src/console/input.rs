@@ -56,7 +56,7 @@ pub struct Lines {
     encoding: Option<Encoding>,
     /// The bytes that have not been decoded yet.
     raw: Vec<u8>,
-    /// The decoded start of the current line.
+    /// The part of the current line that has been read so far, converted to UTF-8.
     line: Vec<u8>,
     /// Whether the previous line ended with CR. An LF that follows belongs to the same line ending.
     has_cr: bool,

@@ -22,10 +22,11 @@ use tonic::service::Routes;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time for a graceful shutdown when the parent process is stopping the whole cluster.
 const CLUSTER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum uptime after which a replica restarts to rebuild a failed catalog. If the catalog fails
-/// sooner, it was only just rebuilt, so another rebuild would not help.
+/// If a replica's catalog fails, the replica restarts to rebuild it, but only if the replica has run for
+/// longer than this. After a shorter time the catalog was only just rebuilt, so another rebuild would not
+/// help.
 const MIN_UPTIME_FOR_RESTART: Duration = Duration::from_secs(30);
-/// The timeout for the replica that `--join` names to answer.
+/// The maximum time to wait for an answer from the replica that `--join` names.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options of `heddle serve storage`. [`crate::args::Serve::Storage`] describes each field.
@@ -126,7 +127,8 @@ async fn serve(
         // The replica keeps serving during its graceful shutdown.
         () = async {
             shutdown_signal().await;
-            // With `--with-parent` the whole cluster is stopping, so no other replica can take over.
+            // Hand the leadership of this replica's shards to other replicas, except with `--with-parent`. In
+            // that case the whole cluster is stopping, so no other replica could take over.
             replica.leave(!with_parent, if with_parent { CLUSTER_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT }).await;
         } => Ok(NextStep::Stop),
     };
@@ -162,8 +164,9 @@ fn next_step(end: StopReason, uptime: Duration, may_replace: bool) -> Result<Nex
             tracing::warn!("{why}: its directory is no longer needed");
             Ok(NextStep::Stop)
         }
-        // A restart rebuilds the catalog. That does not help if the catalog was only just rebuilt, unless the
-        // disk is full and the restart moves the catalog into memory.
+        // A restart rebuilds the failed catalog. If the catalog was only just rebuilt, another rebuild would
+        // not help. The exception is a full disk, because the restarted replica then keeps the catalog in
+        // memory.
         StopReason::Catalog { is_disk_full: wants_room, .. }
             if wants_room || uptime > MIN_UPTIME_FOR_RESTART =>
         {
@@ -185,8 +188,8 @@ async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
     };
     let reply = match query.await.with_context(|| format!("cannot query {url} about its cluster")) {
         Ok(reply) => reply.into_inner(),
-        // This replica has joined before, so it can start without an answer. The replica that `--join` names
-        // may have left the cluster long ago.
+        // This replica has joined the cluster before, so it can start even if the query fails. Such a failure
+        // can be normal, because the replica that `--join` names may have left the cluster long ago.
         Err(error) if Replica::is_in(&config.dir) => {
             tracing::warn!("{error:#}; continuing with the members that this replica already knows");
             return Ok(config.adopt_cluster()?);

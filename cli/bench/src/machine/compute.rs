@@ -23,7 +23,8 @@ pub struct Parameters {
     pub iterations: u64,
     /// The number of one-second sleeps.
     pub naps: u64,
-    /// If not zero, the guest only writes to this many pages in a loop, using every third page of RAM.
+    /// If this is not zero, the guest does nothing but write to this many pages in an endless loop. It uses
+    /// every third page of RAM.
     pub pages: u64,
 }
 

@@ -219,9 +219,10 @@ pub fn bare(guest: &Guest, milestone: impl Fn(Milestone)) -> Result<BareRun> {
 /// store to become idle, so that its background work does not affect the next measurement.
 pub struct Recorder {
     client: Cluster,
-    /// Whether to touch all of the guest's RAM before the guest runs, so that page faults are not measured.
-    /// Their cost varies by more than the overhead of recording, because a hypervisor may reclaim freed
-    /// memory and have to provide it again.
+    /// Whether to touch all of the guest's RAM before the guest runs, so that the measurement includes no
+    /// page faults. If the benchmark itself runs in a virtual machine, the hypervisor may reclaim freed
+    /// memory and must then provide it again on a page fault. The cost of page faults therefore varies by
+    /// more than the overhead of recording.
     preallocates: bool,
 }
 
@@ -231,10 +232,10 @@ pub struct Recorded {
     pub id: RecordingId,
     /// The final instruction count.
     pub icount: u64,
-    /// The cost to this process from power-on until the recording was sealed and, if it had many chunks,
-    /// compacted.
+    /// The time that this process used from the guest's power-on until the recording was sealed (marked as
+    /// complete). For a recording with many chunks, this includes compacting the recording.
     pub guest: Cost,
-    /// The cost to this process including opening the recording and storing the guest's files.
+    /// Like `guest`, plus the time to open the recording and to store the guest's files.
     pub whole: Cost,
     /// The CPU seconds that the store's processes used until they were idle again.
     pub store_cpu: f64,
@@ -242,9 +243,10 @@ pub struct Recorded {
 
 /// The cost of a replay that matched its recording.
 pub struct Replayed {
-    /// The cost from power-on.
+    /// The time that the replay used from the guest's power-on to the end of the recording.
     pub engine: Cost,
-    /// The cost including fetching the log and the files from the store, and building the machine.
+    /// Like `engine`, plus the time to fetch the log and the guest's files from the store and to build the
+    /// machine.
     pub whole: Cost,
 }
 

@@ -60,8 +60,11 @@ fn report(message: &ChildMessage) {
     }
 }
 
-/// The costs of the stages of a run, which are separated by milestones. Time spent waiting for the parent at
-/// a milestone is excluded, except for the CPU time of background work.
+/// The accumulated costs of a run. Milestones divide the run into stages, and each stage is measured
+/// separately.
+///
+/// At a milestone, this process waits for permission from its parent to continue. The wait does not count
+/// towards the costs, but the CPU time of uploads during the last wait does.
 struct Stages {
     last: Option<(Milestone, Meter)>,
     guest: Cost,
@@ -86,8 +89,11 @@ impl Stages {
         }
     }
 
-    /// Adds CPU time that was used while other processes shared the CPU. It also counts as wall-clock time,
-    /// because a benchmark guest never idles and would have taken that long on a CPU of its own.
+    /// Adds `cpu` seconds to both the CPU time and the wall-clock time.
+    ///
+    /// Use this for work that ran while other processes shared the CPU, which inflates the real wall-clock
+    /// time. A benchmark guest never idles, so on a CPU of its own its wall-clock time would equal its CPU
+    /// time.
     fn add_work(&mut self, cpu: f64) {
         let cost = Cost { cpu, wall: cpu };
         self.guest += cost;
@@ -98,8 +104,8 @@ impl Stages {
 /// Reports a milestone to the parent process, and waits for permission to continue.
 fn reach(milestone: Milestone) {
     let mut stages = STAGES.lock();
-    // Ignore a repeated milestone. The caller reports the last milestone again whenever the guest prints more
-    // text after its final message.
+    // Ignore a repeated milestone. If the guest prints more text after its success message, the caller
+    // reports `Finished` again.
     if stages.last.as_ref().is_some_and(|(last, _)| *last == milestone) {
         return;
     }
@@ -110,7 +116,8 @@ fn reach(milestone: Milestone) {
         // Ignore errors: the input only closes when the parent exits, and then this process exits too.
         let _ = std::io::stdin().read_line(&mut String::new());
         if milestone == Milestone::Finished {
-            // A recorder uploads its remaining data during the wait, so count that CPU time.
+            // While this process waits for its parent, the recorder uploads its remaining data in the
+            // background. Count the CPU time of that upload.
             stages.add_work(waits.cost().cpu);
         }
     }

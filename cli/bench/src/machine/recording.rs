@@ -71,7 +71,7 @@ struct Repetition {
     recorded: Pair,
     with_snapshots: Pair,
     replayed: Pair,
-    /// The store's CPU seconds for a recording that ran on its own.
+    /// The CPU seconds that the store used while the guest was recorded with no other guest running.
     store_cpu: f64,
 }
 
@@ -94,8 +94,10 @@ async fn measure_guest(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> 
     Ok(())
 }
 
-/// Runs a guest in two modes concurrently: the baseline and the mode to measure. More than two processes
-/// would make each run take longer, and so inflate the cost of the work that the recorder does periodically.
+/// Runs a guest in two concurrent processes: one in the baseline mode and one in the mode to measure.
+///
+/// The processes share one CPU, so with more than two of them each run would last longer. The recorder would
+/// then do its periodic work more often per run, which would inflate its measured cost.
 async fn pair(bench: &Bench<'_>, cluster: &Path, guest: &Guest, modes: [Mode; 2]) -> Result<Pair> {
     let workloads = modes.map(|mode| format!("{}:{mode}", guest.name));
     let outcomes = together(bench.command, cluster, &workloads)?;

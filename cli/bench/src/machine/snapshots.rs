@@ -11,11 +11,14 @@ use heddle_replay_engine::machine::{Exit, Machine, NullHost};
 use heddle_replay_engine::{AsyncQueue, Emulator};
 use std::time::Instant;
 
-/// The numbers of dirty pages to measure. The first number is the baseline, and is too large for a core's
-/// private cache. 256 pages fit in that cache and so cost less per page. The guest writes to every third
-/// page, so the largest number still fits in 256 MiB.
+/// The numbers of dirty pages for which the benchmark measures a snapshot.
+///
+/// The first entry is the baseline for the others. Its 4096 pages do not fit in a core's private cache,
+/// whereas 256 pages do and therefore cost less per page. The guest writes to every third page of RAM, so the
+/// largest entry needs 192 MiB of the guest's 256 MiB.
 const PAGES: [u64; 4] = [4096, 16, 256, 16_384];
-/// The total number of pages to save for each entry of [`PAGES`]. It limits the number of snapshots.
+/// The approximate number of pages that all snapshots for one entry of [`PAGES`] save together. The benchmark
+/// therefore takes fewer snapshots when each snapshot is large.
 const PAGES_IN_ALL: u64 = 1 << 16;
 /// An instruction count at which the guest has finished its startup code and entered its loop.
 const LOOP_START: u64 = 100;
@@ -66,8 +69,9 @@ fn seconds(pages: u64) -> Result<f64> {
     Ok(lowest_quarter_mean(times))
 }
 
-/// Runs one iteration of the guest's loop, which writes once to each page. An iteration takes five
-/// instructions per page plus three, wherever it starts.
+/// Runs the guest for the length of one iteration of its loop, so that it writes once to each page. An
+/// iteration has `5 * pages + 3` instructions. It does not matter at which point in the loop the guest
+/// starts.
 fn write_all(machine: &mut Machine, pages: u64) -> Result<()> {
     if pages == 0 {
         return Ok(());

@@ -1,9 +1,12 @@
 //! Runs guests concurrently, each in its own process, on one shared CPU.
 //!
-//! A host's speed varies from second to second by far more than the overhead of recording. Processes that
-//! share a CPU see the same variation, so the ratio of their CPU times is accurate. The kernel does the time
-//! slicing. Stopping and resuming the processes would distort the result, because a resumed process wakes all
-//! of its threads and fires all of its timers, which costs as much as the recording itself.
+//! A host's speed varies from second to second, and this variation is far larger than the overhead of
+//! recording. Processes that share a CPU are affected equally by the variation, so the ratio of their CPU
+//! times is accurate.
+//!
+//! The benchmark lets the kernel's scheduler switch between the processes. Stopping and resuming them in turn
+//! would distort the result: a resumed process wakes all of its threads and fires all of its timers, which
+//! takes as much CPU time as recording does.
 
 use super::engine::Milestone;
 use crate::cost::Cost;
@@ -27,9 +30,9 @@ pub enum ChildMessage {
 /// The cost and the result of a child process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The cost from power-on.
+    /// The time that the process used from the guest's power-on to the end of the run.
     pub guest: Cost,
-    /// The cost including loading the guest, and storing or fetching its files.
+    /// Like `guest`, plus the time to load the guest and to store or fetch its files.
     pub whole: Cost,
     /// The final instruction count.
     pub icount: u64,
@@ -131,9 +134,12 @@ impl Drop for Pinned {
     }
 }
 
-/// Runs one process for each workload, and returns their costs. The processes load their guests one at a time
-/// and then run them concurrently. They finish one at a time, in reverse order, so that the final wait of one
-/// process is not hidden by the run time of another.
+/// Runs one process for each workload, and returns their costs.
+///
+/// The processes load their guests one at a time, and then run the guests concurrently. When all guests have
+/// printed their final message, the processes finish one at a time, in reverse order. A recorder waits for
+/// the store as it finishes, and that wait could not be measured if it overlapped with the work of another
+/// process.
 pub fn together(command: &BenchMachine, cluster: &Path, workloads: &[String]) -> Result<Vec<Outcome>> {
     let _pinned = Pinned::to_one()?;
     let mut runners = vec![];

@@ -67,8 +67,9 @@ struct ResponseHeader {
 
 /// A running etcd cluster with three members.
 ///
-/// Each member keeps the last 100,000 entries in memory, so one minute at 80 MB/s uses about 15 GB in total.
-/// Start a new cluster for each load. A run fails if it exceeds the quota.
+/// Each member keeps its last 100,000 Raft log entries in memory. After one minute of puts at 80 MB/s, the
+/// three members together use about 15 GB of memory. Start a new cluster for each workload that you measure.
+/// A measurement fails if etcd's database grows beyond [`QUOTA_BYTES`].
 pub struct Etcd {
     members: Members,
     channels: Vec<Channel>,
@@ -82,7 +83,8 @@ impl Etcd {
         let (clients, peers) = addresses.split_at(MEMBERS);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(i, peer)| format!("etcd-{}=http://{peer}", i + 1)).collect();
-        // A unique token keeps two clusters apart if one of them reuses the other's ports.
+        // Give each cluster a unique token, so that etcd does not confuse the members of two clusters that
+        // happen to use the same ports.
         let token = format!("heddle-bench-{}-{}", std::process::id(), peers[0].port());
         for (i, (client, peer)) in clients.iter().zip(peers).enumerate() {
             let name = format!("etcd-{}", i + 1);

@@ -35,8 +35,11 @@ fn is_program(file: &Path) -> bool {
     file.metadata().is_ok_and(|data| data.is_file() && data.permissions().mode() & 0o111 != 0)
 }
 
-/// Returns `count` free loopback addresses. All are bound at once so that they differ. They are then
-/// released, because unlike Heddle's components, the baselines cannot bind a port that this process holds.
+/// Returns `count` free loopback addresses.
+///
+/// This function binds all of the ports at the same time, so that it gets a different port for each address.
+/// It releases the ports before it returns, because etcd and NATS, unlike Heddle's components, cannot bind a
+/// port that this process has bound.
 pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     let bound = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>();
     let bound = bound.context("cannot bind a free port")?;

@@ -23,8 +23,9 @@ pub const NATS_SETTINGS: &str = "3 servers, one stream of 3 replicas in files; N
     max_payload 8 MiB, stream of at most 4 GiB that drops its oldest messages, otherwise defaults; \
     published to the stream's leader over one TCP connection";
 
-/// The maximum size of the stream, beyond which it drops the oldest messages. This holds a minute at 70 MB/s,
-/// and the disk needs space for three copies.
+/// The maximum size of the stream. When the stream exceeds this size, JetStream drops the oldest messages.
+/// The limit is enough for one minute of messages at 70 MB/s. Each of the three servers stores a copy, so the
+/// disk needs three times this space.
 const STREAM_BYTES: u64 = 4 << 30;
 /// The storage limit of each server, which has space for the stream and its replication log.
 const STORE_BYTES: u64 = 20 << 30;

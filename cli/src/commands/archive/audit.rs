@@ -38,8 +38,8 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
     let mut views: Vec<RecordingView> = selected.iter().map(recording_view).collect();
     add_replay_results(cluster, &mut views).await?;
-    // An audit that failed to verify a recording still counts as a check of that recording. Otherwise every
-    // audit would choose the same unverifiable recordings.
+    // An audit chooses the least recently checked recordings. Count a failed attempt to verify a recording as
+    // a check too, because otherwise every audit would choose the same unverifiable recordings.
     let attempts = last_attempts(cluster).await?;
     let last_checked = |(view, recording): (&RecordingView, Recording)| {
         let verified = view.verified_unix_ms.unwrap_or(0);
@@ -60,8 +60,9 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
             readable_error(error)
         ));
     }
-    // A replay does not prove that the archived copy is intact, because it may read from the replicas' disks
-    // or caches and skips intermediate snapshots. So the archived copies are verified separately.
+    // Verify the archived copies separately, because a matching replay does not prove that they are intact. A
+    // replay may read from the replicas' disks or caches instead of the archive, and it does not read
+    // intermediate snapshots.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
     let (description, verify) =
         (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.scheduling));

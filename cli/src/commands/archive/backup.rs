@@ -43,7 +43,8 @@ fn to_url(destination: &str) -> Result<String> {
     {
         return Ok(destination.into());
     }
-    // Either the shell did not expand `~`, or the user wrote `host:/path` as for scp.
+    // Reject two likely mistakes: a `~` that the shell did not expand, and a remote path in scp's form
+    // `host:/path`.
     let first = destination.split('/').next().unwrap_or_default();
     if (first == "~" || first.ends_with(':')) && !std::path::Path::new(first).exists() {
         return Err(coded(
@@ -137,8 +138,10 @@ async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool)
     Ok(())
 }
 
-/// Returns the recordings that have ended. First stores the QEMU binaries that made these recordings in the
-/// cluster, if they are installed on this machine, so that the backup includes them.
+/// Returns the recordings that have ended.
+///
+/// Before that, this function uploads to the cluster each QEMU binary that made one of these recordings and
+/// is installed on this machine. The backup then includes those binaries.
 async fn ended_recordings(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
     let (mut known, mut builds) = (BTreeSet::new(), None);
     for row in cluster.store.list().await? {

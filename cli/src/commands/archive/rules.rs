@@ -123,8 +123,8 @@ async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, V
             now.saturating_sub(Duration::from_millis(recording.manifest.created_unix_ms)) > age
         })
     };
-    // Stored emulators never expire. An emulator is stored before the recordings that need it, so it would
-    // otherwise be deleted while they still exist.
+    // Recordings under legal hold and stored emulators never expire. A stored emulator is older than the
+    // recordings that need it, so it would otherwise expire before they do.
     let never_expires = |recording: &Recording| {
         [HOLD, EMULATOR].iter().any(|label| recording.manifest.labels.contains_key(*label))
     };

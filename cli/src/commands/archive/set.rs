@@ -105,8 +105,8 @@ async fn check_permissions(archive: &Archive) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the replicas can read the archive, by asking them to read the newest object that names the
-/// archive's owner.
+/// Checks that the replicas can read the archive. As a test, they read the archive's newest owner object,
+/// which records the cluster that owns the archive.
 async fn replicas_can_read(catalog: &Catalog, archive: &Archive) -> Result<()> {
     let epoch = owner::newest(&archive.bucket).await?.map_or(archive.settings.epoch, |owner| owner.epoch);
     probe::replicas_can_read(&catalog.store, &[Name::Owner(epoch)]).await
@@ -172,8 +172,9 @@ async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
     let mut lacking = vec![];
     for Incomplete { row, is_evicted } in incomplete_recordings(catalog, new).await? {
         let id = RecordingId::from_slice(&row.recording)?;
-        // An interrupted pull leaves part of the log only in the archive, and the recording's row does not
-        // show this. Completing the pull reveals whether the replicas have everything.
+        // After an interrupted `archive pull`, part of the log exists only in the archive, although the
+        // recording's row does not say that it is evicted. So try to complete the pull. If that succeeds, the
+        // replicas have all of the recording's data.
         if is_evicted || catalog.store.shelve(id, true).await.is_err() {
             lacking.push(
                 Recording::from_row(row)

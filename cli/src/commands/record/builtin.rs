@@ -103,8 +103,10 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
     Ok(from_guest_code(recorded.exit_code))
 }
 
-/// Returns the intervals between a recording's state checks, digests and snapshots. The digest interval is
-/// the longest allowed interval that divides the snapshot interval, so every snapshot has a digest.
+/// Returns the intervals at which a recording has state checks, digests and snapshots.
+///
+/// The digest interval divides the snapshot interval, so that every snapshot has a digest. It is the largest
+/// such multiple of [`INTERVAL_UNIT`] that does not exceed [`DIGEST_EVERY`].
 pub fn positions(snapshot_every: u64) -> Positions {
     let divides = |every: u64| snapshot_every % every == 0;
     let digest_every = (1..=DIGEST_EVERY / INTERVAL_UNIT)

@@ -57,7 +57,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     let is_on_terminal = has("stdio") || (has("-nographic") && !has("-serial"));
     if !is_on_terminal && (command.common.until.is_some() || command.common.prompt.is_some()) {
         eprintln!(
-            "heddle: --until and --prompt see only the output on this terminal; give QEMU -serial stdio"
+            "heddle: --until and --prompt see only the output on this terminal; add `-serial stdio` to the QEMU command line"
         );
     }
     let request = QemuRequest {

@@ -46,7 +46,7 @@ const NO_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);
 const QUIET_AFTER_FAILURE: Duration = Duration::from_secs(3);
 /// How long a run may take to finish storing its recording after it was asked to stop.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The minimum number of bytes from the end of the console that are reported with a failure.
+/// The report of a failed run includes at least this many bytes from the end of the guest's console output.
 const CONSOLE_TAIL_BYTES: usize = 4 << 10;
 /// The number of old console bytes that are searched again, because a failure message can span two reads.
 const SEARCH_OVERLAP_BYTES: usize = 256;

@@ -77,8 +77,8 @@ async fn store_replacements(
             bytes = kernel::unpack(path, bytes)?;
         }
         let file = std::path::Path::new(path).file_name().unwrap_or_default().to_string_lossy();
-        // Store the file for every recording, because a node reads only files that belong to its job's
-        // recording.
+        // Store the file once under each selected recording, because a node that runs a job reads only the
+        // files of that job's recording.
         let mut image = None;
         for recording in selected {
             image = Some(put_image(store, recording.id(), &file, &bytes).await?);

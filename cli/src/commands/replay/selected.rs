@@ -22,7 +22,8 @@ pub(super) async fn run(
     }
     let against = command.against.as_deref();
     // A replay stops at its first divergence, so an accepted divergence could hide a new one later in the
-    // same recording. If any findings are accepted, therefore, replay separately from every snapshot.
+    // same recording. So if any findings are accepted, split each recording at every snapshot and replay each
+    // section separately.
     let has_accepted = against.is_some()
         && match findings::accepted(&cluster.coordinator).await {
             // Accepted findings do not apply to a user whose access is limited to some labels. Such a user

@@ -177,8 +177,9 @@ fn mix(sum: u64, value: u64) -> u64 {
 
 #[test]
 fn guest_checksum_matches_rust_model() {
-    // The expected checksums come from compiling `bench.c` for the host, and QEMU confirmed the one for 2
-    // iterations. A bug that the model and the machine share therefore cannot pass.
+    // The expected checksums come from running `bench.c` natively on the host, and QEMU gave the same
+    // checksum for 2 iterations. The test therefore fails even if the Rust model and the built-in machine
+    // have the same bug.
     let cases =
         [(0, 0), (1, 0xb9b5_e957_f25b_b023), (2, 0xcd49_9527_115d_9510), (100, 0xf6be_2e14_1fbf_a823)];
     for (iterations, expected) in cases {

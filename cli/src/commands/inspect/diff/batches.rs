@@ -58,14 +58,14 @@ async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> 
     if row.diverged == 0 && batches::is_over(&row) {
         return Ok(vec![]);
     }
-    // Report an error from reading the stored findings only now, so that a user without that permission can
-    // still compare batches in which nothing diverged.
+    // If reading the stored findings failed, return that error only now. A user who is not allowed to read
+    // findings can then still compare batches in which nothing diverged.
     stored?;
     if !batches::is_over(&row) {
         return Err(coded(NOTHING, format!("{batch} is still running; run `heddle wait {batch}` first")));
     }
-    // Ask the coordinator to compute the findings. They are not stored if they are too large, or if the batch
-    // ended under release 0.5.0 while no client was waiting for it.
+    // The batch has no stored findings, so ask the coordinator to compute them. This happens if the findings
+    // were too large to store, or if the batch ended under release 0.5.0 while no client was waiting for it.
     let computed = client::findings::fetch(&cluster.coordinator, batch).await?;
     Ok(computed.ok_or_else(|| Error::FindingsUnsupported { action: "compare", batch: batch.into() })?.list)
 }
