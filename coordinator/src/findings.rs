@@ -39,8 +39,8 @@ pub struct Replay {
     pub build: String,
     /// The build that replayed the recording.
     pub against: String,
-    /// The starting instruction count and the divergence of each span that diverged, in order. Empty if the
-    /// replay matched.
+    /// One item for each span that diverged, in order: the instruction count at which the span starts, and
+    /// its divergence. Empty if the replay matched.
     pub divergences: Vec<(u64, Divergence)>,
 }
 
@@ -112,8 +112,8 @@ impl Analysis {
         let incompatible = incompatible_pairs(&replays);
         replays.retain(|replay| !replay.divergences.is_empty());
         replays.sort_by(|a, b| (a.instructions, &a.job).cmp(&(b.instructions, &b.job)));
-        // Without accepted findings, only the first divergence of each replay is analyzed. With them, every
-        // divergence is analyzed, so that an accepted divergence cannot hide a new one later in the
+        // If no finding has been accepted, analyze only the first divergence of each replay. Otherwise
+        // analyze every divergence, so that an accepted divergence cannot hide a new one later in the
         // recording.
         let per_replay = if baseline.is_empty() { 1 } else { usize::MAX };
         let mut cases = vec![];
@@ -160,8 +160,8 @@ impl Analysis {
         unknown.take(limit).map(hunt).collect()
     }
 
-    /// Records the result of one of this analysis's hunts. A divergence without a successful hunt is identified by the
-    /// program counter at which the replay noticed it.
+    /// Records the result of a hunt that [`Analysis::hunts`] selected. If no hunt locates a divergence, the
+    /// analysis identifies its cause by the program counter at which the replay noticed it.
     pub fn apply_hunt(&mut self, hunt: &Hunt, outcome: JobOutcome, hunted: &HuntResult) {
         let case = &mut self.cases[hunt.case];
         if outcome == JobOutcome::Match || hunted.repeated.as_ref().is_some_and(|repeated| !repeated.same) {

@@ -33,7 +33,8 @@ const GROUPED_LEASE_SECONDS: f64 = 0.1;
 /// `SLOW_MARGIN_MS`.
 const SLOW_FACTOR: f64 = 4.0;
 const SLOW_MARGIN_MS: u64 = 10_000;
-/// The number of recent guests whose files a node is assumed to have in its cache.
+/// The scheduler assumes that a node's cache holds the files of this many guests, namely those that the node
+/// ran most recently.
 const CACHED_GUESTS_MAX: usize = 4;
 /// The maximum number of builds whose replay speed is tracked.
 const SPEEDS_MAX: usize = 1000;
@@ -227,8 +228,8 @@ impl Scheduler {
         self.slots.values().sum()
     }
 
-    /// Estimates the seconds that `slots` slots need for all waiting and leased tasks. Returns `None` if
-    /// there is work but no speed estimate.
+    /// Estimates how many seconds all waiting and leased tasks will take if `slots` tasks run at a time.
+    /// Returns `None` if there are tasks but the replay speed is not known yet.
     pub fn remaining_seconds(&self, slots: u64) -> Option<f64> {
         let task = |(job, index): &(String, u32)| self.jobs.get(job)?.tasks.get(*index as usize);
         let leased: u64 = self.leases.iter().filter_map(task).map(|task| task.span.instructions).sum();
@@ -257,7 +258,8 @@ impl Scheduler {
     /// Adopts a batch of a previous coordinator. A batch's leases are not stored, so leasing pauses until the
     /// nodes have reported their tasks.
     pub fn take_over_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>, now: u64) {
-        // Half a lease is long enough, because nodes send a heartbeat every quarter of a lease.
+        // Pause leasing for half a lease period. That is long enough for every node to report its tasks,
+        // because nodes send four heartbeats in each lease period.
         let (id, is_over) = (batch.plan().id.clone(), batch.is_over());
         self.held_until.insert(id.clone(), now + self.lease_ms / 2);
         self.submit_batch(batch, planned);

@@ -175,8 +175,11 @@ impl Coordinator {
                 break;
             }
         }
-        let hunting =
-            self.store.meta_scan(batch::HUNTING_KEY).await.context("cannot read the hunting batches")?;
+        let hunting = self
+            .store
+            .meta_scan(batch::HUNTING_KEY)
+            .await
+            .context("cannot list the batches with pending hunts")?;
         let mut hunting: HashMap<String, _> = hunting.into_iter().map(|row| (row.key, row.value)).collect();
         for row in self.batch_rows("").await?.into_iter().filter(|row| row.state == BatchState::Running) {
             let id = row.plan.clone().map(|plan| plan.id).unwrap_or_default();
@@ -363,8 +366,8 @@ impl Coordinator {
         let labels = only.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
         let rows = self.store.find(v1::ListRequest { labels, ..Default::default() }).await;
         let rows = rows.map_err(store_unavailable)?;
-        // Check the labels again, because the store lists recordings with unreadable manifests for every
-        // label filter.
+        // Check the labels again here. If the store cannot read a recording's manifest, it lists that
+        // recording regardless of the label filter.
         let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
         let visible = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
         Ok(Some(visible.map(|manifest| manifest.id).collect()))

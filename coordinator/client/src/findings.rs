@@ -52,9 +52,11 @@ pub async fn accept(coordinator: &Connection, batch: &str, undo: bool) -> Result
     }
 }
 
-/// Returns whether the coordinator does not know the method. With roles enabled, release 0.5.0 reserves unknown
-/// methods for the cluster's own components instead of answering `Unimplemented`. It has a separate message for
-/// label-scoped callers.
+/// Returns whether `status` means that the coordinator does not know the called method.
+///
+/// With roles enabled, a coordinator of release 0.5.0 answers an unknown method with `PermissionDenied`
+/// instead of `Unimplemented`, because it assumes that only the cluster's own components may call that
+/// method. Its message is one of the two below. The second is for callers with a label scope.
 fn is_unknown_method(status: &Status) -> bool {
     let is_refusal_of_0_5_0 = ["needs the role part", "this is of all recordings"]
         .iter()

@@ -54,7 +54,8 @@ impl Follower {
         if matches!(self.source, Source::Job(_)) && !self.returned.is_empty() {
             return Ok(None);
         }
-        // A long task sends no updates for a long time, so the retry timeout starts only when the stream breaks.
+        // Start the retry timeout only when the stream breaks. A silent stream is not an error, because the
+        // coordinator may send no update while a long task runs.
         let mut retries: Option<Backoff> = None;
         loop {
             let status = match self.receive().await {

@@ -45,8 +45,7 @@ pub struct Unreadable {
     pub id: RecordingId,
     /// The reason why the manifest cannot be decoded.
     pub error: Error,
-    /// Whether the request asked for this recording. True if the request gave the recording's name or id, or
-    /// gave no name.
+    /// Whether the request selects this recording, either by its name or id, or by giving no name at all.
     is_requested: bool,
 }
 
@@ -89,8 +88,8 @@ impl Listing {
         Listing::fetch(store, v1::ListRequest { name: name.into(), ..Default::default() }).await
     }
 
-    /// Returns an error if the only recordings that match the request are unreadable. Otherwise returns the listing,
-    /// so that one unreadable recording does not hide the others.
+    /// Returns an error if the request matches only unreadable recordings. If it also matches a readable
+    /// recording, returns the listing, so that the caller can still use the readable ones.
     pub fn require_readable(mut self) -> Result<Listing> {
         if self.recordings.is_empty() && self.unreadable.first().is_some_and(|first| first.is_requested) {
             return Err(self.unreadable.swap_remove(0).error);

@@ -123,7 +123,7 @@ impl Work {
 }
 
 fn json_bytes(json: serde_json::Result<Vec<u8>>) -> Bytes {
-    json.expect("job parameters contain only maps with string keys").into()
+    json.expect("cannot encode the job's parameters as JSON").into()
 }
 
 /// Work that is ready for [`submit`](crate::submit()). Its id is fixed, so submitting it twice runs it only once.

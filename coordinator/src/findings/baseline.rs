@@ -11,8 +11,8 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// Creates a baseline. If several findings list the same point of the same recording, that point gets the
-    /// cause of the last of them.
+    /// Creates a baseline from the accepted findings. If several findings list a divergence at the same
+    /// instruction count of the same recording, the baseline keeps the cause of the last such finding.
     pub fn new(accepted: impl IntoIterator<Item = Finding>) -> Baseline {
         let mut baseline = Baseline::default();
         for Finding { cause, occurrences, .. } in accepted {

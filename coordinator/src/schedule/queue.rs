@@ -69,8 +69,8 @@ pub(crate) trait Requester {
     fn must_run_alone(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
     /// Returns whether the node probably has the files of the unit's guest in its cache.
     fn has_files(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
-    /// Returns the number of equal parts into which a subqueue's waiting work is divided. One lease request
-    /// takes at most one part.
+    /// Returns the number of equal parts into which the queue divides a subqueue's waiting work. One lease
+    /// request takes at most one part, which leaves work for the other slots.
     fn share_count(&self, required: &RequiredBuilds) -> usize;
     /// Returns the limits on the work that this request takes.
     fn limits(&self) -> LeaseLimits;
@@ -179,7 +179,8 @@ impl FairQueue {
         }
     }
 
-    /// Returns whether an eligible subqueue has a unit whose builds satisfy `can_run`.
+    /// Returns whether any subqueue that `is_eligible` accepts has a unit whose required builds `can_run`
+    /// accepts.
     pub(crate) fn has(
         &self,
         is_eligible: impl Fn(&QueueKey) -> bool,
@@ -370,7 +371,8 @@ mod tests {
             queue.insert(&queue_key(0, "", "b"), required("b"), 1000 - cost, Unit::Entry(number), cost);
         }
         let mut take = |has| queue.take(&Node { build: None, has: Some(has), limits: ONE }).unwrap().1;
-        // Cached files do not let a much shorter task overtake a long task.
+        // Entry 3 is much shorter than entry 0, so entry 0 goes first even to a node that has cached the
+        // files of entry 3.
         assert_eq!([take(2), take(3), take(9), take(3)].concat(), [2, 0, 1, 3].map(Unit::Entry));
     }
 }

@@ -3,7 +3,8 @@
 use super::*;
 
 impl Scheduler {
-    /// Returns the numbers of the entries whose builds no node offers.
+    /// Returns the numbers of the waiting entries that no node can run, because no node offers the emulator
+    /// builds that they need.
     pub fn unoffered(&self, batch: &Batch) -> Vec<u32> {
         let mut offered: HashMap<(&str, &str), bool> = HashMap::new();
         let unoffered = batch.waiting().filter(|(_, build, against, _)| {
@@ -114,8 +115,9 @@ impl Scheduler {
                 if needs_snapshot_check
                     && task.retry_from_power_on(&verdict, &report.node, report.elapsed_us) => {}
             Ok(mut result) => {
-                // Schedule a surplus run for deletion only here, where its report is accepted. If an ignored
-                // report caused a deletion, the next coordinator could still accept that report and count the
+                // If the batch does not keep this passing run, schedule its recording for deletion. Do this
+                // only here, where the run's report is accepted. If this coordinator deleted the recording of
+                // a report that it ignored, the next coordinator could still accept that report and count the
                 // deleted run as kept.
                 if let TaskResult::Recorded(run) = &mut result
                     && run.is_kept

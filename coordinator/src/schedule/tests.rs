@@ -228,7 +228,8 @@ fn node_regains_an_expired_lease_that_was_not_reassigned() {
     assert!(lease(&mut s, "two", &builds(), 1, 120).is_none());
     assert_eq!(s.jobs["j"].tasks[0].expired_leases, 0);
 
-    // After a failover, the lease lasts a full period although the node has sent no heartbeat yet.
+    // A new coordinator gives the lease a full lease period, even before it has received a heartbeat from the
+    // node.
     let jobs: Vec<Job> = s.jobs.values().cloned().collect();
     let mut next = Scheduler::new(100);
     next.take_over(jobs, 10_000);

@@ -38,7 +38,7 @@ enum Row {
 impl Row {
     fn encode(self) -> Option<Vec<u8>> {
         Some(match self {
-            Row::Job(job) => serde_json::to_vec(&job).expect("a job has only string keys"),
+            Row::Job(job) => serde_json::to_vec(&job).expect("cannot encode a job as JSON"),
             Row::Results(jobs) => encode_results(&jobs),
             Row::Batch(row) => row.encode_to_vec(),
             Row::Encoded(bytes) => bytes,
@@ -118,7 +118,7 @@ impl Commits {
             changes.judged.iter().flat_map(replay_result_rows).map(|(key, value)| (key, Row::Encoded(value)));
         let hunting = changes.hunting.into_iter().map(|(id, hunting)| {
             let encode = |hunting| {
-                Row::Encoded(serde_json::to_vec(&hunting).expect("the record has only string keys"))
+                Row::Encoded(serde_json::to_vec(&hunting).expect("cannot encode `Hunting` as JSON"))
             };
             (format!("{}{id}", batch::HUNTING_KEY), hunting.map_or(Row::Deleted, encode))
         });

@@ -39,7 +39,7 @@ fn apply(analysis: &mut Analysis, hunt: &Hunt, job: Option<Job>) {
 }
 
 fn to_json(findings: &[Finding]) -> Vec<u8> {
-    serde_json::to_vec(findings).expect("findings have only string keys")
+    serde_json::to_vec(findings).expect("cannot encode findings as JSON")
 }
 
 /// Encodes findings as a note, or returns `None` if they are too large for one.
@@ -70,7 +70,11 @@ impl Coordinator {
                 );
                 break;
             }
-            tracing::debug!(batch = id, error = status.message(), "retrying the last phase of the batch");
+            tracing::debug!(
+                batch = id,
+                error = status.message(),
+                "cannot compute or store the batch's findings; retrying"
+            );
             backoff.wait().await;
         }
         self.apply_and_wake(|scheduler| scheduler.finish_hunting(&id));
@@ -118,7 +122,11 @@ impl Coordinator {
             match self.plan_job(&caller, id.clone(), &submission, hunt.recording, against).await {
                 Ok(job) => self.change(|scheduler| scheduler.submit_hunt(job)).await?,
                 Err(status) if status.code() == Code::Unavailable => return Err(status),
-                Err(status) => tracing::warn!(job = id, error = status.message(), "cannot start the hunt"),
+                Err(status) => tracing::warn!(
+                    job = id,
+                    error = status.message(),
+                    "cannot start the job that locates a divergence"
+                ),
             }
         }
         loop {
@@ -149,14 +157,14 @@ impl Coordinator {
             Ok(())
         })
         .await?;
-        // Accepted findings are shared by the whole cluster. Ignore them if the batch's submitter may access
-        // only recordings with certain labels.
+        // Accepted findings cover all recordings of the cluster. Do not use them if the batch's submitter may
+        // access only recordings with certain labels.
         let baseline = if row.only.is_empty() { self.baseline().await? } else { Baseline::default() };
         Ok(Analysis::new(replays, &baseline))
     }
 
-    /// Returns the batch's replays that diverged, plus one matching replay for each pair of recording and
-    /// replaying builds that had a match.
+    /// Returns all replays of the batch that diverged. Also returns one replay that matched, if there is one,
+    /// for each combination of the build that recorded and the build that replayed.
     async fn stored_replays(&self, batch: &str, scope: &Scope) -> Result<Vec<Replay>, Status> {
         let (mut replays, mut matched_builds, mut next_row) = (vec![], HashSet::new(), 0);
         loop {
@@ -273,7 +281,9 @@ impl Coordinator {
         }
         let (findings, is_final) = self.findings_for(caller, batch).await?;
         if !is_final {
-            return Err(Status::failed_precondition(format!("{batch} has not ended: heddle wait {batch}")));
+            return Err(Status::failed_precondition(format!(
+                "{batch} has not ended: run `heddle wait {batch}` first"
+            )));
         }
         if !request.undo && !findings.is_empty() {
             let note = to_note(&findings).ok_or_else(|| {

@@ -21,7 +21,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A standby takes over after this long without a heartbeat. A leader that cannot write for this long steps
 /// down.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time after which the store counts as unresponsive, for warnings and readiness.
+/// If the store takes longer than this to answer, the coordinator logs a warning and reports that it is not
+/// ready.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,11 +59,12 @@ impl Leadership {
 
     async fn beat(&mut self) -> Result<(), StoreError> {
         self.leader.beat += 1;
-        let value = serde_json::to_vec(&self.leader).expect("the heartbeat has only string keys").into();
+        let value = serde_json::to_vec(&self.leader).expect("cannot encode the heartbeat as JSON").into();
         let row = v1::MetaRow { key: KEY.into(), value };
         let written = self.store.meta_write(self.leader.epoch, vec![row], vec![]).await;
-        // Stay active if the store is full, because users need a coordinator to delete recordings. The
-        // standbys then see no heartbeat and become active too, until there is free space.
+        // Remain the leader if the store is too full to accept the heartbeat, because users need a
+        // coordinator to delete recordings. The standbys then see no heartbeat and take over, so several
+        // coordinators are active until the store has free space again.
         let is_full = matches!(written, Err(StoreError::Full(_)));
         self.is_store_full.store(is_full, Ordering::Relaxed);
         if is_full { Ok(()) } else { written }
@@ -140,6 +142,6 @@ pub(crate) async fn warn_if_slow<T>(store: &StoreClient, answer: impl Future<Out
     if let Ok(answer) = tokio::time::timeout(STORE_TIMEOUT, &mut answer).await {
         return answer;
     }
-    tracing::warn!(replicas = ?store.addresses(), "waiting for a majority of the store");
+    tracing::warn!(replicas = ?store.addresses(), "waiting for a majority of the store's replicas");
     answer.await
 }

@@ -23,8 +23,8 @@ const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 const OPERATOR_PREFIXES: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
 /// The maximum size of a note.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
-/// The number of days for which a deletion of a recording is remembered. It is long enough that the deletion
-/// can still be applied to a backup disk that was offline for months.
+/// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
+/// enough to also delete the recording from a backup disk that was offline for months.
 const DELETION_DAYS: u32 = 400;
 
 /// The fields that all expiring notes have.
@@ -37,7 +37,7 @@ struct Dated {
 /// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
 /// match.
 pub(super) fn replay_result_rows(replay: &LastReplay) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
-    let value = serde_json::to_vec(replay).expect("a replay result has only string keys");
+    let value = serde_json::to_vec(replay).expect("cannot encode a replay result as JSON");
     let kinds = if replay.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
     let id = replay.recording;
     kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
@@ -55,11 +55,11 @@ pub(super) fn row_key(note: &str) -> String {
 
 /// Returns the error for a label-scoped caller that asks for a note about all recordings.
 pub(super) fn out_of_scope(caller: &Caller) -> Status {
-    // Checking access to an object without labels always fails for a label-scoped caller, and gives a message
-    // that describes the scope.
+    // Get a message that describes the caller's label scope. `may` returns such a message as its error, and
+    // an empty set of labels is outside every label scope.
     let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
     Status::permission_denied(format!(
-        "findings and archive settings belong to all recordings, and {}",
+        "findings and archive settings need access to all recordings, but {}",
         scope.unwrap_or_default()
     ))
 }
@@ -150,8 +150,8 @@ impl Coordinator {
         Ok(v1::NotesReply { notes: rows.into_iter().map(note).collect(), more })
     }
 
-    /// Deletes the notes about recordings that no longer exist: results after `days`, and records of deletions after
-    /// [`DELETION_DAYS`].
+    /// Deletes old notes about recordings that no longer exist. Replay and audit results expire after `days`
+    /// days. Records of deletions and of removed legal holds expire after [`DELETION_DAYS`] days.
     pub(super) async fn sweep_notes(&self, days: u32) -> Result<(), Status> {
         let mut stored: Option<HashSet<Vec<u8>>> = None;
         let results = [LAST_REPLAY, LAST_MATCH, AUDITED_NOTES].map(|prefix| (prefix, days));

@@ -41,8 +41,9 @@ impl Recorders {
         self.polled_unix_ms = now;
         let committed: HashMap<RecordingId, u64> = open.iter().copied().collect();
         self.last_heartbeat_ms.retain(|id, _| committed.contains_key(id));
-        // Fencing seals a recording. If the same id is open again, the recording was deleted and then created
-        // again, so forget the fence.
+        // A recording is sealed when its recorder is fenced. So if a fenced id is open again, the recording
+        // was deleted and a new one was created with that id. The old fence does not apply to the new
+        // recording.
         self.fenced.retain(|id, _| !committed.contains_key(id));
         for (id, events) in &committed {
             if self.committed.get(id).is_some_and(|before| before != events) {
@@ -61,8 +62,8 @@ impl Recorders {
             .collect()
     }
 
-    /// Remembers that the recording was taken over with `epoch`, so that heartbeats from its previous
-    /// recorder are refused.
+    /// Remembers that the coordinator has taken the recording away from its recorder by raising the epoch to
+    /// `epoch`. Further heartbeats from that recorder are refused.
     pub fn fence(&mut self, id: RecordingId, epoch: u64) {
         self.fenced.insert(id, epoch);
         self.last_heartbeat_ms.remove(&id);

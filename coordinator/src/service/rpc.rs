@@ -282,7 +282,8 @@ impl Service for Coordinator {
             let mut jobs: Vec<Job> = jobs.filter(|job| job.id > after && is_visible(job)).collect();
             let is_last = jobs.is_empty();
             if is_last {
-                // The last page lists the running jobs, regardless of their entry numbers.
+                // All stored results have been listed. Send the running jobs as the last page, even those
+                // whose ids sort before `after`.
                 jobs = self.scheduler().running_jobs(&batch).filter(|job| is_visible(job)).cloned().collect();
             }
             let reply = page(jobs.iter().map(job_row));
@@ -361,7 +362,9 @@ impl Service for Coordinator {
         if is_whole_batch {
             self.wait_until_ended(&batch).await;
         }
-        // A batch may have no running job between two hunts. Clients take 0 to mean that nothing was running.
+        // Report at least 1 if the whole batch was cancelled, because clients take 0 to mean that nothing was
+        // running. The count can be 0 for a running batch if one of its hunts has ended and the next has not
+        // started.
         Ok(Response::new(v1::CancelReply { cancelled: cancelled.max(is_whole_batch.into()) }))
     }
 

@@ -20,7 +20,7 @@ pub(super) fn in_scope(scope: &Scope, recording: RecordingId) -> bool {
 /// Fails unless the caller's role and label scope allow it to submit this batch.
 pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) -> Result<(), Status> {
     let plan = requests.first().and_then(|part| part.plan.as_ref());
-    // A guest that cannot be parsed must be refused, because its labels could not be checked.
+    // Refuse a guest plan that cannot be parsed, because the labels in it cannot be checked.
     let guest = match plan.filter(|plan| plan.kind == JobKind::Record && !plan.guest.is_empty()) {
         Some(plan) => serde_json::from_slice(&plan.guest).map_err(|error| {
             Status::invalid_argument(format!("the batch has an invalid guest plan: {error}"))
@@ -29,13 +29,14 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
     };
     let needed: &[Role] = match plan {
         Some(plan) if plan.kind == JobKind::Record && guest.is_template => &[Role::Recorder],
-        // Recording the guests of existing recordings again needs either of these roles.
+        // This batch reruns the guests of existing recordings, which either role allows.
         Some(plan) if plan.kind == JobKind::Record => &[Role::Replayer, Role::Recorder],
         Some(plan) if plan.kind == JobKind::Archive => match serde_json::from_slice(&plan.guest) {
-            // Replayers may verify archived copies, because an audit does that for the recordings it samples.
+            // The role `replayer` may verify archived copies, because that role may run audits, and an audit
+            // verifies the archived copies of the recordings that it samples.
             Ok(ArchiveStep::Verify) => &[Role::Replayer],
-            // Recorders may archive a recording without evicting it from the replicas, because setting a
-            // legal hold must update the archived copy.
+            // The role `recorder` may archive a recording if the replicas keep their copy. That role may set
+            // a legal hold, and the archived copy must then be updated to include the hold.
             Ok(ArchiveStep::Push { keeps_here: true }) => &[Role::Recorder],
             _ => &[Role::Operator],
         },
@@ -58,8 +59,8 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
     }
 }
 
-/// Returns whether the caller may see a batch. A label-scoped caller sees only batches whose submitter's
-/// scope includes all of the caller's labels.
+/// Returns whether the caller may see a batch. A caller with a label scope may see it only if the submitter's
+/// label scope required every label that the caller's scope requires.
 pub(super) fn may_see_batch(caller: &Caller, row: &v1::BatchRow) -> bool {
     caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
 }

@@ -39,7 +39,8 @@ impl Coordinator {
         Ok(rows.into_iter().find(|row| row.plan.as_ref().is_some_and(|plan| plan.id == id)))
     }
 
-    /// Returns one page of a batch's stored rows of results, starting at `row`, each with its row number.
+    /// Reads one page of a batch's results from the store, starting at row number `row`. Returns the number
+    /// and the jobs of each row.
     pub(super) async fn stored_results(
         &self,
         id: &str,

@@ -1,7 +1,8 @@
-//! Serializes submissions that have the same id.
+//! Ensures that submissions with the same id run one at a time.
 //!
-//! A retry can overlap the attempt that it replaces. Without a claim both would find that the id is unused, and the
-//! slower one would start the work again and overwrite its rows.
+//! A client's retry can arrive while its first attempt is still being handled. If both ran at once, both
+//! would find that the id is unused. The slower one would then start the work again and overwrite the rows
+//! that the faster one had stored.
 
 use std::collections::HashSet;
 use tokio::sync::watch;

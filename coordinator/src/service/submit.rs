@@ -54,8 +54,9 @@ impl Coordinator {
         Ok((row, manifest))
     }
 
-    /// Reads recordings concurrently and passes each to `each` with its key, in no particular order. A recording that
-    /// was deleted or is corrupt is passed as `None`.
+    /// Reads the rows and manifests of `recordings` concurrently, and calls `each` for every recording, in no
+    /// particular order. `each` receives the key that the caller paired with the recording's id, and `None`
+    /// if the recording was deleted or is corrupt.
     pub(super) async fn read_recordings<K: Send + 'static>(
         &self,
         recordings: Vec<(K, RecordingId)>,
@@ -113,7 +114,7 @@ impl Coordinator {
         Ok(Job::new(id, submission, target, tasks, unix_ms()))
     }
 
-    /// Fails unless one node offers both builds.
+    /// Fails unless at least one node offers both emulator builds, `build` and `against`.
     fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
         let scheduler = self.scheduler();
         if scheduler.is_offered(&[build, against]) {
@@ -133,8 +134,9 @@ impl Coordinator {
         )))
     }
 
-    /// Plans the entries of a batch that are split into spans, except those in `left_out`. Returns each job with its
-    /// entry's number. The other entries become jobs when they are leased.
+    /// Creates the jobs for those entries of a batch that must be split into spans, skipping the entries in
+    /// `left_out`. Returns each job with its entry's number. An entry that is not split gets its job only
+    /// when it is leased.
     pub(super) async fn plan_entries(
         &self,
         batch: &mut Batch,
@@ -169,13 +171,13 @@ impl Coordinator {
         let mut batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
         batch.set_split_threshold(self.scheduler().slots(), SPLIT_MIN);
         batch.row.only = only;
-        // Store the rewritten plan, which tells nodes to keep every run. A coordinator of an older release
-        // that takes over then keeps too many runs instead of too few.
+        // Store the rewritten plan, which tells nodes to keep every run (see `work/keep.rs`). If a
+        // coordinator of an older release takes over, it then keeps too many runs instead of too few.
         requests[0].plan = Some(batch.plan().clone());
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
         let unoffered = self.scheduler().unoffered(&batch);
         if self.is_starting_up() && !unoffered.is_empty() {
-            return Err(Status::unavailable("no node has registered yet for some of the batch's builds"));
+            return Err(Status::unavailable("the batch needs a build that no registered node offers yet"));
         }
         let planned = self.plan_entries(&mut batch, &unoffered).await?;
         self.commits.can_write()?;

@@ -228,8 +228,9 @@ impl Batch {
         self.entries.get(number as usize).map_or(0, |entry| entry.files)
     }
 
-    /// Sets the length above which recordings are split into spans. A recording that is longer than one
-    /// slot's share of the batch would otherwise finish last and leave the other slots idle.
+    /// Sets the length above which a recording is split into spans. That length is the batch's total
+    /// instruction count divided by `slots`, but at least `cost_min`. Without splitting, a longer recording
+    /// would still be running after the other slots had run out of work.
     ///
     /// The threshold is stored, so that the next coordinator splits the same entries after a failover.
     pub fn set_split_threshold(&mut self, slots: u64, cost_min: u64) {
@@ -288,7 +289,7 @@ impl Batch {
         self.ended.push(number);
         let row = self.open.entry(number / ROW_JOBS).or_insert_with(|| vec![None; ROW_JOBS as usize]);
         row[(number % ROW_JOBS) as usize] =
-            Some(serde_json::to_vec(job).expect("a job has only string keys"));
+            Some(serde_json::to_vec(job).expect("cannot encode a job as JSON"));
         self.changed.insert(number / ROW_JOBS);
         // A cancelled batch stays cancelled, even if cancelling its running jobs ends its last entry.
         if self.ended.len() == self.entries.len() && !self.is_over() {
@@ -318,8 +319,8 @@ impl Batch {
         *count += 1;
     }
 
-    /// Returns the template recording that stores this batch's guest. The template is deleted when the batch
-    /// ends.
+    /// Returns the batch's template, if it has one. A template is a recording that holds only the files and
+    /// settings of the guest to run. The coordinator deletes it when the batch ends.
     pub fn template(&self) -> Option<RecordingId> {
         let JobSpec::Record { guest } = self.spec() else { return None };
         let guest = serde_json::from_slice::<GuestPlan>(guest).ok()?;
@@ -347,8 +348,8 @@ impl Batch {
         Some(Hunting { final_state, is_cancelled: self.is_cancelled_by_user })
     }
 
-    /// Marks a batch that was loaded from the store as due to continue the hunts that a previous coordinator
-    /// started.
+    /// Restores the state of a batch whose divergences a previous coordinator was hunting, and marks the
+    /// batch so that this coordinator continues the hunts.
     pub fn resume_hunting(&mut self, hunting: Hunting) {
         self.row.state = hunting.final_state.into();
         self.is_cancelled_by_user = hunting.is_cancelled;
@@ -397,7 +398,7 @@ impl Batch {
             }
         }
         self.changed.clear();
-        // A full row never changes again, so it need not stay in memory.
+        // A row of results never changes once all of its jobs have ended, so it need not stay in memory.
         if self.open.get(&row).is_some_and(|jobs| self.is_full(row, jobs)) {
             self.open.remove(&row);
         }

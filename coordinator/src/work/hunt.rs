@@ -41,9 +41,9 @@ fn first_diverged(job: &Job) -> Option<usize> {
 
 /// Returns the error that fails the job, if any, and whether incompatible builds caused it.
 ///
-/// An error in a span counts only once all earlier spans have matched. Failed spans after a divergence are
-/// dropped, because they cannot change the result. The result for a damaged recording therefore does not
-/// depend on the order in which its spans end.
+/// An error in a span fails the job only once all earlier spans have matched. If an earlier span has
+/// diverged, this function drops the failed span, because that span cannot change the result. The result for
+/// a damaged recording therefore does not depend on the order in which its spans end.
 pub fn deciding_error(job: &mut Job) -> Option<(String, bool)> {
     if let Some(bad) = first_diverged(job) {
         let later = job.tasks.iter_mut().skip(bad + 1);
@@ -121,7 +121,8 @@ fn repeat(job: &mut Job) {
 }
 
 fn finish(job: &mut Job) {
-    // An overridden input that had no effect on the guest is not a divergence.
+    // If the two runs differ only in the input files that the user replaced, the replacement had no effect on
+    // the guest. Do not report that as a divergence.
     let inputs = findings(job).find(|finding| finding.kind == INPUTS).map(|found| found.inputs.clone());
     let finding = findings(job).filter(|f| f.kind != INPUTS).min_by_key(|f| f.icount).cloned();
     let bad = first_diverged(job).filter(|_| inputs.is_none() || finding.is_some());

@@ -16,7 +16,8 @@ pub const FAILURES_MAX: u32 = 4;
 /// One operation on one recording, with its tasks and its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Job {
-    /// The id that the client chose. The coordinator derives the ids of a batch's jobs and hunts.
+    /// The job's id. The client chooses the id of a single job. The coordinator generates the ids of a
+    /// batch's jobs and hunts.
     pub id: String,
     /// The operation that the job performs.
     pub kind: JobKind,

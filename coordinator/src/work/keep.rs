@@ -14,8 +14,8 @@ const NODE_POLICY: &str = "keep";
 /// The JSON key of the keep policy that the coordinator applies.
 const COORDINATOR_POLICY: &str = "coordinator_keep";
 
-/// Returns the policy that the coordinator must apply to a batch, and rewrites the plan so that nodes keep every run.
-/// A plan that was already rewritten gives the same policy again.
+/// Returns the batch's `--keep` policy, which the coordinator must apply, and rewrites the plan so that nodes
+/// keep every run. Calling this again on the rewritten plan returns the same policy.
 pub(super) fn take_policy(plan: &mut v1::BatchPlan) -> Keep {
     if plan.kind != JobKind::Record {
         return Keep::All;

@@ -12,7 +12,8 @@ use heddle_proto::{CheckpointKind, Manifest, Role};
 pub struct Limits {
     /// The maximum number of spans.
     pub spans_max: usize,
-    /// The longest span to aim for, in instructions, when a replay does not specify its number of spans.
+    /// The desired maximum length of a span, in instructions. It applies only if the client did not specify
+    /// the number of spans.
     pub span_instructions: u64,
 }
 
@@ -54,7 +55,8 @@ fn task(spec: &JobSpec, span: Span) -> Task {
     }
 }
 
-/// Returns the number of spans to aim for. A recording with few snapshots gets fewer.
+/// Returns the desired number of spans. The planner creates fewer spans if the recording has too few
+/// snapshots.
 fn span_count(spec: &JobSpec, row: &RecordingRow, limits: Limits) -> usize {
     let count = match spec {
         JobSpec::Replay { spans: Some(spans) } => *spans as usize,
@@ -74,7 +76,7 @@ fn span_count(spec: &JobSpec, row: &RecordingRow, limits: Limits) -> usize {
 /// Splits a recording at its snapshots into at most `count` spans of about equal cost.
 ///
 /// `event_cost` is the cost of replaying one event, expressed in instructions. Events are expensive in QEMU,
-/// because its two threads hand over at each event.
+/// because control passes between its vCPU thread and its iothread at each event.
 ///
 /// `beginning` is the snapshot at which the recording starts, or `None` if it starts at power-on.
 pub fn spans(
@@ -128,8 +130,8 @@ pub fn spans(
     spans
 }
 
-/// Returns the thread role that runs each kind of checkpoint. It is the same for all recordings of the
-/// built-in machine.
+/// Returns which thread (vCPU or iothread) runs each kind of checkpoint. This assignment is the same for all
+/// recordings of the built-in machine.
 pub fn roles() -> Vec<RolePlan> {
     let role = |kind| match kind {
         CheckpointKind::ClockWarpAccount | CheckpointKind::ClockVirtual => Role::Vcpu,
