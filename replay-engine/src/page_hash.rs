@@ -60,8 +60,8 @@ fn hash_all<'a, K>(pages: impl Iterator<Item = (K, &'a [u8], bool)>) -> Vec<(K, 
     let mut hashes = Vec::with_capacity(pages.size_hint().0);
     let mut names = Vec::with_capacity(LANES);
     let mut group: Vec<Page> = Vec::with_capacity(LANES);
-    // Kernels fill freed memory with one byte value, so hundreds of pages can be equal. Cache the hash of the
-    // last fill pattern.
+    // Guest kernels fill freed memory with one byte value, so hundreds of pages can be identical. Remember
+    // the repeated word and the hash of the last such page, to avoid hashing it again.
     let mut filled = (0, Hash::ZERO);
     for (name, bytes, is_followed) in pages {
         match (repeated_word(bytes), bytes.try_into()) {
@@ -91,8 +91,9 @@ fn hash_batch(platform: Platform, pages: &[Page]) -> [Hash; LANES] {
     let count = pages.len();
     // Chaining values, indexed by chunk and then by page.
     let mut chunks = [[[0; OUT_LEN]; LANES]; CHUNKS];
-    // BLAKE3's SIMD code assumes contiguous inputs, and reads up to 16 bytes past the end of some of them. So
-    // copy the last chunk of any page that may be followed by unmapped memory.
+    // BLAKE3's SIMD code assumes that its inputs are contiguous in memory, and reads up to 16 bytes past the
+    // end of some inputs. That read would fault if unmapped memory follows a page. For each page where this
+    // is possible, hash a copy of its last chunk instead.
     let unfollowed = pages.iter().filter(|page| !page.is_followed);
     let ends: Vec<[u8; CHUNK_LEN]> = unfollowed.map(|page| page.bytes.as_chunks().0[CHUNKS - 1]).collect();
     for (number, values) in chunks.iter_mut().enumerate() {
@@ -132,10 +133,10 @@ fn parents(
     values
 }
 
-/// Returns the 8-byte word that `bytes` consists of, if `bytes` repeats a single word.
+/// If `bytes` is a single 8-byte word repeated, returns that word.
 ///
-/// The comparison covers several cache lines at a time, so that it can be vectorized. A loop that can exit
-/// after every byte would be slower than hashing the page.
+/// The loop compares several cache lines in each iteration, so that the compiler can vectorize it. A loop
+/// that can exit after every byte would be slower than hashing the page.
 fn repeated_word(bytes: &[u8]) -> Option<u64> {
     let (words, rest) = bytes.as_chunks();
     let first = words.first().map_or(0, |word| u64::from_le_bytes(*word));
@@ -182,7 +183,8 @@ mod tests {
         }
     }
 
-    /// Every tested range of pages includes the last page, which has no memory after it.
+    /// Every tested range includes the last page of `memory`, which is a special case because the hash code
+    /// must not read past the end of the allocation.
     #[test]
     fn hashes_by_page_number_match_single_page_hashes() {
         let mut random = SeededRng::new(3);
@@ -197,7 +199,8 @@ mod tests {
         }
     }
 
-    /// Returns the BLAKE3 implementations that this CPU supports. AVX-512 is only reachable through `detect`.
+    /// Returns the BLAKE3 implementations that this CPU supports. `Platform::detect` is the only way to
+    /// obtain the AVX-512 implementation.
     fn platforms() -> Vec<Platform> {
         let platforms = [
             Some(Platform::Portable),

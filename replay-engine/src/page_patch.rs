@@ -64,8 +64,8 @@ pub fn add(ram: &Ram, page: u32, patches: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Splits the existing patches `old` around `page`. Appends those for earlier pages to `patches`, and returns
-/// those for later pages.
+/// Appends to `patches` the patches in `old` that belong to pages before `page`. Returns the patches in `old`
+/// that belong to pages after `page`, skipping any patch for `page` itself.
 pub fn copy_before<'a>(old: &'a [u8], page: u32, patches: &mut Vec<u8>) -> &'a [u8] {
     let mut rest = old;
     let after = loop {
@@ -85,8 +85,8 @@ fn split_first(patches: &[u8]) -> Option<(&[u8], &[u8])> {
     patches.split_at_checked(HEADER_BYTES + words as usize * WORD)
 }
 
-/// Applies the patches of `group` to the loaded file contents in `ram`, and returns the numbers of the
-/// patched pages.
+/// Applies `patches`, the block for page group number `group`, to the file contents that were loaded into
+/// `ram`. Returns the numbers of the patched pages.
 pub fn apply(ram: &mut Ram, group: u32, mut patches: &[u8]) -> Result<Vec<u32>, String> {
     let mut pages = vec![];
     while !patches.is_empty() {

@@ -2,9 +2,10 @@
 //! as blocks of a snapshot.
 //!
 //! A node's block is the concatenated hashes of its children, of which there are at most 128. A page of zeros
-//! has the hash [`Hash::ZERO`] and no block. The same is true of a node with only zero pages below it. In a
-//! tree of differences from a base image, [`Hash::ZERO`] means an unchanged page instead, and a page of zeros
-//! has its ordinary hash.
+//! has the hash [`Hash::ZERO`] and no block, and so does a node that has only such pages below it.
+//!
+//! Some trees store only the pages that differ from a base image, such as a disk's original contents. In
+//! those trees, [`Hash::ZERO`] marks an unchanged page, and a page of zeros has its ordinary hash.
 
 use crate::page_hash::page_hashes;
 use bytes::Bytes;
@@ -135,8 +136,8 @@ impl PageTree {
 
     /// Returns the hashes of all node and page blocks in the tree with the given root.
     ///
-    /// The page count `pages` may be untrusted, because the time and memory used depend only on the blocks
-    /// that actually exist.
+    /// It is safe to pass a page count `pages` from an untrusted snapshot. The time and memory that this
+    /// function uses depend only on the blocks that actually exist.
     pub fn blocks(pages: usize, root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>, String> {
         // The maximum number of pages below one node of the current level. A tree over a single page has no
         // nodes, and its root is the page's hash.

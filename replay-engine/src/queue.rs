@@ -9,8 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The maximum number of console input bytes in one event. The next event is delivered once the guest has
-/// read most of these bytes.
+/// The maximum number of console input bytes in one event. The queue holds back further input while at least
+/// this many bytes are waiting in the console device's backlog.
 pub const CONSOLE_INPUT_BYTES_MAX: usize = 1024;
 /// The maximum number of frames that wait for receive buffers, equal to the size of the guest's virtqueue.
 /// Further frames are dropped, as on a real network card.
@@ -52,8 +52,8 @@ struct Shared {
 
 impl AsyncQueue {
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        // This lock is not poisoned by a panic. That is safe because every update is a single call that
-        // leaves the queue consistent.
+        // This mutex stays usable if a thread panics while holding it. That is safe because every update is a
+        // single call that leaves the queue consistent.
         self.shared.lock()
     }
 

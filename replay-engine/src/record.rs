@@ -9,8 +9,8 @@ use heddle_proto::ClockKind;
 const SLICE_NS: u64 = 10_000_000;
 
 impl Emulator {
-    /// Runs one iteration of the vCPU thread's loop. The guest executes about `instructions` instructions at
-    /// most, and may exceed that number only to finish a basic block.
+    /// Runs one iteration of the vCPU thread's loop. The guest executes up to `instructions` instructions,
+    /// plus any that it needs to finish the current basic block.
     pub fn record_vcpu(&mut self, world: &mut dyn World, instructions: u64) -> Step {
         if self.has_ended {
             return Step::Ended;

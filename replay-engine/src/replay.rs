@@ -42,7 +42,8 @@ impl Emulator {
             return self.run_towards(next.icount.min(icount + instructions.max(1)));
         }
         match next.body {
-            // The instruction at this icount is expected to read the clock or to power off.
+            // The log says that the instruction at this icount reads the host clock or powers the machine
+            // off, so execute that one instruction.
             Body::Clock { clock: ClockKind::Host, .. } if next.role == Role::Vcpu => self.run_one(&next),
             Body::Shutdown { .. } if next.role == Role::Vcpu => self.run_one(&next),
             Body::Checkpoint(_) => self.offer(&self.runnable_checkpoints(Role::Vcpu)),
@@ -56,17 +57,18 @@ impl Emulator {
         if self.has_ended {
             return Step::Ended;
         }
-        // Before the log's first checkpoint, the vCPU cannot execute instructions, so do not wait for it.
-        // Both threads must report the checkpoints that they can run, so that a wrong first event is
-        // detected.
+        // Wait for the vCPU to reach the event's icount, unless the log's first checkpoint has not run yet.
+        // The vCPU cannot execute instructions before that checkpoint. The iothread must then still report
+        // the checkpoints that it can run, because the replayer detects a wrong first event only once both
+        // threads have reported.
         if self.control.is_started && self.machine.icount < next.icount {
             return Step::Wait;
         }
         self.offer(&self.runnable_checkpoints(Role::Iothread))
     }
 
-    /// Returns the checkpoints that the thread role `role` can run now. If checkpoints are not tied to their
-    /// recorded thread, this includes those of the other role.
+    /// Returns the checkpoints that the thread `role` (vCPU or iothread) can run now. After
+    /// `Replayer::unpin`, the list also includes the other thread's checkpoints.
     fn runnable_checkpoints(&self, role: Role) -> Vec<CheckpointKind> {
         let is_pinned = match &self.log {
             Log::Replayer(replayer) => replayer.is_pinned(),
@@ -171,8 +173,8 @@ impl Emulator {
         if let Some(found) = self.blocked_reason() {
             return self.diverge(DivergenceKind::WrongKind, found);
         }
-        // If the hart is waking up, the machine can return several times before it executes the instruction,
-        // so retry.
+        // While the hart is waking up from WFI, `run_guest` can return several times without executing the
+        // instruction, so call it again.
         for _ in 0..4 {
             self.run_guest(before.icount + 1, &mut NoWorld);
             if self.position() != before || self.has_ended {

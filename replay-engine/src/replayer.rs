@@ -56,8 +56,8 @@ pub struct Replayer {
     /// Whether each checkpoint runs only on the thread (vCPU or iothread) that recorded it. This is turned
     /// off only to demonstrate that replays diverge without this rule.
     is_pinned: bool,
-    /// For the vCPU thread and the iothread, the checkpoints that the thread has reported it can run since
-    /// the replay last made progress.
+    /// The checkpoints that each thread (vCPU and iothread) has reported that it can run. An entry is `None`
+    /// if its thread has not reported since the replay last made progress.
     offers: [Option<Vec<CheckpointKind>>; 2],
     outcome: Option<ReplayEnd>,
     last_good: Position,
@@ -87,8 +87,8 @@ impl Replayer {
         }
     }
 
-    /// Allows either thread to run any checkpoint, to demonstrate why a checkpoint must run on the thread
-    /// that recorded it.
+    /// Allows either thread to run any checkpoint. This exists only to demonstrate that a replay diverges
+    /// unless each checkpoint runs on the thread that recorded it.
     pub fn unpin(&mut self) {
         self.is_pinned = false;
     }
@@ -166,8 +166,8 @@ impl Replayer {
         self.buffer.pop_front().expect("the event that peek() returned is no longer buffered")
     }
 
-    /// Records that the replay has made progress, and forgets which checkpoints each thread could run before
-    /// that.
+    /// Discards both threads' reports of the checkpoints that they can run. Call this when the replay makes
+    /// progress, because the reports are then out of date.
     pub fn progress(&mut self) {
         self.offers = [None, None];
     }
@@ -214,8 +214,8 @@ impl Replayer {
         None
     }
 
-    /// Ends the replay with a divergence if both threads have reported the checkpoints that they can run, and
-    /// neither can run the log's next event.
+    /// Ends the replay with a divergence if neither the vCPU thread nor the iothread can run the log's next
+    /// event. Does nothing until both threads have reported which checkpoints they can run.
     fn diverge_if_blocked(&mut self, icount: u64, pc: u64) {
         let [Some(_), Some(_)] = &self.offers else { return };
         let Some(next) = self.peek() else { return };
@@ -232,8 +232,9 @@ impl Replayer {
         {
             return self.diverge_from_next(DivergenceKind::WrongRole, side(kind, other), pc);
         }
-        // In the divergence, prefer to name a checkpoint that the expected thread could run. Skip `Shutdown`,
-        // which is uninformative because the iothread can always run it.
+        // Choose a runnable checkpoint to report as what the replay found. Prefer one of the thread that
+        // recorded the expected event. Never report `Shutdown`, because the iothread can always run it, so it
+        // explains nothing.
         let found = [expected_role, other].into_iter().find_map(|role| {
             let own = offers[role as usize].iter().find(|k| **k != CheckpointKind::Shutdown);
             own.map(|kind| side(*kind, role))

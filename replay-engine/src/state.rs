@@ -102,17 +102,18 @@ struct SnapshotRoot {
     checks: Checks,
     digest: Hash,
     ram_pages: u64,
-    /// The root of a tree over the pages that are stored whole. Unchanged and patched pages have
-    /// [`Hash::ZERO`], and are restored from the recording's files, like the base image of a disk. Because
-    /// [`Hash::ZERO`] has this meaning, a loaded page that the guest has zeroed gets an ordinary hash and a
-    /// block.
+    /// The root of a tree over the RAM pages that the snapshot stores whole. In this tree, [`Hash::ZERO`]
+    /// marks a page that is unchanged or stored as a patch. Such a page is restored from the recording's
+    /// files, like the base image of a disk. [`Hash::ZERO`] therefore cannot also mean a page of zeros, so a
+    /// loaded page that the guest has zeroed gets an ordinary hash and a block.
     ram: Hash,
     disks: Vec<(u64, Hash)>,
     leaves: Vec<(String, Vec<u8>)>,
     /// The root hash of RAM just after the guest's files were loaded. The blocks of this tree are not stored.
     loaded: Hash,
-    /// The root of a tree over groups of slightly changed pages. Each block holds the patches of one group
-    /// against the loaded files (see [`page_patch`]).
+    /// The root of a tree whose leaves are blocks of patches, one block for each group of pages. A patch
+    /// lists the words in which a page differs from the file contents that were loaded into it (see
+    /// [`page_patch`]).
     patches: Hash,
 }
 
@@ -243,13 +244,14 @@ impl StateTree {
         let position = Position { icount: machine.icount, event };
         let patches = self.update_stored(&machine.ram);
         let (pages, nodes) = self.stored.take_changed();
-        // Kernels fill freed memory with one byte value, so hundreds of pages can share one block.
+        // Store each distinct page only once. Guest kernels fill freed memory with one byte value, so
+        // hundreds of pages can be identical.
         let mut known = HashSet::with_capacity(pages.len());
         let new = pages.into_iter().map(|page| (self.stored.page(page), page));
         let new: Vec<(Hash, u32)> =
             new.filter(|(hash, _)| *hash != Hash::ZERO && known.insert(*hash)).collect();
-        // Compress the pages directly from guest RAM. Copying them first would triple the memory use, and the
-        // copies would be read after they have left the CPU cache.
+        // Compress the pages directly from guest RAM. Copying them first would triple the memory use. The
+        // copies would also have left the CPU cache by the time the compressor read them.
         let pages = new.iter().map(|(_, page)| machine.ram.page(*page).as_slice());
         let pages = Block::compressed(pages, &mut self.memory);
         let mut blocks: Vec<(Hash, Block)> = new.iter().map(|(hash, _)| *hash).zip(pages).collect();
@@ -381,8 +383,8 @@ impl StateTree {
         self.ram.update(whole.chain(patched));
         self.ram.clear_changed();
         machine.take_dirty();
-        // Restoring wrote to RAM, but those writes are not stores by the guest. Discard the notifications of
-        // overwritten code that they caused.
+        // RAM reports each write that overwrites decoded code. Discard the reports that restoring the pages
+        // has caused, because the guest did not make those writes.
         machine.ram.take_stale_code();
         let mut disks = vec![];
         for ((blocks, root), drive) in snapshot.disks.iter().zip(&mut machine.drives) {
@@ -401,8 +403,8 @@ impl StateTree {
         }
         let control = leaves::restore(machine, &snapshot.leaves)?;
         let halves_agree = machine.bottom_halves.iter().all(|half| machine.has_queue(half));
-        // Only the current hart may have a pending kick from the iothread, because the other harts never
-        // handle kicks.
+        // A kick is the iothread's request to reread the interrupt lines. Only the current hart handles
+        // kicks, so a snapshot in which another hart has a pending kick is invalid.
         let parked_kicks = machine.all_harts().filter(|hart| hart.kick_pending).count();
         let fits = machine.clock.shift == shift
             && machine.icount == snapshot.position.icount
@@ -454,8 +456,8 @@ impl StateTree {
         let current = leaves::hart_leaf_name(machines[0].hart_count(), machines[0].current_hart());
         for ((name, _), _) in a.iter().zip(&b).filter(|(a, b)| a.1 != b.1) {
             if is_same_hart && *name == current {
-                // The caller lists the current hart's differing registers with their values. Report the hart
-                // here only if the difference is in its other state.
+                // If the current hart's registers differ, the caller lists them with their values. So report
+                // this hart only if its registers are equal and some other part of its state differs.
                 if registers_equal {
                     out.push(format!("{name} (csrs, tlb or reservation)"));
                 }

@@ -77,9 +77,9 @@ impl DebugHook {
         self.has_stopped
     }
 
-    /// Returns the hit and the icount at which the debugger should stop for it. A forward search stops before
-    /// the instruction. A reverse search approaches from the other side, so it stops after an instruction
-    /// that triggers a watchpoint.
+    /// Returns the icount at which the debugger should stop, and the breakpoint or watchpoint that was hit.
+    /// Forward execution stops before the instruction that caused the hit. For a watchpoint, reverse
+    /// execution stops after that instruction, because it arrives there from later icounts.
     pub(crate) fn hit(&self) -> Option<(u64, Hit)> {
         self.hit
     }
@@ -135,9 +135,9 @@ struct Access {
 }
 
 impl Access {
-    /// Returns the access that the instruction `bits` makes, given the integer registers `x`. This uses the
-    /// raw encoding instead of the decoded operation, so floating-point loads and stores count even if the
-    /// machine cannot execute them.
+    /// Returns the memory access that the instruction with the encoding `bits` makes, given the integer
+    /// registers `x`. This function reads the raw encoding instead of the decoded operation, so it reports
+    /// floating-point loads and stores even if the machine cannot execute them.
     fn decode(bits: u32, x: &[u64]) -> Option<Access> {
         if bits & 3 == 3 { Access::decode_32(bits, x) } else { Access::decode_compressed(bits, x) }
     }

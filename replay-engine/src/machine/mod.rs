@@ -147,9 +147,11 @@ pub(crate) struct Drive {
 
 /// A complete RISC-V machine: harts, RAM and devices.
 ///
-/// The fields that the interpreter's inner loop uses come first so that they share cache lines. The struct is
-/// page-aligned to keep performance repeatable: a host CPU can stall a load after a store whose address has
-/// the same low 12 bits (4K aliasing), and that must not depend on where the machine is allocated.
+/// The fields that the interpreter's inner loop uses come first so that they share cache lines.
+///
+/// The struct is page-aligned to keep performance repeatable. A host CPU can stall a load that follows a
+/// store if their addresses have the same low 12 bits (4K aliasing). The alignment fixes those bits for every
+/// field, so the stalls do not depend on where the machine is allocated.
 #[repr(C, align(4096))]
 pub struct Machine {
     /// The total number of instructions executed by all harts.
@@ -158,8 +160,8 @@ pub struct Machine {
     code_vpn: u64,
     /// The instruction budget that was left when the inner loop last returned.
     remaining: u64,
-    /// The inner loop returns instead of continuing to another block once the remaining instruction budget
-    /// falls to this value.
+    /// A lower limit for the remaining instruction budget. Once the budget has fallen to this value, the
+    /// inner loop returns to the outer loop instead of starting another block.
     chain_limit: u64,
     fast_tlb: FastTlb,
     pub(crate) ram: Ram,
@@ -192,8 +194,9 @@ pub struct Machine {
     console_icounts: Option<Vec<u64>>,
     /// Network frames that the guest has sent and the host has not taken yet. Not stored in snapshots.
     pub(crate) frames: Vec<Vec<u8>>,
-    /// A running checksum of the registers before every instruction, if tracing is enabled. It detects
-    /// register differences that disappear again before the next state check event. Not stored in snapshots.
+    /// If tracing is enabled, a running checksum to which the machine adds the registers before every
+    /// instruction. It reveals a register that differs from the recording only briefly, between two state
+    /// checks in the log. Not stored in snapshots.
     pub(crate) trace: Option<u64>,
     /// The breakpoints and watchpoints of an attached debugger. Not stored in snapshots.
     pub(crate) debug_hook: Option<Box<DebugHook>>,
@@ -366,8 +369,8 @@ impl Machine {
         self.run_within(Bounds { until, target: until }, host)
     }
 
-    /// Runs like [`Machine::run`], but stops at the first basic block boundary at or after icount `target`,
-    /// which is cheaper than stopping exactly. Never runs past `until`.
+    /// Runs like [`Machine::run`], but stops at the first end of a basic block at or after icount `target`.
+    /// This is cheaper than stopping in the middle of a block. The run never goes past icount `until`.
     pub(crate) fn run_approximately(
         &mut self,
         target: u64,
@@ -457,7 +460,7 @@ impl Machine {
         self.sync_hart_lines();
     }
 
-    /// Returns the id of the next bottom half or of the next block request, whichever is larger.
+    /// Returns an id that is greater than the id of every bottom half and block request created so far.
     pub fn next_async_id(&self) -> u64 {
         self.next_bottom_half.max(self.next_request)
     }

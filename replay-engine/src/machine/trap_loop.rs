@@ -38,8 +38,9 @@ impl Machine {
         (self.hart_count() == 1 && self.hart.is_trapped_at_vector()).then_some(TrapLoop { pc, trap, vector })
     }
 
-    /// Remembers a trap taken at the current pc, whose handler starts at `handler_icount`. If the first
-    /// instruction of a handler raised the trap, the original trap is kept instead.
+    /// Remembers a trap taken at the current pc. Its handler starts at icount `handler_icount`. If the first
+    /// instruction of the previous trap's handler raised this trap, the machine keeps the trap that it
+    /// already remembers, and updates only the icount.
     pub(super) fn record_trap(&mut self, trap: Trap, handler_icount: u64) {
         let pc = self.hart.pc;
         match &mut self.first_trap {

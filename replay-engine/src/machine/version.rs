@@ -1,9 +1,9 @@
 //! Versions of the built-in machine, similar to QEMU's versioned machine types.
 //!
-//! A version freezes everything that a guest, a log, a state check or a digest can observe: instructions,
-//! devices, the device tree, the TLB, the points and order in which the vCPU thread and the iothread
-//! synchronize, and the encoding of guest state. Any observable change must go into a new version, so that
-//! every later release can replay a recording on the machine version that made it.
+//! A released version never changes in any way that affects a guest, a log, a state check or a digest. This
+//! covers the instructions, the devices, the device tree, the TLB and the encoding of guest state. It also
+//! covers where and in which order the vCPU thread and the iothread synchronize. Any such change must go into
+//! a new version, so that every later release can replay a recording on the machine version that made it.
 //!
 //! | machine | first release | changes from the previous version |
 //! |---|---|---|
@@ -17,7 +17,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachineVersion(u32);
 
-/// The emulator name of each machine version, which contains the release that introduced the version.
+/// The emulator name of each machine version, oldest first. Each name ends with the Heddle release that
+/// introduced the version.
 const BUILDS: [&str; 2] = ["builtin-0.4.0", "builtin-0.5.0"];
 
 impl MachineVersion {

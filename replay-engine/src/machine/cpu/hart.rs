@@ -99,9 +99,9 @@ impl TlbEntry {
     pub const EMPTY: TlbEntry = TlbEntry { vpn: u64::MAX, ppn: 0, permissions: 0, level: 0 };
 }
 
-/// A RISC-V hardware thread (hart). Snapshots and digests cover every field, including the TLB, so no field
-/// may be discarded like a cache. The integer registers come first in memory because the interpreter uses
-/// them most.
+/// A RISC-V hardware thread (hart). Snapshots and digests cover every field, so even the TLB is guest state
+/// and must not be cleared as if it were only a cache. The integer registers come first in memory because the
+/// interpreter uses them most.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[repr(C)]
 #[allow(missing_docs)]
@@ -144,12 +144,13 @@ pub struct Hart {
     pub stimecmp: u64,
     /// Whether `menvcfg.STCE` is set and the timer has reached `stimecmp`.
     pub stimecmp_passed: bool,
-    /// The value added to the icount to get `mcycle`, or the whole value of `mcycle` while the counter is
-    /// inhibited. As in QEMU's icount mode, `mcycle` counts the instructions of all harts, so that guests can
-    /// use it as a clock.
+    /// Normally, `mcycle` is the icount plus this offset. While `mcountinhibit` stops the counter, this field
+    /// holds `mcycle` itself. As in QEMU's icount mode, `mcycle` counts the instructions of all harts, so
+    /// that guests can use it as a clock.
     pub cycle_offset: u64,
-    /// The value added to the icount to get `minstret`, which counts only this hart's retired instructions.
-    /// While the counter is inhibited or another hart is running, this is the whole value of `minstret`.
+    /// Normally, `minstret` is the icount plus this offset. While `mcountinhibit` stops the counter or
+    /// another hart is running, this field holds `minstret` itself. `minstret` counts only the instructions
+    /// that this hart has retired.
     pub instret_offset: u64,
     /// Whether the hart has executed WFI and has not resumed yet.
     pub is_idle: bool,
@@ -285,7 +286,8 @@ impl Hart {
             mscratch: 0,
             mcounteren: 0,
             mcountinhibit: 0,
-            // Match QEMU's reset value, because many kernels written for QEMU never set the A and D bits.
+            // As in QEMU, the hardware sets the A and D bits of page-table entries after reset, because many
+            // kernels written for QEMU never set those bits themselves.
             menvcfg: envcfg::ADUE,
             pmp: Pmp::default(),
             stvec: 0,
@@ -338,8 +340,8 @@ impl Hart {
         self.icount_unless_inhibited(inhibit::IR, icount).wrapping_add(self.instret_offset)
     }
 
-    /// Freezes `minstret` when the hart is descheduled at `icount`. Until the hart runs again, `instret(0)`
-    /// returns the frozen value.
+    /// Stops `minstret` when this hart's time slice ends at `icount`. Until the hart runs again, `instret(0)`
+    /// returns the value at which the counter stopped.
     pub(in crate::machine) fn pause_instret(&mut self, icount: u64) {
         self.instret_offset = self.instret(icount);
     }
@@ -400,8 +402,8 @@ impl Hart {
         let is_interrupt = cause >> 63 != 0;
         let code = cause & 63;
         let delegated = if is_interrupt { self.mideleg } else { self.medeleg };
-        // An instruction that raises an exception does not retire, so `minstret` must not count it although
-        // the icount does.
+        // An instruction that raises an exception does not retire, so `minstret` must not count it. The
+        // icount does count it, so subtract one from the offset.
         if !is_interrupt && self.mcountinhibit & inhibit::IR == 0 {
             self.instret_offset = self.instret_offset.wrapping_sub(1);
         }
@@ -499,8 +501,9 @@ impl Hart {
         sum ^ sum >> 29
     }
 
-    /// Returns the floating-point registers, or an empty slice while `mstatus.FS` is off. The registers
-    /// cannot change in that state, and skipping them speeds up the checksum for most guest code.
+    /// Returns the floating-point registers for the checksum, or an empty slice while `mstatus.FS` is off.
+    /// The guest cannot change the registers while FS is off, and skipping them makes the checksum faster for
+    /// most guest code.
     fn enabled_float_registers(&self) -> &[u64] {
         if self.mstatus & status::FS == 0 { &[] } else { &self.f }
     }

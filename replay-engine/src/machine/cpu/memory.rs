@@ -64,9 +64,9 @@ impl Machine {
         self.walk(va, access, len, mode)
     }
 
-    /// Adds a successful access at RAM offset `at` to the fast TLB, if the same access would succeed anywhere
-    /// in the page. That is the case if the access needs no permission check or the architectural TLB allows
-    /// it.
+    /// After a successful access at RAM offset `at`, adds its page to the fast TLB if the same kind of access
+    /// would succeed anywhere in that page. That is the case if the access needs no permission check, or if
+    /// the page's entry in the architectural TLB allows the access.
     fn fill_fast_tlb(&mut self, va: u64, at: u64, access: Access) {
         let vpn = va >> 12;
         let entry = self.hart.tlb[vpn as usize % TLB_ENTRIES];
@@ -98,8 +98,8 @@ impl Machine {
         if u64::from(permissions) & access.permission() == 0 {
             return Err(access.access_fault(va));
         }
-        // Do not cache pages that PMP makes execute-only. With `mstatus.MXR` set, a TLB hit would allow
-        // reading them, although PMP forbids it.
+        // Do not add a page to the TLB if PMP makes it execute-only. With `mstatus.MXR` set, a TLB hit would
+        // let the guest read the page, although PMP forbids that.
         let is_unreadable = u64::from(permissions) & (pte::R | pte::X) == pte::X;
         if page_permissions.is_some() && mode != Mode::Machine && !is_unreadable {
             entry.permissions &= permissions | pte::U as u8;

@@ -69,7 +69,8 @@ pub(in crate::machine) struct Leaf {
     /// The offset of the entry in RAM.
     pub(in crate::machine) at: u64,
     pub(in crate::machine) entry: u64,
-    /// The mask of page-number bits that come from the virtual address. Nonzero only for superpages.
+    /// A mask of the low bits of the physical page number that are copied from the virtual page number. It is
+    /// nonzero only for superpages.
     pub(in crate::machine) low: u64,
     pub(in crate::machine) level: u8,
 }

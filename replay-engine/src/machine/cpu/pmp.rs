@@ -81,7 +81,8 @@ impl Pmp {
             }
             config::NA4 => (address << 2, address << 2 | 3),
             config::NAPOT => {
-                // The minimum size is 8 bytes, and each trailing one bit doubles it.
+                // The region has 8 bytes if `address` ends in a zero bit. Each trailing 1 bit of `address`
+                // doubles the size.
                 let ones = address.trailing_ones();
                 let first = (address & !((1u64 << ones) - 1)) << 2;
                 (first, first + ((8u64 << ones) - 1))

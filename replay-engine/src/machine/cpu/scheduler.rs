@@ -63,7 +63,7 @@ stored!(TimeSlice { hart, end });
 /// The error for a restored time slice that is inconsistent with the machine's hart count or icount.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "invalid time slice: hart {hart} runs until icount {end}, but the machine has hart count {count} and is at icount {icount}"
+    "invalid time slice: hart {hart} runs until icount {end}, but the machine's hart count is {count} and its icount is {icount}"
 )]
 pub(crate) struct InvalidTimeSlice {
     hart: usize,
@@ -144,8 +144,8 @@ impl Machine {
     /// Switches to the next runnable hart if the time slice has ended or the current hart is in WFI. Changes
     /// nothing if all harts are in WFI.
     ///
-    /// Call this only after checking every other reason to end the run, so that a switch is always followed
-    /// by an instruction.
+    /// The run loop must call this only after it has checked every reason to end the run. This ensures that
+    /// the new hart executes an instruction before the run ends.
     pub(in crate::machine) fn reschedule(&mut self) {
         let is_waiting = self.hart.is_waiting();
         if self.icount < self.scheduler.slice_end && !is_waiting {
@@ -153,8 +153,8 @@ impl Machine {
         }
         match self.next_hart() {
             Some(next) => {
-                // Drop the hart's LR/SC reservation, because stores by other harts to the reserved address
-                // are not tracked.
+                // Drop the outgoing hart's LR/SC reservation, because the machine would not notice if another
+                // hart stored to the reserved address.
                 self.hart.reservation = None;
                 self.hart.pause_instret(self.icount);
                 self.make_current(next);
@@ -184,8 +184,8 @@ impl Machine {
         // Forget the current code page, because its virtual address belongs to the previous hart's address
         // space.
         self.code_vpn = NO_PAGE;
-        // Flush the fast TLB's store entries, because pages may have started to need write tracking while
-        // this hart was not running.
+        // Flush the fast TLB's entries for stores, which bypass write tracking. While this hart was not
+        // running, the machine may have started to track writes to some of those pages.
         self.fast_tlb.flush_stores();
         self.update_paging();
     }

@@ -199,8 +199,8 @@ impl Machine {
     }
 
     fn read_host_clock(&mut self, host: &mut dyn HostInterface) -> i64 {
-        // Stop executing after this instruction, because the replay ends if the clock read did not match the
-        // log.
+        // Stop executing after this instruction. In a replay, this clock read may not match the log, and the
+        // replay must then end here.
         self.request_work_exit();
         host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart)
     }
@@ -254,8 +254,8 @@ impl Machine {
         }
     }
 
-    /// Returns whether the machine can run an async event. A bottom half or block completion must match a
-    /// pending bottom half or block request, whereas console input is always accepted.
+    /// Returns whether the machine can run an async event. An event for a bottom half or a block completion
+    /// can run only if the bottom half or block request with its id is pending. Console input can always run.
     pub fn can_run_async(&self, event: &AsyncEvent) -> bool {
         match event {
             AsyncEvent::BottomHalf { id } => self.bottom_halves.iter().any(|half| half.id == *id),

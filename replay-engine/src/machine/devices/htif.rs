@@ -12,9 +12,10 @@
 //! | device 1, command 1 | print the low byte of the payload |
 //! | device 0, command 0 | system call; the payload is the address of its number and arguments |
 //!
-//! An 8-byte store completes a request, and so does a 4-byte store to the upper half after one to the lower
-//! half. Such a request is handled at the icount of that store. Any other store may be only a part of the
-//! request, so the word is read after a delay, as if the host were polling it.
+//! The machine treats a request as complete after an 8-byte store, or after a 4-byte store to the upper half
+//! that follows one to the lower half. It handles such a request at the icount of that store. Any other store
+//! may have written only a part of the request, so the machine reads `tohost` after a delay, as if the host
+//! were polling it.
 //!
 //! HTIF has no guest state of its own: `tohost` is in RAM, and the delay is an ordinary timer.
 
@@ -91,8 +92,9 @@ impl Machine {
         }
     }
 
-    /// Arms a timer that reads `tohost` after a partial write. The delay is long enough for the hart to write
-    /// the rest of the request in its next time slice. Later stores do not extend the deadline.
+    /// Arms a timer after the guest has written only a part of `tohost`. The machine reads the request when
+    /// the timer expires. The delay is long enough for the hart to write the rest in its next time slice.
+    /// Later stores do not extend the deadline.
     fn schedule_htif_poll(&mut self) {
         if !self.timers.is_armed(TimerClock::Virtual, TimerId::Htif) {
             let timeout_ns = (QUANTUM * self.hart_count() as u64) << self.clock.shift;
@@ -104,8 +106,9 @@ impl Machine {
 
     /// Handles the current value of `tohost` as a complete request.
     ///
-    /// This is called when the poll timer expires. Callers also use it if the timer can never expire, because
-    /// the guest will not run again or is in a trap loop, which consumes no virtual time.
+    /// The machine calls this when the timer from `schedule_htif_poll` expires. Other code calls it when that
+    /// timer can never expire: either the guest will not run again, or it is in a trap loop, in which virtual
+    /// time does not advance.
     pub fn flush_htif_request(&mut self) {
         let request = self.htif.as_ref().and_then(|htif| self.ram.load::<WORD>(htif.tohost));
         self.handle_htif_request(request.unwrap_or(0));

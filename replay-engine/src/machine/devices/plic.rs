@@ -12,9 +12,10 @@
 //! becomes pending again. As in QEMU, a rising edge while the source is claimed also makes it pending, even
 //! if the line falls before the completion.
 //!
-//! QEMU differs in that it never samples a line again on completion, and relies on devices to signal again. A
-//! handler that does not lower the line is therefore interrupted once on QEMU, but repeatedly here. The
-//! exception is the UART's transmitter-empty interrupt, which is edge-triggered here too.
+//! Unlike this PLIC, QEMU's PLIC does not check the line again when a claim is completed, and relies on the
+//! device to signal again. If a guest's handler leaves the line high, the guest therefore gets one interrupt
+//! on QEMU, but repeated interrupts here. The exception is the UART's transmitter-empty interrupt, which is
+//! edge-triggered here too.
 
 use crate::machine::hart::irq;
 use crate::stored::stored;
@@ -246,7 +247,8 @@ mod tests {
         }
         for context in 0..6 {
             let words = [0, 1, 2, 3].map(|word| plic.load(enable(context) + 4 * word));
-            // Source 0 cannot be enabled, and the fourth word is past the last source.
+            // The enable bit of source 0 reads as zero. So does the whole fourth word, because its bits are
+            // past the last source.
             let low = context as u32 * 2;
             assert_eq!(words, [low, 0x100 + low + 1, 0x200 + low + 1, 0]);
             assert_eq!(plic.load(threshold(context)), context as u32);

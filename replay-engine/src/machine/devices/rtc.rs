@@ -229,7 +229,7 @@ mod tests {
             );
             assert_eq!(alarm(&mut rtc), at);
         }
-        // An alarm beyond the range of the host clock is armed with a deadline in the past.
+        // If the alarm time is too large for the host clock, the timer is armed with a deadline in the past.
         let mut rtc = Rtc::default();
         assert_eq!(set_alarm(&mut rtc, u64::MAX, NOW), Some(AlarmTimer::Arm(0)));
         assert_eq!(rtc.load(ALARM_STATUS, 0), 1);

@@ -146,8 +146,8 @@ impl Machine {
             SYS_CLOCK => self.instruction_time() as u64 / (SECOND_NS / 100),
             SYS_TIME => {
                 let now = host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart);
-                // Stop executing after this instruction, because the replay ends if the clock read did not
-                // match the log.
+                // Stop executing after this instruction. In a replay, this clock read may not match the log,
+                // and the replay must then end here.
                 self.request_work_exit();
                 now as u64 / SECOND_NS
             }

@@ -235,8 +235,9 @@ impl Uart {
                 }
                 self.sent_pending |= flushes || value & 4 != 0;
                 self.has_transmit_event = true;
-                // Drivers flush the FIFO several times during initialization. Hold back earlier input until
-                // the receive interrupt is enabled, so that the flushes do not discard it.
+                // Move buffered input into the FIFO only once the driver has enabled the receive interrupt.
+                // Drivers flush the FIFO several times while they initialize, which would discard any input
+                // that was already in it.
                 if self.ier & IER_DATA != 0 {
                     self.fill();
                 }

@@ -12,8 +12,8 @@ use serde::Serialize;
 const STATUS_DRIVER_OK: u32 = 4;
 const STATUS_FEATURES_OK: u32 = 8;
 const STATUS_NEEDS_RESET: u32 = 64;
-/// `VIRTIO_F_VERSION_1`, which marks a non-legacy device. As in QEMU, drivers need not accept it, and xv6's
-/// driver does not.
+/// `VIRTIO_F_VERSION_1`, which marks a non-legacy device. As in QEMU, a driver can use a device without
+/// accepting this feature, unless [`Identity::required`] includes it. The driver in xv6 does not accept it.
 pub const FEATURE_VERSION_1: u64 = 1 << 32;
 
 /// The vendor id "QEMU", which some drivers written for QEMU's `virt` board require.
@@ -156,7 +156,8 @@ impl Transport {
         let mut status = value & 0xff | self.status & STATUS_NEEDS_RESET;
         let is_offered = self.driver_features & !identity.features == 0;
         if !is_offered || identity.required & !self.driver_features != 0 {
-            // The driver detects that its features were rejected by reading the status back.
+            // Reject the driver's choice of features by clearing `FEATURES_OK`. The driver sees this when it
+            // reads the status register.
             status &= !STATUS_FEATURES_OK;
         }
         self.status = status;

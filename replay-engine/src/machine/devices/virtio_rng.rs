@@ -1,7 +1,8 @@
 //! The virtio entropy device.
 //!
-//! A queue notification schedules a bottom half, which pops the requests. As in QEMU, the same thread then
-//! completes each request immediately with a recorded event that contains the random bytes.
+//! When the driver notifies the queue, the machine schedules a bottom half (deferred work), which pops the
+//! requests. As in QEMU, the thread that runs the bottom half then completes each request immediately. The
+//! random bytes for each request are recorded as an event.
 
 use crate::machine::ram::Ram;
 use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};

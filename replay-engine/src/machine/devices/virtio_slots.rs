@@ -217,8 +217,8 @@ impl Machine {
             Some(Slot::Device(device)) => Some(&self.virtio_devices[device]),
             _ => None,
         };
-        // If the driver added network receive buffers, no bottom half is needed. The machine only has to stop
-        // executing, so that the host can deliver waiting frames.
+        // A notification for the network receive queue means that the driver has added buffers, and needs no
+        // bottom half. The machine only has to stop executing, so that the host can deliver waiting frames.
         if !(matches!(device, Some(VirtioDevice::Net(_))) && queue == virtio_net::RECEIVE) {
             self.bottom_halves.push(BottomHalf { id: self.next_bottom_half, slot, queue });
             self.next_bottom_half = self.next_bottom_half.wrapping_add(1);
@@ -230,8 +230,9 @@ impl Machine {
         match self.slot(slot) {
             Some(Slot::Drive(drive)) => self.drives[drive].controller.reset(),
             Some(Slot::Device(device)) => {
-                // Only the entropy device has requests to drop. Buffered console input belongs to the
-                // terminal and survives a reset.
+                // Of these devices, only the entropy device holds pending requests that a reset must drop.
+                // The console device keeps its buffered input, because that buffer stands for the terminal,
+                // which is not reset.
                 if let VirtioDevice::Rng(rng) = &mut self.virtio_devices[device] {
                     rng.reset();
                 }
@@ -342,8 +343,8 @@ impl Machine {
         capacity
     }
 
-    /// Returns the combined checksum of all device output so far. It equals the UART's checksum if no other
-    /// device can produce output.
+    /// Returns the combined checksum of all device output so far. If the machine has no virtio console and no
+    /// network device, this is the UART's checksum.
     pub(crate) fn output_checksum(&self) -> u64 {
         let others = self.virtio_devices.iter().filter_map(VirtioDevice::output);
         others.fold(self.uart.output, OutputChecksum::combine).fold

@@ -157,9 +157,10 @@ pub(in crate::machine) fn execute(code: Code, a: u64, b: u64, imm: u64) -> u64 {
 
 /// Returns the low 64 bits of the carry-less product.
 ///
-/// Each factor is split into four parts that hold every fourth bit, and the parts are multiplied as integers.
-/// The three zero bits between the data bits absorb the carries. A sum of 16 terms would overflow that gap,
-/// but it occurs only in the top position, where the carry is discarded.
+/// Each factor is split into four parts, each of which keeps every fourth bit. The parts are then multiplied
+/// as ordinary integers. Each bit position of such a product is a sum of one-bit terms, and the three zero
+/// bits above it hold the carries of that sum. A sum of 16 terms would overflow those bits, but it occurs
+/// only in the highest position, where the carry falls outside the 64-bit result.
 fn carryless(a: u64, b: u64) -> u64 {
     let part = |value: u64, n: u32| value & 0x1111_1111_1111_1111 << n;
     let partial_product =

@@ -15,8 +15,8 @@ const PAGES_MAX: usize = 4096;
 /// The maximum number of stored operations (48 MB), including invalidated ones. Exceeding it flushes the
 /// whole cache.
 const OPS_MAX: usize = 1 << 22;
-/// The maximum number of operations in a block. Execution can still stop at any instruction, because the last
-/// block is truncated if necessary.
+/// The maximum number of operations in a block. A run can still stop at any instruction, because the
+/// interpreter truncates the run's last block if necessary.
 pub(in crate::machine) const BLOCK_MAX: usize = (1 << Block::COUNT_BITS) - 1;
 const NONE: u32 = u32::MAX;
 
@@ -64,8 +64,8 @@ pub(in crate::machine) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// Creates a page for operations that are not in the cache. The page has no cached blocks, so the inner
-    /// loop returns after these operations.
+    /// Creates a `Page` for running `ops`, which are not in the cache. This `Page` contains no other blocks,
+    /// so the inner loop returns after it has executed `ops`.
     pub(in crate::machine) fn uncached(pc: u64, ops: &'a [Op]) -> Page<'a> {
         static NONE: [Block; SLOTS] = [Block(0); SLOTS];
         Page { at: pc & !(PAGE as u64 - 1), blocks: &NONE, ops }
@@ -230,8 +230,8 @@ impl Op {
     pub(in crate::machine) fn at_offset(self, at: usize) -> Op {
         use Code::*;
         let imm = match self.code {
-            // The sum cannot overflow, because the immediate either has at most 21 bits or is a multiple of
-            // the page size.
+            // The sum cannot overflow. A jump or branch offset has at most 21 bits. The immediate of `auipc`
+            // is a multiple of the page size, and `at` is less than the page size.
             Auipc | Jal | Beq | Bne | Blt | Bge | Bltu | Bgeu => self.imm.wrapping_add(at as i32),
             _ => self.imm,
         };
@@ -240,8 +240,8 @@ impl Op {
 }
 
 impl Code {
-    /// Returns whether the instruction is known at decode time to trap on this hart. Such an instruction
-    /// consumes virtual time, unlike one that faults during execution.
+    /// Returns whether this instruction always traps in the hart's current state, regardless of its operands.
+    /// Such an instruction advances the virtual clock, unlike one that faults during execution.
     pub(in crate::machine) fn traps_at_decode(self, hart: &Hart) -> bool {
         matches!(self, Code::Illegal | Code::Ecall | Code::Ebreak)
             || (self.is_float() && hart.mstatus & status::FS == 0)

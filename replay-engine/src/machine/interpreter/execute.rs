@@ -79,8 +79,9 @@ impl Machine {
             Ebreak if self.is_semihosting_call(pc) => return Ok(self.handle_semihosting_call(host)),
             Ebreak => return Err(Trap { cause: BREAKPOINT, tval: pc }),
             FenceI => {
-                // `fence.i` only has to drop the cached address translation for fetches, because stores
-                // already invalidate decoded code.
+                // `fence.i` only has to drop the cached address translation for instruction fetches. It need
+                // not flush the code cache, because a store to decoded code invalidates that code
+                // immediately.
                 self.hart.fetch_page = None;
                 self.code_vpn = NO_PAGE;
             }
@@ -152,8 +153,9 @@ impl Machine {
         Some(())
     }
 
-    /// Returns the value that a CSR set or clear instruction modifies. Reading `mip` combines the software
-    /// and device SEIP bits, but a read-modify-write must use only the software bits.
+    /// Returns the value to which a CSR set or clear instruction applies its mask. This is `old`, the value
+    /// read, except for `mip`. A read of `mip` combines the SEIP bit that software wrote with the one that
+    /// devices drive, but the instruction must modify only the bits that software wrote.
     fn writable_value(&self, csr: u32, old: u64) -> u64 {
         if csr == 0x344 { self.hart.mip_soft } else { old }
     }

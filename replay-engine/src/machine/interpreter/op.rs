@@ -54,15 +54,17 @@ pub struct Op {
     pub imm: i32,
     /// The length of the instruction in bytes, 2 or 4.
     pub len: u8,
-    /// The page offset of the next instruction, set when the operation is added to a block. From then on, the
-    /// `imm` of a pc-relative instruction is relative to the start of the page.
+    /// The offset of the next instruction from the start of the page. It is set when the operation is added
+    /// to a block. At the same time, the `imm` of a pc-relative instruction is converted to an offset from
+    /// the start of the page.
     pub next: u16,
     /// The index of the handler that executes this operation, either alone or fused with the next one.
     pub handler: u8,
 }
 
-/// The number of [`Code`] variants with a dedicated handler, whose index is the variant's discriminant. The
-/// shared handlers come next, followed by the handlers for fused pairs.
+/// The number of [`Code`] variants that have their own handler. The index of such a handler is the variant's
+/// discriminant. In the handler table, these handlers are followed by the handlers that several variants
+/// share, and then by the handlers for fused pairs.
 const DEDICATED_HANDLERS: u8 = Code::Remuw as u8 + 1;
 const SLOW_PATH: u8 = DEDICATED_HANDLERS;
 pub(in crate::machine) const BITS: u8 = DEDICATED_HANDLERS + 1;

@@ -164,7 +164,8 @@ operations! {
         Outcome::Jump((a.wrapping_add(imm) & !1).wrapping_sub(page))
     };
     Fence: |_, _| Outcome::Nothing;
-    // Bit manipulation is an out-of-line call, so that it does not slow down guests that never use it.
+    // The code for bit-manipulation instructions is not inlined here, so that it does not slow down guests
+    // that never use them.
     Bits: |_, Operands { op, a, b, imm, .. }| Outcome::Value(bitmanip::execute(op.code, a, b, imm));
     SlowPath: |_, _| Outcome::SlowPath;
 }

@@ -13,9 +13,9 @@ use crate::machine::page_table::NO_PAGE;
 use crate::machine::threaded::{self, CHAIN_MAX};
 use crate::machine::{Exit, HostInterface, Machine, RAM_BASE};
 
-/// The number of instructions between polls for a stop request from the host, which is a fraction of a
-/// millisecond. Each poll costs as much as a few hundred instructions, because its code is not in the CPU's
-/// caches.
+/// The number of instructions between polls for a stop request from the host. Executing them takes a fraction
+/// of a millisecond. One poll takes as long as a few hundred instructions, because the polling code is not in
+/// the host CPU's caches.
 pub(in crate::machine) const POLL_INTERVAL: u64 = 1 << 17;
 
 /// The icounts at which one call of the run loop ends.
@@ -23,8 +23,9 @@ pub(in crate::machine) const POLL_INTERVAL: u64 = 1 << 17;
 pub(in crate::machine) struct Bounds {
     /// The hard limit. The run never goes past this icount.
     pub until: u64,
-    /// The soft limit. The run ends after the first block that reaches this icount. That is cheaper than
-    /// truncating the block, which requires copying it and later decoding its remainder.
+    /// The soft limit. The run ends after the first block that reaches this icount. Finishing the block is
+    /// cheaper than stopping inside it, which requires a truncated copy of the block, and later decoding the
+    /// remainder as a new block.
     pub target: u64,
 }
 
@@ -52,18 +53,18 @@ impl Machine {
         Bounds { until, target }: Bounds,
         host: &mut dyn HostInterface,
     ) -> Exit {
-        // `bound` is the icount at which the run or the time slice ends. The current icount is
-        // `bound - budget`. The icount and pc are kept in locals, and are written back before calling any
-        // code that reads them.
+        // `bound` is the icount at which the run or the time slice ends, and `budget` is the number of
+        // instructions left until then. The loop tracks `budget` and `pc` in local variables. It writes the
+        // icount and the pc back to the machine before it calls any code that reads them.
         let mut bound = until.min(self.scheduler.slice_end());
         let (mut pc, mut budget) = (self.hart.pc, bound.saturating_sub(self.icount));
-        // `next_poll` is the icount of the next poll for a stop request. `check_at` is the value of `budget`
-        // at that poll or at the soft limit, whichever comes first.
+        // `next_poll` is the icount at which the loop next polls the host for a stop request. `check_at` is
+        // the value that `budget` will have at that poll or at the soft limit, whichever comes first.
         let (mut next_poll, mut check_at) = (self.icount, budget);
         let mut single;
         loop {
-            // Check the icount limit before handling interrupts. If the last instruction made an interrupt
-            // pending, the interrupt is then always taken at the start of the next run, regardless of why
+            // Check the icount limit before handling interrupts. With this order, an interrupt that the run's
+            // last instruction made pending is always taken at the start of the next run, regardless of why
             // this run ends.
             if self.check_requested || budget <= check_at {
                 (self.hart.pc, self.icount) = (pc, bound - budget);
@@ -121,8 +122,8 @@ impl Machine {
             }
             budget = budget.wrapping_sub(ops.len() as u64);
             let page = if is_uncached { Page::uncached(pc, ops) } else { cache.page(pc) };
-            // Make the inner loop return before the budget is too small for a whole block, and before the
-            // next poll or the soft limit is due.
+            // Set the budget at which the inner loop stops starting new blocks. It must stop when the budget
+            // may be too small for a whole block, and when the next poll or the soft limit is due.
             let min_budget = BLOCK_MAX as u64;
             self.chain_limit =
                 if TRACE { u64::MAX } else { check_at.max(budget.saturating_sub(CHAIN_MAX)).max(min_budget) };
@@ -157,9 +158,10 @@ impl Machine {
         }
     }
 
-    /// Takes back the virtual time of an instruction that faulted, because QEMU does not count such
-    /// instructions. The icount still advances, so that a guest that only traps reaches the end of its run
-    /// and every icount identifies a unique point in the execution.
+    /// Subtracts the duration of an instruction that faulted from the virtual clock, because QEMU does not
+    /// count such instructions. The icount still advances, for two reasons. A guest that does nothing but
+    /// trap must still reach the end of its run, and every icount must identify a unique point in the
+    /// execution.
     fn account_fault(&mut self) {
         self.faults += 1;
         self.clock.bias = self.clock.bias.wrapping_sub(1 << self.clock.shift);

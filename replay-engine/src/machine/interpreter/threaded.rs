@@ -1,10 +1,11 @@
 //! The interpreter's inner loop, written as threaded code: each operation has a handler function that ends by
 //! calling the next operation's handler.
 //!
-//! An optimizing compiler turns these tail calls into jumps. Each handler then has its own indirect jump,
-//! which the host CPU predicts better than a shared one, and keeps its arguments in registers. To keep this
-//! property, a handler must return a value that fits in a register and must not contain code that can panic.
-//! An unoptimized build uses one stack frame per operation, so [`CHAIN_MAX`] limits the depth.
+//! An optimizing compiler turns these tail calls into jumps, and keeps the arguments in registers. Each
+//! handler then has its own indirect jump, which the host CPU predicts better than one jump that all handlers
+//! share. For the calls to become jumps, a handler must return a value that fits in a register and must not
+//! contain code that can panic. An unoptimized build uses one stack frame per operation, so [`CHAIN_MAX`]
+//! limits the stack depth.
 
 use crate::machine::Machine;
 use crate::machine::code_cache::Page;
@@ -15,13 +16,14 @@ use crate::machine::pairs::{Link, PAIRS};
 /// The number of instructions after which the inner loop returns instead of continuing to another block.
 pub(in crate::machine) const CHAIN_MAX: u64 = 1024;
 
-/// The unexecuted operations of a block, encoded by [`Page::encode_range`]. The first of them needs the slow
-/// path. The value 0 means that the block finished and execution continues at the hart's pc.
+/// The operations of a block that the inner loop did not execute, encoded by [`Page::encode_range`]. The
+/// first of these operations needs the slow path. The value 0 means that the whole block ran, and that
+/// execution continues at the hart's pc.
 pub(in crate::machine) type Unexecuted = u64;
 
-/// A function that executes `ops`, the rest of a block in `page`, and then chains to further blocks in that
-/// page. `budget` is the number of instructions that may run after this block. The unused budget is stored in
-/// `Machine::remaining` on return.
+/// A function that executes `ops`, which are the remaining operations of a block in `page`. It then continues
+/// with further blocks in that page. `budget` is the number of instructions that may run after this block.
+/// The function stores the unused budget in `Machine::remaining` before it returns.
 pub(in crate::machine) type Handler =
     fn(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted;
 
@@ -115,7 +117,8 @@ fn next(machine: &mut Machine, last: &Op, rest: &[Op], page: &Page, budget: u64)
     }
 }
 
-/// Continues at the next instruction after a block that does not end in a jump, which is rare.
+/// Continues at the instruction that follows a block. This is needed only in the rare case that the block
+/// does not end in a jump.
 #[inline(never)]
 fn fall_through(machine: &mut Machine, last: &Op, page: &Page, budget: u64) -> Unexecuted {
     jump(machine, u64::from(last.next), page, budget)

@@ -1,9 +1,11 @@
 //! The F and D extensions: IEEE 754-2008 arithmetic and the instructions that use it.
 //!
-//! Operands and results are bit patterns in the low bits of a `u64`. Each operation computes an exact result,
-//! or one with a sticky bit, and `number.rs` rounds it once. Exception flags and NaN payloads differ between
-//! hosts, so `host.rs` uses the host's floating-point unit only if the result is bit-identical and no flag
-//! can change.
+//! Operands and results are bit patterns in the low bits of a `u64`. Each operation computes its result
+//! either exactly or with a sticky bit, which records whether any discarded bit was set. `number.rs` then
+//! rounds that result once.
+//!
+//! Exception flags and NaN payloads differ between hosts. `host.rs` therefore uses the host's floating-point
+//! unit only if the result is bit-identical to the software result and the operation cannot change any flag.
 
 pub mod arithmetic;
 pub mod compare;
@@ -102,7 +104,8 @@ pub mod flag {
 pub struct Environment {
     /// The rounding mode to apply to results.
     pub rounding: Rounding,
-    /// The exception flags raised so far (see [`flag`]). NX may be omitted if `is_inexact` is set.
+    /// The exception flags raised so far (see [`flag`]). If `is_inexact` is set, an operation need not raise
+    /// the inexact flag (NX) here, because the guest's `fflags` already has it.
     pub flags: u8,
     /// Whether NX is already set in `fflags`, so that operations need not detect inexact results.
     pub is_inexact: bool,

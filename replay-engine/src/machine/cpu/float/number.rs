@@ -81,7 +81,7 @@ impl Number {
         if exponent > F::BIAS {
             return self.overflow::<F>(env);
         }
-        // A subnormal result has this many fewer bits of precision.
+        // The number of bits of precision that the result loses by being subnormal, or 0 for a normal result.
         let missing = (1 - F::BIAS - exponent).max(0) as u32;
         let extra_bits = 128 - F::PRECISION;
         let (kept, is_inexact) = env.rounding.shift(self.negative, significand, extra_bits + missing);
@@ -95,9 +95,10 @@ impl Number {
                 env.raise(flag::UF);
             }
         }
-        // Use the biased exponent minus one, because adding the significand's implicit bit increments it. The
-        // same addition handles a subnormal that rounds up to a normal number, and a carry into the next
-        // power of two.
+        // Put the biased exponent minus one in the exponent field. Adding `kept` then increments the field,
+        // because the implicit leading bit of `kept` lies on the field's lowest bit. The addition also gives
+        // the right exponent if rounding turns a subnormal into a normal number, or reaches the next power of
+        // two.
         let field = (exponent + F::BIAS - 1).max(0) as u64;
         let magnitude = (field << F::FRACTION) + kept as u64;
         if magnitude >= F::INFINITY {
@@ -117,8 +118,8 @@ impl Number {
         sign::<F>(self.negative) | (F::INFINITY - u64::from(stays_finite))
     }
 
-    /// Rounds the magnitude to an integer, and returns it with a flag for an inexact result. Returns
-    /// `u128::MAX` if the exponent is far too large for a 64-bit register.
+    /// Rounds the magnitude to an integer. Returns that integer and whether it is inexact. If the exponent
+    /// exceeds 64, the value cannot fit in a 64-bit register, and the returned integer is `u128::MAX`.
     pub(super) fn integer(self, rounding: Rounding) -> (u128, bool) {
         match self.exponent {
             65.. => (u128::MAX, false),
@@ -133,8 +134,9 @@ impl Rounding {
     /// `dropped` and `significand` must be nonzero.
     fn shift(self, negative: bool, significand: u128, dropped: u32) -> (u128, bool) {
         let kept = significand.checked_shr(dropped).unwrap_or(0);
-        // Left-align the discarded bits. If they are too small for that, represent them by 1, because all
-        // nonzero values below half a unit in the last place round the same way.
+        // Shift the discarded bits to the top of a `u128`. If more than 128 bits are dropped, the discarded
+        // value is less than half a unit in the last place. Use 1 in that case, because all nonzero values
+        // below that half round the same way.
         let rest = if dropped <= 128 { significand << (128 - dropped) } else { 1 };
         let half = 1u128 << 127;
         let rounds_up = match self {

@@ -36,9 +36,9 @@ fn jump_back(words: usize) -> u32 {
     (to >> 20 & 1) << 31 | (to >> 1 & 0x3ff) << 21 | (to >> 11 & 1) << 20 | (to >> 12 & 0xff) << 12 | 0x6f
 }
 
-/// Generates a loop that spans two pages. It has short and long runs of straight-line code, each followed by
-/// a branch over one instruction. Every 32nd iteration executes `pause`, so time slices end both by yielding
-/// and by expiring.
+/// Generates a loop that spans two pages. The loop has short and long sequences of straight-line code, each
+/// followed by a branch over one instruction. Every 32nd iteration executes `pause`, so some time slices end
+/// early at a `pause` and others run to their full length.
 fn program(random: &mut SeededRng) -> Vec<u32> {
     let mut code = vec![];
     for length in [1, 2, 150, 3, 63, 64, 20, 62, 700, 5, 130] {
@@ -92,7 +92,8 @@ fn approximate_run_stops_near_target_and_matches_exact_run() {
             let scale = random.below(14);
             let mut ahead = |from: u64, bound: u64| from + 1 + random.below(bound);
             let target = ahead(approximate.icount(), 1 << scale);
-            // Put the hard limit near the current icount, inside the target's block, or far past the target.
+            // Choose the hard limit `until` in one of three places: near the current icount, at most one
+            // block past `target`, or far past `target`.
             let until = match target % 3 {
                 0 => ahead(approximate.icount(), 1 << scale),
                 1 => ahead(target, OVERSHOOT_MAX) - 1,
@@ -114,7 +115,7 @@ fn approximate_run_stops_near_target_and_matches_exact_run() {
     }
 }
 
-/// A host that requests a stop on poll number `at`.
+/// A host that requests a stop when the machine polls it for the Nth time, where N is `at`.
 struct StopsAt {
     polls: u64,
     at: u64,
