@@ -125,8 +125,8 @@ impl Emulator {
         self.control = restored.control;
         self.checks = restored.checks;
         self.from = restored.position;
-        // Drop an injected fault that was due at or before the snapshot, because the restored state is the
-        // recorded one.
+        // The snapshot holds the recorded state, which has no injected fault. If the fault was due at or
+        // before the snapshot, do not inject it later.
         self.fault = self.fault.filter(|fault| fault.icount > restored.position.icount);
         Ok(restored.position)
     }
@@ -440,8 +440,8 @@ impl Emulator {
     pub(crate) fn run_virtual_timers(&mut self, world: &mut dyn World) {
         self.pass_checkpoint(CheckpointKind::ClockVirtual, world);
         self.machine.run_virtual_timers();
-        // The timer checkpoint also starts a new time slice, so a guest with a periodic timer needs no extra
-        // checkpoints to end its slices.
+        // Start a new time slice here. Ending a slice otherwise needs a checkpoint of its own, which a guest
+        // with a frequent periodic timer thus avoids.
         self.slice_start = self.machine.icount;
     }
 

@@ -34,8 +34,8 @@ pub fn images() -> Images {
     Images { kernel: Some(Bytes::from(LOOM_ELF)), drives: vec![Bytes::from(disk())], ..Images::default() }
 }
 
-/// Returns the default guest's machine configuration. Each image has a name and a hash, but no index of
-/// stored blocks.
+/// Returns the default guest's machine configuration. It identifies each image by name and hash only, and
+/// does not refer to any blocks in the store.
 pub fn spec() -> MachineSpec {
     let image = |name: &str, bytes: &[u8]| Image {
         hash: Hash::of(bytes),

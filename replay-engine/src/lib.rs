@@ -1,8 +1,8 @@
 //! Heddle's record/replay engine: clocks, checkpoints, the recorder, the replayer and the built-in machine.
 //!
-//! Only [`io`] opens files, blocks or reads a host clock. Start reading at [`emulator`], which the vCPU
-//! thread and the iothread both step. [`record`] has their steps for a recording, where input comes from the
-//! host, and [`replay`] has their steps for a replay, where input comes from the log.
+//! Only [`io`] opens files, blocks or reads a host clock. Start reading at [`emulator`]. The vCPU thread and
+//! the iothread take turns running steps of that emulator. [`record`] implements these steps for a recording,
+//! where input comes from the host. [`replay`] implements them for a replay, where input comes from the log.
 #![forbid(unsafe_code)]
 
 pub mod builds;

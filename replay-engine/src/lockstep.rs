@@ -8,15 +8,17 @@ use crate::replayer::ReplayEnd;
 use crate::schedule::advance;
 use heddle_proto::verdict::{Finding, Masked};
 
-/// The number of instructions between two comparisons, for each pass from coarse to fine. Each pass restarts
-/// both replays and runs straight to the last icount at which they were equal.
+/// The number of instructions between two comparisons in each pass of the search, from coarse to fine. Each
+/// pass restarts both replays, and begins comparing at the last icount at which the previous pass found them
+/// equal.
 const STRIDES: [u64; 3] = [1 << 20, 1 << 12, 1];
 /// The number of instructions between two comparisons in each pass, if the registers are also checksummed
 /// before every instruction.
 const TRACED_STRIDES: [u64; 2] = [1 << 16, 1];
-/// Controls the search for the point where two differing states become equal again. The states are compared
-/// after each of this many instructions, and then only at multiples of this value. So the reported end of a
-/// temporary difference may be later than its true end.
+/// Controls how often two differing states are compared, to find where they become equal again. For the first
+/// 1024 instructions after the difference appears, they are compared after every instruction. After that,
+/// they are compared only when the icount is a multiple of 1024. The reported end of a temporary difference
+/// may therefore be later than its true end.
 const MASK_COMPARE_INTERVAL: u64 = 1024;
 
 /// Two replays of the same log on different emulator builds.
@@ -168,8 +170,8 @@ fn scan(
         let registers_suffice = (stride == 1 || pair.is_traced()) && both_ran;
         let is_equal = if registers_suffice { pair.registers_equal() } else { pair.is_equal() };
         if !is_equal {
-            // The instruction was executed by the hart that is current after the step, because the scheduler
-            // may have switched harts just before the instruction.
+            // Use the pc of the hart that is current after the step. The scheduler switches harts just before
+            // an instruction, so that hart is the one that executed the instruction.
             let pc = pcs[pair.a.machine().current_hart()];
             let instruction =
                 if stride == 1 { pair.a.machine_mut().instruction_at(pc) } else { String::new() };

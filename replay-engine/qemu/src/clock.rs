@@ -52,8 +52,8 @@ impl GuestClock {
         };
         let Some(shift) = self.shift else { return (read? >= target_ns).then_some(event.icount) };
         self.track_warp(event, read);
-        // No instructions run during a clock warp, so a warp that has just ended has the previous event's
-        // icount.
+        // If a clock warp has just ended, the clock reached its new value at the previous event's icount,
+        // because no instructions run during a warp.
         let before = std::mem::replace(&mut self.icount, event.icount);
         let left = u64::try_from(target_ns.saturating_sub(self.idle)).unwrap_or(0);
         Some(left.div_ceil(1 << shift).max(before)).filter(|icount| *icount <= event.icount)

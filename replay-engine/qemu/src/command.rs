@@ -372,8 +372,8 @@ impl<'a> Planner<'a> {
         self.report_dropped(option, reason)
     }
 
-    /// Reports that `option` is dropped, which the guest cannot observe. Adds a note, or rejects the option
-    /// in strict mode.
+    /// Reports that `option` is dropped, in a case where the guest cannot observe the difference. Adds a
+    /// note, or rejects the option in strict mode.
     fn report_dropped(
         &mut self,
         option: impl Into<String>,

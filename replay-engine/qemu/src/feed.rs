@@ -2,8 +2,8 @@
 //!
 //! The feed differs from the recorded log in these ways:
 //!
-//! - It has a generated header, covers only a range of events, and ends with END. An END without a preceding
-//!   SHUTDOWN parks QEMU at the last icount and keeps the machine alive.
+//! - It has a generated header, covers only a range of events, and ends with END. If no SHUTDOWN precedes the
+//!   END, QEMU pauses the guest at the last icount and does not exit.
 //! - A SHUTDOWN is moved after the next INSTRUCTION record. QEMU writes a SHUTDOWN without first logging the
 //!   instructions executed before it, so a replay would shut down too early.
 //! - Events that the vCPU thread logged between a reset request and the reset are moved before the request,
@@ -50,9 +50,11 @@ pub struct VcpuOnly {
     pub from: u64,
     /// The end of the range, inclusive.
     pub to: u64,
-    /// Whether the range may contain a shutdown, which QEMU's main loop would act on too early if it were
-    /// awake. This is always true for the range with the vCPU's last events, because a shutdown can be
-    /// missing from the log: with `-no-reboot`, a reset also shuts down.
+    /// Whether the range may contain a shutdown. If QEMU's main loop were awake, it would act on the shutdown
+    /// too early.
+    ///
+    /// This is always true for the range with the vCPU's last events, because the log does not show every
+    /// shutdown. With `-no-reboot`, a guest's reset also shuts the machine down.
     pub has_shutdown: bool,
 }
 
@@ -70,7 +72,8 @@ pub struct FeedBounds {
     pub to_icount: u64,
 }
 
-/// Returns the first events of a log, with the random-number events after the initial reset duplicated.
+/// Returns the first events of a log, with a second copy of the random-number events that follow the initial
+/// reset.
 ///
 /// QEMU resets the machine a second time when it loads a snapshot, and QEMU 7's pseries machine then reads
 /// random bytes from the log again. Other boards leave the duplicates unread.
@@ -83,7 +86,8 @@ pub fn with_second_reset(first: &[Event]) -> Vec<Event> {
     [&first[..after_reset + count], &first[after_reset..]].concat()
 }
 
-/// Counts the clock reads at index `at` of `events` that were caused by saving a snapshot at `icount`.
+/// Counts the consecutive clock reads, starting at `events[at]`, that were caused by saving a snapshot at
+/// `icount`.
 ///
 /// Devices that track the host's time read the clock when they are saved, and the same number of times when
 /// they are loaded. A replay that runs past the snapshot neither saves nor loads it, so its feed must omit
@@ -190,9 +194,10 @@ pub fn feed(
 /// Returns the events with their indexes, in feed order.
 ///
 /// After a reset request, QEMU's main loop releases the log's lock while it stops the vCPU. The vCPU thread
-/// can log events in that window, ahead of the random numbers for the reset. In a replay the main loop would
-/// read those random numbers immediately and find the vCPU's events instead. Moving these events before the
-/// request makes the main loop wait for them.
+/// can log events during that time, so they come before the random numbers that the reset uses. In a replay,
+/// the main loop tries to read those random numbers right after the request, and would find the vCPU's events
+/// instead. The feed therefore moves the vCPU's events before the request, so that they have been handled by
+/// then.
 fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
     let mut order: Vec<usize> = (0..events.len()).collect();
     let requests = events
@@ -255,9 +260,12 @@ fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
     ranges
 }
 
-/// Returns the offset range for the feed's events `from..to`, or `None` if there are fewer than
-/// [`RUN_EVENTS_MIN`] of them and no shutdown is possible. The range extends to the neighbouring events,
-/// because the vCPU thread also executes the instructions in between.
+/// Returns the range of feed offsets in which QEMU's main loop can sleep while the vCPU thread handles the
+/// events `from..to`. Returns `None` if there are fewer than [`RUN_EVENTS_MIN`] events and the range cannot
+/// contain a shutdown.
+///
+/// The range extends from the end of the previous event to the start of the next one, because the vCPU thread
+/// also executes the instructions before and after its events.
 fn range<'e>(
     feed: &Feed,
     from: usize,

@@ -82,11 +82,12 @@ pub(super) fn refused_device(name: &str) -> Option<&'static str> {
     REFUSED_DEVICES.iter().find(|(refused, _)| name.starts_with(refused)).map(|(_, reason)| *reason)
 }
 
-/// Devices that stop a replay once the guest uses them, each with a replacement that replays correctly.
+/// Devices that QEMU cannot replay, each with a replacement that replays correctly. A replay fails at the
+/// guest's first use of such a device.
 const UNREPLAYABLE_DEVICES: [(&str, &str); 3] =
     [("nvme", "virtio-blk-pci"), ("sdhci-pci", "virtio-blk-pci"), ("usb-ehci", "qemu-xhci")];
 
-/// Returns a replacement for the device `name` if that device stops a replay on first use.
+/// Returns a replacement for the device `name` if QEMU cannot replay the guest's use of that device.
 pub(super) fn replacement_device(name: &str) -> Option<&'static str> {
     UNREPLAYABLE_DEVICES.iter().find(|(device, _)| *device == name).map(|(_, replacement)| *replacement)
 }

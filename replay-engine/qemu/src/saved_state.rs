@@ -91,10 +91,11 @@ pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, S
 /// Rewrites `sections`, the non-RAM part of a state, so that no timer fires while QEMU loads them. Returns
 /// `None` if there is no valid icount subsection.
 ///
-/// QEMU 11 fires a timer with a past deadline immediately instead of at the timer's checkpoint in the log,
-/// and a guest is usually stopped just when a timer is due. So this function sets the clock back, and appends
-/// a final section that restores the true value. It also moves the icount shift before all timers, because
-/// the clock can be far ahead until the shift is loaded.
+/// A guest is usually paused for a snapshot just when a timer is due. While QEMU 11 loads such a state, it
+/// fires that timer immediately, instead of at the timer's checkpoint in the log. This function therefore
+/// sets the saved clock back, and appends a final section that restores the true value. It also moves the
+/// subsection with the icount shift ahead of all timers, because the clock can read far too high until QEMU
+/// has loaded the shift.
 pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
     let timer = find(sections, TIMER)?;
     let (head, subsections_at) = (timer.checked_sub(HEAD)?, timer + TIMER.len() + TIMER_BYTES);

@@ -442,8 +442,8 @@ impl<'a> VmState<'a> {
 
     /// Returns the offset in the log at which this state was saved.
     pub fn log_offset(&self) -> Option<u64> {
-        // A device that is saved after the `replay` section may read the clock. During a replay, QEMU has
-        // then already read the first byte of that clock event from the log, so subtract that byte.
+        // Saving a device that comes after the `replay` section may read the clock. In a replay, QEMU reads
+        // ahead, so the saved offset is already past the first byte of that clock event. Subtract that byte.
         let has_read_kind = self.unread_kind()?.is_some_and(|kind| CLOCKS.contains(&kind));
         self.number("replay.0#file_offset")?.checked_sub(u64::from(has_read_kind))
     }
@@ -487,9 +487,9 @@ impl<'a> VmState<'a> {
 
     /// Returns the path and bytes of every field that the digest covers.
     ///
-    /// A halted vCPU with a pending interrupt is reported as running. A recording may be stopped before the
-    /// vCPU notices the interrupt, whereas in a replay the vCPU always wakes up and then waits for the
-    /// interrupt event.
+    /// A halted vCPU with a pending interrupt is reported as running, so that a recording and its replay have
+    /// the same digest. While recording, the guest may be paused before the vCPU has noticed the interrupt.
+    /// In a replay, the vCPU always wakes up first, and then waits for the interrupt event in the log.
     pub fn covered(&self) -> impl Iterator<Item = (&str, &[u8])> {
         let is_woken = |path: &str| {
             let cpu = path.strip_suffix("#halted").filter(|device| device.starts_with("cpu_common."));

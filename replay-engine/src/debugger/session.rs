@@ -179,8 +179,9 @@ impl Session {
         is_interrupted: &mut dyn FnMut() -> bool,
     ) -> Result<Stop, SessionError> {
         let to = to.max(self.first_icount);
-        // Search backwards in windows. Everything from `end` onwards has been searched without a hit. Each
-        // window costs a snapshot restore, so the window size doubles to keep their number small.
+        // Search backwards, one range of icounts (a window) at a time. Everything from `end` onwards has been
+        // searched without a hit. Each window requires restoring a snapshot, so the window size doubles each
+        // time to keep the number of windows small.
         let (mut end, mut window) = (self.icount(), 1);
         let mut stop = (to, Stop::Reached);
         while end > to && !self.points.is_empty() {

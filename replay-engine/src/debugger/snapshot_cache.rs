@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 const SNAPSHOTS_MAX: usize = 256;
 /// The maximum total size of the cached blocks. Above this limit every second snapshot is dropped.
 const BYTES_MAX: usize = 256 << 20;
-/// The number of snapshots at or below which none is dropped, whatever their size, because the latest
-/// snapshots are the most likely to be needed.
+/// While the cache has at most this many snapshots, it drops none of them, even if they exceed [`BYTES_MAX`].
+/// The latest snapshots are the most likely to be needed.
 const SNAPSHOTS_MIN: usize = 4;
 
 /// Cached snapshots and their blocks. Blocks inherited from the recording's own snapshots are not stored

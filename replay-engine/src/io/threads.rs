@@ -16,11 +16,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The number of instructions that a recording executes between two deliveries of events and console output,
-/// which takes a few milliseconds. The iothread can interrupt sooner. After the queue of output waiting for
-/// upload fills up, the guest may run this many more instructions before it pauses.
+/// The number of instructions that a recording executes before it passes its events and console output to the
+/// sink. Executing them takes a few milliseconds, and the iothread can interrupt the vCPU sooner. Once the
+/// sink is full, the guest may still run up to this many instructions before it pauses.
 const RECORD_RUN: u64 = 1 << 20;
-/// The number of instructions that a replay executes between two progress reports, which takes a few
+/// The number of instructions that a replay executes between two progress reports. Executing them takes a few
 /// milliseconds.
 const REPLAY_RUN: u64 = 1 << 20;
 /// The interval at which a paused emulator checks whether it can resume.
@@ -29,8 +29,8 @@ const PAUSE_POLL: Duration = Duration::from_millis(5);
 const ROLES: usize = 2;
 /// The interval at which the watchdog checks a replay for progress and cancellation.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest time that the iothread sleeps, so that it does not miss a deadline when the host clock is
-/// stepped.
+/// The longest time that the iothread sleeps. The limit keeps it from sleeping past a deadline if the host's
+/// clock is set forward.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Receives the output of a recording or replay. The methods are called on the emulator's threads. A replay
@@ -279,9 +279,9 @@ fn record_vcpu(shared: &Shared) {
     let mut state = shared.lock();
     loop {
         loop {
-            // Clear `exit` before reading `iothread_waiting`. `take_machine` sets them in the opposite order,
-            // so either this thread sees that the iothread is waiting, or `exit` stays set and interrupts the
-            // guest's next run.
+            // Clear `exit` before reading `iothread_waiting`, so that a request from the iothread cannot be
+            // lost. `take_machine` sets `iothread_waiting` first and `exit` second. So either this thread
+            // sees that the iothread is waiting, or `exit` stays set and interrupts the guest's next run.
             shared.exit.store(false, Ordering::SeqCst);
             if !shared.iothread_waiting.load(Ordering::SeqCst) {
                 break;
@@ -298,8 +298,8 @@ fn record_vcpu(shared: &Shared) {
             let has_new_alarm = emulator.deadline(TimerClock::Host) != alarm;
             let can_continue =
                 step == Step::Continue && !has_new_alarm && !shared.exit.load(Ordering::Relaxed);
-            // The guest usually stops only because it has set a timer. Continue directly in that case,
-            // without involving the iothread or the sink.
+            // A step usually ends only because the guest has set a timer. In that case, run the next step
+            // immediately, without waking the iothread or passing output to the sink.
             if !can_continue || state.must_deliver() {
                 break (step, has_new_alarm);
             }
@@ -459,9 +459,9 @@ fn replay_to(
 fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdict>, String> {
     let mut last_progress = (0, Instant::now());
     loop {
-        // Count the finished threads instead of calling `JoinHandle::is_finished`. That method can still
-        // return false just after an exiting thread wakes the watchdog, which would cost one more polling
-        // interval.
+        // Count the finished threads instead of calling `JoinHandle::is_finished`. A thread wakes the
+        // watchdog just before it exits, so that method could still return false, and the watchdog would
+        // sleep for another interval.
         if shared.ended.load(Ordering::Acquire) == ROLES {
             return Ok(None);
         }
@@ -478,7 +478,8 @@ fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdi
         if is_cancelled {
             shared.exit.store(true, Ordering::Relaxed);
         }
-        // The lock is free unless a thread is stuck inside a step, in which case that thread is abandoned.
+        // The lock is free unless a thread is stuck inside a step. A stuck thread cannot be stopped, so the
+        // watchdog returns without waiting for it.
         match shared.state.try_lock() {
             Ok(state) if state.is_paused && !is_cancelled => last_progress.1 = Instant::now(),
             Ok(mut state) => {
@@ -537,8 +538,9 @@ fn replay_vcpu(shared: &Shared) {
         if shared.exit.load(Ordering::Relaxed) {
             state.emulator.abort("cancelled");
         }
-        // The vCPU can run for long stretches, because the iothread needs the emulator only where the log has
-        // one of its events.
+        // The vCPU thread can hold the emulator lock for many instructions at a time. In a replay, the
+        // iothread needs the lock only when the next event in the log is an iothread event, and the vCPU
+        // stops at such events.
         let step = state.emulator.replay_vcpu(REPLAY_RUN);
         state.deliver();
         let position = state.emulator.position();

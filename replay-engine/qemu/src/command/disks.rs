@@ -131,9 +131,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the bus and unit for an IDE drive. Both must be given explicitly, because the drive is
-    /// attached with `-device`, and QEMU puts a `-drive` in the first free slot but a `-device` on the last
-    /// bus.
+    /// Returns the bus and unit that QEMU would choose for an IDE `-drive`. Heddle attaches the drive with
+    /// `-device` instead, and must specify both values. Otherwise QEMU would put the device on the last bus
+    /// rather than in the first free slot.
     fn ide_slot(
         &mut self,
         index: Option<u32>,

@@ -94,7 +94,7 @@ impl Planner<'_> {
         if self.target.dialect.is_10_or_later() && is_date != is_vm {
             return refuse(
                 format!("-rtc {value}"),
-                "QEMU 10 cannot replay base=DATE without clock=vm, or the reverse; give both or neither",
+                "QEMU 10 cannot replay if only one of base=DATE and clock=vm is set; give both or neither",
             );
         }
         self.push("rtc", value);

@@ -30,9 +30,10 @@ impl WithoutRam {
         let unused = state.fields.get(KEYS).filter(|_| state.number(KEYS) == Some(NO_KEYS));
         let mut sections = state.rest.clone();
         sections.retain(|section| !unused.is_some_and(|keys| section.contains(&keys.start)));
-        // To load the PowerPC MSR, QEMU first sets it to the inverse of the saved value, and then writes the
-        // saved value with the guest's privileges. A bit that the guest cannot change would stay inverted, so
-        // invert that bit in advance.
+        // To load the PowerPC MSR, QEMU first sets the register to the inverse of the saved value. It then
+        // writes the saved value, but changes only the bits that the guest may change. The machine check bit
+        // would therefore stay inverted. Invert that bit in the saved state, so that the two inversions
+        // cancel out.
         let major = version.split('.').next().and_then(|major| major.parse().ok());
         if major >= Some(GUARDS_MACHINE_CHECK)
             && let Some(msr) = state.number(MSR).filter(|msr| msr & HYPERVISOR == 0)

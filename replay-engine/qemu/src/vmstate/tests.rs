@@ -137,7 +137,8 @@ fn ignores_pseries_dispatch_count() {
     assert_ne!(with(1, 7), with(1, 8));
 }
 
-/// QEMU 7 describes each of the 256 pointers in `s390_css` as one byte, although one of them is longer.
+/// In QEMU 7, the JSON description gives a size of one byte for each of the 256 pointers in `s390_css`,
+/// although the saved data of one pointer is longer.
 #[test]
 fn wrongly_described_device_becomes_one_field() {
     let plain = state(5, 77);
@@ -239,15 +240,15 @@ fn excluded_fields_do_not_affect_digest() {
     assert!(!is_excluded("0000:00:01.1/ide.0#bmdma[1]/status"));
 }
 
-/// A recording may be stopped before or after the vCPU notices an interrupt, but in a replay the vCPU has
-/// always noticed it.
+/// While recording, the guest may be paused for a snapshot before or after a pending interrupt wakes its
+/// halted vCPU. In a replay, the vCPU has always woken up by then. Both states must have the same digest.
 #[test]
 fn halted_cpu_with_pending_interrupt_counts_as_running() {
     let bytes = state(5, 77);
     let leaves = |halted: usize, pending: usize| {
         let mut state = VmState::parse(&bytes).unwrap();
-        // Point the new fields at existing bytes: the icount field ends in a 5 (true), preceded by zeros
-        // (false).
+        // Add two fields that reuse bytes of the icount field, whose value is 5. Its last byte is non-zero
+        // and serves as true, and the byte before it is zero and serves as false.
         let five = state.fields["timer.0#icount"].end - 1;
         state.fields.insert("cpu_common.0#halted".into(), five - halted..five - halted + 1);
         state.fields.insert("cpu_common.0#interrupt_request".into(), five - pending..five - pending + 1);

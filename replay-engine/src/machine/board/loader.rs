@@ -121,7 +121,8 @@ pub fn build(version: MachineVersion, spec: &MachineSpec, images: &Images) -> Re
         if let Some(tohost) = tohost {
             machine.watch_tohost(tohost, symbol(kernel, "fromhost"));
         }
-        // Semihosting is only for bare-metal programs, because firmware that detects it stops using the UART.
+        // Enable semihosting only for bare-metal programs. Firmware that detects semihosting would use it
+        // instead of the UART.
         if version.is_at_least(2) {
             machine.enable_semihosting(&spec.append);
         }
@@ -293,8 +294,9 @@ impl Layout {
             return Err(invalid(format!("its e_machine (offset 18) is {found}, but RISC-V is {wanted}")));
         }
         let segments = file.segments().ok_or_else(|| invalid("it has no program headers".into()))?;
-        // Linkers write 0 if no entry point was specified, in which case the lowest address is used. A kernel
-        // that is linked at virtual addresses may specify a physical entry point.
+        // Linkers write an entry point of 0 if none was specified. Such a program starts at its lowest
+        // address. The entry point may also be a physical address, even if the kernel is linked at virtual
+        // addresses.
         let (mut lowest, mut top, mut entry, mut physical) = (u64::MAX, 0, None, None);
         let loaded: Vec<ProgramHeader> =
             segments.iter().filter(|s| s.p_type == abi::PT_LOAD && s.p_memsz > 0).collect();
@@ -321,8 +323,9 @@ impl Layout {
                 continue;
             }
             let (at, data) = (segment.p_paddr + below, data.get(below as usize..).unwrap_or(&[]));
-            // GNU ld can give zero-initialized memory (bss) load addresses that overlap other segments, so
-            // bss is reserved separately below. The program clears its own bss at the run-time address.
+            // Reserve only the segment's file data here. GNU ld can assign load addresses to zero-initialized
+            // memory (bss) that overlap other segments, so bss is reserved separately below. The overlap is
+            // harmless, because the program clears its own bss at the run-time address.
             self.reserve(image, at, at + data.len() as u64)?;
             bss_ranges.push((at + data.len() as u64, to));
             self.write_ram(image, at, data)?;

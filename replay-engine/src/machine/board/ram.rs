@@ -227,8 +227,8 @@ impl Ram {
         self.loaded.clear();
     }
 
-    /// Returns the contents of a page as they were loaded at boot, or `None` if no kept image covers the
-    /// page.
+    /// Returns the contents of a page as they were loaded at boot, or `None` if no image that was passed to
+    /// [`Ram::keep_loaded_image`] covers the page.
     pub fn loaded_page(&self, page: u32) -> Option<Cow<'_, [u8; PAGE]>> {
         let (from, to) = (page as usize * PAGE, (page as usize + 1) * PAGE);
         let mut bytes = None;

@@ -152,8 +152,9 @@ fn rounded_sum<F: Format>(a: Value, b: Value, env: &mut Environment) -> u64 {
 
 /// Adds two exact numbers, keeping a sticky bit. Returns `None` if the sum is zero.
 ///
-/// A subtraction cancels many leading bits only if the exponents differ by at most one. Aligning the operands
-/// then loses nothing, because a product uses at most 106 of the 127 bits.
+/// The sticky bit is sufficient even if a subtraction cancels many leading bits. That happens only if the
+/// exponents differ by at most one, so aligning the operands shifts out at most one bit. This bit is zero,
+/// because even a product uses at most 106 of the 127 bits.
 fn finite_sum(a: Number, b: Number) -> Option<Number> {
     let (a, b) = (a.normalize_to(ALIGNED_LEADING_BIT), b.normalize_to(ALIGNED_LEADING_BIT));
     let a_is_larger = (a.exponent, a.significand) >= (b.exponent, b.significand);

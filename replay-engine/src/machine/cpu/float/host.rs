@@ -101,8 +101,9 @@ fn try_on_host<F: Format, const N: usize>(
     let result = compute(operands.map(F::Host::from_raw)).bits();
     let size = magnitude::<F>(result);
     let flags_unchanged = if size == 0 {
-        // A zero result is exact if `a` or `b` is zero. Otherwise a product or quotient may have underflowed.
-        // A zero `c` in a fused multiply-add does not rule that out, so only the first two operands count.
+        // A zero result is exact if `a` or `b` is zero. Otherwise it may be a product or quotient that
+        // underflowed to zero. In a fused multiply-add, `a * b` can underflow even if `c` is zero, so check
+        // only the first two operands.
         operands.iter().take(2).any(|bits| magnitude::<F>(*bits) == 0)
     } else {
         // Exclude the smallest normal number, because it may be an underflowed result that was rounded up.
