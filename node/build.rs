@@ -1,4 +1,4 @@
-//! Builds the tap, which is embedded in the program.
+//! Builds the tap, the library that Heddle preloads into QEMU. The tap is embedded in the `heddle` program.
 //!
 //! The tap is loaded into QEMU, and an archived QEMU runs with the glibc that was archived with it. The tap must
 //! therefore not depend on the build host's glibc: it has to load with glibc 2.17 and every later version.
@@ -13,8 +13,9 @@ fn main() {
     let out = PathBuf::from(var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let cc = var("RUSTC_LINKER").unwrap_or_else(|_| "cc".into());
 
-    // Linking against the real libc would bind each import to the newest symbol version of this host. An empty
-    // library with the same soname leaves the imports unversioned, and still makes the tap depend on libc.
+    // Link against an empty library that has libc's soname. The tap then still depends on libc, but its
+    // imports have no symbol versions. Linking against the real libc would bind each import to the newest
+    // symbol version on this host.
     let libc = out.join("libc-stub.so");
     run(Command::new(&cc)
         .args(["-shared", "-nostdlib", "-Wl,-soname,libc.so.6", "-x", "c", "/dev/null", "-o"])
@@ -28,14 +29,15 @@ fn main() {
         thread_state.display().to_string(),
         "-Wl,--no-as-needed".into(),
         libc.display().to_string(),
-        // Before glibc 2.34, `dlsym` is in libdl. A QEMU that was archived with a later glibc has no libdl, so the
-        // dependency must be optional. The loader skips an auxiliary library that it cannot find.
+        // Before glibc 2.34, `dlsym` is in libdl, so the tap must load libdl. A QEMU that was archived with a
+        // later glibc has no libdl, so the dependency must be optional. Declaring libdl as an auxiliary
+        // library achieves this, because the loader skips such a library if it is missing.
         "-Wl,--auxiliary=libdl.so.2".into(),
     ];
     run(Command::new(var_os("RUSTC").unwrap_or_else(|| "rustc".into()))
         .args(["--crate-type", "cdylib", "--crate-name", "heddle_tap", "--edition", "2024"])
         .args(["--target", &var("TARGET").expect("cargo sets TARGET")])
-        // LTO removes the references to the unwinder from the precompiled `core`.
+        // The precompiled `core` crate refers to the unwinder. LTO removes those references from the tap.
         .args(["-Copt-level=3", "-Cpanic=abort", "-Clto", "-Cstrip=symbols", &format!("-Clinker={cc}")])
         .args(link_arguments.map(|argument| format!("-Clink-arg={argument}")))
         .args(["tap/tap.rs", "-o"])

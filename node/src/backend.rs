@@ -1,7 +1,7 @@
-//! One interface to both emulators.
+//! A common interface to the two emulators, the built-in machine and QEMU.
 //!
-//! The interface works on whole spans. Below that level, an in-process machine and a child process have little in
-//! common.
+//! Each operation works on a whole span of a recording. The emulators share few smaller operations, because
+//! the built-in machine runs in this process and QEMU runs as a child process.
 
 mod builtin;
 mod context;
@@ -22,7 +22,8 @@ use std::time::Duration;
 
 /// The operations that every emulator supports.
 ///
-/// A method that takes a [`Control`] waits for a slot before it starts the emulator, and stops when it is cancelled.
+/// A method that takes a [`Control`] waits for one of the node's execution slots before it starts the
+/// emulator. The method stops early if the task is cancelled.
 #[tonic::async_trait]
 pub trait Backend: Sync {
     /// Runs the guest of `template` again from power-on, and stores that run as a new recording.
@@ -46,7 +47,8 @@ pub trait Backend: Sync {
         control: Control,
     ) -> Result<Vec<u64>>;
 
-    /// Runs a span both as recorded and as `span` requests, and finds the first difference.
+    /// Replays a span twice, once as it was recorded and once with the changes that `span` specifies, and
+    /// finds the first difference between the two replays.
     ///
     /// With `every_instruction`, the built-in machine compares after each instruction. QEMU ignores the flag.
     async fn compare(

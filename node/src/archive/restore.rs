@@ -22,8 +22,8 @@ use std::collections::{BTreeSet, HashSet};
 /// The location of a recording's data after the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Residence {
-    /// The data is copied to the storage replicas' disks, so the recording depends neither on the source nor
-    /// on the cluster's archive.
+    /// The data is copied to the storage replicas' disks. The recording then needs neither the archive or
+    /// backup that it came from, nor the cluster's own archive.
     Replicas,
     /// The data stays in the archive from which the recording is restored.
     Archive,
@@ -46,8 +46,8 @@ async fn store_entry(
     let (store, id, mut manifest) = (&catalog.store, entry.recording, entry.manifest.clone());
     match store.get(id).await {
         Ok(row) if entry.exceeds(&row) => {
-            // The cluster's incomplete copy may be the only usable data, so delete it only if the source is
-            // intact.
+            // The cluster has an incomplete copy of the recording. That copy may be the only usable data, so
+            // check that the archived copy is intact before deleting it.
             objects.check(entry).await?;
             if let Some(hold) = labels_of(&row.manifest).remove(HOLD).filter(|_| entry.hold().is_none()) {
                 let mut fields: Value = serde_json::from_str(&manifest)?;
@@ -73,9 +73,9 @@ async fn store_entry(
         anyhow::Ok(())
     };
     if let Err(error) = transfer.await {
-        // Delete the partial copy, because it would look like a short recording. Keep it if the store failed,
-        // so that the next attempt can resume. Also keep it if its manifest differs from the source's,
-        // because it may then carry a legal hold that is recorded nowhere else.
+        // Delete the partial copy, because it would look like a short recording. There are two exceptions. If
+        // the error came from the store, keep the copy so that the next attempt can resume it. If a legal
+        // hold was added to its manifest above, keep it because that hold may be recorded nowhere else.
         if error.downcast_ref::<StoreError>().is_none() && manifest == entry.manifest {
             let opened = store.open(id, &token, manifest.as_bytes(), false).await?;
             store
@@ -91,8 +91,9 @@ async fn store_entry(
 /// Deletes an incomplete copy of a recording from the store, even if it has a legal hold.
 async fn discard(catalog: &Catalog, id: RecordingId) -> Result<()> {
     if labels_of(&catalog.store.get(id).await?.manifest).contains_key(HOLD) {
-        // Deleting requires removing the hold label, which the cluster records as a release of the hold. No
-        // user asked for a release, so restore the previous release time afterwards.
+        // The hold label must be removed before the recording can be deleted. The cluster then stores the
+        // current time as the time at which the hold was released. No user released the hold, so write the
+        // previous release time back afterwards.
         let release = HoldRelease { recording: id, at_unix_ms: catalog.hold_released_unix_ms(id).await? };
         let remove = vec![HOLD.into()];
         catalog
@@ -113,8 +114,8 @@ async fn copy_packs(
     let (id, parts) = (entry.recording, entry.packs_in_stored_order());
     let names: Vec<Hash> = parts.iter().map(|part| part.pack).collect();
     let missing = store.pin_packs(id, &names).await?;
-    // Also copy the packs that the store has evicted to the archive. Another recording may share such a pack,
-    // and the archived copy may be damaged.
+    // Copy a pack not only if it is missing, but also if the store has evicted it to the archive, where it
+    // may be damaged. The store can have such a pack because another recording shares it.
     let (known, _) =
         if residence == Residence::Replicas { store.packs(id).await? } else { Default::default() };
     let evicted: HashSet<&[u8]> =
@@ -146,8 +147,9 @@ pub async fn adopt(
     }
     let row = store.get(id).await?;
     if row.archived.is_some() {
-        // The store already lists the recording as archived. If the cluster was rolled back or fenced since,
-        // garbage collection may have deleted the listed objects, so verify them.
+        // The store already lists the recording as archived, but the archive objects may be gone. Garbage
+        // collection may have deleted them if the cluster has since been rolled back, or if another cluster
+        // took over the archive. Verify them.
         return verify_and_supersede(catalog, archive, &catalog.reachable_backups().await?, id)
             .await
             .map(drop);
@@ -165,8 +167,8 @@ pub async fn adopt(
             shelved: false,
         })
     };
-    // Set the archive location only for packs that have none yet. An existing location comes from another
-    // archive entry, and the pack was read successfully from there.
+    // Set the archive location only for packs that have none yet. If a pack already has a location, another
+    // archive entry provided it, and the pack has been read successfully from that location.
     let (packs, _) = store.packs(id).await?;
     let unplaced: HashSet<&[u8]> =
         packs.iter().filter(|pack| pack.object == 0).map(|pack| &pack.pack[..]).collect();
@@ -175,9 +177,10 @@ pub async fn adopt(
     push(catalog, archive, id, false).await.map(drop)
 }
 
-/// Applies the label changes of a newer entry to a recording, except to its legal hold. Fails if the cluster
-/// and the archive have both changed a label, because retention rules select by label and a wrong guess could
-/// delete the recording.
+/// Applies the label changes in a newer archive entry to a recording, except for changes to the legal hold.
+///
+/// Fails if the cluster and the archive have changed the same label in different ways. Retention rules select
+/// recordings by label, so choosing the wrong value could cause the recording to be deleted.
 async fn merge_labels(
     store: &StoreClient,
     row: &v1::RecordingRow,

@@ -1,6 +1,7 @@
 //! The backend for the built-in machine.
 //!
-//! It fetches a span before it waits for a slot, so that a slot is never idle during a download.
+//! A task must hold one of the node's slots to run an emulator. This backend downloads a span's data before
+//! it waits for a slot, so that it never holds a slot during that download.
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
 use crate::builtin::debug::RecordingOrigin;
@@ -35,7 +36,7 @@ impl Backend for BuiltinBackend {
 
     async fn replay(&self, recording: &Recording, span: SpanRequest, control: Control) -> Result<Replayed> {
         let (span, build) = fetch(recording, span).await?;
-        // Restoring the snapshot downloads its blocks, so it also happens before the wait for a slot.
+        // Restore the snapshot before waiting for a slot, because restoring it downloads its blocks.
         let ready = replay::prepare(span, build).await?;
         let _slot = control.acquire_slot().await;
         ready.replay(control).instrument(run_span()).await

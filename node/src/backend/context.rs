@@ -30,7 +30,8 @@ pub struct TaskContext {
 
 /// The emulators that tasks may run.
 pub enum Emulators {
-    /// A node runs tasks for other users, so its configuration limits the emulators.
+    /// The emulators of a worker node. A node runs tasks for other users, so it allows only the configured
+    /// emulators.
     Node {
         /// The installed QEMU builds that the node offers.
         qemu: Vec<QemuBuild>,
@@ -39,7 +40,7 @@ pub enum Emulators {
         /// Whether the built-in machine may run with an injected fault.
         allows_injected_faults: bool,
     },
-    /// A user's own command may run any emulator on this host.
+    /// The emulators of a command that runs locally. The command may run any emulator on this host.
     Local {
         /// The QEMU programs to choose from. If the list is empty, all installed programs are considered.
         qemu_programs: Vec<PathBuf>,
@@ -76,7 +77,8 @@ impl TaskContext {
 
     /// Returns the QEMU builds on this host that tasks may run.
     ///
-    /// A local command searches for them only now, so that it starts no QEMU for a recording of the built-in machine.
+    /// A local command searches for QEMU programs in this call rather than at startup. The search starts each
+    /// QEMU, which is unnecessary for a recording of the built-in machine.
     pub(crate) async fn installed_qemu(&self) -> Vec<QemuBuild> {
         let programs = match &*self.emulators {
             Emulators::Node { qemu, .. } => return qemu.clone(),
@@ -108,8 +110,8 @@ impl TaskContext {
         stored.map_err(|error| Unsupported(format!("this node does not have {name}: {error:#}")).into())
     }
 
-    /// On a worker node, fails if `build` is known to fail the `heddle doctor` check named `check`, so that
-    /// another node gets the task. For a local command, always succeeds.
+    /// Fails if this is a worker node and `build` is known to fail the `heddle doctor` check named `check`.
+    /// Another node then gets the task. For a local command, this always succeeds.
     pub(crate) fn require_check(&self, build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
         match *self.emulators {
             Emulators::Node { .. } => ensure_supported(&build.name, check),

@@ -30,16 +30,16 @@ pub type Client = LogStoreClient<Channel>;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay between two attempts of a request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a request is retried after it fails for lack of disk space. A leader whose disk is full hands
-/// leadership to another replica within a second or two.
+/// How long a request is retried after it fails for lack of disk space. A retry can succeed, because a leader
+/// whose disk is full hands leadership to another replica within a second or two.
 pub const FULL_PATIENCE: Duration = Duration::from_secs(3);
 /// The target size of the blocks in one upload request, measured by their size in memory.
 const BLOCKS_BYTES: usize = 1 << 20;
 /// The maximum number of concurrent block uploads.
 const UPLOADS: usize = 4;
-/// The maximum number of concurrent block uploads of a background client. It is lower than `UPLOADS` because
-/// each concurrent upload needs a new buffer, and the page faults for that buffer take longer than filling
-/// it.
+/// The maximum number of concurrent block uploads of a background client. It is lower than `UPLOADS`, because
+/// each additional upload needs a newly allocated buffer. Handling the page faults of a new buffer takes
+/// longer than copying the data into it.
 const BACKGROUND_UPLOADS: usize = 2;
 
 /// An error of a store request. The variant tells the caller how to react.
@@ -165,8 +165,8 @@ impl StoreClient {
         StoreClient { retry_timeout, ..self.clone() }
     }
 
-    /// Returns a clone for reading the blocks of one recording. Knowing the recording saves the store a
-    /// search.
+    /// Returns a clone for reading the blocks of one recording. The clone sends the recording's id with each
+    /// read, so that the store does not have to search for the blocks.
     pub fn reading(&self, id: RecordingId) -> StoreClient {
         StoreClient { reads: Some(id), ..self.clone() }
     }

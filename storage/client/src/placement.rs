@@ -2,8 +2,9 @@
 
 use heddle_proto::{Hash, RecordingId};
 
-/// Returns the shard, counted from 1, for a new recording. Rendezvous hashing is used so that few recordings
-/// would move if shards were added. Shard 0 stores the choice when the recording is opened.
+/// Returns the shard, counted from 1, for a new recording. The function uses rendezvous hashing, so adding
+/// shards would change the result for only a few recordings. When the recording is opened, the chosen shard
+/// number is stored in shard 0.
 pub fn placement(id: RecordingId, shards: u32) -> u32 {
     let score = |shard: &u32| {
         let hash = Hash::of(&[&id.0[..], &shard.to_le_bytes()].concat());

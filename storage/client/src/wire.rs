@@ -56,8 +56,9 @@ pub fn stamp_of(metadata: &MetadataMap) -> Option<u64> {
     metadata.get(STAMP_KEY)?.to_str().ok()?.parse().ok()
 }
 
-/// Returns N such that one in N block hashes is indexed as a hint for finding its pack. File blocks are 16
-/// times as large as memory pages, so their packs have fewer blocks and need a smaller N.
+/// Returns the sampling interval N for a pack. The store indexes one in N of the pack's block hashes, and
+/// uses them as hints to find the pack. File blocks are 16 times as large as memory pages, so a pack of file
+/// blocks has fewer blocks and needs a smaller N.
 pub fn hint_every(plain_bytes: usize, blocks: usize) -> u32 {
     if plain_bytes / blocks.max(1) < 16 << 10 { 64 } else { 4 }
 }

@@ -4,17 +4,18 @@
 //! commit takes one write and one `fdatasync`. Chunks and blocks are stored only here: catalog rows point at
 //! their bytes inside the entry frames.
 //!
-//! Writes use direct I/O (`O_DIRECT`) where the file system supports it. Throughput is about the same as with
-//! buffered writes (571 and 551 MB/s at 64 KiB), but with three replicas on two cores, copying into the page
-//! cache took half of the CPU time. Followers and new readers are served from the Raft log's cache instead.
+//! Writes use direct I/O (`O_DIRECT`) where the file system supports it, to save CPU time. With buffered
+//! writes and three replicas on two cores, copying into the page cache took half of the CPU time. Throughput
+//! is about the same either way (571 and 551 MB/s at 64 KiB). Followers and new readers get recent entries
+//! from the Raft log's cache instead of the page cache.
 //!
 //! # Recovery after a crash
 //!
 //! - The last segment ends in an incomplete or garbled batch, and no later batch records it as synced. This
 //!   is a torn tail, which was never acknowledged. Writing continues in a new segment whose first frame
 //!   records where the valid data ends, so the tail is ignored from then on.
-//! - Such a batch anywhere else is corruption. If only a frame's data is damaged, the frame is reported as
-//!   damaged, because an applied entry can be fetched from peers. Any other damage makes opening fail.
+//! - A damaged batch anywhere else is corruption. If only a frame's data is damaged, opening succeeds and
+//!   reports the frame, because peers can supply an applied entry. Any other damage makes opening fail.
 //! - A segment has no batch, because it was prepared but not used, or recycled. It is prepared again.
 //! - A `.part` file is a segment whose creation was interrupted. It is removed.
 
@@ -53,9 +54,9 @@ const FIRST_SEGMENT_BYTES: u64 = 16 << 20;
 /// How many times opening a segment is retried when the process has run out of file descriptors.
 const OPEN_TRIES: u32 = 20;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// On a copy-on-write file system, an append must leave this many bytes free. The disk is already reported as
-/// full when the free space drops below `SPARE_APPENDS` times this amount, so that deletions can still be
-/// written.
+/// On a copy-on-write file system, an append must leave this many bytes free. The journal reports a full disk
+/// earlier, when the free space drops below `SPARE_APPENDS` times this amount. The space between the two
+/// limits remains available for writing deletions.
 const SPARE_BYTES: u64 = 4 << 20;
 const SPARE_APPENDS: u64 = 8;
 /// The maximum number of recycled files that are kept for reuse. Any others are removed.
@@ -243,8 +244,9 @@ impl Segments {
     fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
         let name = segment_name(number);
         let mut pool = self.pool.lock();
-        // Prefer a recycled file that already has the new segment's name. Renaming another file over it would
-        // leave the name of a live segment in the pool of recycled files.
+        // Prefer a recycled file that already has the new segment's name. If another file were renamed to
+        // that name instead, the pool of recycled files would still list the name, although it now belongs to
+        // a segment in use.
         let same = pool.iter().position(|old| *old == name).map(|at| pool.swap_remove(at));
         let recycled = same.or_else(|| pool.pop());
         drop(pool);
@@ -494,8 +496,8 @@ impl Journal {
             let bytes = frame.data.len() as u32;
             locations.push(Location { segment: self.number, offset: at as u32, bytes, crc });
             at += frame.data.len();
-            // Record the new starting segment for recovery right away, so that the next segment's opening
-            // frame does not store an outdated value.
+            // A `ScanFrom` frame changes the segment at which recovery starts. Remember the new value right
+            // away, because the next segment's opening frame stores it.
             if frame.kind == FrameKind::ScanFrom {
                 self.segments.set_scan_from(frame.index);
             }
@@ -530,8 +532,9 @@ impl Journal {
 
 /// Returns whether a failure to create the next segment should make the disk count as full.
 ///
-/// Errors other than a lack of space are logged here, because callers see only a full disk. A lack of file
-/// descriptors does not count: it may be temporary, and stops the replica only once the segment is needed.
+/// Errors other than a lack of space are logged here, because callers see only a full disk. Running out of
+/// file descriptors does not count as a full disk, because it may be temporary. It stops the replica only if
+/// it persists when the segment is needed.
 fn counts_as_full<T>(prepared: &Result<T, Error>) -> bool {
     if let Err(error) = prepared
         && !error.is_no_space()

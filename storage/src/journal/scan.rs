@@ -85,7 +85,8 @@ pub(super) fn open(
     let begin = scan_from(&mut newest, opening.scan_from)?.min(newest.number);
     segments.set_scan_from(begin);
     let newest_number = newest.number;
-    // Opening frames hold the end of the previous segment and all hard states, so a damaged one is fatal.
+    // A damaged opening frame is a fatal error, because that frame holds the end offset of the previous
+    // segment and all hard states.
     let mut to_scan: Vec<(u64, usize)> = vec![];
     let damaged = |number| corrupt(&*disk, number, BLOCK, "the segment's first frame is damaged".into());
     for number in rest {
@@ -198,8 +199,8 @@ pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String)
     Error::Corrupt { path: disk.path(&segment_name(number)), offset: offset as u64, what }
 }
 
-/// Returns the segment at which recovery starts. This is the maximum of `first`, which the newest segment's
-/// opening frame stores, and the values of that segment's `ScanFrom` frames.
+/// Returns the segment at which recovery starts. `first` is the value in the newest segment's opening frame.
+/// The `ScanFrom` frames in the newest segment may raise that value.
 fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
     let (mut at, mut found) = (BLOCK, first);
     while let Some(head) = newest.head(at)?.filter(|head| head.end(at) <= newest.len)
@@ -281,8 +282,9 @@ fn scan_newest(
             );
             return Err(corrupt(disk, number, at, what));
         }
-        // If leftover batches follow the valid data, stop writing to this segment. New batches could
-        // otherwise fill the gap and make the leftovers look valid.
+        // If batches from an interrupted write remain after the valid data, stop writing to this segment.
+        // Otherwise, new batches could fill the space up to those old batches, and the next recovery would
+        // accept them as valid.
         end.is_torn = head.is_some() || newest.find(at + BLOCK, |_| true)?.is_some();
         break;
     }

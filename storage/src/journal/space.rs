@@ -11,10 +11,12 @@ use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The reserved disk space includes this multiple of the last checkpoint's size. One checkpoint may be in
-/// progress, and the next may be twice as large, because archiving adds catalog rows.
+/// The reserved disk space includes room for this many checkpoints of the last checkpoint's size. One is for
+/// a checkpoint that may be in progress. The other two are for the next checkpoint, which may be twice as
+/// large because archiving adds catalog rows.
 const RESERVED_CHECKPOINTS: u64 = 3;
-/// Short segments must leave 1/N of the reserved disk space free for the catalog.
+/// Short segments must leave some disk space free for the catalog: the size of the reserve divided by this
+/// number.
 const CATALOG_FRACTION: u64 = 4;
 
 /// The free space accounting that the journal's writer thread shares with the Raft thread.

@@ -1,13 +1,15 @@
 //! Rejects write attempts that the client has already abandoned.
 //!
-//! A client increments its *generation* when it gives up on an attempt, and a leader rejects generations
-//! below the highest that it has seen from that client. These generations are not replicated. Instead, each
-//! attempt carries the *leadership stamp* of the replica that it was sent to, which changes with every Raft
-//! term and whenever the replica forgets generations. An attempt is therefore proposed either in the term
-//! that it was sent for, or never:
+//! A client increments its *generation* when it gives up on an attempt. A leader rejects an attempt whose
+//! generation is below the highest that it has seen from that client.
 //!
-//! - If the retry is committed in that same term, the same leader has seen its generation.
-//! - If the retry is committed in a later term, the log orders the attempt before it.
+//! The generations are not replicated, so a new leader does not know them. Each attempt therefore also
+//! carries the *leadership stamp* of the replica that it was sent to. The stamp changes with every Raft term
+//! and whenever the replica forgets generations, and the replica rejects an attempt with an old stamp. An
+//! attempt can thus be proposed only in the term that it was sent for, and is never applied after its retry:
+//!
+//! - If the retry is committed in that term, the leader has seen the retry's higher generation.
+//! - If the retry is committed in a later term, the attempt can only precede it in the log.
 
 use crate::raft::Core;
 use heddle_store::wire::Attempt;

@@ -10,7 +10,8 @@ use protobuf::Message as _;
 use raft::eraftpb::ConfState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Between regular checkpoints, the journal must grow by at least this multiple of a checkpoint's size.
+/// A regular checkpoint is written only after the journal has grown by at least this many times the size of
+/// the previous checkpoint.
 const CHECKPOINT_RATIO: u64 = 8;
 
 /// A stopping replica writes a final checkpoint to speed up its next start, if the journal has grown by this
@@ -31,12 +32,13 @@ pub(crate) struct Reclaiming {
     next_check: u64,
     /// The current segment at the last check.
     current_segment: u64,
-    /// Whether the replica stayed in one segment between the last two checks, or is about to stop. A quiet
-    /// replica removes its recycled files. A busy one keeps them, because reuse is cheaper than zero-filling
-    /// new files.
+    /// Whether the replica is quiet: it started no new segment between the last two checks, or it is about to
+    /// stop. A quiet replica deletes its recycled segment files. A busy replica keeps them, because reusing a
+    /// file is cheaper than filling a new one with zeros.
     is_quiet: bool,
-    /// The live bytes that each compacted segment had before its compaction. Corrupt data cannot be moved, so
-    /// a segment whose live bytes have not changed since then does not trigger another compaction.
+    /// For each segment that was chosen for compaction, its number of live bytes at that time. If the number
+    /// is still the same later, compaction moved nothing, as happens with corrupt data. Such a segment does
+    /// not trigger another compaction.
     moved: BTreeMap<u64, u64>,
 }
 
@@ -88,8 +90,9 @@ impl Core {
         let snapshots = snapshots.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
         let mut job = Job { changes, snapshots, victims: BTreeSet::new(), checkpoint: None, releases_pool };
         if is_checkpoint {
-            // Truncate the Raft logs before the checkpoint, so that it can also free the segments that hold
-            // their applied entries. This is safe because truncation changes only memory.
+            // Truncate the Raft logs first, so that the checkpoint can also free the segments that hold
+            // applied log entries. Truncating before the checkpoint is durable is safe, because it changes
+            // only the logs in memory.
             if reclaims {
                 for id in 0..self.groups.len() {
                     self.truncate_log(id as u32, self.groups[id].applied.0);
@@ -128,7 +131,8 @@ impl Core {
     }
 
     /// Returns whether enough space can be freed to justify a checkpoint now. If the reclaimable space is in
-    /// the current segment, closes that segment for a later pass.
+    /// the current segment, asks the journal to close that segment, so that a later compaction can reclaim
+    /// it.
     fn should_reclaim(&mut self) -> bool {
         if !self.may_recycle() {
             return false;
@@ -145,8 +149,9 @@ impl Core {
         if budget.is_worthwhile(&budget.plan(&usage)) {
             return true;
         }
-        // Close the current segment only once no older segments are worth reclaiming. Reclaiming those first
-        // frees space, so the next segment need not use the reserved disk space.
+        // Close the current segment only when no older segment is worth reclaiming. Closing it requires a new
+        // segment. If older segments are reclaimed first, the new segment can use their space instead of the
+        // disk reserve.
         if let Some(current) = current
             && self.reclaiming.current_segment == self.newest_segment
             && budget.should_close(current, current.length.saturating_sub(self.segments.remaining_capacity()))
@@ -156,8 +161,9 @@ impl Core {
         false
     }
 
-    /// Returns whether segments may be recycled, which requires that only the catalog points into them. A
-    /// Raft snapshot that is being fetched or sent has rows of its own outside the catalog.
+    /// Returns whether segments may be recycled. Recycling checks only the catalog's rows for references to a
+    /// segment. A Raft snapshot that is being fetched or sent has its own rows, which also point into
+    /// segments, so nothing is recycled during a transfer.
     fn may_recycle(&self) -> bool {
         self.snapshots.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
     }

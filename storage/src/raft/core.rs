@@ -37,7 +37,8 @@ pub struct CoreConfig {
     pub flush_rows: usize,
     /// The number of ticks after which changed rows are flushed, however few there are.
     pub flush_ticks: u64,
-    /// The minimum journal growth between regular checkpoints, in bytes. Large catalogs wait longer.
+    /// The minimum number of bytes by which the journal must grow before the next regular checkpoint. If
+    /// checkpoints are large, `CHECKPOINT_RATIO` requires more growth than this.
     pub checkpoint_bytes: u64,
     /// The maximum size of the entries that are retained for lagging followers, in bytes over all groups.
     pub retain_bytes: u64,
@@ -423,8 +424,8 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
-        // Read the current segment from the journal, because maintenance writes and early closes start new
-        // segments without notifying the core.
+        // Ask the journal which segment is current. The journal can start a new segment without notifying the
+        // core, either for a maintenance write or because a segment was closed early.
         if self.unwritten == 0 {
             self.newest_segment = self.segments.current();
         }

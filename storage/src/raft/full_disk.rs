@@ -6,7 +6,8 @@
 use crate::raft::Core;
 use crate::state::command::{Command, Proposal};
 
-/// A follower with a full disk always accepts entries whose size is at most 1/N of a segment.
+/// A follower with a full disk always accepts entries that are no larger than a segment's length divided by
+/// this number.
 const SMALL_ENTRY_FRACTION: u64 = 256;
 /// Metadata writes below this many bytes may use more of the reserved disk space than larger ones.
 const SMALL_ROW_BYTES: u64 = 64 << 10;
@@ -30,9 +31,11 @@ impl Core {
         }
     }
 
-    /// Returns whether a follower whose disk is full accepts entries of `bytes` bytes. The follower accepts
-    /// some recording data, because the leader's disk may fill up slightly later. Rejecting those last
-    /// entries would leave them uncommitted, which would block the deletions that follow them in the log.
+    /// Returns whether a follower whose disk is full accepts entries of `bytes` bytes.
+    ///
+    /// The follower still accepts some recording data, because the leader keeps accepting such data until its
+    /// own disk is full, which may happen slightly later. If followers rejected those entries, the entries
+    /// would stay uncommitted and block any deletions that follow them in the log.
     pub(crate) fn follows_when_full(&self, group: u32, bytes: u64) -> bool {
         let left = if group == 0 { LEFT_BY_SMALL_ROWS } else { LEFT_BY_RECORDED_DATA };
         bytes <= self.segments.segment_bytes() / SMALL_ENTRY_FRACTION || self.leaves(bytes, left)

@@ -325,7 +325,8 @@ impl Group {
         self.flush_reads(now);
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-            // Stop if an entry cannot be read, because raft-rs would otherwise stay ready forever.
+            // Stop if an entry cannot be read. Otherwise, `has_ready` would stay true and this loop would
+            // never end.
             if let Some(error) = self.node.store().take_failed() {
                 return Err(error);
             }
@@ -538,8 +539,8 @@ impl Group {
     /// Replaces the group's state with a snapshot that has been fetched completely.
     fn adopt(&mut self, metadata: &raft::eraftpb::SnapshotMetadata, catalog: &Catalog) -> Result<(), Error> {
         let (index, term) = (metadata.index, metadata.term);
-        // The completed fetch is still here, because Raft sees a snapshot only after it is fetched, and no
-        // other fetch starts before it is installed.
+        // `self.fetch` still holds the fetch of this snapshot. Raft sees a snapshot only after it has been
+        // fetched, and no other fetch starts until the snapshot is installed.
         let fetch = self.fetch.take().filter(|fetch| fetch.at() == (index, term)).ok_or(Error::Stopped)?;
         // Drop the committed entries that were waiting to be applied, because the snapshot already includes
         // them.

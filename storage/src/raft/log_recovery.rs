@@ -1,9 +1,10 @@
 //! Rebuilds a group's Raft log from the frames that a journal scan finds.
 //!
-//! A scan starts at the segment that the newest checkpoint needs, which is usually in the middle of a log. It
-//! may first find an older checkpoint whose following entries are in segments that were not scanned. Entries
-//! after such a gap are set aside. They become the log only if a later checkpoint is at one of them, or
-//! immediately before the first.
+//! A scan starts at the oldest segment that the newest checkpoint needs, so it usually starts in the middle
+//! of a log. The scan may first find an older checkpoint. The entries that directly follow that checkpoint
+//! may be in segments that were not scanned, which leaves a gap in the log. The entries after such a gap are
+//! kept separately. They become the log only if a later checkpoint has the index and term of one of them, or
+//! of the entry just before them.
 
 use crate::journal::{FrameKind, Location, Segments};
 use crate::raft::log::{Fit, RaftLog};
@@ -104,7 +105,8 @@ mod tests {
         entries(&mut log, 8, 185..=186);
         log.start_after(180, 7);
         assert_eq!(bounds(&log), ((180, 7), 186));
-        // A leader that continues the contiguous log discards the entries after the gap.
+        // If a new leader appends to the part of the log before the gap, the entries after the gap are
+        // discarded.
         let mut log = self::log();
         log.start_after(130, 6);
         entries(&mut log, 7, 178..=190);

@@ -13,8 +13,9 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// The interval between membership checks, in ticks. Raft forgets which followers are active at the end of
-/// each election timeout, so a multiple of that timeout could make every check see them as inactive.
+/// The interval between membership checks, in ticks. It must not be a multiple of the election timeout. Raft
+/// marks all followers as inactive at the end of each election timeout, so every check could then happen
+/// while they appear inactive.
 const CHECK_TICKS: u64 = 23;
 /// A replica counts as caught up if it lags by at most this many entries.
 const MAX_LAG_ENTRIES: u64 = 64;
@@ -56,8 +57,8 @@ impl Core {
     /// nothing unless this replica leads group 0.
     pub fn propose_members(&mut self, addresses: &BTreeMap<u64, String>) -> Result<(), Error> {
         let Some(group) = self.groups.first_mut().filter(|group| group.is_leader()) else { return Ok(()) };
-        // Wait until an entry of this term is applied, because the log may hold member rows that the catalog
-        // lacks.
+        // Wait until an entry of the current term has been applied. Until then, the log may contain member
+        // rows that have not reached the catalog yet.
         if group.applied.1 != group.node.raft.term {
             return Ok(());
         }
@@ -116,7 +117,8 @@ fn converge(
         conf.learners.iter().filter(|id| is_wanted(id) && is_caught_up(id)).copied().collect();
     let leaving: Vec<u64> =
         conf.voters.iter().chain(&conf.learners).filter(|id| is_removed(id) && **id != me).copied().collect();
-    // Postpone removals while a replica is joining, so that both happen in one joint change.
+    // Postpone removals while a replica is joining, so that one joint membership change both makes the new
+    // replica a voter and removes the old ones.
     let is_joining = conf.learners.iter().any(|id| is_wanted(id) && !ready.contains(id)) || !new.is_empty();
     let mut changes: Vec<ConfChangeSingle> =
         new.iter().map(|id| change(ConfChangeType::AddLearnerNode, *id)).collect();

@@ -100,7 +100,8 @@ pub struct Status {
     pub journal_bytes: u64,
     pub live_bytes: u64,
     pub is_full: bool,
-    /// Whether groups below this release's feature level are expected to reach it shortly.
+    /// Whether the groups whose feature level is lower than this release supports are expected to raise it
+    /// soon.
     pub expects_level: bool,
     /// The leadership stamp, which changes with every Raft term. Write attempts must carry the current value.
     pub stamp: u64,
@@ -170,7 +171,8 @@ pub enum WriteToken {
     Page {
         /// The Raft group that the snapshot belongs to.
         group: u32,
-        /// The serial number of the fetch, because a newer fetch may have replaced it in the meantime.
+        /// The serial number of the fetch that the page belongs to. A newer fetch may start while the page is
+        /// being written.
         serial: u64,
     },
     /// The write holds all rows of a fetched snapshot, and the frame that completes it.

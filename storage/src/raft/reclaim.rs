@@ -8,8 +8,8 @@ const MOVED_SEGMENTS: u64 = 4;
 /// A compaction pass is worthwhile only if it frees this many times the size of the checkpoint that it
 /// writes.
 const GAIN_RATIO: u64 = 4;
-/// The value that replaces `GAIN_RATIO` on a full disk. It must exceed 1, or freeing only the previous
-/// checkpoint could justify writing a new one.
+/// The value that replaces `GAIN_RATIO` on a full disk. It must exceed 1. Otherwise, a replica could write a
+/// new checkpoint only to free the space of the previous one.
 const GAIN_RATIO_WHEN_FULL: u64 = 2;
 
 /// How much of a segment is in use.
@@ -44,7 +44,7 @@ impl Budget {
     /// Plans a compaction pass over the segments that no Raft log needs. The emptiest segments are compacted
     /// first.
     pub(crate) fn plan(&self, segments: &BTreeMap<u64, Usage>) -> Plan {
-        // On a full disk, compact segments that are up to three quarters live, instead of half.
+        // Compact a segment if less than half of it is live data, or less than three quarters on a full disk.
         let live_quarters = if self.is_full { 3 } else { 2 };
         let is_sparse = |usage: &Usage| usage.live < usage.length / 4 * live_quarters;
         let mut sparse: Vec<_> = segments.iter().filter(|(_, usage)| is_sparse(usage)).collect();

@@ -57,8 +57,8 @@ pub fn open(
         // Every checkpoint ends with a `ScanFrom` frame.
         let is_end = found.frame.kind == FrameKind::ScanFrom;
         since_checkpoint = if is_end { 0 } else { since_checkpoint + found.frame.bytes() as u64 };
-        // Entries and rows are read again when they are needed. Other data is copied, because a slice would
-        // keep the scan's whole read buffer in memory.
+        // Drop the data of entries and rows, which is read again when it is needed. Copy the data of other
+        // frames, because a slice would keep the scan's whole read buffer in memory.
         found.frame.data = match found.frame.kind {
             FrameKind::Entry | FrameKind::Rows => Bytes::new(),
             FrameKind::Bulk | FrameKind::Opening | FrameKind::ScanFrom => return,
@@ -216,7 +216,8 @@ fn bootstrap(
     Ok(())
 }
 
-/// Returns whether the stored catalog has this checkpoint's number and applied indexes within the logs.
+/// Returns whether the stored catalog can be used. It must record the checkpoint `number`, and each group's
+/// applied index must lie between the group's checkpoint and the end of its log.
 fn is_catalog_usable(catalog: &Catalog, found: &[ScannedGroup], number: u64) -> Result<bool, Error> {
     // Reads a row. Unlike `Catalog::get`, this does not mark the catalog as failed on a decoding error,
     // because the caller then rebuilds the catalog.

@@ -34,7 +34,8 @@ pub struct SnapshotSource {
     pub rows: Arc<Vec<Row>>,
     /// The last tick at which a follower requested a page that had not been requested before.
     pub used: u64,
-    /// The lowest row number from which no page has been requested yet. Requests below it are repeats.
+    /// One more than the highest row number at which a requested page starts. A request that starts at a
+    /// lower row counts as a repeat.
     pub pulled: u64,
 }
 

@@ -11,7 +11,8 @@ use std::path::Path;
 
 /// The directory version of a new replica. Versions 3 and 4 added compression formats for small blocks.
 const IDENTITY_VERSION: u32 = 4;
-/// The directory version once the journal holds data above feature level 0, which release 0.4.0 cannot read.
+/// The directory version that is set once the journal holds data of a feature level above 0. Release 0.4.0
+/// cannot read such data.
 pub(super) const IDENTITY_VERSION_MAX: u32 = 5;
 /// The oldest directory version that this release reads.
 const IDENTITY_VERSION_MIN: u32 = 2;

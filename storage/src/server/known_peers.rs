@@ -136,8 +136,8 @@ pub(crate) fn forget_peer_runs(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Returns whether a peer's current run `life` descends from the run `seen` that was recorded earlier. A run
-/// with id 0 never does, because it dates from when the peer ran alone.
+/// Returns whether a peer's current run `life` descends from the run `seen` that was recorded earlier.
+/// Returns false for a run with id 0, which a replica uses only when it runs without peers.
 fn follows(life: &v1::Life, seen: PeerRun) -> bool {
     if life.name == 0 {
         return false;

@@ -19,7 +19,8 @@ pub(crate) const NO_SPACE: &str = "no-room";
 /// The other files that a replica overwrites or removes.
 const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, RUNS, NO_SPACE];
 
-/// Fails if `dir` is not a replica's directory yet, and a replica would overwrite or delete something in it.
+/// Fails if a new replica in `dir` would overwrite or delete existing files. Always succeeds if `dir` already
+/// belongs to a replica.
 pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
     // A directory with journal segments belongs to a replica even if its identity file is lost.
     if dir.join(IDENTITY).exists()

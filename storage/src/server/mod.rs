@@ -241,7 +241,8 @@ impl Replica {
             Some(StopReason::Catalog { is_disk_full: wants_room, .. }) => (true, wants_room),
             _ => (self.service.catalog.rows().fault().is_some(), false),
         };
-        // Remove a failed catalog now, because startup reads only some rows and could miss the damage.
+        // Remove a failed catalog now, so that the next start rebuilds it. That start reads only some rows,
+        // so it might not notice the damage itself.
         if has_failed && let Err(error) = threads::remove_catalog(&self.dir) {
             tracing::error!(%error, "cannot remove the damaged catalog; remove it by hand so that it is rebuilt");
         }

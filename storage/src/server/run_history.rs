@@ -5,10 +5,10 @@
 //! the ids of earlier runs. Peers durably remember the last run that they saw, and reject a run that does not
 //! follow it.
 //!
-//! A peer that was offline may have missed the lost runs. A copied directory, which is recognized by its
-//! changed inodes, therefore participates only after every other member has accepted it. A copy also discards
-//! its outdated records of its peers' runs, so that replicas that were all restored from copies accept each
-//! other.
+//! A peer that was offline may not have seen the runs that a copy lacks, so the acceptance of one peer is not
+//! enough. A replica recognizes that its directory is a copy by the changed inodes, and then participates
+//! only after every other member has accepted it. The replica also discards its records of its peers' runs,
+//! which may be outdated. This lets replicas accept each other if all of them were restored from copies.
 //!
 //! Copying a backup over the original directory leaves the journal's inode unchanged. To detect this,
 //! `life.json` records its own inode and is replaced every minute.

@@ -291,7 +291,8 @@ impl CoreLoop {
                 self.take(input)?;
             }
             if Instant::now() >= next_tick {
-                // Poll for catalog faults, because the thread that hit one may be unable to stop the replica.
+                // Check whether the catalog has failed. The thread that encountered the failure may be unable
+                // to stop the replica itself.
                 if let Some(why) = self.core.catalog().rows().fault() {
                     return Err(why);
                 }
@@ -315,8 +316,9 @@ impl CoreLoop {
     }
 
     fn take(&mut self, input: Input) -> Result<(), Error> {
-        // A replica on a copied directory must not vote, acknowledge or serve until all peers have accepted
-        // it. Dropping the input closes its reply channel, which tells the caller.
+        // A replica on a copied directory must not vote, acknowledge entries or serve requests until all
+        // peers have accepted the copy. Until then, drop the input. The caller notices this because its reply
+        // channel closes.
         let is_always_allowed = matches!(input, Input::Status(_) | Input::Refused(_) | Input::PeerLevel(..));
         if !is_always_allowed && !self.outbound.may_participate() {
             return Ok(());

@@ -31,8 +31,9 @@ impl StoreClient {
         self.replicas_and_refusals().await.0
     }
 
-    /// Like [`StoreClient::replicas`], but also returns the errors of the replicas that are listed as unreachable
-    /// because they refused the caller or because a certificate was rejected.
+    /// Like [`StoreClient::replicas`], but also returns an error for each replica that refused the caller, or
+    /// whose connection failed because a certificate was rejected. The rows list these replicas as
+    /// unreachable.
     #[boxed]
     pub async fn replicas_and_refusals(&self) -> (Vec<v1::ReplicaRow>, Vec<(String, tonic::Status)>) {
         let mut refusals = vec![];
@@ -70,8 +71,8 @@ impl StoreClient {
             }
             rows.extend(reply.me);
         }
-        // Complete the rows of unreachable replicas from their peers' reports. Drop addresses that no peer
-        // knows.
+        // Fill in the id and desired state of each unreachable replica from what its peers reported. If any
+        // replica answered, drop the unreachable addresses that no peer knows.
         let is_answered = rows.iter().any(|row| row.role != ReplicaRole::Unreachable);
         rows.retain_mut(|row| match others.get(&row.address) {
             _ if row.role != ReplicaRole::Unreachable => true,

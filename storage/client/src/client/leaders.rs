@@ -155,8 +155,8 @@ impl StoreClient {
             };
             if status.code() == Code::ResourceExhausted {
                 let now = Instant::now();
-                // Count from the first "disk full" error, because earlier attempts may have taken a long
-                // time.
+                // Start the `FULL_PATIENCE` period at the first "disk full" error rather than at the start of
+                // the call, because earlier attempts may have taken a long time.
                 if now < *full_deadline.get_or_insert(now + self.retry_timeout.min(FULL_PATIENCE)) {
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
@@ -165,8 +165,8 @@ impl StoreClient {
             if !is_transient(&status) && status.code() != Code::DeadlineExceeded {
                 return Err(status.into());
             }
-            // Redirect even after the deadline, so that the next call does not start with an unresponsive
-            // replica.
+            // Update the cached leader even if the deadline has passed, so that the next call does not start
+            // with an unresponsive replica.
             let is_named = self.redirect(route, tried, &status);
             if Instant::now() >= deadline {
                 return Err(status.into());

@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// The number of recently uploaded packs to remember. The next block lookup lists them, so that the replica
-/// that serves it can wait until it has applied those uploads.
+/// The number of recently uploaded packs to remember. The client sends their hashes with its next block
+/// lookup, so that the replica can apply those uploads before it answers.
 const RECENT_MAX: usize = 32;
 
 /// The most recently uploaded packs, each with its recording. Clones share the list.

@@ -1,8 +1,9 @@
 //! Keeps an abandoned attempt of a write from being applied after its retry.
 //!
-//! A client that gets no answer sends its request again, but the first attempt may still be in a socket buffer or
-//! in a stalled handler. If it were applied after the retry, it could undo later changes or fence its own sender.
-//! Each attempt therefore carries an [`Attempt`], which the leader checks before it proposes anything.
+//! A client that gets no answer sends its request again, but the first attempt may still be in a socket
+//! buffer or in a stalled handler. If that attempt were applied after the retry, it could undo later changes.
+//! It could also start a new epoch, after which the store would reject its sender's writes. Each attempt
+//! therefore carries an [`Attempt`], which the leader checks before it proposes anything.
 
 use super::{Client, Route, StoreClient, StoreError};
 use crate::wire::{Attempt, LEADER_KEY, stamp_of};
