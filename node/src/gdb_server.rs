@@ -51,7 +51,8 @@ pub struct GdbServer {
 }
 
 impl GdbServer {
-    /// Runs `serve` on a blocking thread and returns once it has sent its target.
+    /// Runs `serve` on a blocking thread. Returns once `serve` has sent the [`GdbTarget`] that describes how
+    /// to connect.
     pub(crate) async fn spawn(
         serve: impl FnOnce(oneshot::Sender<GdbTarget>) -> Result<()> + Send + 'static,
     ) -> Result<GdbServer> {

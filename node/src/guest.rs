@@ -194,8 +194,8 @@ async fn delete_earlier_attempts(store: &StoreClient, job: &str) -> Result<()> {
         let belongs_to_job = Manifest::decode(&row.manifest)
             .is_ok_and(|manifest| manifest.labels.get(JOB).is_some_and(|label| label == job));
         if belongs_to_job {
-            // A recording that is still open cannot be deleted. The coordinator later seals it as truncated,
-            // and it stays in the store.
+            // Deletion fails if the recording is still open. Such a recording stays in the store, and the
+            // coordinator later seals it as truncated.
             if let Err(error) = store.delete(id).await {
                 tracing::warn!(recording = %id, %error, "cannot delete the recording of an interrupted run");
             }

@@ -1,6 +1,7 @@
 //! The backend for QEMU.
 //!
-//! It waits for a slot before it fetches a span, so the fetch is part of the task's `run` trace span.
+//! A task waits for one of the node's execution slots before it fetches the part of the recording to replay.
+//! In traces, the time for fetching therefore counts as part of the task's `run` span.
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
 use crate::console::{Console, Watermarks};

@@ -51,8 +51,8 @@ impl Rerun<'_> {
 
     /// Returns the icount shift (log2 of the nanoseconds per instruction) for this run.
     ///
-    /// Repeated runs cycle through the recorded speed, half of it and twice it, which exposes races in the
-    /// guest sooner.
+    /// Repeated runs take turns at three CPU speeds: the recorded speed, half that speed, and twice that
+    /// speed. Varying the speed exposes race conditions in the guest sooner.
     fn shift(&self, recorded: u32) -> u32 {
         match self.number % 3 {
             1 if self.plan.is_repeated => (recorded + 1).min(10),
@@ -76,8 +76,10 @@ impl Rerun<'_> {
     }
 }
 
-/// Returns the labels that a new recording inherits from the recording whose guest it runs. A legal hold is
-/// inherited only from a guest template, because the user set a template's labels for the new recordings.
+/// Returns the labels that a new recording inherits from the recording whose guest it runs again.
+///
+/// A legal hold is inherited only from a guest template, which is a stored guest without events. The user
+/// chose a template's labels for the recordings that are made from it.
 fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
     if !labels.contains_key(TEMPLATE) {
         labels.remove(HOLD);

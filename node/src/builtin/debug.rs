@@ -93,8 +93,8 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
         gdb::serve(&listener, session)
     })
     .await?;
-    // The server owns the socket's directory. The gdb thread cannot remove it, because that thread blocks
-    // waiting for gdb until the process exits.
+    // Let the `GdbServer` remove the socket's directory when it is dropped. The server's thread cannot do so,
+    // because that thread keeps waiting for gdb until the process exits.
     server._socket_dir = Some(socket_dir);
     Ok(server)
 }

@@ -106,9 +106,10 @@ async fn store_blocks(
 /// Returns, in ascending order, the icounts at which `count` snapshots split `range` into nearly equal spans.
 /// Omits the icounts in `existing`.
 ///
-/// Each icount is rounded to a check event. A span ends at its last event, so a snapshot between events would
-/// leave the instructions since that event outside every span. A recording with fewer than `count` check
-/// events gets fewer snapshots.
+/// Each icount is rounded to a check event, which occurs every `check_every` instructions. The replay of a
+/// span stops at the span's last event. If a snapshot were between two events, no span would cover the
+/// instructions from the earlier event to the snapshot. A recording with fewer than `count` check events gets
+/// fewer snapshots.
 fn snapshot_icounts(range: Range<u64>, check_every: u64, count: u32, existing: &[u64]) -> Vec<u64> {
     let length = u128::from(range.end - range.start);
     let mut icounts: Vec<u64> = (1..=u128::from(count))
@@ -128,7 +129,7 @@ mod tests {
     fn snapshots_are_evenly_spaced_at_check_events() {
         assert_eq!(snapshot_icounts(0..4_000_000, 1_000_000, 3, &[]), [1_000_000, 2_000_000, 3_000_000]);
         assert_eq!(snapshot_icounts(0..9_999_999, 1000, 2, &[]), [3_333_000, 6_667_000]);
-        // More snapshots are requested than the recording has check events.
+        // The number of requested snapshots exceeds the number of check events in the recording.
         assert_eq!(snapshot_icounts(0..2_500_000, 1_000_000, 9, &[]), [1_000_000, 2_000_000]);
         assert_eq!(snapshot_icounts(0..2_000_000, 1_000_000, 9, &[]), [1_000_000]);
         assert!(snapshot_icounts(0..999_999, 1_000_000, 512, &[]).is_empty());

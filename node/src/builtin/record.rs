@@ -174,7 +174,8 @@ pub async fn record(
     }
     let network = request.netdev.as_ref().map(Network::open).transpose()?;
     let queue = AsyncQueue::default();
-    // Creating the emulator hashes the loaded RAM, so do it concurrently with the upload of the files.
+    // Creating the emulator takes time, because it hashes the guest's initial RAM. Create it while the
+    // guest's files are being uploaded.
     let emulator = tokio::task::spawn_blocking({
         let (positions, sleep, queue) = (request.positions.clone(), request.sleep, queue.clone());
         move || Emulator::record(machine, positions, sleep, queue)

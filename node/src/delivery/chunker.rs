@@ -15,11 +15,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(crate) const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The maximum time that an event with external input waits for its chunk to fill.
 const LINGER: Duration = Duration::from_millis(50);
-/// The maximum time that other events wait for their chunk to fill.
+/// The maximum time that an event without external input waits for its chunk to fill.
 ///
-/// These events are less urgent, because a replay can derive them from the earlier events. A compute-bound
-/// guest produces almost no other events, and every chunk costs a group commit on the recorder and on three
-/// replicas.
+/// Such events are less urgent, because a replay can derive them from the earlier events. Waiting longer
+/// produces fewer chunks for a compute-bound guest, which has almost no external input. That matters because
+/// every chunk costs a group commit on the recorder and on three replicas.
 const LINGER_WITHOUT_INPUT: Duration = Duration::from_secs(1);
 
 /// Builds chunks from events. The recording threads and the uploader share one chunker through clones.
@@ -68,8 +68,8 @@ impl Chunker {
         let mut events = events.into_iter().peekable();
         while let Some(event) = events.next() {
             inner.builder.push(&event);
-            // Split a large batch so that no chunk exceeds the size limit, but never split before an async
-            // event.
+            // Split a large batch so that no chunk exceeds the size limit. Never split just before an async
+            // event, because it must stay in the same chunk as its checkpoint.
             let is_step_boundary = events.peek().is_none_or(|next| !next.body.is_async());
             if inner.builder.bytes() >= CHUNK_BYTES_MAX && is_step_boundary {
                 self.close(&mut inner);

@@ -29,8 +29,8 @@ use tracing::Instrument;
 const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
 /// The number of blocks per request when a start snapshot's blocks are copied from the previous recording.
 const COPY_BATCH_BLOCKS: usize = 256;
-/// With `--keep-last`, the interval between checks for whether the snapshot at which a new recording starts
-/// has been stored for the previous recording.
+/// With `--keep-last`, a new recording starts at a snapshot of the previous recording. This is the interval
+/// between checks for whether the previous recording has stored that snapshot.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The nice value increment of the snapshot upload thread, which gives the guest's threads priority.
 const NICE: i32 = 10;
@@ -344,9 +344,9 @@ async fn task_failure(task: &mut Option<JoinHandle<Result<()>>>) -> anyhow::Erro
 
 /// Runs a task on a dedicated low-priority thread. Dropping the returned future cancels the task.
 ///
-/// The guest's thread is never idle, so encoding a snapshot's blocks on the shared runtime's threads would
-/// take CPU time from the guest. The priority stays low after the guest has ended, so the last snapshots
-/// upload more slowly on a busy host.
+/// The thread that runs the guest is never idle. If snapshot blocks were encoded at normal priority on the
+/// shared Tokio runtime, the encoding would take CPU time from the guest. The dedicated thread keeps its low
+/// priority after the guest has ended, so on a busy host the last snapshots upload more slowly.
 fn in_background<F>(task: impl FnOnce() -> F + Send + 'static) -> impl Future<Output = Result<()>> + Send
 where
     F: Future<Output = Result<()>>,
@@ -366,8 +366,8 @@ where
                 done = task() => Some(done),
             }
         });
-        // Send the result only now that the task and its tracing spans have been dropped, because the
-        // receiver may exit the process at once.
+        // The receiver may exit the process as soon as it has the result. Send the result only here, after
+        // the task and its tracing spans have been dropped.
         if let Some(done) = done {
             let _ = sender.send(done);
         }

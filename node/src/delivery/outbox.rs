@@ -231,8 +231,8 @@ pub fn lock_abandoned(dir: &Path) -> Vec<(PathBuf, File)> {
         .collect()
 }
 
-/// Reads the file's first block and the data after the hole. Skips the hole, which is as large as all
-/// acknowledged chunks together.
+/// Reads an outbox file, skipping the hole that was punched over its acknowledged chunks. The hole starts
+/// after the first block, and is as large as all of those chunks together.
 fn read_past_hole(path: &Path, file: &File) -> Result<Bytes> {
     let read = || format!("cannot read {}", path.display());
     let end = file.metadata().with_context(read)?.len();

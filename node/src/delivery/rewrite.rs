@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// The target payload size of a compacted chunk before compression. It holds over half a million events
-/// without data, and leaves enough margin below the payload limit for one more event of any size.
+/// The target size of a compacted chunk's payload, before compression. A payload of this size holds over half
+/// a million events that carry no data. It is far enough below the format's payload limit that one more event
+/// of any size still fits.
 pub const LARGE_BYTES: usize = 3 << 19;
 /// The maximum number of events to read per request.
 const WINDOW_EVENTS: u64 = 1 << 19;
@@ -31,8 +32,8 @@ const BATCH_CHUNKS: usize = 64;
 /// The timeout for all compaction attempts together. Saving space is not worth a longer wait.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Recordings with at most this many chunks are not compacted, because that would double the time needed to
-/// finish a short recording.
+/// Recordings with at most this many chunks are not compacted, because compaction would double the time that
+/// it takes to finish such a short recording.
 pub(crate) const FEW_CHUNKS: u64 = 8;
 
 /// Compacts a sealed recording if it has many chunks. Failures are only logged, because the recording is
@@ -153,8 +154,8 @@ pub(crate) async fn append(
                 StoreError::Unavailable(_) if started.elapsed() < APPEND_TIMEOUT => {
                     store.redirect(id, tried, &status);
                 }
-                // Retry for a while, because a leader whose disk is full transfers leadership to a replica
-                // with free space.
+                // The leader's disk is full. Retry for a while, because the leader will hand over to a
+                // replica that has free space, if there is one.
                 StoreError::Full(_)
                     if full_since.get_or_insert_with(Instant::now).elapsed() < FULL_PATIENCE => {}
                 error => return Err(error),

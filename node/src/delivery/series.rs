@@ -41,7 +41,8 @@ pub struct SealedRecording {
     pub id: RecordingId,
     /// The writer's token, which authorizes deleting the recording.
     pub token: [u8; 16],
-    /// The recording's start, as the guest's icount and the offset of the recording's event numbers.
+    /// The position in the guest's whole run at which this recording starts. The recording numbers its own
+    /// events from zero, so the event number here is the offset between the two numberings.
     pub from: Position,
 }
 

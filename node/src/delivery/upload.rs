@@ -50,8 +50,8 @@ impl Uploader {
             self.chunker.flush(false);
             let tried = self.store.tried(self.recording);
             match self.stream().await {
-                // Retry for a while, because a leader whose disk is full transfers leadership to a replica
-                // with free space.
+                // The leader's disk is full. Retry for a while, because the leader will hand over to a
+                // replica that has free space, if there is one.
                 Err(StreamError::Fatal(StoreError::Full(reason))) => {
                     let committed = self.committed.load(Ordering::Relaxed);
                     let since = match full {

@@ -22,8 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// The maximum number of events to buffer while the next recording waits for its start snapshot. A full
-/// buffer is cleared, and buffering restarts with the following events.
+/// The maximum number of events to buffer while the next recording waits for the snapshot that it will start
+/// from. At this limit, the buffered events are discarded and only later events are buffered.
 const WAITING_EVENTS_MAX: usize = 1 << 20;
 
 /// The amount of recent execution that `--keep-last` retains.
@@ -107,8 +107,8 @@ enum Next {
 /// The rotation state for `--keep-last`.
 struct Rotation {
     length: KeepLength,
-    /// The first events of the guest, which are copied to the start of every log because QEMU reads them
-    /// before it loads a snapshot.
+    /// The guest's first events. Every recording's log starts with a copy of them, because QEMU reads these
+    /// events before it loads a snapshot.
     prologue: Vec<Event>,
     prologue_events: usize,
     next: Next,
@@ -181,7 +181,8 @@ impl SeriesWriter {
     /// Adds a snapshot taken at position `at`. All events before that position must already have been
     /// appended.
     ///
-    /// `make` builds the snapshot for a given event number, which differs for each recording.
+    /// `make` builds the snapshot, given its event number. That number depends on the recording, because each
+    /// recording numbers its events from zero.
     pub fn snapshot(&self, at: Position, make: &dyn Fn(u64) -> NewSnapshot) {
         let mut state = self.lock();
         let State { main, tail, .. } = &mut *state;
@@ -256,8 +257,8 @@ impl SeriesWriter {
         }
     }
 
-    /// Stops rotation and closes the snapshot queue. Returns the start icount and the event offset of the
-    /// retained recording.
+    /// Stops starting new recordings, and closes the snapshot queue. Returns the position in the guest's run
+    /// at which the retained recording starts.
     pub(crate) fn end(&self) -> Position {
         let mut state = self.lock();
         state.tail = None;
@@ -268,8 +269,8 @@ impl SeriesWriter {
 }
 
 impl Rotation {
-    /// Requests the next recording when the current one is long enough, and switches to the next recording
-    /// when that one is long enough too.
+    /// Requests the next recording once the current one has reached the `--keep-last` length. Switches to the
+    /// next recording once it has also reached that length and its start snapshot is stored.
     fn rotate_if_due(&mut self, main: &mut Track, icount: u64) {
         match std::mem::replace(&mut self.next, Next::None) {
             Next::None if main.has_reached(self.length, icount) => {

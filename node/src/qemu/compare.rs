@@ -3,8 +3,8 @@
 //! The baseline (side A) and the candidate (side B) start at the same position and pause at the same icounts.
 //! When their registers differ, the interval after the last matching pause is searched again in smaller
 //! steps, down to a single instruction. If the registers always match, the search is repeated with full
-//! snapshots. Bytes that were changed in the candidate's input files and merely copied into RAM are reported
-//! as inputs, not as effects.
+//! snapshots. The candidate may have modified input files. If the guest merely copies the modified bytes into
+//! RAM, the report lists them as differences in the inputs, not as differences in the guest's behaviour.
 
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::Captured;
@@ -71,8 +71,9 @@ impl Inputs {
         inputs
     }
 
-    /// Returns whether the replaced input files explain all differences between two RAM pages: each pair of
-    /// differing bytes must also occur as a difference between the inputs.
+    /// Returns whether all differences between two RAM pages could have been copied from the input files.
+    /// That is the case if, wherever `a` has byte x and `b` has a different byte y, the candidate's inputs
+    /// also replace an x with a y somewhere.
     fn explain(&self, a: &[u8], b: &[u8]) -> bool {
         a.iter().zip(b).filter(|(x, y)| x != y).all(|(x, y)| self.pairs.contains(&(*x, *y)))
     }
@@ -96,9 +97,9 @@ pub fn first_effect(
     let inputs = Inputs::new(&a.span, &b.span);
     let from = a.span.from.icount;
     let mut replayed = 0;
-    // If the console outputs differ, search the range before that difference first. A fault may print wrong
-    // output without leaving a lasting change in the state, and comparing states at intervals would miss such
-    // a fault.
+    // If the console outputs differ, first search only up to the point where they start to differ. An
+    // emulator bug can make the guest print wrong output without leaving a lasting change in its state.
+    // Comparing states at intervals over the whole range would miss such a bug.
     let printed = console_difference(a, b, to, &mut replayed)?;
     let searches = printed.map(|at| (false, at)).into_iter().chain([(false, to), (true, to)]);
     for (compares_snapshots, to) in searches {

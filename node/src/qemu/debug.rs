@@ -14,8 +14,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// The interval at which the gdb server's thread empties the ring buffer that QEMU's preloaded library fills,
-/// and checks whether QEMU has exited.
+/// The polling interval of the gdb server's thread. On each poll, the thread empties the ring buffer that it
+/// shares with QEMU, and checks whether QEMU has exited.
 const POLL: Duration = Duration::from_millis(50);
 /// The targets that are big-endian by default.
 const BIG_ENDIAN: [&str; 11] =
@@ -136,8 +136,8 @@ fn gdb_settings(arch: &str, registers: &str) -> Vec<&'static str> {
         let is_switched = arch == "ppc64" && register_value(registers, "MSR") & LITTLE_ENDIAN != 0;
         settings.push(if is_switched { "set endian little" } else { "set endian big" });
     }
-    // With `osabi none`, gdb lets QEMU do the stepping. Otherwise gdb would step over a branch and its delay
-    // slot together, but would not do the same in reverse.
+    // With `osabi none`, gdb asks QEMU to execute one instruction at a time. Without it, a forward step would
+    // execute a branch and its delay slot together, but a reverse step would undo only one of them.
     match arch {
         "mips" | "mipsel" => settings.extend(["set architecture mips:isa32", "set osabi none"]),
         "mips64" | "mips64el" => {

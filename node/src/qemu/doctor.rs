@@ -61,10 +61,11 @@ pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
     std::fs::write(&path, failed.join("\n")).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// The checks that are assumed to fail until a build has been tested on this host. Each entry has a prefix of
-/// the build's name, the check's name and the reason.
+/// The self-test checks that are assumed to fail for certain builds, until the build has been tested on this
+/// host. Each entry holds a prefix of the affected build names, the name of the check, and the reason why it
+/// fails.
 const KNOWN_FAILURES: [(&str, &str, &str); 1] =
-    [("qemu-riscv64-", "restore", "QEMU 7.2 and 10.0 do not restore the timer of riscv64")];
+    [("qemu-riscv64-", "restore", "QEMU 7.2 and 10.0 do not restore the timer of riscv64 guests")];
 
 /// The error for an operation that this build does not support, although another build might.
 #[derive(Debug, thiserror::Error)]

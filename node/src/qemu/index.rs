@@ -47,16 +47,16 @@ pub async fn index(
 
 /// Chooses candidate icounts for `count` snapshots that split the recording into spans of equal replay cost.
 ///
-/// Each candidate lies strictly inside a gap between two events, where the log alone determines how to
-/// continue. A gap gets at most one snapshot, because a state saved inside it already includes the gap's
-/// whole instruction count.
+/// Each candidate lies strictly between two consecutive events, because there the log alone determines how a
+/// replay continues. At most one snapshot is taken between the same two events, because QEMU's saved state
+/// already accounts for all of the instructions between them.
 fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
     let (events, begin) = (&span.events, span.from.icount);
     let cost = |at: usize| u128::from(events[at].icount - begin) + at as u128 * u128::from(EVENT_COST);
     let is_free = |at: &usize| {
         let (from, to) = (events[*at].icount, events[at + 1].icount);
-        // Skip the gap after a shutdown event, because the log stores that event before the instructions that
-        // lead up to it.
+        // Take no snapshot between a shutdown event and the next event. QEMU logs a shutdown before it logs
+        // the instructions that led up to the shutdown.
         let is_shutdown = matches!(events[*at].body, Body::Qemu(QemuEvent::Shutdown { .. }));
         to > from + 1 && !is_shutdown && !existing.iter().any(|icount| (from..=to).contains(icount))
     };

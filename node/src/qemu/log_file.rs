@@ -71,7 +71,7 @@ fn decode_log(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
     let is_known = version == Some(dialect.version()) || version == Some(0);
     ensure!(
         is_known && log.len() as u64 > HEADER_BYTES,
-        "the file is not a log of this QEMU version: expected a header starting with {:08x} and then events, found {:08x}",
+        "the file is not a log of this QEMU version: a log starts with {:08x} and has events after its header; this file starts with {:08x}",
         dialect.version(),
         version.unwrap_or(0)
     );

@@ -93,7 +93,8 @@ pub struct Launch<'a> {
     pub is_pinned: bool,
     /// Whether QEMU starts with the guest paused (`-S`).
     pub is_stopped: bool,
-    /// The file that lists the log ranges in which the tap may keep QEMU's main loop asleep during a replay.
+    /// A file that lists ranges of the log. While QEMU replays these ranges, the preloaded tap library may
+    /// keep QEMU's main loop asleep.
     pub holds: Option<PathBuf>,
     /// The sandbox policy. Without one, QEMU can access everything that the current user can.
     pub sandbox: Option<SandboxPolicy>,
@@ -164,8 +165,9 @@ impl Process {
             // QEMU exposes parts of its heap to guests, for example as padding in the last page of a
             // multiboot kernel. This setting makes glibc fill new allocations with zeros.
             .env("MALLOC_PERTURB_", "255")
-            // Allocations from glibc's per-thread caches are not zeroed, so disable those caches. Otherwise,
-            // snapshots would contain uninitialized bytes from device FIFOs that were never written.
+            // glibc does not zero allocations that come from its per-thread caches, so disable those caches.
+            // Otherwise, the unused part of a device's FIFO would hold uninitialized bytes, and snapshots
+            // would include them.
             .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
             // QEMU saves VM states to the first drive. Flushing is disabled because the scratch directory is
             // deleted after the run.
@@ -361,10 +363,14 @@ impl Process {
 
     /// Pauses a guest that is being recorded, in a way that keeps the log replayable.
     ///
-    /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. In particular,
-    /// the timer that ends a clock warp discards the time that the guest slept, whereas a replay is not
-    /// paused and adds that time. No timer may therefore become due between the last timer run and the pause.
-    /// To ensure this, the tap freezes QEMU's clock, and timers that are already due run before the pause.
+    /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. One of them
+    /// ends a clock warp, in which QEMU advances the virtual clock of an idle guest. If that timer fires
+    /// during the pause, it discards the time that the guest was idle. A replay does not pause there and adds
+    /// that time, so it would diverge.
+    ///
+    /// No timer may therefore become due between QEMU's last run of its timers and the pause. To ensure this,
+    /// the preloaded tap library freezes QEMU's clock, and QEMU runs the timers that are already due before
+    /// it pauses.
     pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<()> {
         self.ring.freeze_clock(true)?;
         let stopped = self.stop_with_frozen_clock(qmp);

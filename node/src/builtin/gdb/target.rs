@@ -51,8 +51,8 @@ pub(super) struct Debuggee {
     pub(super) continued_hart: Option<usize>,
     /// Whether scheduler locking is on. If so, only stops of the continued or stepped hart are reported.
     pub(super) is_scheduler_locked: bool,
-    /// The icount of the last reported stop, if that stop was reported for the current hart. A breakpoint at
-    /// this icount is not reported again.
+    /// The icount of the last stop reported to gdb, or `None` if that stop was not for the current hart. It
+    /// prevents a breakpoint at this icount from being reported twice.
     pub(super) reported_icount: Option<u64>,
     software: BTreeSet<u64>,
     hardware: BTreeSet<u64>,

@@ -144,7 +144,7 @@ fn at_breakpoint(hart: usize) -> Reason<u64> {
     Reason::SwBreak(thread(hart))
 }
 
-/// Returns the stop reason for `hart` being about to load the watched word.
+/// Returns the stop reason that gdb receives when `hart` is about to load the watched word.
 fn at_load(hart: usize) -> Reason<u64> {
     Reason::Watch { tid: thread(hart), kind: WatchKind::Read, addr: WORD }
 }

@@ -64,9 +64,9 @@ impl Debuggee {
 
     /// Runs forward until `hart` hits a breakpoint or watchpoint.
     ///
-    /// gdb steps over an instruction by setting a breakpoint after it. That breakpoint is reported as soon as
-    /// the hart's pc reaches it, because the other harts could pass their own breakpoints before the hart's
-    /// next time slice.
+    /// gdb steps over an instruction by setting a breakpoint after it. This method reports that breakpoint as
+    /// soon as the hart's pc reaches it. If it waited for the hart's next time slice, the other harts would
+    /// run in between and could pass their own breakpoints unreported.
     pub(super) fn run_locked(
         &mut self,
         hart: usize,
@@ -101,8 +101,9 @@ impl Debuggee {
         }
     }
 
-    /// Returns whether the next instruction has a breakpoint that gdb has not been told about yet. This check
-    /// is needed because the session detects only breakpoints after the current position.
+    /// Returns whether the next instruction has a breakpoint that has not been reported to gdb yet. The
+    /// debugger session does not stop for such a breakpoint, because it only detects breakpoints after its
+    /// current position.
     fn has_unreported_breakpoint(&self) -> bool {
         let current = self.session.machine().current_hart();
         let is_reportable = self.locked_hart().is_none_or(|locked| locked == current);

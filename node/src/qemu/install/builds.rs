@@ -136,7 +136,7 @@ impl QemuBuild {
             let read = File::open(&program).and_then(|mut file| file.read_exact(&mut magic));
             ensure!(
                 read.is_ok() && magic == *b"\x7fELF",
-                "{} is not an ELF executable and does not load Heddle's tap library; specify the QEMU executable that it runs",
+                "{} is not an ELF executable, and the QEMU that it starts does not load Heddle's tap library; specify that QEMU's executable directly",
                 program.display()
             );
             binary = program.clone();
@@ -256,8 +256,9 @@ fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
 /// including the targets of symbolic links.
 fn readable(program: &Path, binary: &Path, firmware: &[PathBuf]) -> Vec<PathBuf> {
     let mut readable = vec![program.to_path_buf(), binary.to_path_buf()];
-    // A build that was unpacked from an archive keeps `bin`, `lib` and possibly a wrapper script under one
-    // prefix. Allow that prefix, unless it is or contains a shared directory such as the user's home.
+    // A QEMU that was unpacked from an archive has `bin`, `lib` and possibly a wrapper script in one
+    // directory. Let QEMU read that directory, unless it is or contains a general-purpose directory such as
+    // the user's home.
     let prefix = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
     let shared =
         [std::env::var_os("HOME").map(PathBuf::from), Some(std::env::temp_dir()), Some("/usr/bin".into())];
@@ -279,11 +280,12 @@ fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// Returns the loader and the libraries that a program needs with these modules loaded, as the loader reports them.
+/// Returns the paths of the dynamic loader and of the shared libraries that `binary` and `modules` need, as
+/// listed by the loader.
 pub(crate) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let mut command = Command::new(binary);
-    // Preload the modules, so that the loader also lists their libraries and looks them up in the program's
-    // own search path.
+    // Preload the modules, so that the loader also lists the libraries that they need. The loader then looks
+    // for those libraries in the search path of `binary`.
     command.env("LD_PRELOAD", std::env::join_paths(modules).unwrap_or_default());
     let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null()).output();
     let listing =

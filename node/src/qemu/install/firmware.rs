@@ -19,8 +19,8 @@ use std::process::{Command, Stdio};
 
 /// The size of the buffer for inotify events.
 const EVENTS_BYTES: usize = 16 << 10;
-/// The maximum size of implicitly loaded firmware. Larger files are flash images, which the command line
-/// names explicitly.
+/// The maximum size of a firmware file that QEMU loads without being told to. Larger files in the firmware
+/// directories are flash images, which QEMU loads only if the command line names them.
 const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
 
 /// Returns the directories in which `program` searches for firmware, in search order.
@@ -85,8 +85,9 @@ pub fn find_loaded(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> 
     };
     make_machine(&build.program, "ring")?;
     if build.program != build.binary {
-        // A wrapper script may put its own firmware directories before ours, so also try the real executable.
-        // Ignore failures, because the executable may not work without the wrapper.
+        // A wrapper script may make QEMU search its own firmware directories before the watched directory,
+        // and then no file access is observed. Therefore also run the real executable. Ignore a failure,
+        // because the executable may not work without the wrapper.
         let _ran = make_machine(&build.binary, "second-ring");
     }
     let mut opened = BTreeSet::new();

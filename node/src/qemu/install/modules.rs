@@ -7,8 +7,9 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
-/// Name prefixes of the modules that a replay can load: accelerators, devices, and the modules that devices depend on.
-/// A replay has no display, audio backend or network disk, and those modules need many large libraries.
+/// The file name prefixes of the modules that a replay can load: accelerators, devices, and the modules that
+/// devices depend on. Modules for displays, audio and network disks are left out, because a replay does not
+/// use them and they need many large libraries.
 const NEEDED: [&str; 5] = ["accel-", "chardev-", "hw-", "ui-opengl", "ui-spice-core"];
 
 /// Values of `-device` that make QEMU load modules and exit. The first value loads one common module. The
@@ -66,7 +67,8 @@ fn directories(program: &Path) -> Result<BTreeSet<PathBuf>> {
 
 /// Returns the directories of the modules that QEMU accepted, according to the output of `LD_DEBUG=files`.
 fn directories_in(log: &str) -> BTreeSet<PathBuf> {
-    // QEMU also tries the system's directory, and rejects a module there that lacks the stamp of its own build.
+    // QEMU also looks in the system's module directory, which may belong to another QEMU build. Loading a
+    // module of another build fails with an undefined `qemu_stamp_` symbol.
     let is_rejected = |path: &str| {
         log.lines().any(|line| line.contains(path) && line.contains("undefined symbol: qemu_stamp_"))
     };
@@ -77,8 +79,9 @@ fn directories_in(log: &str) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// Removes `..` from a path without resolving symbolic links. A stored emulator contains no links, so each file must be
-/// at the path by which it is looked up.
+/// Removes `..` components from a path without resolving symbolic links. The archive of a stored emulator
+/// contains no links, so each file must be stored under the path that is used to open it, not under the
+/// link's target.
 pub(super) fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {

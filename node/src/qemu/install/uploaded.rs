@@ -3,11 +3,13 @@
 //! untrusted, so they run in namespaces with no network, no credentials, and no access to other processes or
 //! the host's files. If the kernel does not provide such namespaces, the node refuses to run them.
 //!
-//! A build's name depends only on its program, but hosts may have different loadable modules installed for it. The
-//! store can therefore hold several copies of one build. A host adds a copy if it has a module that no stored copy has,
-//! and a node combines the copies. Any recorder can store a copy, so the oldest one is the base and later ones only add
-//! missing files. Each copy lists the paths of its modules in its manifest's `arguments`, since it has no command line.
-//! Copies stored by release 0.5.0 list none, and lack all device modules.
+//! A build's name depends only on its executable, but each host may have different loadable modules installed
+//! for it. The store can therefore hold several copies of one build. A host stores another copy if it has a
+//! module that no stored copy has, and a node merges the copies when it unpacks them. Because any recorder
+//! can store a copy, a later copy may only add files to the oldest one, and never replaces a file.
+//!
+//! A stored copy has no command line, so its manifest's `arguments` field lists the paths of its modules
+//! instead. Copies stored by release 0.5.0 have an empty list and contain no device modules.
 
 use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
@@ -85,8 +87,9 @@ impl Packed {
     /// Stores the emulator with `labels`, unless stored copies with these labels already have all of its
     /// modules.
     ///
-    /// If the store has a byte-identical copy, adds the labels to that copy instead of uploading. A copy that
-    /// differs is never relabelled, because labels decide which copies nodes may run.
+    /// If the store has a byte-identical copy, this method adds the labels to that copy instead of uploading.
+    /// It never adds them to a copy with different contents, because the labels would allow nodes to run that
+    /// other copy.
     #[boxed]
     pub async fn store(self, store: &StoreClient, labels: BTreeMap<String, String>) -> Result<()> {
         let name = self.name();
@@ -145,8 +148,8 @@ impl Packed {
     }
 }
 
-/// Stores the build `name` if it is among `builds` and the store lacks it, or lacks one of its modules. Returns the
-/// stored copies that a replay needs.
+/// Ensures that the store has the build `name`, and returns the ids of the stored copies that a replay needs.
+/// If the build is in `builds`, uploads it unless the store already has the build and all of its modules.
 #[boxed]
 pub async fn ensure_stored(
     store: &StoreClient,
@@ -157,16 +160,18 @@ pub async fn ensure_stored(
     let label = format!("{BROUGHT}{}", build.map_or(name, |build| &build.name));
     let mut copies = without_redundant(stored_copies(store, &label).await?);
     if let Some(build) = build {
-        // A wrapper script may tell QEMU where its modules are.
+        // List the modules through `program`, because it may be a wrapper script that tells QEMU where its
+        // modules are.
         let program = build.program.clone();
         let modules = tokio::task::spawn_blocking(move || modules::loadable(&program)).await??;
         if !is_covered(&modules, &copies) {
-            // Probing checks that the program runs without its wrapper, as it must on a node.
+            // Nodes run the executable without its wrapper script, so probe the executable to check that it
+            // works alone.
             let binary = build.binary.clone();
             let packed =
                 tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, modules)).await??;
-            // Give the new copy the labels of the oldest copy. Nodes select emulators by label, so a node
-            // that may run the oldest copy may then also use the added modules.
+            // Give the new copy the labels of the oldest copy. Labels decide which copies a node may run, so
+            // every node that may run the oldest copy can then also use the new copy's modules.
             let labels = copies.first().map(|copy| copy.labels.clone()).unwrap_or_default();
             packed.store(store, labels).await?;
             copies = without_redundant(stored_copies(store, &label).await?);
@@ -200,7 +205,8 @@ fn without_redundant(mut copies: Vec<Manifest>) -> Vec<Manifest> {
     needed
 }
 
-/// Returns the completely stored emulators with this name. Any user can store one under any name.
+/// Returns the manifests of all completely uploaded emulators with this name. The name does not prove what a
+/// copy contains, because any user can store an emulator under any name.
 async fn stored_copies(store: &StoreClient, name: &str) -> Result<Vec<Manifest>> {
     let labels = [(EMULATOR.to_string(), name.to_string())].into();
     let rows = store.find(v1::ListRequest { labels, ..Default::default() }).await?;
@@ -293,7 +299,8 @@ impl UploadedEmulators {
     }
 }
 
-/// Unpacks the copies of an emulator, oldest first. `modules` lists the modules of all of them in the same order.
+/// Unpacks and merges the stored copies of an emulator. `tars` holds their archives, oldest first, and
+/// `modules` lists their modules in the same order.
 fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[u8]>]) -> Result<Unpacked> {
     let dir = Temporary::new("heddle-emulator-").context("cannot create a directory for the emulator")?;
     let files = dir.path().join("files");
@@ -319,8 +326,9 @@ fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[
 
 /// Extracts the regular files of the first archive into `root`, and adds the missing files of each later one.
 ///
-/// A later archive must not change which libraries the loader picks. It therefore adds no file whose name is already
-/// used in any directory, and nothing in `/etc`. Its modules go into `module_dir`, where QEMU looks for them.
+/// A later archive must not change which libraries the dynamic loader picks. A file from a later archive is
+/// therefore skipped if it is in `/etc`, or if an earlier archive has a file of the same name in any
+/// directory. The modules of later archives are extracted into `module_dir`, where QEMU looks for them.
 fn merge(
     root: &Path,
     tars: &[impl AsRef<[u8]>],

@@ -19,7 +19,8 @@ pub(crate) struct EventReader {
     group: Vec<Event>,
     events: u64,
     pub(crate) icount: u64,
-    /// The log offset and the position at the end of each event that may not have reached the outbox yet.
+    /// For each event that may not be in the outbox yet, the log offset at which the event ends and the
+    /// position after it.
     ends: VecDeque<(u64, Position)>,
     pub(crate) has_shutdown: bool,
     /// The total number of input bytes delivered to character devices.
@@ -144,8 +145,9 @@ pub(crate) fn recover_events(path: &Path, from: u64) -> Result<Vec<Event>> {
     let mut events = reader.take(&mut ring)?;
     events.extend(reader.finish());
     let already_stored = from.checked_sub(position.event);
-    let already_stored =
-        already_stored.with_context(|| format!("ring file {} starts after event {from}", path.display()))?;
+    let already_stored = already_stored.with_context(|| {
+        format!("cannot recover events from ring file {}: it no longer contains event {from}", path.display())
+    })?;
     events.drain(..(already_stored as usize).min(events.len()));
     Ok(events)
 }

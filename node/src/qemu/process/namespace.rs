@@ -64,8 +64,8 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     for entry in fs::read_dir(emulator_dir.join("files"))? {
         let entry = entry?;
         let target = root.join(entry.file_name());
-        // If the scratch directory will be mounted below this directory, this directory cannot be a read-only
-        // mount. Create it instead, and mount its entries one by one.
+        // The scratch directory's mount point cannot be created inside a read-only mount. If it belongs below
+        // this directory, create the directory instead of mounting it, and mount its entries one by one.
         if entry.file_name() == scratch_top_dir && entry.file_type()?.is_dir() {
             fs::create_dir(&target)?;
             for inner in fs::read_dir(entry.path())? {
@@ -121,7 +121,7 @@ fn bind_read_only(source: &Path, target: &Path) -> Result<()> {
         File::create(target)?;
     }
     mount_bind(source, target).with_context(|| format!("cannot bind-mount {}", source.display()))?;
-    // The remount must preserve the restrictions of the host's mount.
+    // The read-only remount must keep the flags of the host's mount, such as `noexec`, so copy them.
     let host = statvfs(target)?.f_flag;
     let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     for (host_flag, mount_flag) in [

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 /// The default response timeout. A QEMU that exceeds it is stuck, for example because a stalled replay holds
 /// its locks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The response timeout while recording. If the guest has no timers, the monitor runs only once every 2^31 ns
-/// of guest time.
+/// The response timeout while recording. It is long because, if the guest has set no timers, QEMU handles
+/// monitor commands only once every 2^31 ns of guest time.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(300);
 /// The response timeout while QEMU saves a snapshot.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(900);
-/// The response timeout after a stop has been requested. It is short because a guest in a trap loop blocks
-/// the monitor forever.
+/// The response timeout after Heddle has been asked to stop the guest. It is short because QEMU's monitor
+/// never responds if the guest is stuck in an endless loop of traps.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// The socket's read timeout, which determines how often the response timeouts are checked.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
@@ -84,8 +84,8 @@ impl Qmp {
         self.is_stop_requested = Some(is_stop_requested);
     }
 
-    /// Extends the response timeout, because a guest that is being recorded can block the monitor for
-    /// minutes.
+    /// Switches to the longer response timeout for recording. While QEMU records a guest, its monitor may not
+    /// respond for minutes.
     pub fn use_recording_timeout(&mut self) {
         self.timeout = RECORDING_TIMEOUT;
     }

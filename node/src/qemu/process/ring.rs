@@ -19,8 +19,8 @@ const TAP: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_tap.so"))
 const MAGIC: &[u8; 4] = b"HDLT";
 const VERSION: u32 = 1;
 const PAGE: u64 = 4096;
-/// The capacity of the byte ring. It holds several seconds of the busiest guest's log, so that QEMU does not
-/// have to wait for the node.
+/// The capacity of the ring buffer for log bytes. It holds several seconds of log even at the highest logging
+/// rate, so that QEMU does not have to wait for the node to read it.
 const BYTES: u64 = 32 << 20;
 /// The capacity of the mark ring, in marks. A mark is 8 bytes that record which thread accesses the log from
 /// a given offset onwards.
@@ -177,7 +177,8 @@ impl Ring {
     /// Returns the log bytes from offset `from` onwards, excluding any that have already been released.
     pub fn read(&mut self, from: u64) -> Result<Vec<u8>> {
         if self.consumed == 0 {
-            // The tap may have advanced the consumed offset past the log's header, which is not in the ring.
+            // The log's header is not in the ring, so the tap may have set the consumed offset to the end of
+            // that header. Read the offset from the file.
             self.consumed = self.read_u64(CONSUMED)?;
         }
         let (from, end) = (from.max(self.consumed), self.offset()?);
@@ -234,8 +235,9 @@ impl Ring {
         Ok(self.read_u64(HOLDS_TIMERS)? != 0)
     }
 
-    /// Clears the node's pid in the header, because the tap cannot see the node from another PID namespace.
-    /// The creator of the namespace must then kill QEMU when the node exits.
+    /// Clears the node's process id in the header. The tap uses that id to detect that the node has exited,
+    /// which does not work if QEMU runs in another PID namespace. The process that creates the namespace must
+    /// then kill QEMU when the node exits.
     pub fn clear_node_pid(&self) -> Result<()> {
         self.file.write_all_at(&0u64.to_le_bytes(), NODE_PID).context("cannot write the ring")
     }
