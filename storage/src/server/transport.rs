@@ -97,8 +97,8 @@ impl Outbound {
     pub fn update(&self) {
         let wanted = self.0.context.addresses.candidates();
         let mut streams = self.0.streams.lock();
-        // Peers tell a replica that it was removed by rejecting its connection. A removed replica may have
-        // nothing to send, so force a reconnect to obtain that rejection.
+        // A replica learns that its removal is complete when a peer rejects its connection. A removed replica
+        // may have nothing to send, so force it to reconnect and receive that rejection.
         let is_out = self.0.context.addresses.is_removed(self.0.context.identity.me);
         streams.retain(|id, (addresses, _)| wanted.get(id) == Some(addresses) && !is_out);
         for (id, addresses) in wanted.into_iter().filter(|(id, _)| *id != self.0.context.identity.me) {
@@ -137,7 +137,8 @@ impl Outbound {
 
     /// Queues a message for a peer, or drops it if the queue is full.
     pub fn send(&self, to: u64, envelope: Envelope) {
-        // Empty appends use the bulk stream too, because one that overtook earlier entries would be rejected.
+        // Send appends without entries on the bulk stream too. On the other stream, such an append could
+        // overtake earlier entries, and the follower would reject it.
         let (group, is_bulk) = match &envelope {
             Envelope::Raft { group, message } => (*group, message.get_msg_type() == MessageType::MsgAppend),
             Envelope::Pull { group, .. } => (*group, false),
@@ -257,7 +258,8 @@ async fn exchange(
         Err(status) if status.code() == Code::FailedPrecondition => {
             return Ended::Refused(status.message().into());
         }
-        // The peer has seen a later run of this replica, so this directory is an outdated copy.
+        // The peer has seen this replica run more recently than this data directory records, so the directory
+        // is an outdated copy.
         Err(status) if status.code() == Code::DataLoss => {
             life.record_rejection();
             return Ended::Refused(status.message().into());
@@ -271,7 +273,7 @@ async fn exchange(
     }
     context.addresses.record_reached(peer, peer_address);
     if let Err(error) = life.record_acceptance(peer) {
-        tracing::error!(%error, "cannot record that the peers accepted this copied directory");
+        tracing::error!(%error, "this replica's data directory is a copy, and the peers have accepted it, but saving that fact failed");
         return Ended::Lost;
     }
     let (sender, batches) = mpsc::channel::<RaftBatch>(4);

@@ -181,8 +181,8 @@ impl StoreService {
             return Err(Status::invalid_argument(format!("a probe can check at most {PROBED_MAX} objects")));
         }
         match request.recording.is_empty() || !request.objects.is_empty() {
-            // Authorize against an empty set of labels. This refuses callers who are restricted to certain
-            // labels, because the request covers the whole archive.
+            // The request covers the whole archive, so callers who are restricted to certain labels must be
+            // refused. Authorizing against an empty set of labels has that effect.
             true => caller.may(&Default::default())?,
             false => self.authorize(caller, recording_id(&request.recording)?).await?,
         }

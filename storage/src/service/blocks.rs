@@ -19,8 +19,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 impl StoreService {
-    /// Pins blocks or packs. Unless `may_share` is set, everything that the recording does not already own is
-    /// reported as missing, so that the caller cannot gain access to the data of other recordings.
+    /// Adds a recording's references to blocks or packs that are already stored, and reports the missing
+    /// ones. Unless `may_share` is set, everything that the recording does not already own is reported as
+    /// missing, so that the caller cannot gain access to the data of other recordings.
     pub(crate) async fn handle_pin_blocks(
         &self,
         r: v1::PinRequest,
@@ -171,7 +172,8 @@ impl StoreService {
         if let Some(data) = data {
             return Ok(v1::Block { hash: hash.to_vec().into(), data });
         }
-        // An unreadable archived pack also makes a block appear missing, so mention the archive.
+        // The block may exist in an archived pack that cannot be read. If the recording is in the archive,
+        // the error therefore suggests checking the archive.
         let mut hint = "";
         if let Some(id) = recording
             && let Ok(shard) = self.shard_of(id, false).await

@@ -1,9 +1,9 @@
-//! Deletes recordings. Also records each deletion and each removal of a legal hold, because archive sweeps
-//! and backups delete their copy of a recording only if such a record exists.
+//! Deletes recordings, and writes a record of each deletion and of each removal of a legal hold. Archive
+//! sweeps and backups delete their own copy of a recording only if they find such a record.
 //!
-//! The records are metadata values, so they need no new kind of Raft entry. The store writes them itself,
-//! because a deletion by any client must leave one. A cluster without an archive or a backup keeps no
-//! records.
+//! The records are stored as metadata values, so they need no new kind of Raft entry. The store writes the
+//! records, rather than the client, so that every deletion has a record no matter which client requested it.
+//! A cluster without an archive or a backup writes no records.
 
 use crate::service::{StoreService, internal, recording_id};
 use crate::state::command::Command;
@@ -68,8 +68,8 @@ impl StoreService {
         let (at_unix_ms, extent) = (clock::unix_ms(), Extent::of_row(&row));
         let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
         match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
-            // Delete the recording even if the disk is too full for the deletion record. Archive sweeps then
-            // keep the archived copy and report it.
+            // Delete the recording even if the disk is too full to write the record of its deletion. Without
+            // that record, a sweep of the archive keeps the archived copy and reports it.
             Err(status) if status.code() == Code::ResourceExhausted => {
                 tracing::warn!("{}", status.message());
                 Ok(())

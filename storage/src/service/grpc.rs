@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// A listing stops adding rows once it exceeds this many bytes, and the client requests the rest. The message
-/// size limit leaves space for one more row of any size.
+/// Once a reply that lists recordings exceeds this many bytes, no more rows are added, and the client
+/// requests the rest. This is far enough below the message size limit that the last row always fits.
 const LISTED_BYTES: usize = 1 << 20;
 
 #[tonic::async_trait]
@@ -49,8 +49,9 @@ impl LogStore for StoreService {
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
         match service.propose(shard, command, request.manifest).await? {
             Outcome::Opened { epoch, events, last_chunk } => {
-                // Assign the recording to its shard again, because the delayed cleanup of a deleted recording
-                // with the same id could otherwise remove the assignment.
+                // An earlier recording with the same id may have been deleted, and a late cleanup request for
+                // it could remove the shard assignment. Renewing the assignment makes the store refuse that
+                // request.
                 if is_new && events == 0 {
                     self.request_placement(recording).await?;
                 }

@@ -75,8 +75,8 @@ impl StoreService {
         // A label-scoped caller must still have access to the recording with its new labels.
         self.authorize_manifest(caller, &manifest)?;
         self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
-        // Record the removal even if the recording had no legal hold here, because a backup may still have
-        // the hold.
+        // Record the removal of the legal hold even if this cluster's copy of the recording had no hold,
+        // because the copy in a backup may still have one.
         let removes_hold = request.remove.iter().any(|key| key == HOLD) && !request.set.contains_key(HOLD);
         if removes_hold && caller.has(Role::Operator) {
             self.record_hold_release(recording).await?;

@@ -5,8 +5,9 @@ use crate::service::{StoreService, internal};
 use tonic::Status;
 
 impl StoreService {
-    /// Returns whether a group has reached feature level `level`. Waits if the level is about to be raised,
-    /// because otherwise a new cluster would briefly behave as if one of its replicas ran an older release.
+    /// Returns whether a group has reached feature level `level`. If the level is about to be raised, waits
+    /// for that to happen. Without the wait, a new cluster would briefly refuse newer features, as if one of
+    /// its replicas ran an older release.
     pub(crate) async fn has_level(&self, group: u32, level: u32) -> Result<bool, Status> {
         while self.catalog.level(group).map_err(internal)? < level {
             if !self.replica.status().await.is_some_and(|status| status.expects_level) {

@@ -84,7 +84,8 @@ impl StoreService {
         Arc::new(Semaphore::new(BUDGET_BYTES))
     }
 
-    /// Returns a service whose proposals are refused if the client has abandoned `request`.
+    /// Returns a copy of this service for handling `request`. Commands that the copy proposes are refused if
+    /// the client has given up on this attempt and retried the request.
     pub(crate) fn for_attempt<T>(&self, request: &Request<T>) -> StoreService {
         StoreService { attempt: Attempt::of(request.metadata()), ..self.clone() }
     }
@@ -109,10 +110,11 @@ impl StoreService {
         self.outcome(answer)
     }
 
-    /// Ensures that a founding replica has a member row before its desired state is changed.
+    /// Ensures that one of the cluster's initial replicas has a member row. Call this before changing the
+    /// replica's desired state.
     ///
-    /// In a new cluster, the leader adds these rows periodically. Adding the row first guarantees that the
-    /// leader's own proposal cannot overwrite the change afterwards.
+    /// In a new cluster, the leader periodically proposes the member rows that are missing. If the row were
+    /// still missing, such a proposal could be committed after the change and overwrite it.
     async fn ensure_founder_row(&self, id: u64) -> Result<(), Status> {
         self.read_index(0).await?;
         if self.catalog.members().map_err(internal)?.contains_key(&id) {

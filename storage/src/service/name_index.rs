@@ -89,7 +89,8 @@ impl NameIndex {
 
 impl Index {
     fn update(&mut self, catalog: &Catalog, segments: &Segments) -> Result<(), Error> {
-        // Take the changes before the full scan, so that the next update sees any changes made during it.
+        // Take the list of changed recordings before scanning the catalog. A recording that changes during
+        // the scan is then still listed for the next update.
         let changed = catalog.take_changed_recordings();
         if self.is_built {
             for (shard, id) in changed {
@@ -167,7 +168,8 @@ impl Index {
             return;
         }
         self.forget(id);
-        // A corrupt manifest is repaired by the next read. That changes its location, so it is indexed again.
+        // If the manifest is corrupt, the next request that reads it repairs it. The repair stores the
+        // manifest at a new location, which causes it to be indexed again.
         let manifest = segments.read(row.manifest).ok();
         let fields = manifest.and_then(|bytes| serde_json::from_slice::<ManifestFields>(&bytes).ok());
         match &fields {

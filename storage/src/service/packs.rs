@@ -1,12 +1,14 @@
 //! Finds blocks inside packs, and finds existing packs that a new recording can share.
 //!
 //! The catalog has no rows for the blocks in a pack. A recording references its packs, and each pack has a
-//! directory of its blocks. The directories of recently used recordings are cached in memory.
+//! directory that lists its blocks. For each recently used recording, the replica caches an index of the
+//! blocks in that recording's packs.
 //!
-//! Packs of other recordings are found through *hints*, which are rows that map a sample of block hashes to a
-//! pack. The sample is the lowest hash, plus one in 64 memory pages or one in 4 larger blocks. A recording
-//! shares a pack only if it needs at least half of the pack's bytes. Every live pack is therefore at least
-//! half used, and packs never need to be rewritten.
+//! Packs of other recordings are found through *hints*, which are catalog rows that map a block hash to a
+//! pack. Only some of a pack's blocks get a hint: the block with the lowest hash, plus one in 64 memory pages
+//! or one in 4 larger blocks. A recording shares an existing pack only if it needs at least half of the
+//! pack's bytes. At least half of every referenced pack is therefore in use, so packs never need to be
+//! rewritten to reclaim space.
 
 use crate::service::levels::feature_unavailable;
 use crate::service::{StoreService, internal, recording_id};
@@ -29,7 +31,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tonic::Status;
 
-/// The maximum number of blocks in the cached indexes, at about 60 bytes each. One index alone may exceed it.
+/// The maximum total number of blocks in the cached indexes. Each block takes about 60 bytes of memory. The
+/// cache exceeds this limit only if a single index is larger than the limit.
 const INDEXED_MAX: usize = 1 << 20;
 /// The maximum number of recordings whose block index is cached.
 const INDEXES_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("4096 is not zero");
@@ -85,8 +88,8 @@ fn hint(hash: &Hash) -> Hint {
     *hash.0.first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Selects the block hashes that are indexed as hints for finding their pack. These are the first of the
-/// sorted hashes, and about one in `every` of the others.
+/// Selects the hashes that become hints, which let other recordings find the pack. `hashes` must be sorted.
+/// The first hash is always selected, and about one in `every` of the others.
 fn hints<'a>(every: u32, hashes: impl Iterator<Item = &'a Hash>) -> impl Iterator<Item = Hint> {
     let is_sampled = move |at: usize, hash: &Hash| at == 0 || u32::from(hash.0[31]) % every == 0;
     hashes.enumerate().filter(move |(at, hash)| is_sampled(*at, hash)).map(|(_, hash)| hint(hash))
@@ -185,7 +188,8 @@ impl StoreService {
             packs.extend(self.catalog.packs_of(group, id).map_err(internal)?);
         }
         let now: HashSet<Hash> = packs.iter().copied().collect();
-        // If a pack has disappeared, the recording was deleted and its id may have been reused.
+        // A recording loses packs only when it is deleted, after which a new recording may reuse its id. If a
+        // cached pack is gone, the index is therefore outdated and must be rebuilt.
         if !known.packs.iter().all(|pack| now.contains(pack)) {
             *known = IndexEntries::default();
         }
@@ -232,7 +236,8 @@ impl StoreService {
         Ok(None)
     }
 
-    /// Searches the cached indexes for a block. Clients of release 0.4.0 do not name the block's recording.
+    /// Searches all cached indexes for a block. This serves clients of release 0.4.0, whose requests do not
+    /// say which recording the block belongs to.
     pub(crate) async fn search_cached_indexes(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
         let indexes: Vec<(RecordingId, Arc<Index>)> =
             self.packs.indexes().iter().map(|(id, index)| (*id, index.clone())).collect();
@@ -411,7 +416,8 @@ impl StoreService {
     }
 }
 
-/// Builds a `FindReply`. Each place is a 1-based position in `packs`, or 0 if the block was not found.
+/// Builds a `FindReply`. For each requested block, `places` holds the 1-based index in `packs` of the pack
+/// that contains the block, or 0 if the block was not found.
 #[derive(Default)]
 struct FoundBlocks {
     places: Vec<u32>,

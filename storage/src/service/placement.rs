@@ -1,4 +1,5 @@
-//! Serves the requests between replicas that assign a recording to a shard and clean up after a deletion.
+//! Serves two kinds of requests from other replicas: assigning a recording to a shard, and cleaning up after
+//! a deleted recording.
 //!
 //! A recording's id can be reused once its deletion is complete, but a cleanup request can arrive late, for
 //! example from a replica that stalled. Each cleanup command therefore carries a log index, `until`, which is
@@ -15,8 +16,8 @@ use heddle_store::placement::placement;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// The timeout for asking shard 0 to place a recording. It is short, so that another replica is tried before
-/// the client that is opening the recording times out.
+/// The timeout for asking shard 0 to assign a recording to a shard. It is short, so that this replica has
+/// time to ask another replica before the client's request to open the recording times out.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl StoreService {
@@ -37,7 +38,8 @@ impl StoreService {
     /// Asks shard 0 to assign the recording to a shard, or to protect its existing assignment from cleanup.
     pub(crate) async fn request_placement(&self, id: RecordingId) -> Result<u32, Status> {
         let peers = self.peers.with_patience(PLACE_TIMEOUT);
-        // Use a separate task, so that the client still detects unresponsive replicas if the caller cancels.
+        // Send the request from a separate task, so that it keeps running if the caller is cancelled.
+        // Otherwise `peers` would never reach its timeout and learn that a replica is unresponsive.
         let placing = tokio::spawn(async move { peers.place(id).await });
         let placed = placing.await.map_err(|error| Status::internal(error.to_string()))?;
         placed.map_err(|error| Status::unavailable(error.to_string()))

@@ -96,7 +96,7 @@ impl StoreService {
         let is_too_much = request.more.len() > MORE_MAX || bytes > MORE_BYTES_MAX || request.rewrites;
         if !request.more.is_empty() && is_too_much {
             let message = format!(
-                "the batched append has more than {MORE_MAX} extra chunks or {MORE_BYTES_MAX} bytes, or is part of a log rewrite"
+                "an append with several chunks may have at most {MORE_MAX} chunks after the first and {MORE_BYTES_MAX} bytes in total, and cannot be used to rewrite a log"
             );
             return Err(Status::invalid_argument(message));
         }

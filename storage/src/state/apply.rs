@@ -376,9 +376,9 @@ impl ApplyContext<'_, '_> {
         Ok(Outcome::Committed { events })
     }
 
-    /// Adds a snapshot row. The snapshot's root block may be in another shard, so it is the gRPC service that
-    /// checks that the recording owns the block. Only deleting the recording can invalidate that check, and
-    /// this function refuses a deleted recording.
+    /// Adds a snapshot row. The gRPC service has already checked that the recording owns the snapshot's root
+    /// block. This function cannot check that, because the block may be in another shard. The recording can
+    /// lose the block only by being deleted, and this function refuses a deleted recording.
     fn add_snapshot(&mut self, id: RecordingId, epoch: u64, row: SnapshotPlace) -> Result<Outcome, Error> {
         if let Err(refusal) = self.writable(id, epoch)? {
             return refused(refusal);

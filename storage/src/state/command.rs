@@ -143,8 +143,8 @@ pub enum Command {
     DropOwner {
         /// The deleted recording.
         owner: RecordingId,
-        /// An index in this group's log, which the caller read before it confirmed that the recording is
-        /// deleted.
+        /// The applied index of this group's log, read before the caller confirmed that the recording is
+        /// deleted. References added after this index may belong to a new recording.
         until: u64,
     },
     /// Removes the row of a deleted recording, after all of its blocks have been released.
@@ -152,7 +152,7 @@ pub enum Command {
         /// The deleted recording.
         recording: RecordingId,
     },
-    /// Marks a recording as deleted because it uploaded blocks but was never opened.
+    /// Marks a recording as deleted if blocks were uploaded for it but it was never opened.
     Abandon {
         /// The abandoned recording.
         recording: RecordingId,
@@ -169,8 +169,8 @@ pub enum Command {
     Unplace {
         /// The recording whose assignment is removed.
         recording: RecordingId,
-        /// An index in group 0's log, which the caller read before it confirmed that the recording no longer
-        /// exists.
+        /// The applied index of group 0's log, read before the caller confirmed that the recording no longer
+        /// exists. An assignment made after this index may belong to a new recording.
         until: u64,
     },
     /// Sets the address and desired state of a replica.
@@ -258,8 +258,8 @@ impl Command {
         }
     }
 
-    /// Returns the lowest entry format version that can hold this command. Releases that do not know the
-    /// command reject entries of that version.
+    /// Returns the lowest entry format version that can hold this command. An older release that does not
+    /// know the command does not know this version either, so it rejects the entry.
     fn version(&self) -> u8 {
         let level = if matches!(self, Command::Level { .. }) { 1 } else { self.level() };
         VERSION_OF_LEVEL_0 + level as u8

@@ -1,9 +1,12 @@
 //! Applies the commands that archive, evict and restore data.
 //!
 //! A pack's row holds the location that the pack is read from, either in the journal or in an archive object.
-//! A pack may be dropped from the journal once all of its owners are *evicted*. So that this can be decided
-//! from one row, the primary owner in the pack's row is an evicted one only if all owners are evicted. The
-//! individual blocks that release 0.4.0 stored are never evicted.
+//! A pack may be dropped from the journal once all of its owners are *evicted*, which means that they need
+//! their data only in the archive.
+//!
+//! The pack's row names one of its owners, the primary owner. An owner that is not evicted is always
+//! preferred for this role. If the primary owner is evicted, all owners therefore are, and the others need
+//! not be checked. The individual blocks that release 0.4.0 stored are never evicted.
 
 use crate::error::Error;
 use crate::journal::Location;
@@ -169,7 +172,8 @@ impl ApplyContext<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Points an evicted pack's row at the bulk data, if that is an identical copy. Returns the current row.
+    /// Restores an evicted pack by pointing its row at the command's bulk data. Does nothing unless that data
+    /// has the pack's length and checksum. Returns the resulting row.
     pub(crate) fn restore_pack(&mut self, key: &Key, row: BlockRow) -> Result<BlockRow, Error> {
         let at = self.bulk_location();
         if row.at.object().is_none() || (at.bytes, at.crc) != (row.at.bytes, row.at.crc) {

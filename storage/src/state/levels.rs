@@ -4,11 +4,13 @@
 //! supports a higher level, it commits an entry that raises the group's level. Commands of that level are
 //! accepted only after this entry. Until then, replicas can be downgraded to the older release.
 //!
-//! Afterwards, peers reject a replica that supports only a lower level, because release 0.4.0 would skip the
-//! entries that it does not understand. For the same reason, a replica raises the version of its data
-//! directory before it stores the first such entry.
+//! Once the level is raised, peers reject a replica that supports only a lower level, because release 0.4.0
+//! would silently skip the entries that it does not understand. For the same reason, a replica raises the
+//! format version of its data directory before it stores the first entry of a higher level, so that an older
+//! release cannot open the directory.
 //!
-//! The effect of a released command must never change, because entries are applied again after a restart.
+//! Once a release includes a command, the command's effect must never change, because a replica applies old
+//! entries again after a restart.
 
 use crate::error::Error;
 use crate::journal::{Frame, FrameKind};

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 /// The number of rows that a scan reads at a time.
 const SCAN_ROWS: usize = 512;
-/// Compaction writes 1/N of a segment at a time, so that each write also fits in the smaller segments that
-/// are used on a full disk.
+/// Compaction writes at most a segment's size divided by this number at a time. Each write then also fits in
+/// the smaller segments that the journal uses when the disk is full.
 const MOVE_FRACTION: u64 = 16;
 /// Small ranges are combined into frames of about this many bytes when they are moved.
 const MOVE_FRAME_BYTES: usize = 256 << 10;

@@ -21,8 +21,8 @@ impl ApplyContext<'_, '_> {
         if self.rows.has(&Key::evicted(self.group, owner))? {
             self.rows.put(&Key::evicted_owner(self.group, hash, owner), &());
         } else if self.rows.has(&Key::evicted(self.group, row.owner))? {
-            // Make the new owner the primary owner, because an evicted recording may be the primary owner
-            // only if all owners are evicted.
+            // The current primary owner is evicted, but the new owner is not. Make the new owner the primary
+            // owner, because the primary owner may be an evicted recording only if all owners are evicted.
             self.rows.put(&Key::evicted_owner(self.group, hash, row.owner), &());
             self.rows.put(&Key::block(self.group, hash), &BlockRow { owner, ..*row });
         } else {
@@ -31,8 +31,9 @@ impl ApplyContext<'_, '_> {
         Ok(true)
     }
 
-    /// Records that the current log entry uses the recording's blocks or shard assignment. A delayed cleanup
-    /// of an earlier recording with the same id then leaves them alone.
+    /// Records that the current log entry uses the recording's blocks or shard assignment. If a cleanup
+    /// command for a deleted recording with the same id arrives late, this record prevents it from removing
+    /// the blocks or the assignment.
     pub(crate) fn record_use(&mut self, id: RecordingId) {
         self.rows.put(&Key::last_use(self.group, id), &self.index);
     }

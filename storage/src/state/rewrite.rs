@@ -20,7 +20,8 @@ impl ApplyContext<'_, '_> {
             return refused(Refusal::Conflict("the recording is still in progress; seal it first".into()));
         }
         if row.rewritten_from != Hash::ZERO {
-            // Allow only one rewrite, so that the hash chain always continues from the acknowledged chunks.
+            // Allow only one rewrite. The rewritten chunks then always link to the last of the original
+            // chunks, which are the ones that the store acknowledged to the recorder.
             return refused(Refusal::Conflict("the recording was already rewritten".into()));
         }
         let (header, chunk_id) = match self.parse_chunk(id) {

@@ -48,11 +48,12 @@ pub trait Rows: Send + Sync + std::fmt::Debug {
 #[derive(Debug)]
 pub struct SledRows {
     tree: sled::Db,
-    /// A separate descriptor for sled's file, open from the start. Linux reports a failed write once per
-    /// descriptor, and sled's background thread does not pass on the errors that it receives.
+    /// A second descriptor for sled's file, used to detect failed writes. Linux reports a failed write once
+    /// to each descriptor that was open at the time. sled's own descriptor is not enough, because sled's
+    /// background thread discards the errors that it receives.
     file: File,
-    /// The first failure. It is kept because sled cannot recover from an error, and the thread that sees the
-    /// error may be unable to stop the replica.
+    /// The first failure, from which sled cannot recover. It is saved so that it can be reported later,
+    /// because the thread that encounters it may be unable to stop the replica.
     fault: OnceLock<Fault>,
 }
 
@@ -98,8 +99,9 @@ impl SledRows {
         done
     }
 
-    /// Leaks the database if closing it would hang. When writing the separate file of a large value fails,
-    /// sled records no error, and waits forever for that write on close.
+    /// Leaks the database if closing it could hang. sled stores each large value in a separate file. If
+    /// writing such a file fails, sled records no error, and closing the database waits forever for that
+    /// write to complete.
     fn never_close(&self) {
         if self.tree.context.global_error().is_ok() {
             std::mem::forget(self.tree.clone());
@@ -146,7 +148,8 @@ impl Rows for SledRows {
                 match is_flushed.recv_timeout(Duration::from_secs(1)) {
                     Ok(flushed) => return Ok(flushed?),
                     Err(RecvTimeoutError::Disconnected) => return Err(Error::Row("sled panicked".into())),
-                    // A flush that waits for a failed background write hangs until a second flush wakes it.
+                    // If a background write has failed, the first flush waits for it forever. A second flush
+                    // wakes the first one.
                     Err(_) if tree.context.global_error().is_err() => drop(tree.flush()),
                     Err(_) => {}
                 }

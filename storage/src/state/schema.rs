@@ -51,7 +51,8 @@ pub const NO_GROUP: u32 = 0xffff;
 const CHUNK_BYTES: usize = 80;
 /// The maximum number of chunks in a page.
 const PAGE_CHUNKS: usize = 50;
-/// A page is full once its chunks have this many bytes. The last chunk may exceed the limit.
+/// A page of chunk rows is full once the chunks that it lists total this many bytes. The last chunk may take
+/// the total above this size.
 const PAGE_BYTES: u64 = 4 << 20;
 /// The maximum number of hashes in a page of an owner's blocks or packs.
 const PAGE_HASHES: usize = 120;
@@ -160,7 +161,8 @@ impl Chain {
 pub struct ArchivedRow {
     /// The generation of the recording's manifest in the archive.
     pub generation: u64,
-    /// A hash, taken at archiving, of the parts of a recording that can change after it ends.
+    /// A hash of the parts of the recording that can still change after it has ended. It was computed when
+    /// the recording was archived.
     pub revision: Hash,
     /// The time of archiving, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
@@ -479,8 +481,9 @@ pub fn relocated(
     })
 }
 
-/// Encodes a relocated value. Unlike [`encode`], this returns an error for an oversized value, because a row
-/// from a peer can grow past the limit when its new location needs more bytes to encode.
+/// Encodes a row's value after its locations have been replaced. Unlike [`encode`], this returns an error if
+/// the value is too large. That can happen to a row received from a peer, because the new location may take
+/// more bytes to encode than the old one.
 fn encode_relocated<T: Serialize>(key: &[u8], value: &T) -> Result<Vec<u8>, Error> {
     let bytes = postcard::to_stdvec(value).expect("serializing to memory cannot fail");
     if bytes.len() > VALUE_BYTES_MAX {
