@@ -1,12 +1,12 @@
 //! Fuzz checks and seed inputs for every format that Heddle reads from a disk or a network.
 //!
-//! The seeds come from the real encoders. The test suite runs the checks on seeded mutations of them, and
-//! `tests/fuzz` runs the same checks under libFuzzer.
+//! The seed inputs are produced by the real encoders. The test suite runs the checks on reproducible random
+//! mutations of these inputs, and `tests/fuzz` runs the same checks under libFuzzer.
 //!
 //! A check passes arbitrary bytes to the product's decoder. The decoder must not panic, and must not allocate
-//! memory for a length that the input only claims. Accepted input must survive a round trip through the
-//! encoder. If a format has checksums, the check also tries the input with recomputed checksums, because no
-//! mutation would get past them otherwise.
+//! memory according to a length field unless the input really has that much data. Accepted input must survive
+//! a round trip through the encoder. If a format has checksums, the check also tries the input with
+//! recomputed checksums, because the decoder would otherwise reject every mutated input at the checksum.
 
 mod archive;
 mod elf;

@@ -1,5 +1,6 @@
-//! A mock of Google Cloud Storage's XML interface, written from its documentation: create if absent, read a range,
-//! list and delete. Tests can change its objects and inject faults that a real service cannot produce on demand.
+//! A mock of Google Cloud Storage's XML API, based on Google's documentation. It supports creating an object
+//! that does not exist yet, reading a byte range, listing and deleting. Tests can change the mock's objects,
+//! and inject faults that a real service cannot produce on demand.
 
 use crate::http::{Request, response, serve};
 use crate::run;
@@ -30,7 +31,8 @@ pub struct State {
     pub modified: String,
     /// Refuses all deletions, like a retention policy.
     pub refuses_deletes: bool,
-    /// Objects that cannot be read, with the error that S3 returns for its Glacier class.
+    /// The keys of objects that cannot be read. Reading one fails with the error that S3 returns for an
+    /// object in its Glacier storage class.
     pub offline: BTreeSet<String>,
     /// A crash of the clients that is about to happen, or has happened.
     pub crash: Option<Crash>,

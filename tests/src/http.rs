@@ -91,7 +91,7 @@ pub enum Hang {
     Halfway,
 }
 
-/// The fault number that makes a request take effect but loses its response.
+/// The number of the fault in which the service carries out the request but the proxy drops the response.
 const UNANSWERED: i32 = 2;
 
 /// A fault-injecting proxy in front of a local object store.

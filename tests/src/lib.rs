@@ -332,8 +332,8 @@ pub fn chunks(id: RecordingId, events: &[Event], each: usize) -> Vec<Chunk> {
     chunks
 }
 
-/// Stores a copy of a recording with different events and valid hashes. `shift` maps an event index of the
-/// original to the index of that event in the copy.
+/// Stores a copy of a recording in which `events` replace the original events. The copy has valid hashes.
+/// `shift` maps the index of an event in the original to its index in the copy.
 pub async fn copy(
     store: &StoreClient,
     row: &v1::RecordingRow,

@@ -43,8 +43,8 @@ pub struct Op<I, O> {
 
 /// Checks that some order of the operations satisfies both the model and their real-time order.
 ///
-/// On failure, returns the indices of the completed operations that the search could have chosen next at the
-/// furthest point that it reached.
+/// On failure, returns the indices of the operations at which the search got stuck. These are the completed
+/// operations that were candidates to come next after the best partial order that the search found.
 pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(), Vec<usize>> {
     let is_known = |op: usize| ops[op].returned.is_some();
     let mut timeline = Timeline::new(ops);
@@ -59,8 +59,8 @@ pub fn check<M: Model>(model: &M, ops: &[Op<M::Input, M::Output>]) -> Result<(),
     while left > 0 {
         if let Some(op) = called_at(at) {
             let next = model.step(&state, &ops[op].input, &ops[op].output);
-            // Skip an operation with an unknown outcome that changes nothing, because it may never have
-            // happened.
+            // If an operation's outcome is unknown and it would not change the state, skip it. That is
+            // equivalent to assuming that it never took effect.
             if let Some(next) = next.filter(|next| is_known(op) || *next != state) {
                 taken.flip(op);
                 if seen.insert((taken.clone(), next.clone())) {
@@ -244,7 +244,8 @@ mod tests {
 
     #[test]
     fn unknown_write_takes_effect_at_most_once() {
-        // The write may take effect late or never, but it cannot reappear after it was overwritten.
+        // The write may take effect late or never. Once another write has overwritten its value, that value
+        // must not be read again.
         assert_eq!(check(&Register, &[lost_write(1, 0), read(0, 5, 10), read(1, 20, 30)]), Ok(()));
         assert_eq!(check(&Register, &[lost_write(1, 0), read(0, 5, 10), read(0, 20, 30)]), Ok(()));
         let twice = [lost_write(1, 0), read(1, 5, 10), write(2, 11, 12), read(2, 13, 14), read(1, 15, 16)];

@@ -8,9 +8,10 @@
 //! ```
 //!
 //! A partition drops packets silently, so connections time out instead of being refused or reset. Each host
-//! has a static neighbour table. To drop the packets for a destination, its entry is pointed at an unused MAC
-//! address. The bridge floods these packets and every host discards them. This method works on kernels
-//! without `tc` actions and, unlike a blackhole route, reports no error to the sender.
+//! has a static neighbour table. To drop a host's packets for a destination, that host's entry for the
+//! destination is set to an unused MAC address. The bridge sends these packets to all hosts, and every host
+//! discards them. This method works on kernels without `tc` actions. Unlike a blackhole route, it reports no
+//! error to the sender.
 
 use crate::{CommandOutput, leave_out, run};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};

@@ -67,7 +67,8 @@ pub(super) fn check_elf(bytes: &[u8]) -> bool {
     let Ok(mut machine) = loader::build(MachineVersion::NEWEST, &spec(), &images(bytes)) else {
         return false;
     };
-    // Run the guest, because its symbols decide which stores count as `tohost` commands.
+    // Also run the guest. The file's symbols give the address of `tohost`, and the machine treats a store to
+    // that address as a command.
     while machine.run(INSTRUCTIONS, &mut NullHost) == Exit::Work {}
     let _ = machine.instruction_at(machine.hart().pc);
     true
@@ -162,7 +163,8 @@ fn loaded_group() -> Ram {
     ram
 }
 
-/// Checks page patches. The input encodes how a page group differs from the loaded file.
+/// Checks the decoding of page patches. The input is a list of patches, which describe how a group of RAM
+/// pages differs from the file that was loaded into those pages.
 pub(super) fn check_patches(bytes: &[u8]) -> bool {
     let mut ram = loaded_group();
     let Ok(pages) = page_patch::apply(&mut ram, 0, bytes) else { return false };

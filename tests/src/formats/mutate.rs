@@ -10,7 +10,7 @@ const BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xfe, 0xff, b'"', b'{'];
 const NUMBERS: [u64; 10] =
     [0, 1, 0x7f, 0xffff, i32::MAX as u64, u32::MAX as u64, 1 << 32, i64::MAX as u64, u64::MAX - 1, u64::MAX];
 
-/// Returns a random seed with one to four mutations.
+/// Picks one of the example inputs in `seeds` at random, and returns a copy with one to four mutations.
 pub fn mutate(rng: &mut ChaCha8Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = seeds[rng.gen_range(0..seeds.len())].clone();
     for _ in 0..rng.gen_range(1..=4) {

@@ -113,8 +113,8 @@ pub(super) fn check_vm_state(bytes: &[u8]) -> bool {
     let mut again = vec![];
     let page = |block: usize, page: usize| state.page(block, page);
     vmstate::assemble(&mut again, &state.without_ram(), &ram, page).expect("the state has a RAM header");
-    // The reassembled state has its sections in the standard order, which may differ from the input. The
-    // parser may reject it, but must not read a different state from it.
+    // Reassembly puts the sections in the standard order, which may differ from their order in the input. The
+    // parser may reject the reassembled bytes, but if it accepts them, it must read the same state.
     if let Ok(again) = VmState::parse(&again) {
         assert_eq!(again.leaves(), leaves);
     }

@@ -255,8 +255,8 @@ pub(super) fn manifest_seeds() -> Vec<Vec<u8>> {
     [manifest(builtin()).encode(), manifest(qemu()).encode(), older.into_bytes()].to_vec()
 }
 
-/// Checks the JSON of a task result, and of the overrides (replaced files or log) for the replay that a hunt
-/// compares with the original.
+/// Checks the JSON decoding of a task result and of `Overrides`. Overrides are the files or log that are
+/// replaced in one of two replays being compared.
 pub(super) fn check_result(bytes: &[u8]) -> bool {
     let side: Result<Overrides, _> = serde_json::from_slice(bytes);
     if let Ok(side) = &side {
@@ -309,8 +309,8 @@ pub(super) fn result_seeds() -> Vec<Vec<u8>> {
     results.iter().map(|result| serde_json::to_vec(result).unwrap()).chain([side]).collect()
 }
 
-/// Checks a job in the coordinator's stored form. If the input parses as a hunt, computing the hunt's next
-/// step must not panic.
+/// Checks the JSON form in which the coordinator stores a job. If the job is a hunt (a search for the point
+/// at which two replays diverge), computing its next step must not panic.
 pub(super) fn check_job(bytes: &[u8]) -> bool {
     let Ok(mut job) = serde_json::from_slice::<Job>(bytes) else { return false };
     for _ in 0..4 {

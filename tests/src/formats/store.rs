@@ -344,8 +344,8 @@ fn fetch(group: u32, page: &Page) {
     message.mut_snapshot().mut_metadata().index = page.index;
     let mut fetch = Fetch::new(message, 1);
     if let Some(frames) = fetch.take(page.clone()) {
-        // Use the largest possible journal offsets, because they have the longest encoding and so make the
-        // rows grow the most.
+        // Use the largest possible journal location. It has the longest encoding, so the rows that point at
+        // it become as large as possible.
         let at = Location { segment: u64::MAX, offset: u32::MAX, bytes: u32::MAX, crc: u32::MAX };
         if fetch.page_written(&vec![at; frames.len()]).is_ok() {
             fetch.finish(group);

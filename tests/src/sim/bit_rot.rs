@@ -1,9 +1,9 @@
 //! Simulated bit rot, which corrupts synced data on one replica's disk, and its repair.
 //!
-//! Every fourth seed injects bit rot into one replica, the victim, and only while all replicas are running
-//! and none is fetching a snapshot. Data is corrupted only if a later journal batch records it as synced. In
-//! newer data, the journal cannot distinguish corruption from a torn write, and deliberately assumes a torn
-//! write.
+//! Every fourth seed injects bit rot into one replica, the victim. It does so only while all replicas are
+//! running and none is fetching a snapshot. Data is corrupted only if a later journal batch records that the
+//! data was synced. Without such a record, the journal cannot distinguish corruption from a torn write, and
+//! deliberately assumes a torn write.
 
 use super::disk::SimDisk;
 use super::replica::{Direct, SimReplica};
@@ -105,8 +105,8 @@ impl World {
         self.count_event("bit rot injections");
     }
 
-    /// Reads all data that the corrupted replica's catalog rows refer to and repairs any damage, like the
-    /// real scrub.
+    /// Scrubs the corrupted replica, as a real replica would: reads all data that its catalog rows point at,
+    /// and repairs any damage.
     pub(super) fn scrub(&mut self) {
         let Some(index) = self.rot.as_ref().map(|rot| rot.victim) else { return };
         let Some(running) = &self.replicas[index].running else { return };
@@ -208,8 +208,8 @@ fn synced_parts(disk: &SimDisk) -> Vec<Part> {
             head_at(bytes, BLOCK, number).is_some() && frame.is_some_and(is_opening)
         });
         for (i, (at, head)) in heads.iter().enumerate() {
-            // A sync marker is a batch without frames. Recovery checks a marker by the log sequence number
-            // (LSN) of the frame that would follow it.
+            // A sync marker is a batch without frames, so it has no last log sequence number (LSN). Like
+            // journal recovery, use the LSN of the frame that would follow the marker.
             let last = head.first_lsn + u64::from(head.frames).saturating_sub(1);
             if !is_ended && !heads[i + 1..].iter().any(|(_, later)| later.synced_lsn >= last) {
                 continue;
