@@ -42,8 +42,8 @@ pub async fn recover(
 impl Recovery {
     /// Reopens the recording of every abandoned outbox in `dir` and starts a heartbeat for each.
     ///
-    /// All heartbeats start now, because uploading one outbox may take so long that the coordinator would
-    /// truncate the other recordings.
+    /// The heartbeats all start before the first upload, because an upload may take a long time. Without
+    /// heartbeats, the coordinator would meanwhile truncate the recordings that are still waiting.
     #[boxed]
     pub async fn start(
         store: &StoreClient,
@@ -94,8 +94,9 @@ impl Recovery {
                         recording.short()
                     ));
                 }
-                // Set the outbox aside only for permanent errors. After other errors, the store may be
-                // temporarily unavailable, or the outbox may belong to another cluster.
+                // Rename the outbox, so that recovery ignores it, only if the error is permanent. Any other
+                // error may mean that the store is temporarily unavailable, or that the outbox belongs to
+                // another cluster.
                 Err(error @ (StoreError::Fenced(_) | StoreError::Sealed | StoreError::Conflict(_))) => {
                     messages.push(set_aside(&path, &error.to_string()));
                 }

@@ -5,15 +5,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// A node leases tasks before it has a free slot only while its tasks take less than this on average. With
-/// longer tasks, a task leased early could wait here while another node is idle.
+/// If a node's tasks take less than this on average, the node leases more tasks before it has a free slot. It
+/// does not do so with longer tasks, because such a task could wait for a slot while another node is idle.
 const SHORT_TASK: Duration = Duration::from_secs(1);
 
 /// The slots of a node. A task holds one slot while it runs an emulator.
 #[derive(Clone)]
 pub(crate) struct Slots {
     free: Arc<Semaphore>,
-    /// Notified when a task takes a slot and recent tasks were short.
+    /// Tells the node to lease more tasks in advance. It is notified when a task takes a slot, if recent
+    /// tasks were short.
     pub(crate) lease_ahead: Arc<Notify>,
     /// The moving average of task durations in microseconds, or `u64::MAX` before the first task has ended.
     average_us: Arc<AtomicU64>,

@@ -93,8 +93,8 @@ pub async fn import(
     match store.get(id).await {
         Ok(row) if row.state != RecordingState::Recording => {
             let is_same = row.manifest == container.manifest;
-            // Equal event counts do not prove that the copy is complete. An import that was interrupted after
-            // its last event is sealed as truncated, and may lack snapshots.
+            // Equal event counts do not prove that the stored copy is complete. If an import was interrupted
+            // after its last event, the copy is sealed as truncated and may lack snapshots.
             let is_complete = row.committed_events == summary.events
                 && (row.state != RecordingState::Cut
                     || summary.is_cut && row.snapshots.len() >= summary.snapshots.len());

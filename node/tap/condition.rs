@@ -73,8 +73,8 @@ impl Qemu {
         (self.write)((self.cpu)(0), &mask.to_be_bytes(), MASK);
     }
 
-    /// Runs `access` while QEMU believes that TCG is off. The accessors then read and write only the saved
-    /// mask.
+    /// Runs `access` with QEMU's flag for TCG temporarily cleared. QEMU's register accessors then use only
+    /// the PSW mask that a snapshot saves, and ignore TCG's separate condition code.
     fn without_tcg<T>(&self, access: impl FnOnce(&Qemu) -> T) -> T {
         let before = self.is_tcg.swap(false, Ordering::Relaxed);
         let found = access(self);

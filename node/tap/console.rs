@@ -12,9 +12,9 @@ use core::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 const EAGAIN: c_int = 11;
 
-/// How long to wait for buffer space, in milliseconds. QEMU cannot answer the monitor while the guest waits,
-/// so after this time output is dropped until space is available again. A replay still prints the dropped
-/// output.
+/// How long to wait for buffer space, in milliseconds. The wait is limited because QEMU cannot answer monitor
+/// commands during it. After this time, the tap drops output until space is available again. A replay still
+/// prints the dropped output.
 const WAIT_MAX_MS: u32 = 3000;
 
 /// How many milliseconds each file descriptor has been full, indexed by the descriptor's lowest byte.

@@ -1,8 +1,9 @@
 //! Keeps timers from firing while the guest is paused.
 //!
 //! QEMU disables the virtual clock when the guest stops, but the vCPU thread's loop enables it again, so a
-//! timer that is due fires during the pause. The timer of `shift=auto` has no effect then, but in a replay it
-//! changes the shift.
+//! timer that is due fires during the pause. This matters for the timer that adjusts the icount shift under
+//! `shift=auto`. If it fires during a pause, it has no effect in the recording, but it changes the shift in a
+//! replay.
 
 use super::exported::{at_stop_and_start, symbol};
 use super::runtime::SetOnce;
@@ -39,7 +40,8 @@ pub fn hold_timers() -> Option<()> {
     at_stop_and_start(listen)
 }
 
-/// Creates an empty timer list, once. QEMU notifies every timer list when its clock is enabled.
+/// On the first call, creates an empty timer list for the virtual clock. QEMU then calls [`notified`]
+/// whenever it enables that clock, because it notifies all of the clock's timer lists.
 extern "C" fn listen(_: *mut c_void, _is_running: bool, _state: c_int) {
     static HAS_LIST: AtomicBool = AtomicBool::new(false);
     if let Some(qemu) = QEMU.get()

@@ -15,8 +15,8 @@ unsafe extern "C" {
 pub struct ThreadState {
     /// The cached result of [`crate::thread`], or `u8::MAX` before the first call.
     pub kind: Cell<u8>,
-    /// Whether this is QEMU's main thread, which froze the tick counter. `kind` cannot be used for this,
-    /// because the other threads first read a clock before they have their names.
+    /// Whether this is QEMU's main thread, whose reads of the tick counter are trapped. `kind` cannot answer
+    /// this: it depends on the thread's name, and the other threads read a clock before QEMU has named them.
     pub is_main: Cell<bool>,
 }
 

@@ -1,9 +1,9 @@
 //! Controls how QEMU's main loop sleeps during a replay, to make the replay faster.
 //!
-//! Many ranges of the log contain only events of the vCPU thread. Inside such a range, the tap holds the main
-//! loop in `ppoll`, where it owns no lock. Otherwise the two threads would hand the replay lock back and
-//! forth at every event. The node lists the ranges as pairs of offsets in the file named by
-//! `HEDDLE_TAP_HOLDS`.
+//! Many ranges of the log contain only events of the vCPU thread. While the replay is in such a range, the
+//! tap keeps the main loop asleep in `ppoll`, where the main loop owns no lock. Otherwise the vCPU thread and
+//! the main loop would pass the replay lock back and forth at every event. The node lists the ranges as pairs
+//! of offsets in the file named by `HEDDLE_TAP_HOLDS`.
 //!
 //! Outside those ranges, the tap shortens the timeout of `ppoll`, because a replay need not wait as long as
 //! the recording did.
@@ -36,8 +36,8 @@ const STRICT: u64 = 1 << 63;
 const NAP_MIN_NANOSECONDS: c_long = 50_000;
 const NAP_MAX_NANOSECONDS: c_long = 4_000_000;
 
-/// How long the monitor thread sleeps before each poll. Without this, QEMU would wake it needlessly at every
-/// event.
+/// How long the monitor thread sleeps before each poll. Without this sleep, QEMU would wake the thread at
+/// every event, although the thread has nothing to do.
 const MONITOR_NAP_MICROSECONDS: u32 = 2000;
 
 /// The ranges of the log that contain only vCPU events, as pairs of offsets.
@@ -51,9 +51,9 @@ static WAKE_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 static SLEEPER: AtomicU32 = AtomicU32::new(0);
 /// One bit for each eventfd that the vCPU thread has signalled since the main loop was last put to sleep.
 static SIGNALLED: AtomicU64 = AtomicU64::new(0);
-/// The log offset at which the main loop's sleep last timed out. The guest is then either computing or
-/// stopped. In case it is stopped, the main loop is not put to sleep again at this offset, so that it can
-/// answer the monitor.
+/// The log offset at which the main loop's sleep last timed out. A timeout means that the guest is either
+/// computing or stopped. If the guest is stopped, the main loop must run to answer monitor commands, so it is
+/// not put to sleep again at this offset.
 static TIMED_OUT_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The log offset when the monitor thread last polled.
 static POLLED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -72,7 +72,8 @@ pub fn log_advanced(at: u64) {
     }
 }
 
-/// Maps the file of vCPU-only ranges, if the node has provided one.
+/// Maps the file that lists the log ranges in which all events belong to the vCPU thread. Does nothing if the
+/// node has not provided that file.
 pub fn map_holds() {
     // SAFETY: all strings are NUL-terminated, and the mapping is checked before it is used.
     unsafe {
@@ -91,8 +92,8 @@ pub fn map_holds() {
     }
 }
 
-/// Sleeps while the log offset is inside a vCPU-only range. With `is_strict`, only ranges that lead up to a
-/// shutdown count.
+/// Sleeps while the replay is in a log range that contains only events of the vCPU thread. If `is_strict` is
+/// true, sleeps only in a range that leads up to a shutdown event.
 fn hold(is_strict: bool) {
     let count = HOLD_COUNT.load(Ordering::Acquire);
     let mut next = HOLD_NEXT.load(Ordering::Relaxed);
@@ -141,8 +142,9 @@ fn next_nap() -> Timespec {
 
 /// Replaces `ppoll`, in which the main loop sleeps.
 ///
-/// The main loop holds no lock here, except in nested waits; in that case the hold ends at its timeout.
-/// Shortening the poll is safe because a replay reads all clocks from the log.
+/// The main loop normally owns no lock here, so the tap can keep it asleep. In a nested wait it may own one,
+/// and then the sleep lasts until its timeout. Shortening the poll is safe because a replay reads all clocks
+/// from the log.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ppoll(
     fds: *mut c_void,
@@ -171,7 +173,8 @@ pub unsafe extern "C" fn ppoll(
         time,
         signals
     );
-    // During the poll, the replay may have entered a log range that leads up to a shutdown event.
+    // During the poll, the replay may have entered a log range that leads up to a shutdown event. If so,
+    // sleep again, so that the main loop does not handle the shutdown too early.
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == IOTHREAD {
         hold(true);
     }
@@ -183,7 +186,8 @@ pub unsafe extern "C" fn ppoll(
 pub unsafe extern "C" fn poll(fds: *mut c_void, count: core::ffi::c_ulong, time: c_int) -> c_int {
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == MONITOR {
         let at = AT.load(Ordering::Relaxed);
-        // If the log has not advanced, the thread was woken by a monitor command and must not be delayed.
+        // Sleep only if the log has advanced since the last poll. Otherwise a monitor command woke this
+        // thread, and that command must not be delayed.
         if POLLED_AT.swap(at, Ordering::Relaxed) != at {
             // SAFETY: `usleep` takes no pointers.
             unsafe { usleep(MONITOR_NAP_MICROSECONDS) };
@@ -194,8 +198,8 @@ pub unsafe extern "C" fn poll(fds: *mut c_void, count: core::ffi::c_ulong, time:
 
 /// Replaces `write`, to drop redundant wake-ups.
 ///
-/// The vCPU thread signals the other threads three times per event by adding 1 to an eventfd. While the main
-/// loop is held, the first signal is enough, because the eventfd stays readable.
+/// The vCPU thread signals the other threads three times per event by adding 1 to an eventfd. While the tap
+/// keeps the main loop asleep, only the first signal is needed, because the eventfd stays readable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, from: *const c_void, bytes: usize) -> isize {
     let may_be_signal = bytes == 8 && (0..64).contains(&fd) && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;

@@ -115,7 +115,8 @@ static AT: AtomicU64 = AtomicU64::new(0);
 /// The offset just past the last byte written.
 static END: AtomicU64 = AtomicU64::new(0);
 static IS_AT_EOF: AtomicU32 = AtomicU32::new(0);
-/// The thread that the latest mark identified as accessing the log.
+/// The thread named in the latest mark. A mark is an entry that tells the node which thread accesses the log
+/// from a given offset on.
 static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The log offset just past the latest access. If the same thread continues at this offset, no new mark is
 /// written.
@@ -264,7 +265,8 @@ extern "C" fn load() {
             return;
         }
         RING.store(ring, Ordering::Release);
-        // QEMU must not outlive its node. Exit now if the node died before the signal was set up.
+        // Have the kernel kill QEMU when the node exits. If the node has already exited, that signal will
+        // never come, so exit now.
         prctl(PR_SET_PDEATHSIG, SIGKILL);
         let node = (*ring.add(40).cast::<AtomicU64>()).load(Ordering::Relaxed) as c_int;
         if node > 1 && kill(node, 0) != 0 {
@@ -381,8 +383,8 @@ fn write(byte: u8) {
     let at = AT.load(Ordering::Relaxed);
     AT.store(at + 1, Ordering::Relaxed);
     if at < END.load(Ordering::Relaxed) {
-        // QEMU writes the version into the header when it closes the log. The node writes its own header
-        // instead.
+        // QEMU is overwriting earlier bytes, which it does to put the version into the header when it closes
+        // the log. Drop these bytes, because the node writes its own header.
         return;
     }
     let capacity = ring_bytes.load(Ordering::Relaxed);
@@ -481,7 +483,8 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     let at = base.saturating_add_signed(offset);
     AT.store(at, Ordering::Relaxed);
     IS_AT_EOF.store(0, Ordering::Relaxed);
-    // A seek discards any read-ahead, so the next byte needs a new mark.
+    // A seek discards what QEMU has read ahead. Force a new mark, which records the thread that accesses the
+    // next byte.
     MARKED_NEXT.store(u64::MAX, Ordering::Relaxed);
     if is_recording() && END.load(Ordering::Relaxed) == 0 {
         // QEMU begins by seeking past the header, which it writes last.

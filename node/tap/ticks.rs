@@ -63,8 +63,8 @@ pub fn freeze() {
     }
 }
 
-/// Restores the real tick counter on the calling thread. Threads other than the main thread use it only to
-/// read clocks.
+/// Stops trapping reads of the tick counter on the calling thread. This is safe for every thread but the main
+/// thread, because those threads use the counter only to read clocks.
 pub fn unfreeze() {
     if IS_FROZEN.load(Ordering::Relaxed) {
         // SAFETY: this `prctl` takes no pointers.

@@ -110,8 +110,10 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     if let Some(state) = state {
         let dir = match &mut made {
             Some(dir) => dir,
-            None => made
-                .insert(Temporary::new("heddle-state-").context("cannot create a directory for the state")?),
+            None => made.insert(
+                Temporary::new("heddle-state-")
+                    .context("cannot create a directory for the initial VM state")?,
+            ),
         };
         let path = dir.path().join("state");
         std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
@@ -199,7 +201,8 @@ async fn prepare_request(store: &StoreClient, request: &QemuRequest) -> Result<M
     prepare(store, &request.planned, request.name.clone(), request.labels.clone()).await
 }
 
-/// Stores a guest as a template, so that a worker node can record it.
+/// Stores a guest's command line and files as a template, which is a recording without events. A worker node
+/// can then record the guest from it.
 #[boxed]
 pub async fn store_guest(store: &StoreClient, request: &QemuRequest) -> Result<RecordingId> {
     let mut manifest = prepare_request(store, request).await?;
@@ -212,8 +215,10 @@ pub async fn store_guest(store: &StoreClient, request: &QemuRequest) -> Result<R
 fn create_scratch(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
     let bases = plan.disks.iter().map(|disk| std::path::absolute(&disk.path));
     let files = plan.files.iter().map(std::path::absolute);
-    let bases = bases.collect::<Result<Vec<_>, _>>().context("cannot find the disks")?;
-    let files = files.collect::<Result<Vec<_>, _>>().context("cannot find the files")?;
+    let bases =
+        bases.collect::<Result<Vec<_>, _>>().context("cannot determine the absolute path of a disk")?;
+    let files =
+        files.collect::<Result<Vec<_>, _>>().context("cannot determine the absolute path of a guest file")?;
     let state = match &plan.start_state {
         Some(StateSource::File(path)) => {
             Some(std::fs::read(path).context("cannot read the initial VM state")?)
@@ -311,9 +316,9 @@ pub async fn record(
             ..build.launch_for_recording(&live, &scratch)?
         })?;
         if is_tail {
-            // With `--keep-last`, unlink the ring file, which stays usable while it is open. The ring numbers
-            // events from the guest's start, unlike the rotated recordings, so crash recovery must not read
-            // events from it.
+            // With `--keep-last`, unlink the ring file so that crash recovery cannot read events from it. The
+            // ring counts events from the guest's start, but the recordings that `--keep-last` rotates
+            // through do not, so the indexes would not match. The file stays usable while it is open.
             let _ = std::fs::remove_file(&ring_path);
         }
         if let Some(stdin) = process.take_stdin() {

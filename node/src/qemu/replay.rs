@@ -27,8 +27,8 @@ const POLL: Duration = Duration::from_millis(2);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the log offset does not advance for this long, QEMU is asked for its icount.
 const ICOUNT_QUERY_DELAY: Duration = Duration::from_millis(700);
-/// The interval between icount queries, which are the only way to follow a QEMU that does not load the tap
-/// library.
+/// How often to ask QEMU for its icount if it does not load the tap library. Without that library, there is
+/// no other way to see the replay's progress.
 const ICOUNT_POLL: Duration = Duration::from_millis(20);
 /// If QEMU does not load the tap library, a replay counts as finished once it has stayed at the final icount
 /// for this long.
@@ -73,8 +73,9 @@ impl<'a> Tracer<'a> {
         (index, &self.span.events[(index - self.span.from.event) as usize])
     }
 
-    /// Checks that the recorded thread handled each event up to log offset `offset`. An event is attributed
-    /// to the thread that reads the log after it, so the last event of a span cannot be checked.
+    /// Checks that each event up to log offset `offset` was handled by the same thread as in the recording.
+    /// The thread that reads the byte after an event counts as the one that handled it. No byte follows the
+    /// last event of a span, so that event cannot be checked.
     fn take(&mut self, process: &mut Process, offset: u64) -> Result<()> {
         for (from, thread) in process.ring.take_marks()? {
             if from >= self.feed.offset {
@@ -327,7 +328,8 @@ fn follow_icount(
                 tracer.seen += 1;
             }
         }
-        // Allow time for the events at the final icount. The digest check shows whether QEMU handled them.
+        // After QEMU reaches the final icount, give it time to handle the events at that icount. The later
+        // comparison of digests shows whether it did.
         if last_icount == tracer.span.to.icount && last_progress.elapsed() > END_DELAY {
             tracer.seen = tracer.feed.event_ranges.len();
             return Ok(End::Parked);
@@ -339,8 +341,9 @@ fn follow_icount(
     }
 }
 
-/// Verifies the icount and then the state digest of a replay that has handled all its events. If there is no
-/// digest to compare, saves no snapshot, because queued async events could block the save forever.
+/// Verifies the icount and then the state digest of a replay that has handled all its events. Computing the
+/// digest requires saving a snapshot, which queued async events could block forever. The snapshot is
+/// therefore skipped if the span has no digest to compare with.
 fn verify_parked(qmp: &mut Qmp, tracer: &Tracer, scratch: &Scratch) -> Result<(Outcome, Option<Captured>)> {
     let span = tracer.span;
     qmp.command("stop", serde_json::json!({}))?;
@@ -359,8 +362,8 @@ fn verify_parked(qmp: &mut Qmp, tracer: &Tracer, scratch: &Scratch) -> Result<(O
     }
     let differs = span.differs_from_end(&captured).unwrap_or_else(|error| vec![format!("{error:#}")]);
     if differs.is_empty() {
-        // The digests differ although the states that they cover are equal. An older release of Heddle must
-        // have computed the recorded digest differently, so this is a match.
+        // The digests differ, but a direct comparison of the two states finds no difference. An older release
+        // of Heddle must have computed the recorded digest in another way, so report a match.
         return Ok((Outcome::Match, Some(captured)));
     }
     let expected = Side { what: format!("digest {}", digest.short()), role: None, icount };

@@ -14,8 +14,8 @@ pub struct SelfTest {
 }
 
 const MIPS: &str = "24420001 1000fffe 00000000";
-/// The Alpha and HPPA boards accept only ELF firmware. In their images, the last line is the code, and the
-/// lines before it are the ELF header and one program header.
+/// The Alpha and HPPA boards accept only ELF firmware. In the hex strings for these boards, the last line is
+/// the code, and the lines before it are the ELF header and one program header.
 const ALPHA: &str = "\
     7f454c46 02010100 00000000 00000000 02002690 01000000 00000000 00fcffff \
     40000000 00000000 00000000 00000000 00000000 40003800 01000000 00000000 \

@@ -51,8 +51,8 @@ pub struct Root {
     pub position: Position,
     /// The log offset at which a replay from this snapshot continues reading.
     pub log_offset: u64,
-    /// The icount up to which QEMU had read the log. It exceeds the executed icount if a replay saved the
-    /// snapshot between two events.
+    /// The icount up to which QEMU had read the log when it saved the snapshot. If a replay saved the
+    /// snapshot between two events, this is greater than the number of instructions executed.
     pub log_icount: u64,
     /// The digest of the machine's state.
     pub digest: Hash,
@@ -70,7 +70,7 @@ pub struct Root {
 /// A snapshot that has been split into blocks, but whose event index is not known yet.
 #[derive(Clone)]
 pub struct Captured {
-    /// The root block, with an event index of zero.
+    /// The root block. Its event index is zero until [`Captured::finish`] sets it.
     pub root: Root,
     /// The blocks to store. They exclude RAM pages that are unchanged since the [`Tracker`]'s previous
     /// snapshot.
@@ -223,8 +223,8 @@ pub fn read_root(hash: Hash, source: &mut dyn BlockSource) -> Result<Root> {
 
 pub(crate) fn get_blob(blob: &Blob, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     ensure!(blob.bytes <= BLOB_BYTES_MAX, "a section of the snapshot is too large ({} bytes)", blob.bytes);
-    // Check the block count before fetching, because a corrupt list could repeat one block any number of
-    // times.
+    // Check the number of blocks before fetching them. A corrupt list could name one block any number of
+    // times, and so use unlimited memory.
     let expected = blob.bytes.div_ceil(BLOB_BLOCK as u64);
     ensure!(
         blob.blocks.len() as u64 == expected,

@@ -242,8 +242,8 @@ impl QemuSpan {
         Ok(self)
     }
 
-    /// Replaces the span's events with those of the recording `other`. After the first event that differs,
-    /// event indexes are shifted by the difference in the lengths of the two logs.
+    /// Replaces the span's events with those of the recording `other`. The span's event indexes that lie
+    /// after the first differing event are adjusted by the number of events that `other` has gained or lost.
     #[boxed]
     pub async fn replace_log(&mut self, store: &StoreClient, other: RecordingId) -> Result<()> {
         let (a, b) = (store.get(self.manifest.id).await?, store.get(other).await?);
@@ -420,8 +420,9 @@ async fn end_without_snapshot(
 /// throughout that range, even if the host is slow.
 const STRICT: u64 = 1 << 63;
 
-/// Writes the file that lists the log ranges in which the tap may keep QEMU's main loop asleep. `is_strict`
-/// must be true only if the replay will not be paused midway.
+/// Writes the file that lists the log ranges in which the tap may keep QEMU's main loop asleep. If
+/// `is_strict` is true, the ranges that contain a shutdown get the [`STRICT`] flag. Pass true only if the
+/// replay will not be paused midway.
 fn write_holds(scratch: &Scratch, feed: &Feed, is_strict: bool) -> Result<PathBuf> {
     let path = scratch.path().join("holds");
     let bytes: Vec<u8> = feed

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub enum Location {
     /// The point after this number of instructions.
     Icount(u64),
-    /// The point this number of instructions before the end.
+    /// The point that lies this many instructions before the end of the recording.
     End(u64),
     /// The point at which the guest's clock reaches this time since power-on.
     Clock(Duration),
@@ -22,7 +22,8 @@ pub enum Location {
 
 /// Returns the icount of a location. An explicit icount may be past the end of the recording.
 ///
-/// If the start of the recording was discarded, icount 0 and earlier times resolve to its first icount.
+/// If the start of the recording was discarded, icount 0 and any time in the discarded part resolve to the
+/// first icount that was kept.
 #[boxed]
 pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> {
     let (first, end) = (recording.first_icount(), recording.row.committed_icount);

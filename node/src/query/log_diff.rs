@@ -12,8 +12,8 @@ use std::fmt;
 /// The number of events to read from each log, starting at the first difference, in order to classify that
 /// difference.
 const LOOKAHEAD: usize = 16;
-/// The number of events after a difference that must line up again for the difference to count as an added or
-/// dropped event instead of a changed event.
+/// A difference counts as an added or dropped event if, after skipping that event, this many events are equal
+/// in both logs. Otherwise it counts as a changed event.
 const MATCHING_EVENTS: usize = 8;
 
 /// The result of comparing two logs.
@@ -94,8 +94,8 @@ impl From<&Event> for EventView {
 
 /// Returns whether two recordings have their digest events at the same icounts.
 ///
-/// If they do not, their digests chain different histories, and [`diff`] ignores them. The check events still show
-/// whether the states are equal.
+/// Each digest depends on the earlier digests, so digests that were taken at different icounts cannot be
+/// compared. [`diff`] then ignores them. The check events still show whether the states are equal.
 pub fn has_comparable_digests(a: &Manifest, b: &Manifest) -> bool {
     let schedule = |manifest: &Manifest| {
         manifest.builtin().map(|(_, positions)| (positions.digest_every, positions.snapshots_at.clone()))

@@ -43,8 +43,8 @@ pub struct RunDiff {
     pub equal: bool,
     /// The first console line of the bad run that neither good run prints.
     pub only_bad: Option<Line>,
-    /// The first console line that both good runs print and the bad run does not. Its number counts only the lines that
-    /// the good runs have in common.
+    /// The first console line that both good runs print and the bad run does not. Its line number is its
+    /// position among the lines that both good runs print.
     pub only_good: Option<Line>,
     /// The functions that only the bad run executes, in alphabetical order.
     pub functions: Vec<String>,

@@ -116,7 +116,7 @@ pub struct Harts {
     pub harts: Vec<HartSummary>,
 }
 
-/// The position of one hart.
+/// A summary of one hart's state.
 #[derive(Clone, Debug, Serialize)]
 pub struct HartSummary {
     /// The hart's number.

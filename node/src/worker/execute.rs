@@ -50,8 +50,8 @@ impl Worker {
                 Ok(TaskResult::Recorded(guest::run(&template, &self.screens, task, control).await?))
             }
             TaskKind::Archive => {
-                // An archive step mostly waits for the network. It therefore frees its slot at once, so that
-                // another task can use the slot.
+                // An archive step mostly waits for the network. It therefore waits for a slot as other tasks
+                // do, but frees the slot at once so that another task can use it.
                 drop(control.acquire_slot().await);
                 let step =
                     serde_json::from_slice(&task.guest).context("cannot parse the task's archive step")?;

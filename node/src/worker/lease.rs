@@ -73,8 +73,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Runs the tasks of one lease in order. Returns their reports and the first task's trace span, to which the
-    /// report call belongs.
+    /// Runs the tasks of one lease in order. Returns their reports, and the first task's trace span. The call
+    /// that sends the reports is traced as part of that span.
     async fn run_tasks(&self, mut tasks: Vec<v1::Task>) -> (Vec<v1::ReportRequest>, Span) {
         // The list of thread roles for each checkpoint kind is the same for all tasks, so the coordinator
         // sends it only with the first task.

@@ -1,8 +1,8 @@
 //! Limits the total memory that a node's tasks use.
 //!
 //! A task loads all files and disks of its recording into memory, so it waits until enough memory is free. A
-//! task whose files alone exceed the limit is rejected. Otherwise the kernel's OOM killer would end this
-//! node, and then every node that retries the task.
+//! task whose files alone exceed the limit is rejected. If it ran, the kernel's OOM killer would end this
+//! node, and then each node that retries the task.
 
 use anyhow::{Result, ensure};
 use heddle_proto::EmulatorSpec;

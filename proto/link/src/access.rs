@@ -150,8 +150,8 @@ pub fn needed(path: &str) -> &'static [Role] {
         }
         ("Coordinator", "Findings") | ("Node", "Status") => &[Role::Reader],
         ("LogStore", "Open" | "Append" | "Seal" | "Adopt" | "AddSnapshot" | "Label") => &[Role::Recorder],
-        // Replayers may upload blocks too, because a hunt (a search for the first divergence) can replace the
-        // guest's files.
+        // Replayers may upload blocks too, because they can start a hunt (a search for the first divergence)
+        // that uses modified copies of the guest's files.
         ("LogStore", "PinBlocks" | "PutBlocks" | "FindBlocks" | "PutPack") => {
             &[Role::Recorder, Role::Replayer]
         }
@@ -166,7 +166,8 @@ pub fn needed(path: &str) -> &'static [Role] {
             &[Role::Operator]
         }
         ("LogStore", "Scrub") => &[Role::Operator],
-        // A backup reads the coordinator's rows of finished jobs and batches.
+        // Operators need this method for backups, which read the coordinator's rows of finished jobs and
+        // batches.
         ("LogStore", "MetaScan") => &[Role::Operator],
         ("LogStore", "SetMember") => &[Role::Admin],
         // Internal methods and unknown methods are reserved for the cluster's components.
@@ -187,8 +188,8 @@ const CLUSTER_WIDE_METHODS: [&str; 9] = [
     "/ArchiveObjects",
 ];
 
-/// Returns whether a label-scoped caller may call `path`, because its handler enforces the scope or reveals
-/// no recordings.
+/// Returns whether a label-scoped caller may call `path`. This is true for the methods whose handlers enforce
+/// the scope, and for those that reveal no recordings.
 fn allows_label_scope(path: &str) -> bool {
     needed(path) != [Role::Part] && !CLUSTER_WIDE_METHODS.iter().any(|method| path.ends_with(method))
 }
@@ -223,7 +224,8 @@ fn check_with_rules(rules: Rules, peer: &Peer, path: &str) -> Result<(), Status>
         Peer::Known { name, roles, .. } => {
             let has: Vec<String> = roles.iter().map(ToString::to_string).collect();
             let has = if has.is_empty() { "no role".into() } else { format!("the role {}", has.join(", ")) };
-            // Clients match on "needs the role part" to detect a method that the server does not know.
+            // Keep this wording. A method that the server does not know requires the role `part`, and clients
+            // detect that case by searching the message for "needs the role part".
             Err(Status::permission_denied(format!(
                 "this request needs the role {first}, but {name:?} has {has}"
             )))

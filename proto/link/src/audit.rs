@@ -39,8 +39,8 @@ pub fn begin(path: &Path) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Returns whether a call from `peer` belongs in the audit log. Calls by components are left out, because
-/// components constantly act on behalf of users.
+/// Returns whether a call from `peer` belongs in the audit log. Calls by the cluster's own components are
+/// left out, because they are frequent and are made on behalf of users.
 pub(crate) fn should_log(peer: &Peer, path: &str, is_admitted: bool) -> bool {
     let is_component = matches!(peer, Peer::Known { roles, .. } if roles.contains(&Role::Part));
     let is_internal = match needed(path) {
@@ -48,8 +48,8 @@ pub(crate) fn should_log(peer: &Peer, path: &str, is_admitted: bool) -> bool {
         // Only components may call these methods, so an admitted call comes from a component even if its
         // certificate has no role. A refused call comes from a user, and is logged.
         [Role::Part] => is_admitted,
-        // Do not log `MetaScan` for admitted callers without a role, because the coordinator polls this
-        // method and its certificate may have no role.
+        // Do not log an admitted `MetaScan` call from a caller without a role. That caller may be the
+        // coordinator, which polls this method and whose certificate may have no role.
         _ if path.ends_with("/MetaScan") => {
             is_admitted && !matches!(peer, Peer::Known { roles, .. } if !roles.is_empty())
         }

@@ -245,8 +245,9 @@ pub fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
 }
 
-/// Returns whether a call failed because either side rejected the other's certificate. The status message names
-/// the certificate and the reason. Such a failure is still transient, because certificates are reloaded.
+/// Returns whether a call failed because either side rejected the other's certificate. The status message
+/// names the certificate and the reason. A retry may succeed, because each process reloads its certificate
+/// files periodically.
 pub fn is_certificate_error(status: &Status) -> bool {
     CertificateRejected::find(status).is_some()
 }

@@ -44,8 +44,9 @@ impl Io {
         Io::Tcp(stream)
     }
 
-    /// Discards up to `len` written bytes that repeat the already sent HTTP/2 preface, and returns their
-    /// number.
+    /// Skips the part of a `len`-byte write that repeats the HTTP/2 preface, which the TLS handshake code has
+    /// already sent. Returns the number of bytes skipped, or `None` if no part of the preface is left to
+    /// skip.
     fn skip_preface(&mut self, len: usize) -> Option<usize> {
         let Io::Tls { preface_left: left @ 1.., .. } = self else { return None };
         let skipped = len.min(*left);

@@ -93,8 +93,8 @@ fn owner_from_netlink(from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32
     Ok(word(UID_OFFSET).zip(word(UID_OFFSET + 4)).filter(|_| is_row).and_then(owner_if_open))
 }
 
-/// Returns the user, or `None` if the socket is closed. The kernel reports a closed socket as root's, with
-/// inode 0.
+/// Returns the user who owns a socket, or `None` if the socket is closed. For a closed socket, the kernel
+/// reports inode 0 and names root as the owner.
 fn owner_if_open((user, inode): (u32, u32)) -> Option<u32> {
     (inode != 0).then_some(user)
 }

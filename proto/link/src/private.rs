@@ -11,8 +11,8 @@ const OWNER: u32 = 0o700;
 /// The sticky bit. It marks a shared directory such as `/tmp`, whose mode Heddle must not change.
 const STICKY: u32 = 0o1000;
 
-/// Creates a directory that only its owner can access. An existing directory is restricted only if it is
-/// empty or `is_ours` is true, because it may otherwise be in use for something else.
+/// Creates a directory that only its owner can access. If the directory exists, its permissions are changed
+/// only if it is empty or `is_ours` is true. Any other directory may be in use for something else.
 pub fn private_dir(dir: &Path, is_ours: bool) -> Result<(), LinkError> {
     fs::DirBuilder::new().recursive(true).mode(OWNER).create(dir).map_err(LinkError::file("create", dir))?;
     let found = fs::metadata(dir).map_err(LinkError::file("inspect", dir))?;

@@ -35,8 +35,8 @@ pub enum Listener {
 /// A component's readiness. The error explains why the component cannot serve.
 pub type Ready = Result<(), String>;
 
-/// The maximum size of an HTTP/2 frame. Each frame costs a system call, so the default of 16 KiB loses up to
-/// 10% of the throughput.
+/// The maximum size of an HTTP/2 frame. Each frame costs a system call, so with the default of 16 KiB the
+/// throughput is up to 10% lower.
 const FRAME_BYTES: u32 = 1 << 20;
 /// The maximum number of accepted connections that wait to be served.
 const BACKLOG_MAX: usize = 64;
@@ -56,8 +56,9 @@ pub async fn serve(listener: Listener, routes: Routes) -> Result<(), tonic::tran
     serve_when_ready(listener, routes, "", watch::channel(Ok(())).1).await
 }
 
-/// Like [`serve`], for a component that is not always ready. `/readyz` and the gRPC health of `service`
-/// follow `ready`. The health of the empty service name, which stands for the process, is always `SERVING`.
+/// Like [`serve`], for a component that is not always ready. `/readyz` and the gRPC health check of `service`
+/// report the current value of `ready`. The health check of the empty service name, which stands for the
+/// whole process, always reports `SERVING`.
 #[boxed]
 pub async fn serve_when_ready(
     listener: Listener,
@@ -153,7 +154,8 @@ async fn serve_as(
     }
 }
 
-/// Returns a component's readiness. With an invalid certificate it is never ready, because its peers reject it.
+/// Returns the value of `ready`, or an error if this process's certificate is invalid. A component with an
+/// invalid certificate is not ready, because its peers reject it.
 fn with_certificate(ready: &watch::Receiver<Ready>) -> Ready {
     Credentials::ours().map_or(Ok(()), Credentials::check_certificate)?;
     ready.borrow().clone()
@@ -185,8 +187,8 @@ async fn admit(mut request: Request, next: Next) -> Response {
     answer
 }
 
-/// Refuses a call if the certificate of its connection is no longer valid. The status is transient, because the
-/// connection is about to close and the caller may have a renewed certificate for the next one.
+/// Refuses a call if the client's certificate is no longer valid. The status lets the client retry, because
+/// this connection is about to close and the client may have a renewed certificate when it reconnects.
 fn check_certificate(request: &Request) -> Result<(), Status> {
     let connection = request.extensions().get::<Connection>();
     let Some(certificate) = connection.and_then(|connection| connection.certificate.as_ref()) else {

@@ -23,7 +23,8 @@ impl Temporary {
         loop {
             let owner_only = Permissions::from_mode(0o700);
             let dir = tempfile::Builder::new().prefix(prefix).permissions(owner_only).tempdir()?;
-            // Until the directory is locked, a process of release 0.5.0 may remove it as a leftover.
+            // Release 0.5.0 treats an unlocked directory as a leftover, so one of its processes may remove
+            // this directory before it is locked. In that case, create another one.
             let lock = match File::open(dir.path()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,

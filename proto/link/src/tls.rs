@@ -132,7 +132,8 @@ impl Credentials {
             .map_or(Ok(()), |fault| Err(format!("its certificate {} {fault}", path.display())))
     }
 
-    /// Completes the sentence "the certificate ...", if this process's certificate is not valid now.
+    /// Returns why this process's certificate is not valid now, or `None` if it is valid. The text is meant
+    /// to follow the words "the certificate", as in "has been revoked".
     fn certificate_fault(&self) -> Option<String> {
         let (loaded, now) = (self.now(), ASN1Time::now().timestamp());
         let validity = loaded.configs.validity.as_ref()?;

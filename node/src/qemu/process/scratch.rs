@@ -131,8 +131,8 @@ impl Scratch {
     /// Writes the VM state file and the disk overlays. If `state` is given, each of them gets a snapshot for
     /// `-loadvm`.
     fn write_initial_images(&self, spec: &QemuSpec, state: Option<&[u8]>) -> Result<()> {
-        // The initial state is not part of the log. Giving it no icount keeps QEMU from loading it for
-        // reverse debugging.
+        // The initial state is not a position in the log, so QEMU must not load it during reverse debugging.
+        // An icount of `u64::MAX` means "no icount", and QEMU skips such snapshots.
         let snapshot =
             |vm_state| NewSnapshot { name: VM_STATE, icount: u64::MAX, clusters: vec![], vm_state };
         write_vm_state(&self.vm_state(), state.map(snapshot))?;

@@ -25,8 +25,8 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The interval between reads of QEMU's log from the ring buffer. It is much shorter than the time for which
-/// events wait to fill a chunk, but long enough that the wake-ups cost little CPU time.
+/// The interval between reads of QEMU's log from the ring buffer. It adds little delay, because events wait
+/// much longer for their chunk to fill. It is still long enough that the wake-ups cost little CPU time.
 const READ_INTERVAL: Duration = Duration::from_millis(4);
 /// The interval between queries of QEMU's run state.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
@@ -200,8 +200,8 @@ impl Driver {
         qmp.set_stop_check(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
         match qmp.blocked_reasons() {
             Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
-            // If a busy guest kept QEMU from answering, assume that snapshots work. A real problem then shows
-            // up when the first snapshot is saved.
+            // If a busy guest kept QEMU from answering, assume that QEMU can save snapshots. If it cannot,
+            // saving the first snapshot reports the error.
             reasons => self.check_snapshot_support(session, &reasons.unwrap_or_default())?,
         }
         qmp.use_recording_timeout();

@@ -21,7 +21,8 @@ pub(crate) fn load(plan: &Plan, mode: PlanMode) -> Result<Option<Vec<u8>>, Refus
         StateSource::Command(command) => (format!("-incoming exec:{command}"), run_command(command)),
     };
     let state = state.and_then(|state| match mode {
-        // The existing log continues from the state's own icount, so the state must stay unchanged.
+        // The log that QEMU has already written starts at the icount in this state, so do not reset that
+        // icount.
         PlanMode::ExistingLog => Ok(state),
         PlanMode::Adaptive | PlanMode::Strict => Ok(reset_icount(state, fixed_shift(&plan.icount))?),
     });

@@ -41,7 +41,7 @@ enum Identity {
     Certificate { key: Arc<CertifiedKey>, validity: Validity },
 }
 
-/// The TLS configuration that results from the files.
+/// The TLS configuration that is built from the credentials files.
 #[derive(Clone)]
 pub(super) struct Configs {
     pub client: Arc<ClientConfig>,
@@ -73,7 +73,8 @@ impl Files {
     /// Reads each file again. An invalid file keeps its previous contents, and its error is returned.
     pub fn reload(&mut self, dir: &Path) -> Vec<LinkError> {
         let identity = match self.identity {
-            // A server must not fall back to a token while its certificate is being replaced.
+            // A process that has a certificate reads only the certificate again. Otherwise a server could
+            // switch to a token while its certificate file is being replaced.
             Identity::Certificate { .. } => read_certificate(dir),
             Identity::Token(_) => read_identity(dir),
         };

@@ -85,7 +85,8 @@ impl Credentials {
                         "has expired or is not valid yet according to the peer's clock".into()
                     }),
                     AlertDescription::CertificateRevoked => "has been revoked".into(),
-                    // A CA with the same name and another key causes a signature error.
+                    // The peer sends `DecryptError` if it trusts a CA that has the issuer's name but a
+                    // different key, because the signature check then fails.
                     AlertDescription::UnknownCA | AlertDescription::DecryptError => UNTRUSTED.into(),
                     AlertDescription::BadCertificate
                     | AlertDescription::UnsupportedCertificate
@@ -105,7 +106,7 @@ impl Credentials {
     }
 }
 
-/// Completes the sentence "the certificate ...".
+/// Describes `error` in words that can follow "the certificate".
 pub(super) fn describe(error: &CertificateError) -> String {
     let date = |time: &UnixTime| {
         let date = ASN1Time::from_timestamp(time.as_secs() as i64);
